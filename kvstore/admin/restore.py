@@ -40,7 +40,7 @@ class RestoreSummary:
 
     revision: int
     keys: int
-    digest_prefix: str  # the first 16 hex digits of the backup's SHA-256
+    sha256_prefix: str  # the first 16 hex digits of the backup's SHA-256
 
 
 def restore(
@@ -77,7 +77,7 @@ def restore(
     try:
         scratch.mkdir(mode=0o700)
         with backup.open("rb") as source, incoming.open("xb") as target:
-            digest_prefix = _extract_database(source, target, backup, progress)
+            sha256_prefix = _extract_database(source, target, backup, progress)
         with closing(sqlite3.connect(incoming)) as connection:
             if not connection.execute("SELECT 1 FROM sqlite_master").fetchall():  # `Store` would initialize it
                 raise AdminError(f"{backup} is not a valid backup: it is empty; use another one")
@@ -87,11 +87,11 @@ def restore(
             store = Store(connection)
             verify_rows(incoming)
             keys = store.key_index.count(Interval(b"", None))  # all keys
-            summary = RestoreSummary(revision=store.revision, keys=keys, digest_prefix=digest_prefix)
+            summary = RestoreSummary(revision=store.revision, keys=keys, sha256_prefix=sha256_prefix)
             options = _apply_revision_options(store, bump_revision, mark_compacted=mark_compacted)
             # Nodes compare `origin` at bootstrap, to check that they restored the same backup with the same options.
             prepare_for_restore(
-                connection, origin=f"{digest_prefix} {options}", bump_revision_at_start=bump_revision is None
+                connection, origin=f"{sha256_prefix} {options}", bump_revision_at_start=bump_revision is None
             )
         with incoming.open("rb") as file:
             platform.fsync(file.fileno())

@@ -59,10 +59,10 @@ def all_methods(
         watch_progress_s: Interval between progress notifications to idle watches.
         token_ttl_s: How long an unused auth token stays valid.
         audit: Receives logins, denials and administrative calls.
-        metrics: Counts the requests inside session streams, which the frontend cannot see.
+        metrics: Counts the requests inside session streams, which the gRPC server sees only as one call.
 
     Returns:
-        Their access-controlled methods, by gRPC path.
+        The methods of these services by gRPC path, each wrapped in a check of the `Policy` that says who may call it.
     """
     tokens = TokenProvider(backend, ttl_s=token_ttl_s)
     auth = AuthService(backend, tokens)
@@ -73,7 +73,7 @@ def all_methods(
     cluster = ClusterService(backend, peer_scheme=peer_scheme)
     watches = WatchService(backend, progress_interval_s=watch_progress_s)
     leases = LeaseService(backend)
-    queues = WaitQueues(backend, kv, leases, watches)
+    queues = WaitQueues(backend, kv, leases, watches)  # where clients wait their turn for a lock or an election
     locks = LockService(kv, queues)
     elections = ElectionService(kv, queues, watches)
     methods = (
@@ -109,6 +109,7 @@ def all_methods(
         _method("/etcdserverpb.Cluster/MemberRemove", Policy.ROOT, cluster.member_remove),
         _method("/etcdserverpb.Cluster/MemberUpdate", Policy.ROOT, cluster.member_update),
         _method("/etcdserverpb.Cluster/MemberPromote", Policy.ROOT, cluster.member_promote),
+        # `auth.change` serves every method that modifies users, roles or whether authentication is enabled.
         _method("/etcdserverpb.Auth/AuthEnable", Policy.ROOT, auth.change),
         _method("/etcdserverpb.Auth/AuthDisable", Policy.ROOT, auth.change),
         _method("/etcdserverpb.Auth/AuthStatus", Policy.ROOT, auth.status),

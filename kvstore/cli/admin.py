@@ -110,6 +110,7 @@ def dump_log(*, directory: Path, from_slot: int | None, to_slot: int | None, out
     Records are promises, accepted values and learned values. A slot's last record supersedes its earlier ones, and an
     accepted value was not necessarily chosen. Corrupt records are preceded by a CORRUPT line and cause exit status 1.
     """
+    # Verification yields the log's metadata or an error. An error is raised only after the records are printed.
     with copy_and_verify_log(directory) as (log, metadata_or_error):
         for record in dump_records(log, from_slot=from_slot, to_slot=to_slot):
             if output == "json":
@@ -242,7 +243,8 @@ def restore_command(
     Run this once per node with the same FILE and options, then start the nodes with --peers. The cluster gets a new id.
 
     By default the revision jumps to the time of the first start, in microseconds since 1970, and history is marked
-    compacted. Watchers then re-list and fencing tokens keep rising, even if the same backup is restored again.
+    compacted. Watchers then read their keys afresh, and revisions that clients use as fencing tokens keep rising, even
+    if the same backup is restored again.
     """
     if skip_existing and any((data_dir / name).exists() for name in ("state.db", "acceptor.db")):
         click.echo(f"{data_dir} already has a database; nothing was restored")
@@ -264,7 +266,7 @@ def restore_command(
             err=True,
         )
     click.echo(
-        f"{data_dir} has {summary.keys} keys at revision {summary.revision}, from backup {summary.digest_prefix}; "
+        f"{data_dir} has {summary.keys} keys at revision {summary.revision}, from backup {summary.sha256_prefix}; "
         "restore the same backup for every other node, then start them"
     )
 

@@ -70,7 +70,7 @@ class CatchUpScheduler:
         else:
             self._empty_responses = 0
 
-    def next_probe_target(self, peers: tuple[AcceptorId, ...]) -> AcceptorId | None:
+    def next_peer_to_poll(self, peers: tuple[AcceptorId, ...]) -> AcceptorId | None:
         """Return the next peer, round-robin, to query when no slots are known to be missing."""
         # A non-voter that hears from no leader does this to find out whether it has been promoted.
         self._probes += 1

@@ -93,11 +93,11 @@ class ConfigurationSchedule:
             floors.append(descending[configuration.quorum_size - 1])
         return min(floors)
 
-    def active_members(self, decided_end: Slot) -> tuple[AcceptorId, ...]:
+    def members_of_undecided_slots(self, decided_end: Slot) -> tuple[AcceptorId, ...]:
         """Return the voters and learners of all active configurations."""
         return tuple(dict.fromkeys([m for c in self.active(decided_end) for m in c.members]))
 
-    def active_voters(self, decided_end: Slot) -> tuple[AcceptorId, ...]:
+    def voters_of_undecided_slots(self, decided_end: Slot) -> tuple[AcceptorId, ...]:
         """Return the voters of all active configurations."""
         return tuple(dict.fromkeys(v for c in self.active(decided_end) for v in c.voters))
 

@@ -72,6 +72,7 @@ class Paxos:
         self.config = config
         self._acceptor_id = config.acceptor_id
         self._now = now
+        # The barrier collects log records, and holds back the messages that depend on them until they are durable.
         self._barrier = DurabilityBarrier(durable_promise=recovered.promised)
         self._outbox = Outbox(self._acceptor_id, self._barrier)
         self._acceptor = Acceptor(
@@ -88,7 +89,7 @@ class Paxos:
         self._timeouts = AdaptiveTimeouts(config)
         self._catch_up = CatchUpScheduler(self._timeouts)
         self._election = Election(config, self._timeouts, rng, highest_seen=recovered.promised, now=now)
-        self._election.set_startup_timer(now)
+        self._election.set_first_election_timer(now)
         self._proposer = Proposer(
             config,
             timeouts=self._timeouts,
@@ -139,7 +140,7 @@ class Paxos:
         return self._propose(Payload(value), now)
 
     def propose_configuration(self, configuration: Configuration, now: float) -> ProposalId:
-        """Propose a configuration, effective `reconfig_delay_slots` later. Returns and raises like `propose`."""
+        """Like `propose`, but for a configuration, which takes effect `reconfig_delay_slots` after its own slot."""
         return self._propose(configuration, now)
 
     def pad_with_noops(self, now: float) -> None:
@@ -162,7 +163,7 @@ class Paxos:
         return self._proposer.confirm_leadership()
 
     def announce_decided(self, now: float) -> None:
-        """Send `decided_end` to the followers with the next effects instead of after `config.announce_delay_s`."""
+        """Send `decided_end` to the followers in the next `take_effects`, without the usual short delay."""
         self._advance_clock(now)
         self._proposer.announce_decided(self._now)
 
@@ -259,7 +260,7 @@ class Paxos:
 
     @property
     def ballot(self) -> Ballot:
-        """The leader's ballot or, without a leader, that of the latest leader or candidate."""
+        """The leader's ballot. If no leader is known, this is the ballot of the latest leader or candidate."""
         return self._election.ballot
 
     @property
@@ -411,7 +412,7 @@ class Paxos:
         # No pre-vote started, because this node is not a voter. It may have been promoted in a slot that it has not
         # learned yet, so it asks a peer for newer slots.
         self._election.reset_timer(self._now)
-        source = self._catch_up.next_probe_target(self._catch_up_peers)
+        source = self._catch_up.next_peer_to_poll(self._catch_up_peers)
         if source is not None:
             self._outbox.send(source, CatchUp(self._learner.learned_end))
 
@@ -425,6 +426,7 @@ class Paxos:
 
     def _on_catch_up(self, sender: AcceptorId, message: CatchUp) -> None:
         response = self._learner.serve_catch_up(sender, message)
+        # Slots that are no longer cached in memory must be read from the log by the driver.
         if isinstance(response, LogRead):
             self._log_reads.append(response)
         else:
@@ -438,7 +440,7 @@ class Paxos:
     @property
     def _catch_up_peers(self) -> tuple[AcceptorId, ...]:
         """The other members, plus the leader if it joined in a configuration that this node has not learned yet."""
-        members = self._learner.configurations.active_members(self._learner.decided_end)
+        members = self._learner.configurations.members_of_undecided_slots(self._learner.decided_end)
         peers = tuple(member for member in members if member != self._acceptor_id)
         leader = self._election.leader
         if leader is None or leader == self._acceptor_id or leader in peers:

@@ -83,7 +83,7 @@ class Election:
 
     # Election timer
 
-    def set_startup_timer(self, now: float) -> None:
+    def set_first_election_timer(self, now: float) -> None:
         """Wait just long enough for a heartbeat. If it is late, pre-vote still protects the existing leader."""
         self.deadline = now + self._config.heartbeat_s * self._rng.uniform(1.5, 3.0)
 

@@ -4,7 +4,8 @@ Every node runs this code. A leader's own Prepare and Accept messages are handle
 
 `Learner` is the Paxos role that tracks decided slots on every node, not etcd's non-voting member. By granting a *read
 lease*, a follower undertakes to ignore other candidates for a while. A *joint quorum* is a majority of each
-configuration (member list) that applies to an undecided slot.
+configuration (member list) that applies to an undecided slot. `decided_end` is a node's first undecided slot, and
+`first_slot` is the oldest slot that its log still holds.
 """
 
 from kvstore.paxos.acceptor import Acceptor
@@ -61,7 +62,10 @@ class Follower:
     # Voting
 
     def on_prepare(self, sender: AcceptorId, message: Prepare, now: float) -> None:
-        """Run phase 1b: promise the ballot and report one page of accepted values, or reply with a Nack."""
+        """Run phase 1b: promise the ballot and report one page of accepted values, or reply with a Nack.
+
+        In a leadership transfer, `transferred_from` is the ballot of the old leader, which has given up its read lease.
+        """
         if message.ballot < self._acceptor.promised:
             self._outbox.send(sender, Nack(self._acceptor.promised))
             return
@@ -132,10 +136,12 @@ class Follower:
         lease_s = self._learner.configurations.read_lease_s(decided_end)
         if lease_s and not self._read_leases.grant(message.ballot, now=now, until=now + lease_s):
             lease_s = 0.0
+        # The reply reports this node's epoch, the number of the newest configuration in effect on its disk, and the
+        # newest protocol version that it supports.
         epoch, version = self._learner.durable_epoch, self._config.version
         if self._read_leases.blocks_candidate(transferred_from=None, now=now, ballot=message.ballot):
-            # The leader promotes a non-voter only if it reports the current configuration's number (epoch). Report
-            # none: writes would stall if this node became a voter while it ignores the leader's Prepare.
+            # The leader promotes a non-voter only if it reports the current epoch. Report 0 instead, because
+            # writes would stall if this node became a voter while it ignores the leader's Prepare.
             epoch = 0
         reply = HeartbeatReply(
             message.ballot, message.heartbeat_number, message.sent_at, decided_end, lease_s, epoch, version
@@ -148,6 +154,7 @@ class Follower:
 
     def _learn_decided_end(self, source: AcceptorId, ballot: Ballot, end: Slot) -> None:
         self._catch_up.record_peer_progress(source, end)
+        # Only values accepted in the leader's ballot or a higher one are certain to be chosen; others must be fetched.
         self._learner.decide_below(end, ballot=ballot)
 
     # Pre-vote (Raft thesis, §9.6)
@@ -204,7 +211,7 @@ class Follower:
         """Run phase 1a in a ballot higher than any seen so far.
 
         The local acceptor promises first, and Prepare is sent only once that promise is durable. A restarted node
-        therefore never reuses a ballot (the Unique ballots invariant).
+        therefore never reuses a ballot.
         """
         self._election.end_pre_vote()
         if self._read_leases.blocks_candidate(transferred_from=transferred_from, now=now):
@@ -218,10 +225,10 @@ class Follower:
 
     @property
     def _is_voter(self) -> bool:
-        voters = self._learner.configurations.active_voters(self._learner.decided_end)
+        voters = self._learner.configurations.voters_of_undecided_slots(self._learner.decided_end)
         return self._acceptor_id in voters
 
     @property
     def _other_voters(self) -> tuple[AcceptorId, ...]:
-        voters = self._learner.configurations.active_voters(self._learner.decided_end)
+        voters = self._learner.configurations.voters_of_undecided_slots(self._learner.decided_end)
         return tuple(voter for voter in voters if voter != self._acceptor_id)

@@ -288,7 +288,7 @@ class Proposer:
         heartbeat = Heartbeat(
             leader_state.ballot, decided_end, leader_state.heartbeat_number, now, self._timeouts.round_trip_timeout_s
         )
-        for member in self._configurations.active_members(decided_end):
+        for member in self._configurations.members_of_undecided_slots(decided_end):
             if member != self._acceptor_id:
                 self._outbox.send(member, heartbeat)
         leader_state.heartbeat_at = now + self._config.heartbeat_s

@@ -145,7 +145,7 @@ class CorruptionCheck:
                 self.recheck_at = -inf
         digest = StateDigest(end, self._store.state_hash, HASH_VERSION, Slot(self._store.state_hash_start_slot))
         self._digests.add_local(digest, configurations.at(end).voters)
-        for member in configurations.active_members(end):
+        for member in configurations.members_of_undecided_slots(end):
             if member != self._acceptor_id:
                 self._send(member, digest)
         self._evaluate()

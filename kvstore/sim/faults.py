@@ -189,13 +189,13 @@ def draw_plan(
     end_s: float,
     election_timeout_s: float,
     clock_drift: float = 0.0,
-    mean_fault_counts: tuple[int, ...] = (12, 20, 30, 45),
+    mean_fault_count_choices: tuple[int, ...] = (12, 20, 30, 45),
 ) -> tuple[Fault, ...]:
     """Draw faults for the first `end_s` seconds, with durations scaled to the election timeout.
 
     Each plan uses a random subset of `kinds`, because some faults mask others (swarm testing). A nonzero `clock_drift`
     bounds the relative difference between two clocks' rates. The mean number of faults is drawn from
-    `mean_fault_counts`.
+    `mean_fault_count_choices`.
 
     Returns:
         The faults, or none if `kinds` is empty.
@@ -204,7 +204,7 @@ def draw_plan(
         return ()
     enabled_kinds = [kind for kind in kinds if rng.random() < rng.choice((0.3, 0.6, 0.9))] or [rng.choice(kinds)]
     weights = [_WEIGHTS.get(kind, 1.0) for kind in enabled_kinds]
-    gap_s = end_s / rng.choice(mean_fault_counts)
+    gap_s = end_s / rng.choice(mean_fault_count_choices)
     length_s = election_timeout_s * rng.choice((0.3, 1.0, 2.0))
     plan: list[Fault] = []
     at = election_timeout_s * rng.uniform(0.2, 1.0)

@@ -1,6 +1,7 @@
 """Draws the cluster, the workload and the fault plan of a randomized run from its seed.
 
-The seeds saved for the mutation tests depend on the order of the draws and on the labels of the random generators.
+The mutation tests save seeds that expose deliberately planted bugs. Changing the order of the draws, or a label passed
+to `seeded_rng`, changes what those seeds do.
 
 Some runs use read leases, which let the leader read without asking a quorum. Their safety depends on clocks, so in
 these runs clocks never jump, and drift as far as the configured bound allows.
@@ -99,7 +100,7 @@ class SimulationConfig:
             end_s=safety_phase_s,
             election_timeout_s=world.election_timeout_s,
             clock_drift=world.clock_drift,
-            mean_fault_counts=(5, 8, 14) if membership_profile else (12, 20, 30, 45),
+            mean_fault_count_choices=(5, 8, 14) if membership_profile else (12, 20, 30, 45),
         )
         # A node that does not block on log writes can apply slots that a crash then drops from its log. Runs with such
         # nodes always heal the whole cluster.
@@ -148,6 +149,7 @@ def _draw_features(seed: int, world: WorldConfig, *, allow_read_leases: bool) ->
 
 def _draw_world(rng: Random, nodes: int, *, changes_members: bool, membership_profile: bool) -> WorldConfig:
     election_timeout_s = rng.choice((0.3, 0.5, 1.0))
+    # A membership change takes effect this many slots after the one in which it is decided.
     reconfig_delay_slots = rng.choice((2, 2, 3, 4) if membership_profile else (2, 4, 16, 64))
     world = WorldConfig(
         nodes=nodes,
@@ -156,14 +158,14 @@ def _draw_world(rng: Random, nodes: int, *, changes_members: bool, membership_pr
         election_timeout_s=election_timeout_s,
         reconfig_delay_slots=reconfig_delay_slots,
         inflight_slots_max=rng.randint(1, reconfig_delay_slots),
-        page_entries_max=rng.choice((1, 2, 256)),
+        page_entries_max=rng.choice((1, 2, 256)),  # log entries per Promise or catch-up message
         cached_slots_max=rng.choice((1, 4, 16, 64)),
         pending_requests_max=rng.choice((2, 8, 16384)),
         batch_requests_max=rng.choice((1, 4, 512)),
         latency_s=rng.choice((0.0003, 0.001, 0.003)),
         log_write_s=rng.choice((0.0005, 0.002, 0.005)),
         blocks_on_log_writes=rng.random() < 0.6,
-        state_checkpoint_chance=rng.choice((0.01, 0.1)),
+        state_checkpoint_chance=rng.choice((0.01, 0.1)),  # the chance that SQLite syncs after a transaction
         # Either far longer than a run, or short enough for idle clients' deduplication sessions to expire.
         session_ttl_s=rng.choice((600.0, 600.0, 4 * election_timeout_s)),
         limits=StateLimits(

@@ -1,7 +1,10 @@
 """A simulated cluster: nodes, network, disks, clients and invariant checkers on one scheduler.
 
-A world injects no faults by itself. Scenarios call methods such as `crash` and `partition`, and `simulation` applies a
-random fault plan.
+A world injects no faults by itself. Scenarios call methods such as `crash` and `partition`, and the `simulation`
+module applies a random fault plan.
+
+A *configuration* is a member list, numbered by its *epoch*. It lists *acceptor ids*: a node id plus a count of the
+replacements of that node's disk. A *machine* is a simulated host, which can run different acceptors over time.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -61,6 +64,7 @@ class WorldConfig:
             no such bound: clocks are exact unless a fault changes them.
         clock_drift_max: The drift that the nodes are configured to tolerate.
         state_checkpoint_chance: Probability that SQLite syncs the state database after a transaction.
+        log_slots_max: Number of decided slots that a node keeps in its log when it truncates it.
         session_ttl_s: How long the store remembers an idle client, to deduplicate its retries.
         compaction_retention_s: MVCC compaction retention; None keeps all history.
     """
@@ -250,7 +254,10 @@ class World:
     def join(
         self, machine_id: int, *, node_id: int | None = None, is_learner: bool = False, replace: bool = False
     ) -> None:
-        """Erase a machine and start a node on it with `--join`. By default the node id is the machine's id."""
+        """Erase a machine and start a node on it with `--join`. By default the node id is the machine's id.
+
+        The node contacts the running nodes (its `seeds`). With `replace`, it takes the place of the member with its id.
+        """
         machine = self.machines[machine_id]
         with self.errors_as_invariant_violations():
             options = JoinOptions(seeds=tuple(self.up_nodes), is_learner=is_learner, replace=replace)
@@ -368,7 +375,7 @@ class World:
             if machine.state is ProcessState.STARTING:
                 remaining.append(f"node {machine_id} is starting")
             elif member is None:
-                # A removed node can find out only if it still knows the address of a member.
+                # A removed node can find out only if its process (`incarnation`) knows the address of a member.
                 if machine.is_up and any(peer in members for peer in machine.incarnation.peer_machines.values()):
                     remaining.append(f"node {machine_id} has not exited")
             elif member != machine.acceptor_id or member in self.consensus_checker.identity.acceptors_with_lost_log:
@@ -391,6 +398,7 @@ class World:
 
     def caught_up(self, nodes: Iterable[MachineId]) -> bool:
         """Return whether all `nodes` are running and have applied every slot that a quorum has accepted."""
+        # A quorum has accepted the slots below `chosen_end`. Some node knows this of the slots below `decided_end`.
         end = self.consensus_checker.chosen_end
         return end == self.consensus_checker.decided_end and all(
             self.machines[machine_id].state is ProcessState.RUNNING
@@ -401,7 +409,7 @@ class World:
     # Checks
 
     def check_histories(self) -> None:
-        """Run the end-of-run checks of linearizability, watches, locks and the key indexes."""
+        """Run the end-of-run checks of linearizability, watches, locks and each store's in-memory index of keys."""
         with self.errors_as_invariant_violations():
             checker = PostRunChecker(self.invariant_tracker, self.consensus_checker, self.state_checker)
             checker.check_history(self.recorder.history())
@@ -450,8 +458,8 @@ def _node_settings(config: WorldConfig) -> NodeSettings:
         ),
         replica=ReplicaConfig(
             acceptor_id=placeholder_id,
-            incarnation=1,  # This is replaced at start-up too.
-            retry_s=3 * config.heartbeat_s,
+            incarnation=1,  # This counts the node's starts, and is replaced at start-up too.
+            retry_s=3 * config.heartbeat_s,  # the wait before a request to the leader is repeated
             session_ttl_s=config.session_ttl_s,
             pending_requests_max=config.pending_requests_max,
             batch_requests_max=config.batch_requests_max,

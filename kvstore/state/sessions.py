@@ -5,11 +5,13 @@ These are unrelated to etcd's lease-based sessions. A client opens a session and
 section 6.3 of Ongaro's Raft dissertation.
 
 A session caches only the responses above the sequence number `evicted_through`. That number rises when the client
-acknowledges responses and when the cache exceeds its count or size limit. A request at or below it is rejected with an
-unknown outcome. A request above it without a cached response is new. Sessions are evicted in LRU order at
-`StateLimits.sessions_max`, and expired by a command from the leader. These decisions are made after each command and
-never depend on encoded sizes, so replicas agree however they group slots into SQLite transactions. Only the deletion of
-rows waits for `flush`. The limits count a response's *logical size*: its keys and values plus a fixed amount per item.
+acknowledges responses and when the cache exceeds its count or size limit. A request at or below it is rejected, and its
+client cannot tell whether it was applied. A request above it without a cached response is new.
+
+Sessions are evicted in LRU order at `StateLimits.sessions_max`, and expired by a command from the leader. These
+decisions are made after each command and never depend on encoded sizes, so replicas agree however they group slots into
+SQLite transactions. Only the deletion of rows waits for `flush`. The limits count a response's *logical size*: its keys
+and values plus a fixed amount per item.
 
 The response to a put without `prev_kv` is just a revision. Such responses are packed into one column of the session's
 row, because a row each would cost more than the put itself.
@@ -69,7 +71,7 @@ _DROP_SESSION = "DELETE FROM sessions WHERE id = ?"
 @dataclass(slots=True)
 class _Session:
     id: int
-    last_slot: int
+    last_slot: int  # the slot in which the session was last used
     highest_sequence: int = 0
     evicted_through: int = 0
     puts: PutRevisions = field(default_factory=PutRevisions)
@@ -179,8 +181,8 @@ class Sessions:
             return response
         index = bisect_left(session.sizes, (sequence,))
         if index < len(session.sizes) and session.sizes[index][0] == sequence:
-            # A new command's response is measured before the command runs, but a cached one is only counted here.
-            # This raises `ResponseDropped` if the retries in this slot have fetched too many bytes from the cache.
+            # The budget limits the response bytes of one slot. It measures a new command's response in advance, but
+            # not a cached one. This call raises `ResponseDropped` if the slot's retries have fetched too many bytes.
             self._budget.count_unmeasured_response(session.sizes[index][1])
         if (columns := self._unflushed.get((session_id, sequence))) is not None:
             kind, number, _, body = columns
@@ -206,6 +208,7 @@ class Sessions:
         if type(result) is PutResponse and not result.HasField("prev_kv"):
             session.puts.add(sequence, result.header.revision)
         elif isinstance(result, EncodedTxnResponse):
+            # This is the already serialized response of a transaction that ran only puts; `puts` is their number.
             size = result.puts * ITEM_OVERHEAD_BYTES
             self._unflushed[session_id, sequence] = (MESSAGE_KINDS[TxnResponse], result.revision, size, result.encoded)
         else:
@@ -217,7 +220,8 @@ class Sessions:
             session.cached_bytes += size
         self._on_responses_cached(session, sequence, 1)
         if size:
-            # `enforced` is false for log entries from releases that had no cache limit across all sessions.
+            # Responses of up to `SMALL_COMMAND_BYTES` are exempt from the cache limit across all sessions.
+            # `enforced` is false for log entries that were written by releases without that limit.
             if size > SMALL_COMMAND_BYTES and self._budget.enforced:
                 self._evict_large_responses()
             self._unflushed_bytes += size
@@ -255,7 +259,7 @@ class Sessions:
             session.cached_bytes -= session.sizes.pop(0)[1]
 
     def _on_responses_cached(self, session: _Session, sequence: int, count: int) -> None:
-        self._hash.add_responses(session.id, sequence, count)
+        self._hash.add_cached_responses(session.id, sequence, count)
         newest = sequence + count - 1
         if newest > session.highest_sequence:
             session.highest_sequence = newest

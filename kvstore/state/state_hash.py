@@ -99,7 +99,7 @@ class StateHash:
         """Add the lease ids of the puts in the next call of `add_puts`."""
         self.add_event("leases attached", struct.pack(f"<{len(leases)}q", *leases))
 
-    def add_responses(self, session: int, sequence: int, count: int) -> None:
+    def add_cached_responses(self, session: int, sequence: int, count: int) -> None:
         """Record that the responses to a client's `count` requests from `sequence` on were cached for retries."""
         self._parts.append(_RESPONSES.pack(_RESPONSES_TAG, session, sequence, count))
 

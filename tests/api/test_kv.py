@@ -62,7 +62,7 @@ async def test_physical_compaction_sleeps_while_a_read_needs_the_old_rows(replic
     kv, store = KvService(replica), replica.store
     for _ in range(3):
         await kv.put(put(b"a"), Context())
-    pin = store.pin(2)
+    pin = store.pin(2)  # Like a running read, this keeps the rows of revision 2 for as long as it is referenced.
 
     with patch.object(store, "collect_garbage", wraps=store.collect_garbage) as collect:
         compaction = asyncio.create_task(kv.compact(CompactionRequest(revision=4, physical=True), Context()))
@@ -219,10 +219,12 @@ def test_only_the_first_value_of_hasleader_counts(metadata):
 
 
 @pytest.mark.parametrize(("method", "request_"), [*SAMPLE_CALLS, ("txn", txn(success=[put(b"a")]))])
-@pytest.mark.parametrize(("server_s", "client_s"), [(0.01, 3600), (3600, 0.01)])
-async def test_request_ends_at_shorter_timeout(method, request_, server_s, client_s, replica):
+@pytest.mark.parametrize(("server_timeout_s", "client_timeout_s"), [(0.01, 3600), (3600, 0.01)])
+async def test_request_ends_at_shorter_timeout(method, request_, server_timeout_s, client_timeout_s, replica):
     replica.lose_quorum()
-    call = getattr(KvService(replica, request_timeout_s=server_s), method)(request_, Context(timeout_s=client_s))
+    call = getattr(KvService(replica, request_timeout_s=server_timeout_s), method)(
+        request_, Context(timeout_s=client_timeout_s)
+    )
 
     assert await api_error(call) == (Code.UNAVAILABLE, "etcdserver: request timed out")
     assert replica.blocked_calls == 0
@@ -232,6 +234,7 @@ async def test_raised_transaction_limit_waits_for_all_members_to_be_upgraded():
     """A raised `--max-txn-ops` reaches the replicas in a field of the log entry, which older releases do not know."""
     replica, request = FakeReplica(), txn(success=[put(b"%d" % number) for number in range(200)])
     replica.limits = NodeLimits(txn_operations_max=200)
+    # The member list carries the cluster version, which says which features all members support.
     replica.members = replace(replica.members, version=CLUSTER_VERSION_WITH_OPTIONAL_ENTRY_FIELDS - 1)
     assert "too many operations" in (await api_error(KvService(replica).txn(request, Context())))[1]
     replica.members = replace(replica.members, version=CLUSTER_VERSION_WITH_OPTIONAL_ENTRY_FIELDS)

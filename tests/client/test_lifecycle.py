@@ -1,4 +1,8 @@
-"""Sharing a client between threads and tasks, and its behaviour on close, cancellation, signals and exit."""
+"""Sharing a client between threads and tasks, and its behaviour on close, cancellation, signals and exit.
+
+By default a client sends its calls in batches on one gRPC stream. `stream_server` is a fake node that serves only that
+stream. The `server` fixture is the real API on a fake replica, and runs on the event loop of the `loop` fixture.
+"""
 
 import asyncio
 import subprocess
@@ -275,7 +279,7 @@ def test_process_exits_with_an_unclosed_client(server, program):
 def test_garbage_collection_closes_the_client(server):
     client = Client(server.endpoint)
     client.put("a", "1")
-    background_loop = client._bridge._loop
+    background_loop = client._bridge._loop  # the event loop on which the blocking client does its I/O
     del client
     block_until(background_loop.is_closed)
 

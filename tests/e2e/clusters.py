@@ -23,9 +23,9 @@ from tests.waiting import WAIT_S, block_until
 
 KV_SERVER = (sys.executable, "-m", "kvstore.cli.server")
 LONG_ELECTION_TIMEOUT = ("--election-timeout-ms", "5000")  # no spurious elections on a busy machine
-# Keeps the whole Paxos log.
+# These flags keep the whole Paxos log.
 UNLIMITED_LOG_RETENTION = ("--log-retention-slots", "1000000000", "--log-retention-mib", "1000000")
-# Keeps so little of the Paxos log that a lagging node soon needs a snapshot.
+# These keep so little of the Paxos log that a lagging node soon needs a snapshot.
 SHORT_LOG_RETENTION = ("--log-retention-slots", "100", "--log-retention-mib", "1")
 PROMOTED_TO_VOTER = "promoted to voter"  # logged by a node that has joined or rejoined, once it votes
 TEST_KEY_COUNT = 50
@@ -203,7 +203,10 @@ def restart_to_drop_send_queues(cluster: LocalCluster) -> None:
 
 
 def kill_followers_and_truncate_log(cluster: LocalCluster, *, last_value: int, count: int = 1) -> list[int]:
-    """Kill followers of a `SHORT_LOG_RETENTION` cluster, write until they need a snapshot, and return their ids."""
+    """Kill followers of a `SHORT_LOG_RETENTION` cluster, write until they need a snapshot, and return their ids.
+
+    The test keys end up set to `last_value`.
+    """
     set_test_keys_to(cluster, 0)
     lagging = followers_of(cluster)[:count]
     for node_id in lagging:

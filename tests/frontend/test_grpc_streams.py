@@ -107,7 +107,7 @@ async def test_stream_ends_at_deadline():
 
 
 async def test_window_update_after_deadline_keeps_connection():
-    """The update drains responses that were queued by a handler that has since ended."""
+    """The WINDOW_UPDATE lets the server send responses that were queued by a handler that has since ended."""
     request = RangeRequest(key=bytes(100), limit=5000).SerializeToString()
     message = b"\0" + len(request).to_bytes(4, "big") + request  # the zero byte means "not compressed"
     async with serve(extra_methods=(Echo().method,)) as server:

@@ -58,6 +58,7 @@ async def run_bootstrap(bootstrap: ClusterBootstrap, *, persist: bool = True) ->
 async def test_bootstrap_waits_for_the_last_peer(addresses) -> None:
     async with serve_hello(ONE, addresses) as one, serve_hello(TWO, addresses) as two:
         first, second = (asyncio.create_task(run_bootstrap(each)) for each in (one, two))
+        # Wait until the next `Hello` of each node would list the storage ids of both.
         await until(lambda: [len(each.make_query().request.known_storage_ids) for each in (one, two)] == [2, 2])
         assert not first.done()
         assert not second.done()

@@ -101,7 +101,7 @@ MUTANTS: Final = (
         Edit(
             LeaderState.__init__,
             "dict.fromkeys(phase_one.promised_by, now)",
-            "dict.fromkeys(configurations.active_voters(decided_end), now)",
+            "dict.fromkeys(configurations.voters_of_undecided_slots(decided_end), now)",
         ),
     ),
     Mutant(

@@ -305,14 +305,14 @@ class Cluster:
                 return
         raise AssertionError(f"still busy after {steps_max} steps: {self.network[:5]}")
 
-    def run(self, seconds: float, *, step_min_s: float = 0.001) -> None:
+    def run(self, seconds: float, *, time_step_min_s: float = 0.001) -> None:
         """Run for `seconds` with zero network and disk latency."""
         end = self.now + seconds
         self.run_until_idle()
         while self.now < end:
             deadlines = [self.time_when_clock_reads(n, self.paxos(n).next_deadline()) for n in self.up]
             soonest = min(deadlines, default=end)
-            self.pass_time(min(max(soonest - self.now, step_min_s), max(end - self.now, 0.0) + _ROUNDING_MARGIN_S))
+            self.pass_time(min(max(soonest - self.now, time_step_min_s), max(end - self.now, 0.0) + _ROUNDING_MARGIN_S))
             self.run_until_idle()
 
     def run_until(self, condition: Callable[[], bool], *, within_s: float) -> float:

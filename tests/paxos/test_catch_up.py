@@ -210,8 +210,8 @@ def test_source_changes_only_for_higher_decided_end() -> None:
 def test_probes_are_round_robin() -> None:
     """A probe is a catch-up request sent although no slots are known to be missing."""
     scheduler = lagging_scheduler(peers_decided_end=0)
-    assert {scheduler.next_probe_target(PEERS) for _ in range(3)} == set(PEERS)
-    assert scheduler.next_probe_target(()) is None
+    assert {scheduler.next_peer_to_poll(PEERS) for _ in range(3)} == set(PEERS)
+    assert scheduler.next_peer_to_poll(()) is None
 
 
 def test_lagging_leader_learns_the_slots_that_a_promise_reports_as_decided() -> None:

@@ -395,7 +395,7 @@ def make_election(seed: int = 1, timeouts: AdaptiveTimeouts | None = None) -> El
 def test_timer_ranges(seed: int) -> None:
     election = make_election(seed)
     assert 1.0 <= election.deadline <= 2.0
-    election.set_startup_timer(10.0)
+    election.set_first_election_timer(10.0)
     assert 10.15 <= election.deadline <= 10.3
     election.back_off(10.0)
     assert 10.1 <= election.deadline <= 10.6

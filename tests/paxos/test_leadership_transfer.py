@@ -1,7 +1,7 @@
 """Leadership transfer (Raft thesis, §3.10).
 
 A `SingleNode` is one Paxos instance whose peers, disk and clock the test drives. Its methods return what the node
-outputs in response.
+outputs in response. `start_cluster` returns three nodes, of which node 1 is the leader.
 """
 
 import pytest
@@ -39,7 +39,7 @@ def test_transfer_does_not_wait_for_election_timeout(target: int) -> None:
 
 def test_leader_steps_down_when_transfer_times_out() -> None:
     cluster = start_cluster()
-    cluster.block(1, 3)
+    cluster.block(1, 3)  # cuts the link to the target
     cluster.transfer_leadership(1, target=3)
     cluster.run_until(lambda: cluster.paxos(1).status().role is Role.FOLLOWER, within_s=ELECTION_TIMEOUT_S + 0.1)
     cluster.heal()

@@ -86,8 +86,8 @@ def test_joint_quorum_covers_all_active_configurations() -> None:
     assert not schedule.is_joint_quorum(slot(5), [node(1), node(2)])
     assert schedule.is_joint_quorum(slot(6), [node(4), node(5)])
     assert schedule.is_joint_quorum(slot(5), [node(2), node(3), node(4)])
-    assert schedule.active_members(slot(5)) == (1, 2, 3, 4, 5)
-    assert schedule.active_members(slot(6)) == (3, 4, 5)
+    assert schedule.members_of_undecided_slots(slot(5)) == (1, 2, 3, 4, 5)
+    assert schedule.members_of_undecided_slots(slot(6)) == (3, 4, 5)
 
 
 def test_reached_by_quorum_is_the_highest_value_that_a_joint_quorum_has_reached() -> None:

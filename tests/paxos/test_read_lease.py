@@ -86,7 +86,7 @@ def run_until_failover(cluster: Cluster, *, within_s: float = BEFORE_STEP_DOWN_S
     start = cluster.now
     while not (successors := [n for n in cluster.leaders() if n != 1 and cluster.paxos(n).proposal_capacity]):
         assert cluster.now - start < within_s, "no new leader was elected"
-        cluster.run(0.001, step_min_s=0.0001)
+        cluster.run(0.001, time_step_min_s=0.0001)
     (successor,) = successors
     cluster.propose(successor, b"elsewhere")
     cluster.run_until_idle()
@@ -141,6 +141,7 @@ def test_lease_needs_quorum_of_grants() -> None:
 
 
 def test_lease_read_covers_recovered_values() -> None:
+    """The new leader finds a value in phase 1 that node 2 accepted from the old one. Its reads must see that value."""
     cluster = leased_cluster()
     cluster.isolate(3)
     cluster.propose(1, b"found")
@@ -213,7 +214,7 @@ def test_grantor_does_not_campaign_during_lease() -> None:
     start = cluster.now
     report_leader_down(cluster, 2)
     while cluster.now - start < LEASE_S - 0.002:
-        cluster.run(0.002, step_min_s=0.0001)
+        cluster.run(0.002, time_step_min_s=0.0001)
         assert cluster.paxos(2).status().role is Role.FOLLOWER
     run_until_failover(cluster)
     assert not reads_locally(cluster, 1)
@@ -266,13 +267,15 @@ def test_transfer_gives_up_lease() -> None:
 
 
 def test_only_holder_can_release_lease() -> None:
+    """A Prepare overrides a lease only if `transferred_from`, the ballot that handed over leadership, holds it."""
     cluster = leased_cluster()
     ballot = cluster.paxos(1).status().ballot
     for transferred_from in (None, Ballot(ballot.round, AcceptorId(3)), Ballot(ballot.round + 1, AcceptorId(1))):
         prepare = Prepare(Ballot(ballot.round + 1, AcceptorId(3)), Slot(0), transferred_from)
         assert replies_to(cluster, prepare) == []
         assert cluster.paxos(2).promised == ballot
-    cluster.checker.on_send(AcceptorId(1), Transfer(ballot))  # the transfer that the forged Prepare refers to
+    # Tell the checker that node 1 sent the Transfer to which the forged Prepare refers.
+    cluster.checker.on_send(AcceptorId(1), Transfer(ballot))
     prepare = Prepare(Ballot(ballot.round + 1, AcceptorId(3)), Slot(0), ballot)
     assert [type(reply) for reply in replies_to(cluster, prepare)] == [Promise]
 
@@ -319,7 +322,7 @@ def test_restarted_acceptor_waits_one_lease(crash_after_s: float) -> None:
     start = cluster.now
     report_leader_down(cluster, 3)
     while cluster.now - start < LEASE_S - 0.002:
-        cluster.run(0.002, step_min_s=0.0001)
+        cluster.run(0.002, time_step_min_s=0.0001)
         assert cluster.leaders() == [AcceptorId(1)]
     run_until_failover(cluster, within_s=2.0 if not crash_after_s else BEFORE_STEP_DOWN_S)
     assert not reads_locally(cluster, 1)
@@ -453,7 +456,8 @@ def test_lease_blocks_prepare_even_after_accept_in_same_ballot() -> None:
     cluster = leased_cluster()
     newer = Ballot(cluster.paxos(1).status().ballot.round + 1, AcceptorId(3))
     accept = make_accept(newer, Slot(0), Payload(b"theirs"))
-    cluster.checker.proposals[accept.slot, newer] = accept.value  # forged: node 3 never ran phase 1
+    # Node 3 never proposed this value, so the checker must be told about the forged Accept.
+    cluster.checker.proposals[accept.slot, newer] = accept.value
     assert replies_to(cluster, accept) == [Accepted(newer, start=Slot(0), end=Slot(1))]
     assert cluster.paxos(2).status().promised == newer
     assert replies_to(cluster, Prepare(newer, Slot(0))) == []
@@ -471,7 +475,7 @@ def test_leader_elected_by_old_voters_waits_for_lease_of_new_voters() -> None:
             epoch=2, voters=(AcceptorId(1), AcceptorId(4), AcceptorId(5)), read_lease_ms=round(LEASE_S * 1000)
         ),
     )
-    cluster.propose(1, b"the last that 2 accepts")
+    cluster.propose(1, b"the last value that node 2 accepts")
     cluster.run_until_idle()
     cluster.isolate(2)
     cluster.unblock(2, 3)

@@ -2,6 +2,9 @@
 
 A read is *allowed* once the local state is recent enough to serve it. `allowed_reads` maps its request id to the node's
 `applied_end` (its first unapplied slot) at that moment.
+
+`cluster.run_iteration` runs one pass of a node's main loop. Packets that match `cluster.hold_if` wait in `cluster.held`
+instead of being delivered. `RETRY_S` is how long a follower waits before it repeats a ReadIndex request.
 """
 
 import pytest
@@ -213,6 +216,7 @@ def test_cancelled_read_is_never_allowed() -> None:
     request = reads.start_request(now=1.0)
     reads.cancel(in_flight)
     reads.on_reply(request, confirmed=True, index=Slot(5))
+    # The argument is the node's `applied_end`, which must reach the read index.
     assert reads.take_ready_to_serve(Slot(4)) == []
     assert reads.take_ready_to_serve(Slot(5)) == [survivor]
     reads.cancel(survivor)
@@ -231,7 +235,7 @@ def test_retried_reads_precede_newer_ones() -> None:
     assert reads.next_retry(timeout_s=0.3) == float("inf")
     reads.on_reply(request, confirmed=True, index=Slot(0))
     assert reads.take_ready_to_serve(Slot(9)) == [], "a reply to a request that has timed out is ignored"
-    reads.add_remote(RemoteReader(NodeId(2), message_id=7))
+    reads.add_remote(RemoteReader(NodeId(2), message_id=7))  # queues a ReadIndex request from node 2
     group = reads.take_all_queued()
     assert group.request_ids == [*older, newer]
     assert group.remote == [RemoteReader(NodeId(2), message_id=7)]

@@ -37,7 +37,7 @@ def test_expiry_deletes_all_keys_in_one_revision() -> None:
     assert world.run_until(lambda: world.caught_up(world.machine_ids), within_s=1.0)
     assert all(machine.store.revision == revision + 1 for machine in world.machines.values())
     assert read(world, leader, b"a") is read(world, leader, b"b") is None
-    world.check_histories()
+    world.check_histories()  # checks what the clients observed, including linearizability
 
 
 def test_fast_leader_clock_does_not_expire_lease_early() -> None:
@@ -95,6 +95,7 @@ def test_waiter_key_survives_node_crash_until_lease_expires() -> None:
     world.crash(follower)
     assert world.run_until(lambda: bool(waiting), within_s=0.1)
     assert isinstance(waiting[0], Unknown)  # the client cannot tell whether its request was applied
+    # As in etcd, each waiter has an empty-valued key named after the lock and its lease id.
     assert read(world, leader, LOCK_NAME + b"/%x" % SHORT_LEASE) == b""
     wait_for_expiry(world)
     assert read(world, leader, LOCK_NAME + b"/%x" % SHORT_LEASE) is None

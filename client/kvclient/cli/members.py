@@ -8,7 +8,7 @@ from kvclient.cli import render
 from kvclient.cli.common import Settings
 
 _ID: Final = click.IntRange(1, 2**64 - 1)
-_NEW_ID: Final = click.IntRange(1, 2**31 - 1)  # only etcd assigns higher ids
+_NEW_ID: Final = click.IntRange(1, 2**31 - 1)  # kvstore ids fit in 31 bits; those of a real etcd cluster need 64
 _member_id_argument = click.argument("member_id", type=_ID, metavar="ID")
 
 

@@ -81,9 +81,9 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             ConnectionResetError: If the other side disconnects without giving a reason.
         """
         if is_server := server_name is None:
-            await self._wait_for_records(is_server=True)  # a silent connection costs no TLS state
-        files = self._credentials.current
-        context = files.server_context if is_server else files.client_context
+            await self._wait_for_records(is_server=True)  # allocate no TLS state until the client sends something
+        loaded = self._credentials.current  # replaced whenever the certificate files are reloaded
+        context = loaded.server_context if is_server else loaded.client_context
         self._ssl = context.wrap_bio(self._incoming, self._outgoing, is_server, server_name)
         while True:
             async with pace():
@@ -285,7 +285,10 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
 
 
 def _encode_refusal(reason: str, *, is_http2: bool) -> bytes:
-    """Encode the reason for refusing a connection. With no SETTINGS before the GOAWAY, gRPC clients back off."""
+    """Return a reply that gives the reason for refusing a connection.
+
+    For HTTP/2 this is a GOAWAY frame without the usual SETTINGS frame, so that gRPC clients back off before they retry.
+    """
     text = reason.encode()[:1000]
     if is_http2:
         last_stream_id = bytes(4)  # zero: no request was processed

@@ -28,7 +28,10 @@ _UNCOUNTED_INVARIANT: Final = "Assertions"
 
 @dataclass(frozen=True, slots=True)
 class _Job:
-    """The options of one simulation. `fault_ids` selects the faults to inject, and None selects all of them."""
+    """The options of one simulation. `fault_ids` selects the faults to inject, and None selects all of them.
+
+    `nodes` lists the cluster sizes from which the seed picks one, and `faults` the kinds of fault that it may draw.
+    """
 
     seed: int
     nodes: tuple[int, ...]

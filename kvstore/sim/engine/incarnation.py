@@ -4,7 +4,8 @@ The replica (Paxos plus the state machine) does no network or log I/O. It yields
 for the loop to perform. An iteration of the loop drains the inbox and performs the steps in order. It starts shortly
 after an input arrives, or at the replica's next deadline on the node's clock.
 
-Everything that survives a crash belongs to the `Machine`.
+Everything that survives a crash belongs to the `Machine`, the simulated host. An *acceptor id* is a node id plus a
+count of the replacements of that node's disk, so one machine can host different acceptors over time.
 """
 
 from collections import deque
@@ -144,7 +145,7 @@ class Incarnation:
         self._intercept = intercept
         self._shut_down = shut_down
         self._state_file = state_file
-        self._traced_durable_end = 0  # the first slot after the last database checkpoint in the trace
+        self._traced_durable_end = 0  # the first slot that the last traced database checkpoint does not cover
         self.log = log
         self._acceptor_id = log.acceptor_id
         self.store = InstrumentedStore(
@@ -169,6 +170,7 @@ class Incarnation:
         self.watch_server = WatchServer(machine_id, self.store, watch_rng)
         loop = SimulatedEventLoop(scheduler, clock, self.post)
         self.locks = LockHandler(machine_id, self.store, self.handler, loop, self.post)
+        # This verifies connecting peers against the cluster id and the members that are recorded in the log.
         self.handshaker = LogHandshaker(self.log)
         self.peer_machines = machines_of_peers(self.log)
         self.peer_acceptors: dict[MachineId, AcceptorId] = {}
@@ -205,6 +207,7 @@ class Incarnation:
 
     def post(self, item: ReceivedMessage | Callable[[float], object]) -> None:
         """Queue a message, or a callback that takes the node's time, for the next iteration."""
+        # An Accepted message for slots that are already decided is not worth an iteration.
         if isinstance(item, ReceivedMessage) and self.replica.is_redundant_vote(item.message):
             return
         self._inbox.append(item)
@@ -239,7 +242,7 @@ class Incarnation:
     # Membership
 
     def accept_handshake(self, handshake: Handshake) -> HandshakeRejection | None:
-        """Verify a peer's handshake, and learn its configuration if it is accepted."""
+        """Verify a peer's handshake, and if it is accepted, learn the configuration (member list) in it."""
         rejection = self.handshaker.verify(handshake, self.handshaker.cluster.configuration)
         if rejection is None:
             self.handshaker.record_accepted(handshake)
@@ -411,6 +414,7 @@ class Incarnation:
         self._run_steps()
 
     def _hit_failpoint(self, point: str) -> None:
+        """Crash if a fault has been set to trigger at this named place, and then run that fault's callback."""
         after_crash = self.failpoint.hit(point)
         if after_crash is not None:
             self._kill(f"at {point}")
@@ -420,6 +424,8 @@ class Incarnation:
     # Hooks for the checkers
 
     def _on_effects(self, effects: Effects) -> None:
+        # This is the node's first undecided slot before these effects. Their decisions may change the membership, and
+        # the checker accepts a read that a quorum of either the earlier or the later members has confirmed.
         previous_decided_end = self._consensus.decided_end_of(self._acceptor_id)
         for decided in effects.decided:
             self._consensus.on_decide(self._acceptor_id, decided)

@@ -44,7 +44,7 @@ class WatchServer:
             feed_bytes_max=rng.choice((1, 5000, 32 << 20)),  # matched events that are kept for slow watches
             page_rows_max=rng.choice((1, 5, 1000)),  # history that is read at once for a watch that is catching up
             cached_pages_max=rng.choice((0, 1, 8)),
-            step_matches_max=rng.choice((1, 1000)),
+            step_matches_max=rng.choice((1, 1000)),  # this limit and the next bound the work of one `hub.step()`
             step_responses_max=rng.choice((1, 64)),
         )
         self.hub = WatchHub(self, limits)
@@ -95,7 +95,7 @@ class Watcher:
         self.name = name
         self._nodes = nodes
         self.reconnect_interval_max_s = reconnect_interval_max_s
-        self.revision = 0
+        self.revision = 0  # the revision up to which all events have been received or reported as compacted
         self.events: list[WatchEvent] = []
         self.missed: list[range] = []
         """Revisions that were compacted before they were delivered."""

@@ -283,6 +283,7 @@ def test_arbitrary_bytes_round_trip(cli):
     assert cli.ok("get", "--prefix", "--", key) == raw + b"\n" + raw + b"\n"
     assert cli.ok("cas", "--", key, value, value + "\udc81") == b"OK\n"
     assert cli.ok("del", "--", key) == b"1\n"
+    # Blank lines separate the comparisons, the success branch (empty at first) and the failure branch.
     transaction = b"value('\xff') = \"\xfe\xc3\"\n\n\nput '\xff' \"\xfe\xc3\"\nget \xff\n"
     assert cli.ok("txn", stdin=transaction) == b"FAILURE\nOK\n\xff\n\xfe\xc3\n"
     assert cli.ok("txn", stdin=transaction.replace(b"\n\n\n", b"\n\n")) == b"SUCCESS\nOK\n\xff\n\xfe\xc3\n"

@@ -2,7 +2,7 @@
 
 `during` gives the times at which a client sent a request and got the response. `revision` is the one in the response
 header; an empty store is at revision 1. Writes with the same `session` and `sequence` are retries of one request. An
-*unknown write* is one whose outcome the client never learned.
+*unknown write* is one whose outcome the client never learned; a *failed write* is one that it was told had no effect.
 """
 
 import pytest
@@ -52,6 +52,7 @@ BAD_LOGS = {
     "acknowledged write rejected": (
         Anomaly.LOST_WRITE,
         [put(VALUE, during=(0, 1), revision=2, session=1, sequence=1)],
+        # The state machine skipped this command, as it does when the session has expired.
         [log(Command(PUT, session=1, sequence=1, rejected=True))],
     ),
     "different write at revision": (

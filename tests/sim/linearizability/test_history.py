@@ -13,8 +13,8 @@ from tests.sim.linearizability.histories import KEY, VALUE, put
     [
         ({"returned_at": None}, "must have an unknown outcome"),
         ({"returned_at": -1}, "is before"),
-        ({"session": 4}, "set together"),
-        ({"action": Delete(KEY)}, "requires 'count'"),
+        ({"session": 4}, "set together"),  # a session id needs a sequence number, which identifies retries
+        ({"action": Delete(KEY)}, "requires 'count'"),  # the response lacks the number of deleted keys
     ],
 )
 def test_inconsistent_operation_is_rejected(fields, message):

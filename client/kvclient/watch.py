@@ -52,7 +52,8 @@ class WatchCursor:
 
     Attributes:
         next_revision: The first revision not yet received; 0 until the server reports its current revision.
-        is_created: Whether any server has accepted the watch. Later rejections only cause a failover.
+        is_created: Whether any server has accepted the watch. After that, a server that refuses to resume it
+            makes the client try another server instead of raising `RequestRejected`.
         cluster_id: The cluster that the revisions refer to; 0 while unknown.
     """
 
@@ -103,7 +104,7 @@ class WatchCursor:
             reason = response.cancel_reason or "the server canceled the watch"
             if reason.startswith(TOO_EXPENSIVE):  # resuming would fail at the same revision
                 raise ResourceExhausted(code=Code.RESOURCE_EXHAUSTED, message=reason, endpoint=endpoint)
-            message = reason.rpartition(" desc = ")[2]  # etcd wraps these in "rpc error: code = ... desc = ..."
+            message = reason.rpartition(" desc = ")[2]  # etcd may send "rpc error: code = ... desc = ..."
             if message in STALE_TOKEN_MESSAGES:
                 return Failure(Code.UNAUTHENTICATED, message, endpoint)
             if message == PERMISSION_DENIED:
@@ -182,7 +183,7 @@ class _EventBatch(NamedTuple):
 
 
 class _WatchTask:
-    """The task that reads a watch's stream. Creation is limited to `timeout_s`; reconnection is unlimited."""
+    """The task that reads a watch's stream. It has `timeout_s` to create the watch, but reconnects indefinitely."""
 
     def __init__(self, connections: ConnectionManager, cursor: WatchCursor, *, timeout_s: float) -> None:
         context = connections.context
@@ -191,6 +192,7 @@ class _WatchTask:
         self._selector = EndpointSelector(
             context.endpoints, first_index=context.preferred_endpoint_index, rng=context.rng
         )
+        # How long to wait for a server's first response before trying another server.
         self._stall_timeout_s = min(context.stall_timeout_s, timeout_s)
         self._create_deadline = asyncio.get_running_loop().time() + timeout_s
         self._batch: _EventBatch | None = None  # the response that has been read ahead
@@ -314,8 +316,10 @@ class _WatchTask:
             return stream
         with stream:
             stream.send(self._cursor.request())  # without half-closing, which a server may treat as the watch's end
-            # The pool returns the failure, made retryable if a stale auth token caused it.
-            return pool.discard_suspect_token_or_connection(stream, await self._read_responses(stream, endpoint))
+            failure = await self._read_responses(stream, endpoint)
+            # The pool drops the auth token or the connection if it may have caused the failure. It returns the failure,
+            # which it makes retryable if the token was stale.
+            return pool.discard_suspect_token_or_connection(stream, failure)
 
     async def _read_responses(self, stream: Stream, endpoint: str) -> Failure:
         try:
@@ -330,6 +334,7 @@ class _WatchTask:
                 return Failure(Code.INTERNAL, f"malformed response: {error}", endpoint)
             if response.created:
                 cluster_id = response.header.cluster_id
+                # This raises `ClusterChanged` if the watch's revisions refer to another cluster than this server's.
                 self._connections.context.cluster.record_and_check_id(
                     cluster_id, endpoint=endpoint, expected=self._cursor.cluster_id
                 )

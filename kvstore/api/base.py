@@ -51,11 +51,13 @@ class Deadlines:
     def __init__(self, is_busy: Callable[[], bool] = lambda: False) -> None:
         self._is_busy = is_busy
         self._busy_until = 0.0
-        self._deadlines: dict[asyncio.Task[object], tuple[float, float]] = {}  # (usual, while busy)
+        self._deadlines: dict[asyncio.Task[object], tuple[float, float]] = {}  # (usual deadline, deadline while busy)
         self._is_scheduled = False
 
     async def wait(self, awaitable: Awaitable[T], timeout_s: float, *, busy_timeout_s: float = 0.0) -> T:
-        """Await `awaitable` for at most `timeout_s`, or `busy_timeout_s` while `is_busy` is or has just been true.
+        """Await `awaitable` for at most `timeout_s`.
+
+        While the node is busy, and for `_BUSY_GRACE_S` afterwards, the limit is extended to `busy_timeout_s`.
 
         Returns:
             The result of `awaitable`.
@@ -196,7 +198,10 @@ class Service:
         return NoLeaderMonitor(self._backend, waits_for_election=True)
 
     async def _check_leader_and_cluster_id(self, context: Context) -> None:
-        """Enforce the require-leader and cluster id metadata. Handlers call this before validating the request."""
+        """Check that there is a leader and that the cluster id matches, if the call's gRPC metadata asks for that.
+
+        Handlers call this before validating the request.
+        """
         if context.requires_leader and self._backend.status().leader is None:
             await self._wait_for_election(context)
         if expected := context.cluster_id:
@@ -227,6 +232,7 @@ class Service:
         except TimeoutError:
             raise NoLeader from None
         finally:
+            # The slow-request log reports this time as spent waiting for consensus.
             context.consensus_s += time.perf_counter() - started_at
             stop_watching()
 
@@ -255,9 +261,10 @@ class Service:
         return await self._with_deadline(self._backend.write_all(entries), context)
 
     async def reject_if_too_expensive(self, entry: Entry, context: Context) -> None:
-        """Dry-run a validated write before proposing it: finding it too expensive during apply delays later writes.
+        """Dry-run a validated write before proposing it, and reject it if it exceeds a limit.
 
-        The state machine still enforces the limits, and reports every other kind of rejection.
+        The state machine enforces the same limits, but later writes have to wait while it finds out.
+        Only the state machine reports the other kinds of rejection.
 
         Raises:
             LimitExceeded: If the write exceeds a limit on up-to-date state.
@@ -272,9 +279,10 @@ class Service:
         store = self._backend.store
 
         def dry_run() -> Resumable[None]:
-            # Permissions come first: a dry run evaluates the comparisons, so its duration reveals values.
+            # Permissions come first: a dry run evaluates the comparisons, so its duration could leak stored values.
             return self.authorized_read(request, store.dry_run_txn_in_steps(request), context)
 
+        # `is_cheap` returns whether the dry run ends, within the limits, after only a little work.
         if not txn_may_be_expensive(request) or is_cheap(dry_run()):
             return
         await self.wait_for_read_index(context)
@@ -331,7 +339,7 @@ class Service:
 
         def try_to_delete_all() -> Resumable[bool]:
             while store.collect_garbage(rows_max=_GC_STEP_ROWS):
-                if store.is_garbage_pinned:
+                if store.is_garbage_needed_by_reads:
                     return False
                 yield _GC_STEP_ROWS
             return True

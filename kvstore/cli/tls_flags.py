@@ -76,8 +76,8 @@ class TlsFlags:
     def with_certs_dir(self, directory: CertsDirectory, node_id: int) -> tuple[TlsConfig, TlsConfig]:
         """Return the settings for the client port and for peers under `--certs-dir`.
 
-        `--client-cert-auth=false` makes client certificates optional. A certificate that is presented still names the
-        user.
+        `--client-cert-auth=false` makes client certificates optional. A certificate that is presented still
+        identifies the user.
 
         Args:
             directory: Supplies each file that no flag names.
@@ -97,7 +97,8 @@ class TlsFlags:
         client = replace(
             client,
             require_certificate=self.client_cert_auth is not False or bool(client.allowed_hostnames),
-            # If a flag names either file, the node's certificate may come from another CA than the clients' do.
+            # Check the node's certificate against the trusted CA only if both come from `directory`. Otherwise the
+            # node and its clients may have different CAs.
             verify_own_certificate=not (self.cert_file or self.trusted_ca_file),
         )
         return client, peer

@@ -27,7 +27,7 @@ def root_client_options(certs: CertsDirectory | None) -> dict[str, Any]:
 
 
 def _connect(endpoints: Iterable[str], certs: CertsDirectory | None, *, timeout_s: float = _TIMEOUT_S) -> Client:
-    # Use unary RPCs, because opening the client's stream for batched calls would cost an extra write.
+    # Use unary RPCs, because a pipelined client first registers a session with the cluster, which costs a write.
     return Client(endpoints, timeout=timeout_s, pipelined=False, **root_client_options(certs))
 
 
@@ -37,7 +37,7 @@ def enable_auth(endpoints: Sequence[str], certs: CertsDirectory) -> None:
         try:
             with _connect(endpoints, certs) as client:
                 if "root" not in client.auth.users():
-                    client.auth.add_user("root", None)
+                    client.auth.add_user("root", password=None)
                 if "root" not in client.auth.roles():
                     client.auth.add_role("root")
                 client.auth.grant_role("root", "root")

@@ -86,7 +86,13 @@ class Proposer:
     # Phase 1
 
     def become_candidate(self, ballot: Ballot, *, transferred_from: Ballot | None, now: float) -> Prepare:
-        """Start phase 1 and return the Prepare that the local acceptor must handle before `send_prepares`."""
+        """Start phase 1.
+
+        `transferred_from` is the ballot of the leader that is handing its leadership to this node, if any.
+
+        Returns:
+            The Prepare that the local acceptor must handle before `send_prepares`.
+        """
         self.role = Role.CANDIDATE
         self._candidacy = PhaseOne(ballot, self._learner.decided_end, transferred_from=transferred_from)
         self._election.set_leader(None, ballot)
@@ -102,6 +108,7 @@ class Proposer:
             lacking_promises = self._leader_state.configurations_lacking_promises(self._learner.decided_end)
         phase_one.resend_at = now + self._timeouts.resend_s if lacking_promises else inf
         for voter in dict.fromkeys(v for c in lacking_promises for v in c.voters):
+            # A long promise arrives in pages. This is the first slot of the next page, or None if all have arrived.
             next_page_start = phase_one.next_page_start(voter)
             if voter != self._acceptor_id and next_page_start is not None:
                 self._outbox.send_when_durable(
@@ -200,6 +207,7 @@ class Proposer:
 
     def on_decided(self, slot: Slot, value: Value, now: float) -> None:
         """Handle a newly decided slot, which another leader may have proposed."""
+        # If this leader neither proposed the value nor found it in phase 1, it was chosen under a higher ballot.
         if self._leader_state is not None and self._leader_state.decision_implies_higher_ballot(slot, value):
             self.step_down(now)
         if self._leader_state is not None:
@@ -211,7 +219,7 @@ class Proposer:
 
     @property
     def pending_configuration(self) -> Configuration | None:
-        """The newest configuration that this leader has proposed or decided, unless it is in effect."""
+        """The newest configuration that this leader has proposed or decided but that is not yet in effect, if any."""
         in_flight = () if self._leader_state is None else self._leader_state.in_flight.values()
         pending = [*self._configurations.active(self._learner.decided_end)[1:]]
         pending += [proposal.value for proposal in in_flight if isinstance(proposal.value, Configuration)]
@@ -244,8 +252,9 @@ class Proposer:
             sent_at=inf,  # The leader's report on itself is never out of date.
             decided_end=self._learner.decided_end,
             lag_slots=0,
+            # The sequence number of the configuration that is in effect in the state saved on this node's disk.
             durable_epoch=self._learner.durable_epoch,
-            version=self._config.version,
+            version=self._config.version,  # The highest cluster version that this node supports.
         )
         reports = self._leader_state.reports | {self._acceptor_id: own}
         return ClusterProgress(reports, self._leader_state.elected_at, self._timeouts.election_timeout_s)
@@ -310,8 +319,8 @@ class Proposer:
         leader_state = self._leader_state
         if leader_state is None or message.ballot != leader_state.ballot:
             return
-        # The lease duration may have been shortened since the reply was sent. If the follower restarts, it may
-        # ignore other candidates only for that shorter time.
+        # By granting a read lease, the follower undertakes to ignore other candidates for `message.lease_s`. The
+        # configured duration may have been shortened since, and after a restart it may honor only the shorter one.
         lease_s = min(message.lease_s, self._configurations.read_lease_s(self._learner.decided_end))
         lag_slots = max(0, self._learner.decided_end - message.decided_end)
         leader_state.record_heartbeat_reply(
@@ -320,6 +329,7 @@ class Proposer:
             heartbeat_number=message.heartbeat_number,
             lease_until=message.sent_at + lease_s * (1 - self._config.clock_drift_max),
         )
+        # The time at which the newest heartbeat that a quorum has answered was sent.
         contact_at = leader_state.last_quorum_contact(self._learner.decided_end, now=now)
         if contact_at >= leader_state.rtt_sampled_at + self._config.heartbeat_s:
             leader_state.rtt_sampled_at = contact_at

@@ -82,7 +82,7 @@ class _Iteration:
     messages: list[Envelope[Message | ReplicaMessage]] = field(default_factory=list)
     log_reads: list[LogRead] = field(default_factory=list)
     decided: list[DecidedValue] = field(default_factory=list)
-    lost_proposals: list[ProposalId] = field(default_factory=list)
+    lost_proposals: list[ProposalId] = field(default_factory=list)  # ours that will never appear in `decided`
     leadership: LeadershipChanged | None = None
     snapshot_source: AcceptorId | None = None
 
@@ -98,7 +98,7 @@ class Replica:
         config: Limits and timeouts.
         paxos: The consensus core.
         store: The state machine.
-        configurations: The configurations in `store`.
+        configurations: The configurations (member lists) in `store`, each with the slot from which it applies.
         known_configuration: The newest configuration that is stored with the log.
         encode_configurations: Serializes membership configurations for the store, as (first slot, bytes) pairs.
         log_bytes: Size of the log at start-up.
@@ -120,6 +120,7 @@ class Replica:
         self.writes = WritePipeline(config)
         self._node_session = NodeSession(
             self.writes,
+            # The store caches only this many responses for retries, so no more writes than that may be unanswered.
             window=store.limits.responses_per_session_max,
             pending_requests_max=config.sessionless_writes_max,
         )
@@ -183,6 +184,7 @@ class Replica:
             case ChangeRequest() | ChangeReply():
                 self.membership.receive(sender, message, now)
             case _:
+                # The sender's log starts at `first_slot`. If this node lacks earlier slots, it needs the snapshot.
                 if isinstance(message, SnapshotOffer) and message.first_slot > self._paxos.status().decided_end:
                     self._iteration.snapshot_source = sender
                 self._paxos.receive(sender, message, now)
@@ -359,9 +361,10 @@ class Replica:
             yield TruncateLog(first_slot)
             self._paxos.on_log_truncated(first_slot=first_slot)
         if has_slots or now >= self._maintenance.next_deadline():
-            alarm = self._maintenance.run_due(now)
+            alarm = self._maintenance.run_due(now)  # collects garbage, checks the space quota and commits
             if alarm is not None:
                 self._write_internal(alarm)
+        # While this node's CORRUPT alarm is active, compare state hashes with the peers again from time to time.
         if now >= self._corruption_check.recheck_at:
             self._corruption_check.recheck(now)
 
@@ -441,7 +444,11 @@ class Replica:
                 self.quarantine(error)
 
     def _collect_responses(self, now: float) -> list[ClientResponse]:
-        """Return the responses for clients. Reads and sessions that the replica requested for itself get none."""
+        """Return the responses for clients.
+
+        The lease manager starts reads of its own to confirm leadership, and the node opens a session of its own.
+        Those results go to `_leases` and `_node_session` instead of becoming responses.
+        """
         allowed = self._reads.take_ready_to_serve(Slot(self.store.applied_end))
         responses: list[ClientResponse] = [
             ReadAllowed(read) for read in allowed if not self._leases.confirm_if_own_read(read)
@@ -459,6 +466,7 @@ class Replica:
         return responses
 
     def _apply(self, decided: Sequence[DecidedValue], now: float) -> None:
+        # If followers forwarded some of these writes, tell them of the decision at once, so that they can respond.
         peers_have_waiting_clients = self._applier.enqueue(decided)
         with self.store.timers.apply:
             size_bytes = self._applier.apply()

@@ -39,11 +39,13 @@ def prepare_for_restore(connection: sqlite3.Connection, *, origin: str, bump_rev
     connection.execute("BEGIN IMMEDIATE")
     for table in _CLUSTER_TABLES:
         connection.execute(f"DELETE FROM {table}")  # noqa: S608  the table names are constants
+    # The `meta` table holds named values. Delete those that belong to the old cluster or to an earlier restore.
     for pattern in (f"{SESSION_TOKEN_ROW_PREFIX}*", AUTH_TOKEN_ROWS_GLOB, MEMBER_SET_ROW, _BUMP_PENDING):
         connection.execute("DELETE FROM meta WHERE name GLOB ?", (pattern,))
     progress = read_progress(connection)
     # Never start at slot 0: a node would then rebuild its state from the log alone, and lose the revision bump.
     applied_end = max(progress.applied_end, 1)
+    # The new cluster's ballots start again from zero, so forget the highest ballot among the applied log entries.
     write_progress(
         connection, progress._replace(applied_end=applied_end, highest_ballot_round=0, highest_ballot_acceptor=0)
     )
@@ -64,10 +66,11 @@ def bump_revision_after_restore(connection: sqlite3.Connection, store: Store, *,
         store: The state, before the node applies or serves anything.
         bootstrap_time_ms: Unix time of cluster bootstrap, equal on all nodes.
     """
+    # Bump only if a restore requested it and no slot has been applied since.
     if read_meta_value(connection, _BUMP_PENDING) != str(store.applied_end):
         return
     bootstrap_time_us = bootstrap_time_ms * 1000
-    connection.execute("BEGIN IMMEDIATE")  # committed by `bump_revision`
+    connection.execute("BEGIN IMMEDIATE")  # committed by `bump_revision_to`
     delete_meta_value(connection, _BUMP_PENDING)
     store.bump_revision_to(bootstrap_time_us if bootstrap_time_us > store.revision else store.revision + _FALLBACK_BUMP)
 

@@ -461,7 +461,7 @@ class Store:
         return self._gc.has_garbage
 
     @property
-    def is_garbage_pinned(self) -> bool:
+    def is_garbage_needed_by_reads(self) -> bool:
         """Whether `collect_garbage` can delete no more until a read in progress has finished."""
         return self._gc.is_blocked
 

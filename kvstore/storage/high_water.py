@@ -74,8 +74,8 @@ class HighWaterFile:
         self._write_number, newest = max(
             ((write_number, block) for block, (write_number, _) in blocks.items()), default=(0, 0)
         )
-        self._active = newest  # block that takes writes
-        self._synced = newest  # block known to be durable; differs from _active after write_durably
+        self._active_block = newest  # block that takes writes
+        self._durable_block = newest  # block known to be durable; differs from _active_block after write_durably
         self._dirty = False
         self._last: HighWaterMark | None = None
         self.durable_sequence = 0
@@ -105,13 +105,13 @@ class HighWaterFile:
         try:
             self._fdatasync(self._fd)  # The previous process's last write may not be durable yet.
             for _ in range(BLOCKS):
-                self._active = (self._synced + 1) % BLOCKS
+                self._active_block = (self._durable_block + 1) % BLOCKS
                 self._write_block(mark)
                 self._fdatasync(self._fd)
-                self._synced = self._active
+                self._durable_block = self._active_block
         except OSError as error:
             raise self._record_failure(error) from error
-        self._active = (self._synced + 1) % BLOCKS
+        self._active_block = (self._durable_block + 1) % BLOCKS
         self._dirty = False
         self.durable_sequence = mark.sequence
 
@@ -137,13 +137,13 @@ class HighWaterFile:
         with self._changed:
             if not self._dirty:
                 return
-            target, last = self._active, self._last
-            self._active = _spare_block(target, self._synced)
+            target, last = self._active_block, self._last
+            self._active_block = _spare_block(target, self._durable_block)
             self._dirty = False
         self._fdatasync(self._fd)
         assert last is not None, "dirty before the first write"
         with self._changed:
-            self._synced = target
+            self._durable_block = target
             self.durable_sequence = last.sequence
 
     def close(self) -> None:
@@ -170,7 +170,7 @@ class HighWaterFile:
     def _write_block(self, mark: HighWaterMark) -> None:
         self._write_number += 1
         encoded = _encode(mark, write_number=self._write_number)
-        written = os.pwrite(self._fd, encoded, self._active * BLOCK_BYTES)
+        written = os.pwrite(self._fd, encoded, self._active_block * BLOCK_BYTES)
         if written != len(encoded):
             raise OSError(errno.EIO, f"{written} of {len(encoded)} bytes of a mark were written")
         self._last = mark

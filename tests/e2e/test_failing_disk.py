@@ -1,7 +1,8 @@
 """A node exits on a disk I/O error, and restarts without losing acknowledged writes.
 
 A data directory has acceptor.db (the Paxos log), state.db (the key-value database) and high-water (a separate record of
-where the log ends). The exit status is 2 for an error during start-up, and 1 for a later one.
+where the log ends). The exit status is 2 for an error during start-up, and 1 for a later one. The *test keys* are all
+keys under key/.
 """
 
 import shutil
@@ -127,7 +128,7 @@ def test_io_error_at_startup_names_the_file(tmp_path: Path, disk: FailingDisk) -
 
 
 def test_rebuild_resumes_after_rename_failure(cluster: LocalCluster, disk: FailingDisk) -> None:
-    """A node replaces its damaged log and state.db. Failing each rename on the way loses neither its id nor data."""
+    """A node replaces its damaged log and state.db. It keeps its id and its data whichever of the renames fails."""
     set_test_keys_to(cluster, 0)
     victim = followers_of(cluster)[0]
     cluster.kill(victim)
@@ -143,7 +144,7 @@ def test_rebuild_resumes_after_rename_failure(cluster: LocalCluster, disk: Faili
         assert cluster.exit_code(victim) == 2
         disk.repair()
     cluster.restart(victim)
-    wait_for_output(cluster, victim, PROMOTED_TO_VOTER)
+    wait_for_output(cluster, victim, PROMOTED_TO_VOTER)  # having lost its log, it first rejoins as a learner
     check_test_keys_on_all_nodes(cluster, value=0)
 
 

@@ -42,7 +42,7 @@ def details_of(node: Node, member_id: int) -> rpc.MemberDetails:
 
 
 def rejected_change(node: Node, verb: str, **fields: object) -> str:
-    """Return the error of a change, which must leave the members as they were."""
+    """Call the RPC `Member<verb>`, check that it fails and leaves the members unchanged, and return its error."""
     before = node.peer_addresses()
     with pytest.raises(grpc.RpcError) as caught:
         node.member_rpc(verb, **fields)
@@ -65,11 +65,13 @@ def test_joined_node_outlives_the_initial_member(nodes: Nodes) -> None:
 @pytest.mark.slow
 def test_join_survives_a_crash_at_every_step(nodes: Nodes) -> None:
     one, two = nodes[1], nodes[2]
+    # Node 2 waits for node 1 to start, and crashes as soon as its request to join has been answered.
     two.join(node_id=2, via=one, **crash_at_failpoint("join.replied")).wait_health_response(
         f"--join to answer: {one.client_address}"
     )
     bootstrap(one)
     two.wait_exit(status=-signal.SIGKILL)
+    # It then crashes after downloading a snapshot, and just before and just after installing it.
     for point in ("snapshot.fetched", "install.before", "install.after"):
         two.restart(**crash_at_failpoint(point)).wait_exit(status=-signal.SIGKILL)
         one.put_test_key(point)  # an unfinished join does not count towards the quorum
@@ -109,6 +111,7 @@ def test_wiped_node_prints_the_command_that_replaces_it(nodes: Nodes) -> None:
     spare.wipe()
 
     three.kill()
+    # Node 3 loses its data directory. `spare` later starts from it, as if the old disk had come back.
     shutil.move(three.directory, spare.directory)
     advice = three.restart().wait_exit(status=2).rpartition("run: kv-server ")[2]
     assert three.run((*KV_SERVER, *shlex.split(advice))).wait_voting().get_test_key() == "first"

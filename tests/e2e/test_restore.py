@@ -101,7 +101,7 @@ def test_reused_session_id_does_not_acknowledge_write(single_node: LocalCluster)
 
 @pytest.mark.slow
 def test_write_is_stored_after_a_file_level_rollback(single_node: LocalCluster, tmp_path: Path) -> None:
-    """The cluster id stays the same, so only the secret resume token distinguishes two sessions with one id."""
+    """The cluster id stays the same, so two sessions with one id differ only in the secret needed to resume them."""
     back_up(single_node)
     single_node.terminate(1)
     shutil.copytree(single_node.node_dir(1), tmp_path / "copy")
@@ -122,6 +122,7 @@ def test_write_is_stored_after_a_file_level_rollback(single_node: LocalCluster, 
 def test_restore_fails_watches_and_increases_fencing_tokens(cluster: LocalCluster) -> None:
     backup = back_up(cluster)
     with connect(cluster) as client:
+        # Fencing tokens must also increase when the same backup is restored a second time.
         for _ in range(2):
             with client.watch("key") as watch:
                 assert client.put("key", "lost").revision == watch.next(timeout=WAIT_S).revision
@@ -154,11 +155,12 @@ def test_restore_ends_leases_locks_and_elections(single_node: LocalCluster, monk
         leaders = clients[3].election("election").observe()
         assert next(leaders).value == b"me"
         observer = pool.submit(next, leaders)
-        manual = clients[4].leases.grant(TTL_S).lease_id
+        manually_renewed_lease = clients[4].leases.grant(TTL_S).lease_id
         command = [script_path("kv-client"), "--endpoints", single_node.endpoint(1), "--timeout", str(WAIT_S)]
         command += ["lock", "lock", "--ttl", str(TTL_S)]
         waiter = stack.enter_context(subprocess.Popen(command, stderr=subprocess.PIPE, text=True))
         stack.callback(waiter.kill)
+        # The lock's holder and the waiting process each have a key under this prefix.
         block_until(lambda: clients[4].get_prefix("lock/").count == 2)
 
         restore_all(single_node, back_up(single_node))
@@ -172,7 +174,7 @@ def test_restore_ends_leases_locks_and_elections(single_node: LocalCluster, monk
         with pytest.raises(ClusterChanged):
             observer.result(WAIT_S)
         with pytest.raises(ClusterChanged):
-            clients[4].leases.keep_alive(manual)
+            clients[4].leases.keep_alive(manually_renewed_lease)
         assert "cluster id changed" in waiter.communicate(timeout=WAIT_S)[1]
         assert waiter.returncode == ExitCode.FAILED
         for client in clients:

@@ -1,4 +1,7 @@
-"""Checks the writes recorded by `WriteLoad` against a cluster's responses and disks, and compares the disks."""
+"""Checks the writes that test clients recorded against a cluster's responses and disks, and compares the disks.
+
+Each `Write` atomically puts one value, which no other write uses, under one or more keys.
+"""
 
 import sqlite3
 from collections import defaultdict
@@ -66,7 +69,8 @@ def kill_and_read_disks(cluster: LocalCluster) -> list[NodeDisk]:
     after the clients have stopped (by an election, for example), so the disks may end at different slots.
     """
     with connect(cluster) as client:
-        retry(client.get, "linearizable read barrier")  # any key will do; the node first applies all decided slots
+        # A linearizable read makes the node apply all decided slots first.
+        retry(client.get, "any key")
     applied = max(status_of(cluster, node_id).raftAppliedIndex for node_id in cluster.node_ids)
 
     def saved() -> list[int]:

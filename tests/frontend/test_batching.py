@@ -45,7 +45,7 @@ class Client(ClientServerPair):
         self.send()
         while not set(calls) <= set(self.ended):
             for event in self.client.receive_data(await self._reader.read(1 << 20)):
-                self._record(event, acknowledge_data=True)
+                self.record_client_event(event, acknowledge_data=True)
         return [Code(int((self.trailers.get(call) or self.headers[call])["grpc-status"])) for call in calls]
 
 

@@ -1,6 +1,7 @@
 """Large ranges are encoded and sent in parts, and expensive writes are rejected before they enter the log.
 
 A *session* is kvclient's request stream. It numbers its writes, and those below `first_new_sequence` may be retries.
+`get(b"k", b"l")` reads the range from "k" up to "l", which holds all the keys that `fill` writes.
 """
 
 import asyncio
@@ -41,7 +42,7 @@ async def test_range_in_parts_equals_the_whole_response_in_every_protocol(option
         client.send(reads=(Read(read_id=300, range=request),))
         assert [(read.read_id, read.range) for read in (await client.receive()).reads] == [(300, expected)]
 
-        expected.header.CopyFrom(header(revision=9))
+        expected.header.CopyFrom(header(revision=9))  # the initial revision 1, plus the eight puts of `fill`
         parts = await server.methods["/etcdserverpb.KV/Range"].handler(request, Context())
         assert len(parts) > 2
         assert await server.call("KV/Range", request) == expected
@@ -52,8 +53,8 @@ async def test_range_in_parts_equals_the_whole_response_in_every_protocol(option
 async def test_large_response_is_written_as_fast_as_the_socket_takes_it():
     """Both ends of an in-memory HTTP/2 connection are moved onto a real socket pair."""
     pair, response = ClientServerPair(), bytes(range(256)) * (32 << 10)
-    call = pair.call(b"")
-    for stream_id in (None, call):
+    call = pair.call(b"")  # the call's stream id
+    for stream_id in (None, call):  # None stands for the whole connection
         pair.client.increment_flow_control_window(1 << 30, stream_id)
     pair.exchange()
     pair.server.calls.respond(call, response)
@@ -64,7 +65,7 @@ async def test_large_response_is_written_as_fast_as_the_socket_takes_it():
         while call not in pair.ended:
             assert transport.get_write_buffer_size() < 3 << 20
             for event in pair.client.receive_data(await loop.sock_recv(theirs, 1 << 16)):
-                pair._record(event, acknowledge_data=False)
+                pair.record_client_event(event, acknowledge_data=False)
     await protocol.wait_closed(timeout_s=0)
     assert pair.messages(call) == [response]
     assert pair.server.unsent_response_bytes == 0
@@ -101,10 +102,10 @@ async def test_write_is_not_rejected_because_of_stale_state():
 async def test_retry_of_an_applied_write_is_not_rejected():
     replica = FakeReplica()
     async with open_session(replica) as client:
-        client.send(client.entry(1, txn=EXPENSIVE), first_new_sequence=1)
+        client.send(client.entry(sequence=1, txn=EXPENSIVE), first_new_sequence=1)
         applied = await client.receive_write()
         fill(replica)
-        client.send(client.entry(1, txn=EXPENSIVE), first_new_sequence=2)
+        client.send(client.entry(sequence=1, txn=EXPENSIVE), first_new_sequence=2)
         assert await client.receive_write() == applied
 
 

@@ -4,7 +4,8 @@ The paper's proposal numbers are ballots here, and its instances are slots. A va
 accepted it, and *decided* once a node has learned that. A node's `decided_end` is its first undecided slot.
 
 A `SingleNode` is one Paxos node whose peers, disk and clock the test simulates. Its methods return what the node
-outputs in response.
+outputs in response. Its `receive_vote` delivers an Accepted message for the slot `start`, or for the slots from `start`
+up to but excluding `end`.
 """
 
 import pytest
@@ -101,14 +102,14 @@ def test_p2_later_proposals_have_chosen_value() -> None:
     cluster.isolate(1)
     cluster.run_until(lambda: any(n != 1 for n in cluster.leaders()), within_s=4.0)
     cluster.run(0.2)
-    later = {b: v for (s, b), v in cluster.checker.proposals.items() if s == 0}
-    assert set(later.values()) == {payload("v")}
+    proposed = {value for (in_slot, _ballot), value in cluster.checker.proposals.items() if in_slot == 0}
+    assert proposed == {payload("v")}
 
 
 @pytest.mark.parametrize(
     ("reported", "proposed"),
     [([None, None], None), ([(2, "x"), None], "x"), ([(2, "x"), (3, "y")], "y"), ([(3, "x"), (2, "y")], "x")],
-    ids=["(a) none accepted", "one", "the second is higher", "the first is higher"],
+    ids=["none accepted", "one", "the second is higher", "the first is higher"],
 )
 def test_p2c_highest_numbered_reported_value_is_proposed(
     reported: list[tuple[int, str] | None], proposed: str | None
@@ -199,7 +200,7 @@ def test_duelling_proposers_choose_nothing() -> None:
         proposer = 1 + round_ % 2
         acceptor.receive(proposer, Prepare(ballot(round_, by=proposer), slot(0)))
         acceptor.complete_log_writes()
-        rival = 3 - proposer
+        rival = 2 if proposer == 1 else 1
         effects = acceptor.receive(rival, make_accept(ballot(round_ - 1, by=rival), slot(0), payload("v")))
         assert effects.messages == (Envelope(node(rival), Nack(ballot(round_, by=proposer))),)
     assert acceptor.paxos.status().decided_end == 0
@@ -218,7 +219,7 @@ def test_distinguished_proposer_makes_progress(seed: int) -> None:
 
 def test_status_reports_promise_only_once_it_is_durable() -> None:
     acceptor = SingleNode(2)
-    acceptor.receive(1, Prepare(ballot(1, by=1), page_start=slot(0)))
+    acceptor.receive(1, Prepare(ballot(1, by=1), slot(0)))
     assert acceptor.paxos.status().promised == acceptor.paxos.promised == ZERO_BALLOT
     acceptor.complete_log_writes()
     assert acceptor.paxos.status().promised == acceptor.paxos.promised == ballot(1, by=1)
@@ -242,7 +243,7 @@ def test_proposal_numbers_increase_across_restarts() -> None:
 
 def test_prepare_waits_until_ballot_is_durable() -> None:
     candidate = SingleNode(1, voters=(1, 2, 3))
-    candidate.tick()
+    candidate.tick()  # The election timer fires, and the node starts its first pre-vote.
     effects = candidate.receive(2, pre_vote_grant(pre_vote_id=1))
     assert effects.log_write == LogWrite(WriteId(1), (PromiseRecord(ballot(1, by=1)),))
     assert effects.messages == ()
@@ -263,7 +264,7 @@ def test_new_leader_example() -> None:
     leader = SingleNode(1, promised=ballot(1, by=2), accepted=learned, decided_end=135)
     own_ballot = leader.campaign()
     reported = tuple(AcceptedEntry(slot(s), ballot(1, by=2), payload(str(s))) for s in (135, 140))
-    # `page_start` is the first slot that the promise reports on.
+    # A long promise is split into pages. `page_start` is the first slot that this one reports on.
     effects = leader.receive(2, make_promise(own_ballot, page_start=135, accepted=reported, decided_end=135))
     accepts = {e.message.slot: e.message.value for e in effects.messages if isinstance(e.message, Accept)}
     assert accepts[slot(135)] == payload("135")
@@ -314,7 +315,7 @@ def test_reconfiguration_takes_effect_at_i_plus_alpha() -> None:
     """A member list chosen in slot 0 applies from slot 4 on. The spare node 4 starts as a non-member."""
     cluster = Cluster((1, 2, 3), non_members=(4,), reconfig_delay_slots=4, inflight_slots_max=2)
     cluster.elect(1)
-    cluster.propose_configuration(1, configuration_of(1, 2, 4, epoch=2))
+    cluster.propose_configuration(1, configuration_of(1, 2, 4, epoch=2))  # The epoch numbers successive member lists.
     cluster.run(0.3)
     for number in range(6):
         cluster.propose(1, b"%d" % number)

@@ -16,6 +16,9 @@ from tests.sim.helpers import any_follower, start_world, wait, wait_for_election
 from tests.state.accounts import REVOCATIONS, enable_auth
 from tests.state.helpers import grant, put
 
+# Nodes keep so little of the log, on disk and in memory, that a lagging peer soon needs a snapshot.
+SHORT_LOG = {"log_slots_max": 32, "cached_slots_max": 2}
+
 
 def submit(world: World, node_id: int, *entries: Entry) -> None:
     for entry in entries:
@@ -33,14 +36,14 @@ def start_secured(**settings: object) -> tuple[World, int]:
 
 @pytest.mark.parametrize("kind", ["permission", "password"])
 def test_partitioned_node_cannot_write_for_a_revoked_user(kind: str) -> None:
-    world, leader = start_secured(log_slots_max=32, cached_slots_max=2)
+    world, leader = start_secured(**SHORT_LOG)
     stale = any_follower(world)
     store = world.machines[leader].store
     alice, bob = (store.auth.users[name].password_id for name in ("alice", "bob"))
     submit(world, stale, Entry(put=put(b"a/1", b"before"), credential=alice))
     wait(world, lambda: world.machines[stale].store.revision == 2)
     world.isolate(stale)
-    revocation, _error = REVOCATIONS[kind]
+    revocation, _error = REVOCATIONS[kind]  # a log entry that revokes alice's permission or changes her password
     submit(world, leader, revocation)
     for _ in range(100):  # the log moves on, so the node learns of the revocation from a snapshot
         submit(world, leader, Entry(put=put(b"b/1"), credential=bob))
@@ -79,7 +82,7 @@ def test_leader_still_expires_leases_and_compacts() -> None:
 
 
 def submit_write(world: World, node_id: int, request: Request) -> None:
-    """Submit a request if it is a write, under the identity that the node's possibly stale state gives its user."""
+    """Submit a request if it is a write, with its user's credential as found in the node's possibly stale state."""
     # The RPC AuthUserAdd, for example, is the field user_add.
     name = "_".join(re.findall("[A-Z][a-z]+", request.method.removeprefix("Auth"))).lower()
     user = world.machines[node_id].store.auth.users.get(request.user)
@@ -94,9 +97,9 @@ def submit_write(world: World, node_id: int, request: Request) -> None:
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 30))])
 def test_replicas_agree_on_random_writes_and_auth_changes_under_faults(seed: int) -> None:
     """Restarts and snapshots empty a replica's permission caches, which must not change any outcome."""
-    world, rng = start_world(seed=seed, log_slots_max=32, cached_slots_max=2), RandomRequests(seed)
+    world, rng = start_world(seed=seed, **SHORT_LOG), RandomRequests(seed)
     leader = wait_for_election(world)
-    for request in setup_requests():
+    for request in setup_requests():  # these create the users and roles, and enable authentication
         submit_write(world, leader, request)
     wait(world, lambda: all(machine.store.auth.is_enabled for machine in world.machines.values()))
     for _ in range(8):

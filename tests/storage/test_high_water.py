@@ -82,16 +82,16 @@ def test_writes_never_touch_durable_or_syncing_block(path: Path) -> None:
     file.write_durably(mark(1))
     sequence = 1
     for _ in range(7):
-        durable = read_blocks(path)[file._synced]
+        durable = read_blocks(path)[file._durable_block]
         for _ in range(2):
             sequence += 1
             file.write(mark(sequence))
-        under_sync = read_blocks(path)[file._active]
+        under_sync = read_blocks(path)[file._active_block]
         concurrent_marks += [mark(sequence + 1), mark(sequence + 2)]
         sequence += 2
         file.sync()
         after = read_blocks(path)
-        active_blocks.append(file._active)
+        active_blocks.append(file._active_block)
         assert durable in after
         assert under_sync in after
         assert read_mark(path) == mark(sequence)

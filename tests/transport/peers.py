@@ -122,9 +122,9 @@ async def no_snapshot(_snapshot_id: bytes) -> AsyncIterator[Any]:
 
 @contextlib.asynccontextmanager
 async def running_listener(
-    *, port: int = 0, is_member: bool = True, **options: Any
+    *, port: int = 0, is_bootstrapped: bool = True, **options: Any
 ) -> AsyncIterator[tuple[Receiver, str]]:
-    """Start a listener and yield it with its address. Without `is_member`, it serves only `Hello`."""
+    """Start a listener and yield it with its address. Without `is_bootstrapped`, it serves only `Hello`."""
     receiver = Receiver()
     receiver.listener = PeerListener(
         acceptor_id=LISTENER_ID,
@@ -141,7 +141,7 @@ async def running_listener(
         open_snapshot=options.pop("open_snapshot", no_snapshot),
         **options,
     )
-    if is_member:
+    if is_bootstrapped:
         receiver.listener.accept_cluster_calls()
     bound_port = await receiver.listener.start()
     try:

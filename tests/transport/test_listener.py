@@ -1,10 +1,12 @@
 """`PeerListener`: handshakes, stream replacement, and isolation from misbehaving callers.
 
-A peer opens one stream for consensus messages and one for bulk data. Its handshake has its incarnation (number of
-starts) and the sequence number of its last log record, neither of which may decrease.
+A peer opens one stream on each of two *channels*: one for consensus messages and one for bulk data. Its handshake has
+its incarnation (number of starts) and the sequence number of its last log record, neither of which may decrease. It
+also has a `storage_id`, which identifies the peer's data directory.
 
 Each stream is a call of the `Link` RPC. With `raw_link_call` the test writes the frames itself, whereas `running_link`
-connects as a real peer does.
+connects as a real peer does. Both act as the peer `DIALER_ID` by default. A `Receiver` holds the listener and records
+its callbacks.
 """
 
 import asyncio
@@ -69,14 +71,14 @@ async def test_messages_are_delivered_in_order_with_sender() -> None:
 
 async def test_streams_are_unavailable_before_bootstrap(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.WARNING)
-    async with running_listener(is_member=False) as (receiver, address):
+    async with running_listener(is_bootstrapped=False) as (receiver, address):
         async with raw_link_call(address) as call:
             await call.write(handshake_frame())
             assert await final_status(call) == (grpc.StatusCode.UNAVAILABLE, "the node is still starting")
         assert receiver.handshakes == []
         async with running_link(address) as dialer:
             await until(lambda: dialer.link.failed_connections > 0)
-            receiver.listener.accept_cluster_calls()
+            receiver.listener.accept_cluster_calls()  # as a node does once it belongs to a cluster
             await until(lambda: dialer.link.is_up)
         assert dialer.rejections == []
     assert not caplog.records

@@ -4,7 +4,8 @@ A scenario waits for a precise event, such as a persisted acceptance, before it 
 any seed; the seed only affects timing, such as which node campaigns first.
 
 A value is *chosen* once a quorum has accepted it, even if no node knows that yet. The cluster is *stable* when all
-running nodes follow one leader and have applied every decided slot.
+running nodes follow one leader and have applied every decided slot. The first argument of each wait describes what it
+waits for. `cluster.role` returns None for a node that is not running.
 """
 
 from collections.abc import Callable
@@ -63,6 +64,7 @@ class WriteRounds:
             if self.faults:
                 world.run_for(max(0.0, round_number * world.config.election_timeout_s - world.scheduler.now))
         if self.faults:
+            # Mark in the trace where the fault-free part of the run begins, in which the cluster must make progress.
             world.trace.emit(PhaseBegan(world.scheduler.now, "liveness"))
             cluster.recording.add_note("All faults end. The cluster must now recover.")
             with world.errors_as_invariant_violations():
@@ -85,7 +87,7 @@ class WriteRounds:
             elif world.machines[node].is_up and cluster.role(node) is not Role.LEADER:
                 cluster.campaign(node)
             peers = [peer for peer in world.machine_ids if peer != node]
-            cluster.put(name, node, f"round{round_number}", name, timeout_s=4 * election_s, fallbacks=peers)
+            cluster.put(name, node, key=f"round{round_number}", value=name, timeout_s=4 * election_s, fallbacks=peers)
             if proposer < self.proposers:
                 world.run_for(world.config.latency_s * rng.uniform(0.0, 2.0))
         cluster.wait_for(

@@ -48,7 +48,7 @@ _TARGETS: Final = {
     "create_revision": Compare.CREATE,
     "mod_revision": Compare.MOD,
 }
-_NAMES: Final = {target: name for name, target in _TARGETS.items()}
+_TARGET_NAMES: Final = {target: name for name, target in _TARGETS.items()}
 
 
 def expand_put_batches(entries: Iterable[Entry]) -> Iterator[Entry]:
@@ -62,7 +62,7 @@ def expand_put_batches(entries: Iterable[Entry]) -> Iterator[Entry]:
             yield Entry(
                 session=entry.session,
                 sequence=entry.sequence + offset,
-                # Only the first put carries the acknowledgement of earlier responses.
+                # This lets the store drop the responses cached for lower sequence numbers. Only the first put needs it.
                 acknowledged_below=0 if offset else entry.acknowledged_below,
                 credential=entry.credential,
                 put=PutRequest(key=key, value=value, lease=leases[offset] if leases else 0),
@@ -81,6 +81,7 @@ def expand_results(results: Iterable[Result]) -> Iterator[CommandResult]:
 def entry_of(action: Write, *, session: int, sequence: int, prev_kv: bool = True) -> Entry:
     """Build the log entry for a write. `prev_kv` applies to puts; other writes always request previous values."""
     match action:
+        # Use a put batch where possible. It needs a session, and cannot return previous values.
         case Put(key, value, lease=0) if session and not prev_kv:
             return Entry(session=session, sequence=sequence, put_batch=PutBatch(keys=[key], values=[value]))
         case Put(key, value, lease):
@@ -148,6 +149,7 @@ def commands_of(
             commands.append(Command(NoKeyChange(entry.SerializeToString(deterministic=True))))
         else:
             action = _action_of(entry)
+            # Simulated clients all compete for one lock, whose keys the lock service writes under this prefix.
             is_lock_key = isinstance(action, Write) and action.key.startswith(LOCK_NAME + b"/")
             commands.append(Command(action, from_client=not (is_lock_key or isinstance(action, EndLease))))
     return tuple(commands)
@@ -183,7 +185,7 @@ def _txn(action: CompareAndSwap) -> TxnRequest:
 
 def _compare_and_swap(request: TxnRequest) -> CompareAndSwap:
     (compare,), (change,) = request.compare, request.success
-    name = _NAMES[compare.target]
+    name = _TARGET_NAMES[compare.target]
     value = change.request_put.value if change.HasField("request_put") else None
     return CompareAndSwap(compare.key, name, getattr(compare, name), value)  # type: ignore[arg-type]
 

@@ -17,5 +17,6 @@ def driver() -> EngineDriver:
 @pytest.fixture
 def no_stall_failover(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep a slow test machine from triggering failovers, which would change the request counts."""
+    # These limit how long the client waits for a session to open, and for a silent server, before it tries another.
     monkeypatch.setattr(pipeline, "OPEN_TIMEOUT_S", WAIT_S)
     monkeypatch.setattr(_context, "STALL_TIMEOUT_MAX_S", WAIT_S)

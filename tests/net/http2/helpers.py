@@ -106,7 +106,7 @@ class ClientServerPair:
                 self.events += self.server.receive(to_server[start : start + chunk_size], self.now)
             to_client = self.server.take_output()
             for event in self.client.receive_data(to_client) if to_client else []:
-                self._record(event, acknowledge_data=acknowledge_data)
+                self.record_client_event(event, acknowledge_data=acknowledge_data)
             if not to_server and not to_client:
                 return
 
@@ -121,7 +121,7 @@ class ClientServerPair:
             data = data[5 + size :]
         return found
 
-    def _record(self, event: Event, *, acknowledge_data: bool) -> None:
+    def record_client_event(self, event: Event, *, acknowledge_data: bool) -> None:
         match event:
             case ResponseReceived():
                 self.headers[event.stream_id] = dict(event.headers)

@@ -109,7 +109,7 @@ def make_history(
         returned_at = invoked_at + rng.random() * 4
         free_at[client] = returned_at + rng.random() * 0.2
         value = b"v%d" % (number if values is None else rng.randrange(values))
-        action = make_action(rng, keys, value, revision_estimate)
+        action = random_action(rng, keys, value, revision_estimate)
         revision_estimate += not isinstance(action, Range)
         attempt = _Attempt(f"c{client}", invoked_at, returned_at, rng.uniform(invoked_at, returned_at), action)
         if sessions and not isinstance(action, Range):
@@ -174,7 +174,7 @@ def _trim_response(rng: Random, action: object, response: Response) -> Response:
     return response if rng.random() < 0.3 else replace(response, entries=None)
 
 
-def make_action(rng: Random, keys: int, value: bytes, current_revision: int):
+def random_action(rng: Random, keys: int, value: bytes, current_revision: int):
     key = b"k%d" % rng.randrange(keys)
     kind = rng.random()
     if kind < 0.35:

@@ -25,7 +25,7 @@ PARAMETERS = st.fixed_dictionaries(
         "operations": st.integers(1, 12),
         "clients": st.integers(1, 5),
         "keys": st.integers(1, 3),
-        "values": st.sampled_from([None, 1, 2, 4]),
+        "values": st.sampled_from([None, 1, 2, 4]),  # the number of distinct values; None makes each one unique
         "unknown_chance": st.sampled_from([0.0, 0.2, 0.5]),
         "failed_chance": st.sampled_from([0.0, 0.1]),
         "sessions": st.booleans(),
@@ -98,6 +98,7 @@ def test_large_history_is_checked_quickly(execution, with_logs):
 def test_single_stale_read_is_found():
     execution = make_history(Random(2), 10_000, clients=16, keys=20, unknown_chance=0.02, sessions=True)
     operations = list(execution.history.operations)
+    # Pick a single-key read that found its key, late enough in the history to be moved back by 200 revisions.
     index, read = next(
         (index, op)
         for index, op in enumerate(operations)
@@ -149,6 +150,7 @@ def test_step_limit_gives_inconclusive_verdict():
     operations = [unknown_write(Put(b"k%02d" % number, b"v"), invoked_at=0) for number in range(count)]
     operations += [
         put(b"1", during=(1, 2), revision=count // 2 + 2, key=b"x"),
+        # This read reports only the number of keys, not which ones they are.
         get(during=(3, 4), revision=count // 2 + 2, range_end=b"l", entries=None, count=count // 2 + 1),
     ]
 
@@ -157,5 +159,6 @@ def test_step_limit_gives_inconclusive_verdict():
     assert not verdict.ok
     assert verdict.violations == ()
     assert verdict.inconclusive is not None
+    # `inconclusive` holds the violation that the checker suspected but could not prove.
     assert verdict.inconclusive.anomaly is Anomaly.WRONG_RESPONSE
     assert "inconclusive" in str(verdict)

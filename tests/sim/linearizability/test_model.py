@@ -9,16 +9,17 @@ from kvproto.etcd.rpc_pb2 import LeaseGrantRequest, LeaseRevokeRequest, PutReque
 
 from kvstore.sim.linearizability import EndLease, Model, Put, Range, Response, prefix_end
 from kvstore.sim.workloads.actions import entry_of, range_request, response_of
-from tests.sim.linearizability.histories import make_action
+from tests.sim.linearizability.histories import random_action
 from tests.state.helpers import apply_batches, batch, new_store, run
 
 LEASE_ID, NO_LEASE = 7, 0
+NO_DEDUPLICATION = {"session": 0, "sequence": 0}  # nonzero values would let the store recognize a retried write
 
 
 def execute_on_store(store, action) -> Response | None:
     if isinstance(action, Range):
         return response_of(store.range(range_request(action, serializable=False)))
-    (result,) = apply_batches(store, batch(entry_of(action, session=0, sequence=0)))
+    (result,) = apply_batches(store, batch(entry_of(action, **NO_DEDUPLICATION)))
     return response_of(result)
 
 
@@ -28,7 +29,7 @@ def test_model_matches_store(seed, key_count):
     rng, model, store = Random(seed), Model(), new_store()
 
     for number in range(60):
-        action = make_action(rng, key_count, b"v%d" % (number % 4), model.revision)
+        action = random_action(rng, key_count, b"v%d" % (number % 4), model.revision)
         assert model.apply(action).response == execute_on_store(store, action)
 
 
@@ -59,14 +60,14 @@ def test_lease_end_deletes_currently_attached_keys():
 def test_undo_restores_state(seed):
     rng, model, key_count = Random(seed), Model(), 3
     for number in range(20):
-        model.apply(make_action(rng, key_count, b"v%d" % number, model.revision))
-    before = (model.revision, model.snapshot(), model.select(b"k", b"\0"))
+        model.apply(random_action(rng, key_count, b"v%d" % number, model.revision))
+    before = (model.revision, model.snapshot(), model.select(b"k", range_end=b"\0"))
 
-    results = [model.apply(make_action(rng, key_count, b"w%d" % number, model.revision)) for number in range(20)]
+    results = [model.apply(random_action(rng, key_count, b"w%d" % number, model.revision)) for number in range(20)]
     for result in reversed(results):
         model.undo(result)
 
-    assert (model.revision, model.snapshot(), model.select(b"k", b"\0")) == before
+    assert (model.revision, model.snapshot(), model.select(b"k", range_end=b"\0")) == before
 
 
 @pytest.mark.parametrize(

@@ -33,7 +33,8 @@ def small_pages():
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(ranges, "_PAGE_ROWS", 2)
         patch.setattr(keyspace, "_PAGE_ROWS", 3)
-        patch.setattr(key_index, "_JOURNAL_BYTES_MAX", 500)  # the index's list of recently created and deleted keys
+        # The index keeps a journal of recently created and deleted keys. Make it overflow after a few writes.
+        patch.setattr(key_index, "_JOURNAL_BYTES_MAX", 500)
         patch.setattr(ranges, "_PAGE_BYTES", 4)
         yield
 
@@ -47,12 +48,13 @@ def test_concurrent_writes_do_not_affect_result(before, during, request, revisio
         run(store, command)
     request.revision = max(0, store.revision - revisions_back) if revisions_back else 0
     expected = store.range(request)
+    # `range_in_steps` is a generator. Each time it yields, one of the writes in `during` is applied.
     assert interleave(store, store.range_in_steps(request), during) == expected
 
 
 def test_large_values_shorten_pages(store):
     for key in KEYS:
         run(store, put(key, bytes(100)))
-    request = get(b"\0", b"\0")
+    request = get(b"\0", b"\0")  # all keys
     assert len(list(store.range_in_steps(request))) > len(KEYS)
     assert [kv.key for kv in store.range(request).kvs] == KEYS

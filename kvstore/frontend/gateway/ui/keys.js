@@ -1,7 +1,8 @@
 // The key browser: one page of keys, the history of the selected key, and live changes under the prefix.
 //
 // `readable` lists the [start, end) key ranges that the user may read.
-// No request grows with the number of keys. Keys that share a prefix up to the next "/" are shown as one folder.
+// The size of each response is bounded, however many keys exist.
+// Keys that share a prefix up to the next "/" are shown as one folder.
 
 import { TooLarge, intersect, poll, prefixEnd, range, sleep, watch } from "./api.js";
 import {
@@ -17,10 +18,14 @@ const CHANGES_MAX = 20;
 const CHANGE_PREVIEW_BYTES = 24;
 const WATCH_BYTES_PER_S = 64 << 10; // limited because encoding events as JSON is expensive for the server
 const REFRESH_MS = 2000;
+const CHANGES_RENDER_MS = 300;
 
 let recent = {}; // the recent changes, which are kept while the prefix stays the same
 
-/** Show the page until `signal` aborts. `view` holds the URL's `prefix`, `from` (a key), `key` and `revision`. */
+/**
+ * Show the page until `signal` aborts. `view` holds the URL's parameters: the `prefix` to list, the key `from` which
+ * the list starts, the selected `key`, and the `revision` at which to show that key.
+ */
 export function openKeys(view, readable, signal) {
   const ranges = intersect(readable, view.prefix, prefixEnd(view.prefix));
   const showError = id => error => render(id, errorNote(error.message));
@@ -72,13 +77,13 @@ async function listEntries(prefix, from, ranges, signal) {
     if (!keyRange) break;
     const { pairs, more } = await range(keyRange, { keys_only: true, limit: PAGE_ROWS + 1 - entries.length }, signal);
     for (const pair of pairs) {
-      if (pair.key < from) continue;
+      if (pair.key < from) continue; // the key is inside the folder that was just listed
       // Searching from 1 or later keeps a leading "/" from becoming a folder of its own.
       const folder = pair.key.slice(0, pair.key.indexOf("/", prefix.length || 1) + 1);
       entries.push(folder ? { key: folder, isFolder: true } : pair);
       from = folder ? prefixEnd(folder) : `${pair.key}\0`;
     }
-    if (!more && from < keyRange[1]) from = keyRange[1];
+    if (!more && from < keyRange[1]) from = keyRange[1]; // move past the end of this range
   }
   return entries;
 }
@@ -144,7 +149,7 @@ function describeVersion({ value, version, mod_revision, lease }) {
 
 /** Watch `ranges`. If changes come too fast, drop the watch and start a new one later instead of lagging. */
 async function followChanges(view, ranges, signal) {
-  const timer = setInterval(() => renderChanges(view), 300);
+  const timer = setInterval(() => renderChanges(view), CHANGES_RENDER_MS);
   signal.addEventListener("abort", () => clearInterval(timer));
   let state = "Watching this prefix.";
   while (!signal.aborted) {
@@ -155,11 +160,11 @@ async function followChanges(view, ranges, signal) {
       }
     } catch (error) {
       if (signal.aborted) return;
-      const isBusy = error instanceof TooLarge;
-      state = isBusy
+      const exceedsWatchRate = error instanceof TooLarge;
+      state = exceedsWatchRate
         ? "Too much is changing, so this is a sample. Choose a longer prefix to see every change."
         : "Watching again. Changes made during the interruption are not listed.";
-      render("watch-state", isBusy ? state : `Interrupted: ${error.message}. Retrying…`);
+      render("watch-state", exceedsWatchRate ? state : `Interrupted: ${error.message}. Retrying…`);
     }
     await sleep(REFRESH_MS);
   }

@@ -43,7 +43,9 @@ def addresses() -> dict[NodeId, str]:
 async def serve_hello(node_id: NodeId, addresses: dict[NodeId, str]) -> AsyncIterator[ClusterBootstrap]:
     """Start a node that is not a member yet: it answers `Hello`, but does not poll the others."""
     bootstrap = ClusterBootstrap(node_id=node_id, storage_id=make_storage_id(node_id), peers=addresses)
-    async with running_listener(port=port_of(addresses[node_id]), is_member=False, handle_hello=bootstrap.handle_hello):
+    async with running_listener(
+        port=port_of(addresses[node_id]), is_bootstrapped=False, handle_hello=bootstrap.handle_hello
+    ):
         yield bootstrap
 
 

@@ -73,7 +73,8 @@ class _LeaseClient:
 def _measure_leases(harness: Harness) -> Json:
     """Grant leases through a follower, renew each once, and let them expire."""
     cluster = harness.start_cluster()
-    return asyncio.run(_run_leases(cluster, cluster.find_follower(), count=100 * harness.settings.keys))
+    lease_count = 100 * harness.settings.keys  # Scales with the number of keys that the other benchmarks use.
+    return asyncio.run(_run_leases(cluster, cluster.find_follower(), count=lease_count))
 
 
 async def _run_leases(cluster: Cluster, node_id: int, *, count: int) -> Json:
@@ -118,9 +119,11 @@ def _measure_compaction(harness: Harness) -> Json:
     workload = harness.settings.client_library_workload("put", in_flight=4, keys=keys)
     client = harness.enter_context(Client(cluster.endpoints_leader_first()))
     before = generator.run(workload)
+    # This call returns at once, and the nodes delete the old revisions in the background.
     client.maintenance.compact(client.status()[0].revision)
     during = generator.run(workload)
     start = time.monotonic()
+    # A physical compaction returns only when the old revisions have been deleted.
     client.maintenance.compact(client.status()[0].revision, physical=True, timeout=600)
     return {
         "revisions": keys * _REVISIONS_PER_KEY,

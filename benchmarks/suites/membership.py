@@ -24,8 +24,8 @@ _PUT_INTERVAL_S: Final = 0.01
 _PUT_TIMEOUT_S: Final = 5.0
 _ETCD_SETTLE_S: Final = 5.5  # etcd refuses a change until its members have been connected for 5 s
 # Makes etcd send a snapshot, as a long-running cluster would, instead of replaying its whole log.
-_ETCD_SHORT_LOG: Final = ("--snapshot-count", "1000")
-_NEW_NODE_MB_MAX: Final = 400
+_ETCD_SHORT_LOG_FLAGS: Final = ("--snapshot-count", "1000")
+_NEW_NODE_MEMORY_MB_MAX: Final = 400
 _CHANGES: Final = {"add": "adding a voter", "follower": "removing a follower", "leader": "removing the leader"}
 
 
@@ -34,11 +34,13 @@ def _start_clusters(harness: Harness, *, etcd_flags: tuple[str, ...] = ()) -> li
 
 
 def _settle(cluster: Cluster, settings: Settings) -> None:
+    """Pause so that the cluster becomes idle and is ready for a membership change."""
     time.sleep(_ETCD_SETTLE_S if isinstance(cluster, EtcdCluster) else settings.settle_s)
 
 
 def _measure_changes(harness: Harness) -> Json:
     variants = {c.name: partial(_grow_and_shrink, c, harness.settings) for c in _start_clusters(harness)}
+    # The two stores take turns. The result maps each store's name to a list with one measurement per round.
     return harness.run_alternating(variants, rounds=min(harness.settings.rounds, _ROUNDS_MAX))
 
 
@@ -96,7 +98,7 @@ def _summarize_changes(data: Json) -> Iterator[Row]:
 
 
 def _measure_replacement(harness: Harness) -> Json:
-    settings, clusters = harness.settings, _start_clusters(harness, etcd_flags=_ETCD_SHORT_LOG)
+    settings, clusters = harness.settings, _start_clusters(harness, etcd_flags=_ETCD_SHORT_LOG_FLAGS)
     for cluster in clusters:
         harness.write_keys(cluster, settings.large_key_count)
     variants = {cluster.name: partial(_replace_follower, cluster, settings) for cluster in clusters}
@@ -116,13 +118,14 @@ def _replace_follower(cluster: Cluster, settings: Settings) -> Json:
     started_at = time.monotonic()
     cluster.replace(node_id)
     seconds = time.monotonic() - started_at
+    # VmHWM is the process's peak resident memory.
     (peak_kib,) = re.findall(r"VmHWM:\s*(\d+)", Path(f"/proc/{cluster.pid(node_id)}/status").read_text())
     return {"seconds": seconds, "peak_rss_bytes": int(peak_kib) * 1024}
 
 
 def _summarize_replacement(data: Json) -> Iterator[Row]:
     stores = data["kvstore"], data["etcd"]
-    # A new etcd member sometimes takes 7 s longer, which would flatter kvstore in a median of few rounds.
+    # Compare the best rounds: etcd sometimes takes 7 s longer than usual, which could skew a median of so few rounds.
     times, etcd_times = ([min(result["seconds"] for result in rounds)] for rounds in stores)
     yield compare_samples(
         f"Replacing a node with {data['keys']:,} keys, best round", times, etcd_times, " s", target_ratio_max=2
@@ -130,7 +133,10 @@ def _summarize_replacement(data: Json) -> Iterator[Row]:
     peak, etcd_peak = (max(result["peak_rss_bytes"] for result in rounds) / MB for rounds in stores)
     value = f"{peak:,.0f} MB vs {etcd_peak:,.0f} MB"
     yield Row(
-        "Peak memory of the new node", value, target=f"≤ {_NEW_NODE_MB_MAX} MB", meets_target=peak <= _NEW_NODE_MB_MAX
+        "Peak memory of the new node",
+        value,
+        target=f"≤ {_NEW_NODE_MEMORY_MB_MAX} MB",
+        meets_target=peak <= _NEW_NODE_MEMORY_MB_MAX,
     )
 
 

@@ -35,6 +35,7 @@ def _measure_file_sizes(harness: Harness) -> Json:
     # A physical compaction waits only for the node that receives the request.
     for endpoint in cluster.endpoints_leader_first():
         with Client(endpoint) as client:
+            # The put creates a new revision to compact at, since no revision can be compacted twice.
             client.maintenance.compact(client.put("compacted", endpoint).revision, physical=True, timeout=_TIMEOUT_S)
 
     def is_stable() -> bool:
@@ -69,6 +70,7 @@ def _summarize_file_sizes(data: Json) -> Iterator[Row]:
 def _record_put_p99(generator: LoadGenerator, settings: Settings, data: Json) -> Iterator[None]:
     """Run a light put load before and during the block, and add both p99 latencies to `data`."""
     workload = settings.client_library_workload("put", in_flight=4, keys=settings.large_key_count)
+    # The baseline runs four times as long as an ordinary measurement.
     data["before_p99_ms"] = generator.run(replace(workload, seconds=4 * settings.seconds))["p99_ms"]
     generator.start(workload)
     yield
@@ -142,12 +144,16 @@ def _summarize_scrub(data: Json) -> Iterator[Row]:
 
 
 def _measure_high_water(harness: Harness) -> Json:
-    """Measure the cost of the high-water file, a separate record of the log's end that reveals a rolled-back log."""
+    """Compare put throughput with and without updates of the high-water file.
+
+    A node records in that file where its log ends, so that it can detect a rollback: the loss of the latest records.
+    """
     generators = {
         "with": harness.start_load_generator(harness.start_cluster()),
+        # These nodes run a variant of the server that never updates the file.
         "without": harness.start_load_generator(harness.start_cluster(module="benchmarks.no_high_water")),
     }
-    # The effect is smaller than the noise of a single round.
+    # Run the same puts on both clusters in turn. Use extra rounds, because the difference is smaller than the noise.
     return harness.compare_generators(
         generators, harness.settings.client_library_workload("put"), rounds=3 * harness.settings.rounds
     )

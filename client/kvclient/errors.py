@@ -185,7 +185,7 @@ class ClusterChangedLeaseLost(ClusterChanged, LeaseLost):
 
 
 class ClusterChangedUnknownOutcome(ClusterChanged, UnknownOutcome):
-    """A write was sent to the previous cluster without a response, so the backup may or may not contain it."""
+    """The previous cluster never answered a write. A cluster restored from its backup may or may not contain it."""
 
 
 class NotAcquired(KvError):

@@ -15,12 +15,12 @@ from kvstore.paxos.types import ZERO_BALLOT, AcceptorId, Ballot, PaxosConfig
 
 
 class Election:
-    """Tracks the current leader and decides when to replace it. `Follower` sends the messages.
+    """Tracks the current leader and decides when to replace it. The caller sends all messages.
 
     Attributes:
         leader: The presumed leader, which may be this node.
-        ballot: The leader's ballot or, without a leader, that of the latest leader or candidate.
-        highest_seen: Highest ballot in any message. The next campaign uses a higher round.
+        ballot: The leader's ballot. While there is no leader, it is the ballot of the latest leader or candidate.
+        highest_seen: Highest ballot in any message. The next campaign uses a higher one.
         pre_votes: Nodes that granted the current pre-vote, including this one; None if none is running.
         deadline: When to start a pre-vote, abandoning any campaign in progress.
     """
@@ -36,8 +36,8 @@ class Election:
         self.highest_seen = highest_seen
         self._leader_contact_at = float("-inf")
         self.pre_vote_id = 0
-        self.pre_votes: dict[AcceptorId, None] | None = None
-        self._has_deferred = False
+        self.pre_votes: dict[AcceptorId, None] | None = None  # used as an ordered set
+        self._has_postponed_pre_vote = False
         self.deadline = now
         self.reset_timer(now)
 
@@ -69,7 +69,7 @@ class Election:
         """Restart the election timer and cancel any pre-vote."""
         self._leader_contact_at = now
         self.pre_votes = None
-        self._has_deferred = False
+        self._has_postponed_pre_vote = False
         self.deadline = now + self._config.election_timeout_s * self._rng.uniform(1.0, 2.0)
 
     def on_leader_disconnected(self, now: float) -> None:
@@ -100,7 +100,7 @@ class Election:
     def start_pre_vote(self, acceptor_id: AcceptorId, now: float) -> int:
         """Start a pre-vote that only the local `acceptor_id` has granted so far, and return its id."""
         self.pre_vote_id += 1
-        self._has_deferred = False
+        self._has_postponed_pre_vote = False
         self.pre_votes = {acceptor_id: None}
         self.deadline = now + self._timeouts.election_timeout_s * self._rng.uniform(0.5, 1.0)
         return self.pre_vote_id
@@ -119,9 +119,9 @@ class Election:
     def on_pre_vote_granted(self, now: float) -> None:
         """Postpone the local pre-vote after granting a peer's, to give that peer time to win.
 
-        Postpone it only once: this node may be the only one that can reach a quorum.
+        Further grants do not postpone it again, because this node may be the only one that can reach a quorum.
         """
-        if self._has_deferred:
+        if self._has_postponed_pre_vote:
             return
-        self._has_deferred = True
+        self._has_postponed_pre_vote = True
         self.deadline = max(self.deadline, now + self._timeouts.election_timeout_s * self._rng.uniform(0.5, 1.0))

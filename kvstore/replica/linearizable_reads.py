@@ -65,7 +65,7 @@ class LinearizableReads:
         self._pending.pop(request_id, None)
         self._queued.pop(request_id, None)
 
-    def add_remote(self, reader: RemoteReader) -> None:
+    def queue_follower_request(self, reader: RemoteReader) -> None:
         """Queue a follower's request for a read index."""
         self._queued_remote.append(reader)
 
@@ -116,7 +116,7 @@ class LinearizableReads:
         remote, self._queued_remote = self._queued_remote, []
         return remote
 
-    def start_request(self, now: float) -> int:
+    def start_read_index_request(self, now: float) -> int:
         """Assign all queued local reads to a new `ReadIndex` message, and return its id."""
         message_id = self._next_message_id
         self._next_message_id += 1

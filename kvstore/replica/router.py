@@ -2,7 +2,8 @@
 
 A follower sends only while its link to the leader is up, backs off after a rejection, and retries on timeout.
 
-Leases here are etcd's key leases, not the leader's read lease.
+To *confirm* a read, the leader checks that it still leads, and names the log position (the read index) that must be
+applied before the read is served. Leases are etcd's key leases; a *lease request* is a keep-alive or a TTL query.
 """
 
 from collections.abc import Callable
@@ -47,7 +48,7 @@ class Router:
         self._leases = leases
         self._maintenance = maintenance
         self._send = send
-        self._reachable: dict[AcceptorId, None] = {}
+        self._reachable: dict[AcceptorId, None] = {}  # used as a set
         self._backoff_until = -inf  # -inf while not backing off
 
     def receive(
@@ -62,7 +63,7 @@ class Router:
                 self._writes.requeue_forward(message.message_id)
                 self.back_off(now)
             case ReadIndex():
-                self._reads.add_remote(RemoteReader(sender, message.message_id))
+                self._reads.queue_follower_request(RemoteReader(sender, message.message_id))
             case ReadIndexReply():
                 self._reads.on_reply(message.message_id, confirmed=message.confirmed, index=message.index)
                 if not message.confirmed:
@@ -80,7 +81,7 @@ class Router:
         """Mark a peer as reachable."""
         self._reachable[acceptor_id] = None
         if acceptor_id == self._paxos.leader:
-            # Resend only the forwarded writes, which may have been lost with the old connection.
+            # Resend the forwarded writes, which may have been lost with the old connection, but no Paxos proposals.
             self._writes.resend(proposals=())
 
     def link_lost(self, acceptor_id: AcceptorId) -> None:
@@ -93,14 +94,16 @@ class Router:
         Lease requests go before reads, because the leader queues a read to confirm its leadership for each of them.
         """
         self._expire_backoff(now)
-        self._leases.tick(now)
+        self._leases.tick(now)  # postpones lease expiry if this node has just stalled
         if self._awaits_reply:
             self._reads.requeue_timed_out(now, self._retry_timeout_s)
             self._leases.requests.retry(now, self._retry_timeout_s)
-        if not self._applier.has_backlog:  # otherwise overdue writes are probably decided, and wait to be applied
+        # While decided slots wait to be applied, the overdue writes are probably among them and need no resending.
+        if not self._applier.has_backlog:
             self._writes.resend_overdue(now)
         if self._leases.requests.has_queued:
-            is_leader = self._paxos.is_leader and self._leases.is_leader  # the lease manager learns of elections later
+            # The lease manager learns of an election later than Paxos does, so both must agree.
+            is_leader = self._paxos.is_leader and self._leases.is_leader
             leader = self._config.acceptor_id if is_leader else self._available_leader()
             if leader is not None:
                 self._leases.dispatch(leader, now)
@@ -135,7 +138,7 @@ class Router:
 
     def next_deadline(self) -> float:
         """Return when to call `dispatch` next if no input arrives; -inf means immediately."""
-        if self._proposals.next_is_due:
+        if self._proposals.should_propose_now:
             return -inf
         deadline = self._writes.next_resend()
         if self._awaits_reply:
@@ -153,13 +156,15 @@ class Router:
         if self._paxos.is_leader:
             self._reads.track_confirmation(self._paxos.confirm_leadership(now), self._reads.take_all_queued())
             return
+        # Reject the requests of peers that mistook this node for the leader.
         for reader in self._reads.take_follower_requests():
             self._send(reader.acceptor_id, ReadIndexReply(reader.message_id, confirmed=False, index=Slot(0)))
         if self._reads.has_queued_local and (leader := self._available_leader()) is not None:
-            self._send(leader, ReadIndex(self._reads.start_request(now)))
+            self._send(leader, ReadIndex(self._reads.start_read_index_request(now)))
 
     def _dispatch_writes(self, now: float) -> None:
         if self._paxos.is_leader:
+            # Queue the commands that the leader issues by itself, such as automatic compactions.
             for entry in self._maintenance.take_due_commands(now):
                 self._writes.submit_internal(entry)
             expiry_due = self._leases.next_expiry_at() <= now and self._paxos.proposal_capacity

@@ -393,7 +393,7 @@ class Proposals:
         self.in_flight: dict[ProposalId, ProposedBatch] = {}
 
     @property
-    def next_is_due(self) -> bool:
+    def should_propose_now(self) -> bool:
         """Whether to propose now rather than let the batch grow."""
         queued = self._writes.queued_count
         if not queued or not self._paxos.proposal_capacity:
@@ -402,7 +402,7 @@ class Proposals:
 
     def propose_queued(self, now: float) -> None:
         """Propose all batches that are due."""
-        while self.next_is_due and (proposal := self._writes.take_batch()) is not None:
+        while self.should_propose_now and (proposal := self._writes.take_batch()) is not None:
             self.propose(proposal, now)
 
     def propose(self, proposal: ProposedBatch, now: float) -> None:

@@ -118,7 +118,7 @@ class Server:
             request_metrics=self._request_metrics,
             request_bytes_max=config.request_bytes_max,
             trusted_hosts=config.trusted_hosts,
-            on_corruption=lambda error: self._required_node().quarantine(error),
+            on_corruption=lambda error: self._started_node().quarantine(error),
         )
         self._crashing = self._is_leaving = False
         self._is_verified = False  # whether state.db was closed cleanly or has been checked for corruption
@@ -241,7 +241,7 @@ class Server:
         if self._node_task is not None and not self.failure.done():
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_LEADERSHIP_TRANSFER_TIMEOUT_S):
-                    await self._required_node().transfer_leadership()
+                    await self._started_node().transfer_leadership()
         await self._cleanup.aclose()
 
     async def crash(self) -> None:
@@ -257,7 +257,7 @@ class Server:
 
     def configuration(self) -> Configuration:
         """Return the newest membership that the node knows. Recovery must have finished."""
-        return self._required_node().configuration()
+        return self._started_node().configuration()
 
     def _node_state(self) -> NodeState:
         if self._node is None:
@@ -301,7 +301,7 @@ class Server:
         if task.cancelling() and isinstance(error, ApiError):
             return  # a write that is cancelled before it was proposed raises ApiError, not CancelledError
         if isinstance(error, StateCorrupt) and task is not self._node_task:
-            self._required_node().quarantine(error)
+            self._started_node().quarantine(error)
         else:
             logger.error("background task failed", extra={"task": task.get_name(), "reason": repr(error)})
             self._fail(error)
@@ -328,10 +328,10 @@ class Server:
             rng=self._rng,
             handle_hello=bootstrap.handle_hello,  # the RPC by which the nodes of a new cluster exchange their ids
             handle_join=partial(self._handle_join, log),
-            on_configuration=lambda configuration: self._required_node().learn_configuration(configuration),
-            on_messages=lambda sender, messages: self._required_node().receive(sender, messages),
-            on_up=lambda peer: self._required_node().link_up(peer),
-            on_lost=lambda peer: self._required_node().link_lost(peer),
+            on_configuration=lambda configuration: self._started_node().learn_configuration(configuration),
+            on_messages=lambda sender, messages: self._started_node().receive(sender, messages),
+            on_up=lambda peer: self._started_node().link_up(peer),
+            on_lost=lambda peer: self._started_node().link_lost(peer),
             on_log_rollback=self._on_log_rollback,
             on_stale_incarnation=self._on_stale_incarnation,
             on_wrong_cluster=lambda reason: self._fail(ClusterMismatch(reason)),
@@ -353,7 +353,7 @@ class Server:
         if isinstance(parsed, pb.JoinReply):  # The request is invalid, or only asks for the member list.
             return parsed
         try:
-            outcome = await self._required_node().change_members(parsed)
+            outcome = await self._started_node().change_members(parsed)
         except ApiError as error:
             raise CallRejected(error.code, error.message) from error
         if outcome.refusal is None:
@@ -473,13 +473,13 @@ class Server:
         if not self.failure.done():
             self.failure.set_result(error)
 
-    def _required_node(self) -> Node:
+    def _started_node(self) -> Node:
         assert self._node is not None, "the node has not started"
         return self._node
 
     async def _stop_node(self) -> None:
         if self._node_task is not None:
-            self._required_node().stop()
+            self._started_node().stop()
             await asyncio.wait([self._node_task])
 
     def _grace_s(self, grace_s: float) -> float:

@@ -3,6 +3,9 @@
 `Store` applies decided slots and serves reads, and `open_state` opens its database. A write passes from `store` to
 `apply`, which deduplicates it (`sessions`), authorizes it (`auth`) and limits how much it may read and return
 (`cost_budget`). `txn` then executes it on the versioned keys in `mvcc`.
+
+Applying a command gives a `Result`, such as `SessionOpened` (a client has registered to have its retries deduplicated)
+or `MemberPublished` (a node has announced its name and URLs). A `Change` is one put or deletion in a key's history.
 """
 
 from kvstore.state.database.connection import open_state

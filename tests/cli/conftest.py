@@ -1,4 +1,7 @@
-"""Runs `kv-server` and `kvstore-etcd` in this process, up to the point where they would start a node."""
+"""Runs `kv-server` and `kvstore-etcd` in this process, up to the point where they would start a node.
+
+`kvstore-etcd` starts the same server from etcd's flags and environment variables.
+"""
 
 import logging
 import os
@@ -32,12 +35,13 @@ def config_or_exit_status(
         assert set(tmp_path.iterdir()) == files
         return exit_info.value.code or (configs.pop() if configs else 0)
 
-    monkeypatch.setattr(os, "environ", dict(os.environ))  # `kvstore-etcd` adds variables
+    monkeypatch.setattr(os, "environ", dict(os.environ))  # a copy, because `kvstore-etcd` sets environment variables
     for name in [name for name in os.environ if name.startswith(("KV_", "ETCD_"))]:
         monkeypatch.delenv(name)
     for module in (etcd, server):
         monkeypatch.setattr(module, "serve", serve)
     monkeypatch.chdir(tmp_path)
+    # The entry points change the logging setup and the umask, so both are restored afterwards.
     handlers, level = list(logging.root.handlers), logging.root.level
     umask = os.umask(0o022)
     yield run

@@ -20,7 +20,7 @@ class EtcdProcess:
 
     def __init__(self, directory: Path, *flags: str, **certificates: Path) -> None:
         self._certificates = certificates
-        self._port = port = free_base_port(nodes=1)  # keeps the ports reserved while etcd is down
+        self._port = port = free_base_port(nodes=1)  # the ports stay reserved as long as this value is referenced
         peer = f"http://127.0.0.1:{port + 1}"
         self.endpoint = f"127.0.0.1:{port}"
         url = f"{'https' if certificates else 'http'}://{self.endpoint}"
@@ -38,7 +38,7 @@ class EtcdProcess:
     def start(self) -> None:
         with self._log.open("ab") as log:
             self._process = subprocess.Popen(self._command, stdout=log, stderr=log)
-        # etcd lacks the streaming RPC that a pipelined client uses.
+        # `pipelined=False` sends plain unary RPCs, because etcd lacks kvstore's RPC for batching calls on a stream.
         with Client(self.endpoint, timeout=0.5, pipelined=False, **self._certificates) as client:
             block_until(lambda: _is_serving(client))
 
@@ -51,7 +51,7 @@ def _is_serving(client: Client) -> bool:
     try:
         client.get("a")
     except KvError as error:
-        return isinstance(error, RequestRejected)  # authentication is on
+        return isinstance(error, RequestRejected)  # a serving etcd rejects the read if authentication is on
     return True
 
 

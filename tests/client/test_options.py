@@ -22,15 +22,15 @@ def test_url_with_everything():
     url = (
         "https://a%20b:p%3F:@/@one,[::1]:7,https://three:9?ca_cert=/ca.crt&pipelined=false&timeout=2&refresh_members=9"
     )
-    assert parse_url(url, {"timeout": 3}) == (
+    assert parse_url(url, overrides={"timeout": 3}) == (
         ["https://one", "https://[::1]:7", "https://three:9"],
         {
             "user": "a b",
             "password": "p?:@/",
             "ca_cert": "/ca.crt",
-            "pipelined": False,
+            "pipelined": False,  # whether to batch calls on one stream
             "timeout": 3,
-            "refresh_members": 9,
+            "refresh_members": 9,  # seconds between updates of the endpoints from the member list
         },
     )
 
@@ -57,6 +57,7 @@ def test_invalid_url_is_explained_without_the_password(url, reason):
 
 def test_password_precedence(monkeypatch, tmp_path):
     (tmp_path / "password").write_bytes(b" file \r\n")
+    # Each case keeps the variables of the earlier ones. A password without a user is ignored.
     for name, value, expected in (
         ("KV_PASSWORD", "variable", None),
         ("KV_USER", "app", "variable"),
@@ -65,5 +66,7 @@ def test_password_precedence(monkeypatch, tmp_path):
         ("KV_USER", "app:in:line", "in:line"),
     ):
         monkeypatch.setenv(name, value)
-        assert parse_environment({})[1].get("password") == expected
-    assert parse_environment({"password": "argument"})[1] == {"user": "app", "password": "argument"}
+        _endpoints, options = parse_environment(overrides={})
+        assert options.get("password") == expected
+    _endpoints, options = parse_environment(overrides={"password": "argument"})
+    assert options == {"user": "app", "password": "argument"}

@@ -55,16 +55,19 @@ def test_cluster_survives_expensive_requests(tmp_path: Path) -> None:
                 call_rpc(channel, "KV/Put", put(b"big/%d" % n, bytes(1_000_000)))
             for n in range(100):
                 call_rpc(channel, "KV/Txn", txn(success=[put(b"small/%d.%d" % (n, i), bytes(100)) for i in range(100)]))
-            for depth in (98, 99, 100):  # around protobuf's recursion limit; 0x7b and 0x7c open and close a group
+            # Send puts with an unknown field that is nested about as deeply as protobuf can parse. The bytes 0x7b and
+            # 0x7c open and close one level of nesting.
+            for depth in (98, 99, 100):
                 request = put(b"deep").SerializeToString() + b"\x7b" * depth + b"\x7c" * depth
                 channel.unary_unary("/etcdserverpb.KV/Put")(request, timeout=WAIT_S)
 
-        node = psutil.Process(cluster.process(leader).pid)
+        leader_process = psutil.Process(cluster.process(leader).pid)
         for node_id, prefix, limit in ((leader, b"big/", "16 MiB"), (follower, b"small/", "100000 keys")):
-            before_s = node.cpu_times().user
+            before_s = leader_process.cpu_times().user
             check_rejected(cluster.endpoint(node_id), prefix, limit)
-            assert (node.cpu_times().user - before_s) / 4 < 1.5, "CPU seconds for each of the four requests"
-        assert node.memory_info().rss < 500 << 20
+            # `check_rejected` sends four requests.
+            assert (leader_process.cpu_times().user - before_s) / 4 < 1.5, "CPU seconds per request"
+        assert leader_process.memory_info().rss < 500 << 20
 
         cluster.kill(follower)
         cluster.restart(follower)

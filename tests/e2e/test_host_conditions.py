@@ -29,7 +29,7 @@ def test_failover_and_rejoin_while_idle_connections_fill_both_ports(tmp_path: Pa
             # Each port gets more connections than the node has file descriptors.
             for address in [cluster.endpoint(node_id), cluster.peer_address(node_id)] * 140:
                 connection = sockets.enter_context(socket.create_connection(address.split(":")))
-                connection.sendall(PREFACE + frame(SETTINGS, 0, 0))
+                connection.sendall(PREFACE + frame(SETTINGS, 0, 0))  # the HTTP/2 handshake; no flags, stream 0
 
         cluster.kill(leader)
         with connect(cluster) as client:
@@ -49,7 +49,8 @@ def test_failover_and_rejoin_while_idle_connections_fill_both_ports(tmp_path: Pa
 def test_read_lease_expires_during_suspend(tmp_path: Path) -> None:
     """With `--read-mode=lease`, the leader serves reads alone for a while after a quorum has answered a heartbeat.
 
-    That time must include a suspend, which is simulated by advancing CLOCK_BOOTTIME an hour once `resumed` exists.
+    Time spent suspended must count toward that period. To simulate a suspend, CLOCK_BOOTTIME jumps ahead by an hour
+    once the file `resumed` exists.
     """
     resumed = tmp_path / "resumed"
     command = server_with_prelude(

@@ -54,21 +54,24 @@ def test_leader_and_locks_survive(cluster: LocalCluster, method: str, command: A
         lease = (
             call_rpc(channels[1], "Lease/LeaseGrant", grant(LEASE_ID, 3600)).ID if command == revoke(LEASE_ID) else 0
         )
+        # Nested transactions put 2000 keys per request without exceeding the limit on operations in a transaction.
         for first in range(0, KEYS, 2000):
             groups = [
                 [put(b"k/%06d" % (n + i), b"v", lease=lease) for i in range(100)]
                 for n in range(first, first + 2000, 100)
             ]
             call_rpc(channels[1], "KV/Txn", txn(success=[txn(success=group) for group in groups]))
-        count = get(*KEY_RANGE, count_only=True)
-        assert [call_rpc(channel, "KV/Range", count).count for channel in channels.values()] == [KEYS] * 3
+        count_request = get(*KEY_RANGE, count_only=True)
+        assert [call_rpc(channel, "KV/Range", count_request).count for channel in channels.values()] == [KEYS] * 3
 
         leader_id = leader_of(cluster)
+        follower_id = leader_id % 3 + 1
         term = status_of(cluster, leader_id).raftTerm
-        leader, follower = channels[leader_id], channels[leader_id % 3 + 1]
+        leader, follower = channels[leader_id], channels[follower_id]
         clients = stack.enter_context(client_per_node(cluster))
         locks = [stack.enter_context(client.lock(f"lock{n}", ttl=5)) for n, client in clients.items()]
-        etcdctl = Etcdctl(cluster.endpoint(leader_id % 3 + 1))
+        etcdctl = Etcdctl(cluster.endpoint(follower_id))
+        # `etcdctl lock` prints the key of its lock, and holds the lock for as long as it runs.
         read_line = stack.enter_context(etcdctl.stream("lock", "--ttl=5", "etcdctl"))
         lock_keys = [read_line().strip().encode(), *(lock.key for lock in locks)]
 
@@ -77,18 +80,19 @@ def test_leader_and_locks_survive(cluster: LocalCluster, method: str, command: A
             assert len(call_rpc(leader, "Lease/LeaseTimeToLive", request).keys) == KEYS
         else:
             assert len(call_rpc(leader, "KV/Range", get(*KEY_RANGE, sort_target=rpc.RangeRequest.MOD)).kvs) == KEYS
+        # The revoke case watches the deletion as it happens. The delete case replays it from history afterwards.
         live_watch = watch(leader) if lease else None
         deletion = stack.enter_context(ThreadPoolExecutor(1)).submit(call_rpc, follower, method, command)
-        count.serializable = True
+        count_request.serializable = True
         while not wait([deletion], timeout=1).done:
             # The deletion takes seconds, but is atomic.
-            assert call_rpc(leader, "KV/Range", count).count in (0, KEYS)
+            assert call_rpc(leader, "KV/Range", count_request).count in (0, KEYS)
         revision = deletion.result().header.revision
         assert len(next(live_watch or watch(leader, start_revision=revision)).events) == KEYS
 
         call_rpc(leader, "KV/Compact", compact(revision))
-        count.serializable = False
-        assert [call_rpc(channel, "KV/Range", count).count for channel in channels.values()] == [0] * 3
+        count_request.serializable = False
+        assert [call_rpc(channel, "KV/Range", count_request).count for channel in channels.values()] == [0] * 3
         hashes = {call_rpc(channel, "Maintenance/HashKV", rpc.HashKVRequest()).hash for channel in channels.values()}
         assert len(hashes) == 1
         assert all(call_rpc(leader, "KV/Range", get(key)).count for key in lock_keys)

@@ -1,4 +1,8 @@
-"""The example programs run to completion, and their own checks detect incorrect results."""
+"""The example programs run to completion, and their own checks detect incorrect results.
+
+In `fibonacci`, workers race to write each term of the Fibonacci sequence. In `leader_election`, the client that wins an
+election appends entries to a journal, which consists of the keys with the prefix `JOURNAL`.
+"""
 
 import subprocess
 import sys
@@ -35,7 +39,7 @@ def make_kv(key: str, value: str, revision: int) -> KeyValue:
     [
         pytest.param(demo, [], "SIGKILL", id="demo"),
         pytest.param(fibonacci, ["--terms", "100"], "218922995834555169026", id="fibonacci"),  # the last term
-        pytest.param(leader_election, [], "was lost: ", id="leader_election"),
+        pytest.param(leader_election, [], "was lost: ", id="leader_election"),  # the error about a leader's lease
     ],
 )
 def test_example_succeeds(example: ModuleType, arguments: list[str], expected_output: str) -> None:
@@ -78,6 +82,7 @@ def test_fibonacci_workers_agree_after_leader_failure(
         fault_injected.set()
     kv_cluster.heal()
     counts = fibonacci.verify_sequence(kv_client.get_prefix(fibonacci.PREFIX, timeout=30).kvs, terms=60)
+    # Each worker returns how many terms it wrote, which must match the authors recorded in the store.
     assert {name: worker.result() for name, worker in workers.items() if worker.result()} == counts
 
 

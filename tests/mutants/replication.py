@@ -243,7 +243,7 @@ MUTANTS: Final = (
     Mutant(
         "adds a read to an in-flight ReadIndex request",
         Edit(
-            LinearizableReads.start_request,
+            LinearizableReads.start_read_index_request,
             "message_id = self._next_message_id",
             "for message_id, (request_ids, _) in self._in_flight.items():\n"
             "        request_ids.extend(self._queued)\n"

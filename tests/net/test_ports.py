@@ -1,4 +1,7 @@
-"""Port reservation and availability checks."""
+"""Port reservation and availability checks.
+
+`free_base_port` reserves a block of ports for a cluster, and returns the first of them, the *base port*.
+"""
 
 import socket
 

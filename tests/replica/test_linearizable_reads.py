@@ -213,7 +213,7 @@ def test_cancelled_read_is_never_allowed() -> None:
     reads = LinearizableReads(replica_config())
     queued, in_flight, survivor = reads.add(), reads.add(), reads.add()
     reads.cancel(queued)
-    request = reads.start_request(now=1.0)
+    request = reads.start_read_index_request(now=1.0)
     reads.cancel(in_flight)
     reads.on_reply(request, confirmed=True, index=Slot(5))
     # The argument is the node's `applied_end`, which must reach the read index.
@@ -226,7 +226,7 @@ def test_cancelled_read_is_never_allowed() -> None:
 def test_retried_reads_precede_newer_ones() -> None:
     reads = LinearizableReads(replica_config())
     older = [reads.add(), reads.add()]
-    request = reads.start_request(now=1.0)
+    request = reads.start_read_index_request(now=1.0)
     newer = reads.add()
     assert reads.next_retry(timeout_s=0.5) == 1.5
     reads.requeue_timed_out(now=1.4, timeout_s=0.5)
@@ -235,7 +235,7 @@ def test_retried_reads_precede_newer_ones() -> None:
     assert reads.next_retry(timeout_s=0.3) == float("inf")
     reads.on_reply(request, confirmed=True, index=Slot(0))
     assert reads.take_ready_to_serve(Slot(9)) == [], "a reply to a request that has timed out is ignored"
-    reads.add_remote(RemoteReader(NodeId(2), message_id=7))  # queues a ReadIndex request from node 2
+    reads.queue_follower_request(RemoteReader(NodeId(2), message_id=7))  # queues a ReadIndex request from node 2
     group = reads.take_all_queued()
     assert group.request_ids == [*older, newer]
     assert group.remote == [RemoteReader(NodeId(2), message_id=7)]

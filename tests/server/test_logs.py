@@ -75,7 +75,8 @@ def test_flood_does_not_hide_other_messages(capsys: pytest.CaptureFixture[str]) 
 
 
 def test_next_line_reports_suppressed_count() -> None:
-    limit = RateLimit(burst=2, interval_s=1, clock=iter([0, 0, 0, 0.5, 1, 2]).__next__)
+    record_times_s = [0, 0, 0, 0.5, 1, 2]
+    limit = RateLimit(burst=2, interval_s=1, clock=iter(record_times_s).__next__)
     records = [logging.makeLogRecord({"levelno": logging.ERROR}) for _ in range(6)]
 
     assert [limit.filter(record) for record in records] == [True, True, False, False, True, True]

@@ -23,7 +23,7 @@ from tests.waiting import WAIT_S, start_task, until
 
 
 def node_of(cluster: InProcessCluster, node_id: int) -> Node:
-    return cluster._member(node_id).server._required_node()
+    return cluster._member(node_id).server._started_node()
 
 
 def nodes_of(cluster: InProcessCluster) -> list[Node]:

@@ -38,14 +38,19 @@ KEY, VALUE, LEASE = b"key", b"the stored value", 7
 ANY_SNAPSHOT_ID = b""
 GET = rpc.RangeRequest(key=KEY)
 RANGE = "/etcdserverpb.KV/Range"
-SESSION = "/kvstore.session.v1.Session/Stream"  # carries the Python client's pipelined requests
+# On this stream, the Python client sends an `open` message and then batches of reads and writes.
+BATCH_STREAM = "/kvstore.session.v1.Session/Stream"
 SNAPSHOT = "/etcdserverpb.Maintenance/Snapshot"
+# For each kind of read, the gRPC method and the messages to send.
 READS: dict[str, tuple[str, list[Message]]] = {
     "get": (RANGE, [GET]),
     "range": (RANGE, [rpc.RangeRequest(key=b"a", range_end=b"z", serializable=True)]),
     "txn": ("/etcdserverpb.KV/Txn", [rpc.TxnRequest(success=[{"request_range": GET}])]),
-    "stream get": (SESSION, [ClientBatch(open={}), ClientBatch(gets={"read_ids": [1, 2], "keys": [KEY, b"other"]})]),
-    "stream range": (SESSION, [ClientBatch(open={}), ClientBatch(reads=[{"read_id": 1, "range": GET}])]),
+    "stream get": (
+        BATCH_STREAM,
+        [ClientBatch(open={}), ClientBatch(gets={"read_ids": [1, 2], "keys": [KEY, b"other"]})],
+    ),
+    "stream range": (BATCH_STREAM, [ClientBatch(open={}), ClientBatch(reads=[{"read_id": 1, "range": GET}])]),
     "watch": ("/etcdserverpb.Watch/Watch", [rpc.WatchRequest(create_request={"key": KEY, "start_revision": 1})]),
     "hash": ("/etcdserverpb.Maintenance/HashKV", [rpc.HashKVRequest()]),
     "backup": (SNAPSHOT, [rpc.SnapshotRequest()]),
@@ -127,6 +132,7 @@ async def assert_quarantines(
 ) -> None:
     async with unstarted_server(config) as (server, channel):
         await server.start()
+        # A request that does not read the stored value still succeeds.
         await call(channel, "/etcdserverpb.Lease/LeaseLeases", [rpc.LeaseLeasesRequest()])
         assert not is_state_marked_corrupt(config.data_dir)
         await read(server, channel)
@@ -162,10 +168,10 @@ async def test_corrupt_state_is_not_sent_to_a_peer(config: ServerConfig) -> None
 
 async def test_quarantine_fails_waiting_reads_and_withdraws_the_cached_snapshot(config: ServerConfig) -> None:
     async def diverge(server: Server, _: object) -> None:
-        node = server._required_node()
+        node = server._started_node()
         async with server._open_snapshot(ANY_SNAPSHOT_ID) as snapshot:
             reads = asyncio.gather(node.wait_for_read_index(), node.time_to_live(LEASE), return_exceptions=True)
-            await asyncio.sleep(0)
+            await asyncio.sleep(0)  # lets both reads start waiting
             node.quarantine(StateCorrupt("its hash differs from the majority's"))
         for source in (server._open_snapshot(snapshot.header.snapshot_id), node.snapshot()):
             with pytest.raises(Quarantined):
@@ -184,7 +190,7 @@ def test_offline_backup_refuses_bad_state(
 ) -> None:
     inject(config)
     with pytest.raises(AdminError, match="corrupt"):
-        salvage(config.data_dir, tmp_path / "backup.db")
+        salvage(config.data_dir, tmp_path / "backup.db")  # backs up a stopped node's data directory
     assert not (tmp_path / "backup.db").exists()
 
 
@@ -197,13 +203,14 @@ async def test_node_is_live_but_unavailable_until_verified(
         has_started.set()
         await may_finish.wait()
 
-    os.utime(config.data_dir / "state.db", ns=(0, 0))  # a changed file is verified as after a crash
+    os.utime(config.data_dir / "state.db", ns=(0, 0))  # a changed timestamp triggers verification, as a crash does
     monkeypatch.setattr(server_module, "verify_state", verify)
     async with unstarted_server(config) as (server, channel):
         start = await start_task(server.start())
         await has_started.wait()
         for path, requests in [*READS.values(), ("/etcdserverpb.KV/Put", [rpc.PutRequest(key=KEY)])]:
-            may_write = path.endswith(("/Put", "/Txn", SESSION))
+            # "not proposed" tells a client that its write had no effect and is safe to retry.
+            may_write = path.endswith(("/Put", "/Txn", BATCH_STREAM))
             message = "etcdserver: not proposed" if may_write else "kvstore: not ready"
             await assert_unavailable(call(channel, path, requests[:1]), message)
         for path, status in {
@@ -225,7 +232,7 @@ async def test_node_is_live_but_unavailable_until_verified(
     "task",
     [
         "server.server.scrub",
-        "server.server.publish_member",
+        "server.server.publish_member",  # adds the node's name and URLs to the member list
         "server.disk_space.DiskSpaceMonitor.run",
         "snapshot.install.SnapshotFetcher.run",
         "net.listener.Listener._accept_loop",

@@ -162,13 +162,15 @@ def test_results_match_model(requests, commit_flags):
 def test_results_match_model_with_tiny_buffers_and_concurrent_gc(requests, commit_flags, gc_rows):
     with pytest.MonkeyPatch.context() as patch:
         # Shrink every buffer, cache and threshold, so that a few requests reach the code for large data.
-        patch.setattr(history_table, "_PENDING_BYTES_MAX", 3000)
-        patch.setattr(keyspace, "_PAGE_ROWS", 1)
-        patch.setattr(history_table, "_RECORD_CACHE_BYTES", 0)
-        patch.setattr(history_table, "_HEADER_CACHE_BYTES", 0)
-        patch.setattr(key_index, "_JOURNAL_BYTES_MAX", 500)
-        patch.setattr(key_index, "_PAGE_KEY_BYTES", 2)
+        patch.setattr(history_table, "_PENDING_BYTES_MAX", 3000)  # rows not yet written to SQLite
+        patch.setattr(keyspace, "_PAGE_ROWS", 1)  # rows read in one step of a scan
+        patch.setattr(history_table, "_RECORD_CACHE_BYTES", 0)  # encoded key-value pairs
+        patch.setattr(history_table, "_HEADER_CACHE_BYTES", 0)  # each row's revisions, version and lease
+        patch.setattr(key_index, "_JOURNAL_BYTES_MAX", 500)  # the list of recent key creations and deletions
+        patch.setattr(key_index, "_PAGE_KEY_BYTES", 2)  # total length of the keys in one step of a scan
+        # A read at an old revision jumps back through a key's history by up to this many rows at a time.
         patch.setattr(keyspace, "SKIP_LINK_INTERVAL", 2)
+        # A write of at least this many rows builds them all together instead of one by one.
         patch.setattr("kvstore.state.txn.BULK_ROWS_MIN", 1)
         patch.setattr(keyspace, "BULK_ROWS_MIN", 1)
         store, model, slots = run_on_both(
@@ -228,9 +230,10 @@ def check_history(store, model):
 
 def check_surviving_rows(store, model):
     """Check that the tables hold exactly the rows that are still readable."""
+    # A row with version 0 is a deletion, whose value is None in the model.
     query = "SELECT revision, CAST(key AS BLOB), iif(version, CAST(value AS BLOB), NULL), lease FROM history"
     assert store._connection.execute(query).fetchall() == model.surviving_changes()
     query = "SELECT CAST(key AS BLOB), CAST(value AS BLOB), mod_revision FROM current_keys"
     live = model.read(RangeRequest(key=b"\0", range_end=b"\0")).kvs
     assert store._connection.execute(query).fetchall() == [(kv.key, kv.value, kv.mod_revision) for kv in live]
-    verify(store, rows_max=1000)
+    verify(store, rows_max=1000)  # checks the whole store for corruption, 1000 rows at a time

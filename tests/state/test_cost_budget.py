@@ -1,6 +1,6 @@
 """Work and response limits: every replica rejects the same expensive commands, without side effects.
 
-Each command is limited on its own, and the batch of commands in one slot shares larger limits. A batch with
+Each command has its own limits, and the commands of one slot (a batch) also share larger limits. A batch with
 `cost_limits_version` 0 comes from a release without limits. A *session* caches the responses to a client's numbered
 writes, so that a retried write is applied only once. A rejection with `outcome_unknown` set means that the response
 is unavailable, although the write may have been applied.
@@ -89,6 +89,7 @@ def is_rejected(result) -> bool:
 
 
 def versioned_batch(*entries, cost_limits_version: int) -> CommandBatch:
+    """Build a batch whose proposer, described by `origin`, uses the given version of the limits."""
     return CommandBatch(entries=entries, origin={"acceptor_id": 1, "cost_limits_version": cost_limits_version})
 
 
@@ -132,6 +133,7 @@ def test_values_copied_by_ignore_value_count_as_read(store, monkeypatch):
 
 
 def test_response_limit_is_exact(store):
+    """The limit applies to `logical_size`: the bytes of keys and values, plus a fixed overhead for each pair."""
     pair_overhead = len(b"big/00") + ITEM_OVERHEAD_BYTES
     used = 16 * MB + 17 * pair_overhead  # everything except the value of big/16
     run(store, put(b"big/16", bytes(RESPONSE_BYTES_MAX - used + 1)))
@@ -181,6 +183,7 @@ def test_retries_in_one_slot_do_not_multiply_a_large_response(store):
     session = run(store, OpenSession()).session
     large = entry(txn(success=[put(b"marker"), get(b"big/", b"big/15")]), session=session, sequence=1)
     results = apply_batches(store, batch(*[large] * 30))
+    # The first five responses use up the slot's limit.
     assert all(result.outcome_unknown for result in results[5:])
     assert apply_batches(store, batch(large))[0].header == results[0].header
 
@@ -207,7 +210,8 @@ def test_compacted_tombstones_are_neither_charged_nor_rescanned(store):
 
 
 def test_compaction_lowers_costs_only_from_the_next_slot(store):
-    assert is_rejected(run_all(store, compact(store.revision), fan_out(get(*DELETED)))[1])
+    _, read_in_same_slot = run_all(store, compact(store.revision), fan_out(get(*DELETED)))
+    assert is_rejected(read_in_same_slot)
 
 
 def test_batch_from_before_the_limits_keeps_its_writes(store):
@@ -216,7 +220,7 @@ def test_batch_from_before_the_limits_keeps_its_writes(store):
     (result,) = apply_batches(
         store, versioned_batch(entry(request, session=session, sequence=1), cost_limits_version=0)
     )
-    assert result.outcome_unknown
+    assert result.outcome_unknown  # the response is too large to return
     assert [store.range(get(key)).count for key in (b"first", b"big/17", b"last")] == [1, 0, 1]
     assert run(crash_and_reopen(store), request, session=session, sequence=1) == result
 
@@ -275,7 +279,7 @@ TXNS = st.tuples(PUTS | DELETES | RANGES, FAN_OUTS, RANGES).map(lambda operation
 
 
 def run_and_count_work(store: Store, request):
-    """Return the result and its cost in the store's own units of work, which do not depend on the machine's load."""
+    """Return the result and its cost in units of work. One unit is about the cost of writing a small row."""
     session = run(store, OpenSession()).session
     results = []
 
@@ -284,7 +288,7 @@ def run_and_count_work(store: Store, request):
         results.extend((yield from store.apply_in_steps(store.applied_end, command)))
 
     store.begin_applying()
-    units = sum(apply())
+    units = sum(apply())  # each step yields its cost
     store.commit_to_sqlite()
     return results[0], units
 
@@ -297,11 +301,12 @@ def run_and_count_work(store: Store, request):
     suppress_health_check=list(HealthCheck),
 )
 @given(TXNS, st.sampled_from([2, OLD_REVISION, OLD_REVISION + 2]))
-def test_search_for_expensive_requests(request_, compacted):
+def test_search_for_expensive_requests(request_, compact_revision):
+    """The cost is bounded, and the result is the same whether or not compacted rows have been garbage-collected."""
     connections = copy_of_template(), copy_of_template()
     collected, uncollected = map(Store, connections)
     for replica in (collected, uncollected):
-        run(replica, compact(compacted))
+        run(replica, compact(compact_revision))
     while collected.collect_garbage(rows_max=10_000):
         pass
     change_count = collected.key_change_count

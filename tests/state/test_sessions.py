@@ -1,8 +1,10 @@
 """Exactly-once sessions and the limits of their response cache.
 
 A *session* caches the responses to a client's numbered writes, so that a retried write is applied only once. Responses
-are cached in the table `answers`, except those of puts without `prev_kv`, which are packed into `sessions.puts`. A
-`batch` holds the entries of one slot. A *commit* is an SQLite commit; each call of `run` or `apply_batches` ends with
+are cached in the table `answers`, except those of puts without `prev_kv`, which are packed into the column
+`sessions.puts`. With `acknowledged_below=n`, a client reports that it has the responses to its writes numbered below n.
+
+A `batch` holds the entries of one slot. A *commit* is an SQLite commit; each call of `run` or `apply_batches` ends with
 one.
 """
 
@@ -83,7 +85,7 @@ def test_retry_of_older_request_gets_its_own_response(store):
 
 
 def test_eviction_ties_are_broken_by_session_id():
-    """Determinism: the order of use within a slot is not stored, so a restarted replica would not know it."""
+    """The order of use within a slot cannot break the tie: it is not stored, so a restarted replica lacks it."""
     store = new_store(StateLimits(sessions_max=2))
     first, second = open_session(store), open_session(store)
     apply_batches(store, batch(*(entry(put(b"a"), session=session, sequence=1) for session in (second, first))))
@@ -193,11 +195,11 @@ def test_acknowledgement_is_capped_at_current_sequence(store):
 def test_idle_sessions_expire(store, restart):
     sessions = [open_session(store) for _ in range(4)]
     run(store, put(b"a"), session=sessions[1], sequence=1)
-    bound = store.applied_end
+    next_slot = store.applied_end
     run(store, put(b"a"), session=sessions[2], sequence=1)
     if restart:
         store = crash_and_reopen(store)
-    assert run(store, ExpireSessions(unused_since_slot=bound)) == SessionsExpired(3)
+    assert run(store, ExpireSessions(unused_since_slot=next_slot)) == SessionsExpired(3)
     assert [session in store._sessions for session in sessions] == [False, False, True, False]
     assert run(store, put(b"b"), session=sessions[1], sequence=2).code is Code.FAILED_PRECONDITION
     assert run(store, put(b"b"), session=sessions[2], sequence=2).header.revision == 4
@@ -206,6 +208,7 @@ def test_idle_sessions_expire(store, restart):
 def test_eviction_is_independent_of_commit_boundaries():
     limits = StateLimits(sessions_max=2, responses_per_session_max=2, response_bytes_per_session_max=500)
     slots = [batch(entry(OpenSession()), entry(OpenSession()))]
+    # The arithmetic is arbitrary. It mixes growing responses, retries, out-of-order writes and unknown sessions.
     for number in range(1, 30):
         large = txn(success=[put(b"k", bytes(number * 20)), get(b"k")])
         slots.append(

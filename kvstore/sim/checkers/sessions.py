@@ -1,4 +1,4 @@
-"""A reference model of write deduplication, for the Exactly once invariant.
+"""A reference model of write deduplication, with which the simulator checks that each write is applied exactly once.
 
 A *session*, which is unrelated to etcd's lease-based one, numbers a client's writes with a *sequence*. The store caches
 their responses, so that a retry is not applied twice.
@@ -33,10 +33,10 @@ class _Session:
 
 
 class SessionModel:
-    """A reference model of the session table, for the Exactly once invariant.
+    """Tracks which sessions and cached responses a replica must have.
 
     A new request must be executed and a retry must get the cached response, unless the limits allowed its eviction. The
-    model shares only the response size function with `kvstore.state.sessions`.
+    model shares only `logical_size`, which measures a response, with `kvstore.state.sessions`.
     """
 
     def __init__(self, limits: StateLimits) -> None:
@@ -57,9 +57,11 @@ class SessionModel:
     def must_know_outcome(self, session: int, sequence: int) -> bool:
         """Return whether a node that still waits for this request must be able to learn its outcome.
 
-        Here the node is the session's client. Only the limit on cached bytes can evict a response that it awaits.
-        The limit on the number of responses cannot, because the node's pending requests stay within that limit. Nor
-        can an acknowledgement, because the node never acknowledges a response that it still awaits.
+        A node submits writes through a session of its own, so it is that session's client.
+
+        Only the limit on cached bytes can evict a response that the node awaits. The limit on the number of responses
+        cannot, because the node's pending requests stay within that limit. Nor can an acknowledgement of receipt,
+        because the node never acknowledges a response that it still awaits.
         """
         state = self._sessions.get(session)
         return state is not None and sequence > state.evicted_for_size_through

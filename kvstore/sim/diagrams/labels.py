@@ -54,7 +54,7 @@ class MessageKind(enum.Enum):
     HEARTBEAT = "Heartbeat, HeartbeatReply"
     CATCH_UP = "CatchUp, Decided"
     FORWARD = "Forward, ReadIndex"
-    TRANSFER = "Transfer"
+    TRANSFER = "Transfer"  # leadership transfer
     CLIENT = "clients"
 
 
@@ -75,11 +75,11 @@ def classify_message(message: AnyMessage) -> MessageKind:
             return MessageKind.PRE_VOTE
         case Heartbeat() | HeartbeatReply():
             return MessageKind.HEARTBEAT
-        case CatchUp() | Decided() | SnapshotOffer() | StateDigest():
+        case CatchUp() | Decided() | SnapshotOffer() | StateDigest():  # nodes compare digests to detect divergence
             return MessageKind.CATCH_UP
         case Forward() | ForwardRejected() | ReadIndex() | ReadIndexReply() | LeaseTtl() | LeaseTtlReply():
             return MessageKind.FORWARD
-        case ChangeRequest() | ChangeReply():
+        case ChangeRequest() | ChangeReply():  # a membership change that is forwarded to the leader
             return MessageKind.FORWARD
         case Transfer():
             return MessageKind.TRANSFER
@@ -95,6 +95,7 @@ def format_message(message: AnyMessage) -> str:
         case PreVoteReply():
             return "PreVoteReply: " + ("rejected" if message.has_live_leader else "granted")
         case Promise():
+            # A promise with many accepted entries is split into several messages.
             more = "" if message.next_page_start is None else ", and more"
             return f"Promise {message.ballot}: accepted {_format_entries(message.accepted)}{more}"
         case Accept():
@@ -116,7 +117,7 @@ def format_message(message: AnyMessage) -> str:
 
 
 def format_value(value: Value) -> str:
-    """Return a label for the value of a slot. In a member list, + marks a learner."""
+    """Return a label for the value of a slot. In a configuration, + marks a non-voting member."""
     match value:
         case Noop():
             return "no-op"

@@ -2,8 +2,8 @@
 
 A history is linearizable if its requests have a total order that respects real time and in which the reference model
 returns every recorded response. Every response carries a revision, so only the writes with an unknown outcome still
-need a position in that order. The module `decided_log` takes it from the replicas' logs; without logs, the module
-`unknown_writes` searches for it.
+need a position in that order. The module `decided_log` takes their positions from the replicas' logs; without logs, the
+module `unknown_writes` searches for them.
 
 The write that created revision r has position 2r, and the requests that read that revision have position 2r + 1.
 An *operation* is one attempt by a client; a *request* groups an operation with its retries.
@@ -35,11 +35,11 @@ def check(history: History, logs: Logs | None = None) -> Verdict:
         ValueError: If the history attaches keys to leases and `logs` is None. Only the logs record lease expiry.
     """
     requests, violations = merge_retries(history.operations)
-    positions = [(request.linearization_order, request) for request in requests if request.response is not None]
+    positions = [(request.linearization_position, request) for request in requests if request.response is not None]
     violations += _check_unique_revisions(requests)
     if logs is not None:
-        log_violations, unanswered_by_revision = check_logs(history, requests, logs)
-        positions += [(2 * revision, request) for revision, request in unanswered_by_revision.items()]
+        log_violations, unknown_writes_by_revision = check_logs(history, requests, logs)
+        positions += [(2 * revision, request) for revision, request in unknown_writes_by_revision.items()]
         return Verdict((*violations, *log_violations, *_check_real_time_order(positions)))
     if any(isinstance(request.action, Put) and request.action.lease for request in requests):
         raise ValueError("a history that uses leases can be checked only with the decided logs")
@@ -57,8 +57,8 @@ def _check_unique_revisions(requests: list[Request]) -> Iterable[Violation]:
             yield Violation(
                 Anomaly.DUPLICATE_REVISION,
                 (*first.operations, *request.operations),
-                "a distinct revision for each write",
-                f"{first.action} and {request.action}",
+                expected="a distinct revision for each write",
+                actual=f"{first.action} and {request.action}",
                 revision=request.revision,
             )
 
@@ -80,8 +80,11 @@ def _check_real_time_order(positions: Iterable[tuple[int, Request]]) -> Iterable
                 yield Violation(
                     Anomaly.REAL_TIME_ORDER,
                     (*request.operations, *latest.operations),
-                    f"the first (returned at {request.returned_at}) before the second (invoked at {latest.invoked_at})",
-                    f"the first at revision {position // 2}, the second at revision {latest_position // 2}",
+                    expected=(
+                        f"the first (returned at {request.returned_at}) "
+                        f"before the second (invoked at {latest.invoked_at})"
+                    ),
+                    actual=f"the first at revision {position // 2}, the second at revision {latest_position // 2}",
                     revision=position // 2,
                 )
         last = max(requests, key=lambda request: request.invoked_at)

@@ -216,7 +216,7 @@ class Request:
         return self.response.revision
 
     @property
-    def linearization_order(self) -> int:
+    def linearization_position(self) -> int:
         """Sort key in the linearization: 2r for the write that created revision r, 2r + 1 for requests that read it."""
         return 2 * self.revision + (not self.changed_state)
 

@@ -94,7 +94,7 @@ def check_without_logs(history: History, requests: list[Request]) -> Verdict:
 
 def _find_deadlines(successes: list[Request], gaps: list[int]) -> dict[int, float]:
     """Return each gap's deadline: the time when the first response with its revision or a higher one arrived."""
-    stack = sorted(successes, key=lambda request: request.linearization_order)
+    stack = sorted(successes, key=lambda request: request.linearization_position)
     deadlines = {}
     earliest = math.inf
     for revision in reversed(gaps):

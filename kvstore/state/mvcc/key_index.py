@@ -1,8 +1,10 @@
 """The in-memory key index: every key's newest row, and the keys in order.
 
 As in etcd, the index is never stored. It is derived from the `revisions` table when the database is opened, so a write
-only appends to that table. The index holds the *header* of each key's newest row: its id, revisions, version and lease
-(see `history_table.RowHeader`). Headers are kept packed into bytes: an object per key would triple the memory and
+only appends to that table. The table has one row for each put or deletion of a key, with ids that increase over time.
+
+The index holds the *header* of each key's newest row: its id, revisions, version and lease (see
+`history_table.RowHeader`). Headers are kept packed into bytes: an object per key would triple the memory and
 lengthen the pauses of Python's garbage collector.
 
 A deleted key stays in the index until compaction removes its tombstone, but in a list of its own. Counting live keys
@@ -31,7 +33,7 @@ _LARGE_DELETE_BYTES = 4 << 10  # `KeyIndex.deleted_bytes` may return 0 instead o
 # The journal is a list of recent key creations and deletions, used to count keys at an older revision.
 _JOURNAL_BYTES_MAX = 8 << 20
 _JOURNAL_ENTRY_BYTES = 150  # memory per entry in addition to the key's length
-_JOURNAL_ENTRIES_PER_KEY = 8  # scanning this many costs about as much as looking up one key
+_JOURNAL_ENTRIES_PER_LOOKUP = 8  # scanning this many entries costs about as much as looking up one key
 
 # Fields of a packed header.
 _ROW: Final = slice(0, 8)
@@ -68,7 +70,8 @@ class KeyIndex:
 
         Args:
             pages: The keys and packed headers of all rows, oldest first.
-            in_background: Insert keys one by one. Sorting them all at once is faster, but blocks other threads.
+            in_background: Whether to insert keys one by one, so that other threads can run in between. Sorting them
+                all at once is faster, but blocks those threads.
         """
         rows = chain.from_iterable(starmap(zip, pages))
         if in_background:
@@ -84,7 +87,7 @@ class KeyIndex:
         header = _ZERO
         for key, header in rows:
             shard = shards[hash(key) % _SHARDS]
-            if shard.setdefault(key, header) is header:
+            if shard.setdefault(key, header) is header:  # this is the key's first row
                 keys.append(key)
             else:
                 shard[key] = header
@@ -96,6 +99,7 @@ class KeyIndex:
         leased = [header[_LEASE] + key for key, header in deleted_or_leased.items() if header[_LEASE] != _ZERO]
         deleted = {key for key, header in deleted_or_leased.items() if header[_VERSION] == _ZERO}
         self.memory_bytes = sum(map(len, keys)) + len(keys) * _KEY_OVERHEAD_BYTES
+        # Each entry of `leased` starts with a lease id, whose bytes are already part of the overhead.
         self.memory_bytes += sum(map(len, leased)) + len(leased) * (_LEASE_OVERHEAD_BYTES - len(_ZERO))
         self._leased.update(leased)
         if deleted:
@@ -131,7 +135,7 @@ class KeyIndex:
 
         Args:
             keys: The interval.
-            size: Most keys to return. A page of long keys has fewer.
+            size: The maximum number of keys to return. Fewer are returned if the keys are long.
             descending: Start from the end of the interval.
             with_deleted: Include keys whose newest row is a tombstone.
 
@@ -171,14 +175,14 @@ class KeyIndex:
         """Count the keys that were live before row `row_id_end` was written.
 
         Returns:
-            The count and the number of later changes that were examined. None if they are no longer known, or if it is
-            cheaper to examine each key of the interval.
+            The count and the number of journal entries that were scanned. None if the journal does not reach back to
+            that row, or if it is cheaper to examine each key of the interval.
         """
         if row_id_end < self._journal_start:
             return None
         count, first = self.count(keys), bisect_left(self._journal, (row_id_end,))
         later = len(self._journal) - first
-        if later and later > _JOURNAL_ENTRIES_PER_KEY * (count + self.count_deleted(keys)):
+        if later and later > _JOURNAL_ENTRIES_PER_LOOKUP * (count + self.count_deleted(keys)):
             return None
         start, end = keys
         added = sum([delta for _, key, delta in self._journal[first:] if start <= key and (end is None or key < end)])
@@ -261,6 +265,7 @@ class KeyIndex:
 
     def _add_deleted_bytes(self, tombstone: bytes, size_bytes: int) -> None:
         sizes, revision = self._deleted_bytes, int.from_bytes(tombstone[_REVISION])
+        # When a new revision begins, drop the previous revision's total if it is small.
         if sizes and revision not in sizes and next(reversed(sizes.values())) < _LARGE_DELETE_BYTES:
             sizes.popitem()  # an entry for every small delete would take much memory itself
         sizes[revision] = sizes.get(revision, 0) + size_bytes
@@ -297,6 +302,7 @@ class KeyIndex:
 
     def _trim_journal(self) -> None:
         while self._journal_bytes > _JOURNAL_BYTES_MAX:
+            # Discard the oldest eighth of the entries.
             self.discard_journal_before(self._journal[len(self._journal) // 8][0] + 1)
 
     def discard_journal_before(self, row_id_end: int) -> None:

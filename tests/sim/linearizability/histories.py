@@ -1,7 +1,8 @@
 """Builders for hand-written operations, and a generator of random linearizable histories.
 
 `during` gives the times at which a call began and returned. The pair (session, sequence) identifies a write across its
-retries, which the store applies once. Session 0 means that the write has no such id.
+retries, which the store applies once. Session 0 means that the write has no such id. The `entries` of a response
+are the key-value pairs that a read returned or that a write replaced; None means that they were not recorded.
 """
 
 from dataclasses import dataclass, replace
@@ -63,6 +64,8 @@ def _operation(during, action, outcome, **write_id):
 
 @dataclass
 class Execution:
+    """The history that the clients observed, and the decided log that produced it."""
+
     history: History
     log: list[tuple[int, tuple[Command, ...]]]  # (slot, commands) pairs
 
@@ -98,7 +101,7 @@ def make_history(
     """Generate a linearizable history by running each operation on the model at a random time within its interval.
 
     `values` is the number of distinct values (None: unique per write). `unknown_chance` and `failed_chance` are the
-    probabilities of those outcomes for a write.
+    probabilities of those outcomes for a write. With `sessions`, writes get ids, and some that time out are retried.
     """
     attempts: list[_Attempt] = []
     free_at = [rng.random() for _ in range(clients)]  # when each client can begin its next call

@@ -66,11 +66,11 @@ class ProxiedConnection:
 
 
 class TcpProxy:
-    """Forwards to `target`. The next `black_hole_next` connections are black holes from their first byte."""
+    """Forwards to `target`. The next `new_connections_to_black_hole` connections pass no data at all."""
 
     def __init__(self, target: str, *, bytes_per_s: float = inf) -> None:
         self.connections: list[ProxiedConnection] = []
-        self.black_hole_next = 0
+        self.new_connections_to_black_hole = 0
         self._target = target
         self._bytes_per_s = bytes_per_s
         self._tasks: list[asyncio.Task[None]] = []
@@ -97,8 +97,8 @@ class TcpProxy:
             from_listener, listener = await asyncio.open_connection(*self._target.split(":"))
             connection = ProxiedConnection(dialer, listener)
             self.connections.append(connection)
-            if self.black_hole_next:
-                self.black_hole_next -= 1
+            if self.new_connections_to_black_hole:
+                self.new_connections_to_black_hole -= 1
                 connection.black_hole()
             try:
                 await asyncio.gather(

@@ -128,7 +128,7 @@ class Runner(ExitStack):
             self.cluster.wait_serving()  # A follower may need longer to catch up than one request can wait.
         return data
 
-    async def wait_applied(self) -> int:
+    async def wait_until_nodes_caught_up(self) -> int:
         """Wait until every node has applied all writes, and return the revision."""
         for node_id in self.cluster.node_ids:
             if node_id not in self._node_channels:
@@ -139,11 +139,11 @@ class Runner(ExitStack):
 
     async def measure(self, work: Awaitable[int]) -> Json:
         """Return the rate and the CPU time per operation of `work`, which returns its number of operations."""
-        await self.wait_applied()
+        await self.wait_until_nodes_caught_up()
         server_s, client_s, start = self.cluster.total_cpu_seconds(), time.process_time(), time.perf_counter()
         count = await asyncio.wait_for(work, _MEASUREMENT_TIMEOUT_S)
         elapsed_s, client_s = time.perf_counter() - start, time.process_time() - client_s
-        await self.wait_applied()  # Count the CPU time that lagging followers still need for this round.
+        await self.wait_until_nodes_caught_up()  # Count the CPU time that lagging followers still need for this round.
         return {
             "per_second": count / elapsed_s,
             "server_cpu_us": (self.cluster.total_cpu_seconds() - server_s) / count * 1e6,
@@ -250,7 +250,8 @@ async def lease_grants(runner: Runner) -> Json:
 
 
 async def _unused_keys(runner: Runner) -> Dataset:
-    return Dataset(b"bulk/%d/" % await runner.wait_applied(), runner.settings.bulk_keys, runner.settings.value_bytes)
+    revision = await runner.wait_until_nodes_caught_up()
+    return Dataset(b"bulk/%d/" % revision, runner.settings.bulk_keys, runner.settings.value_bytes)
 
 
 async def bulk_load(runner: Runner) -> Json:
@@ -315,7 +316,7 @@ async def pages(runner: Runner, *, older: bool = False) -> Json:
     """Read pages that start at random keys. With `older`, read at a revision since which 20% of the keys changed."""
     data, revision = await _prepare_objects(runner), 0
     if older:
-        revision = await runner.wait_applied()
+        revision = await runner.wait_until_nodes_caught_up()
         await runner.write(data, range(0, data.count, 5))
     return await runner.repeat(lambda channel: _page(channel, data, revision), in_flight=4)
 
@@ -419,7 +420,7 @@ async def watch_replay(runner: Runner, *, prev_kv: bool = False) -> Json:
     """Watch from an old revision: the creation of many keys or, with `prev_kv`, one update of every 2 kB object."""
     if prev_kv:
         data = await _prepare_objects(runner)
-        start = await runner.wait_applied() + 1
+        start = await runner.wait_until_nodes_caught_up() + 1
         await runner.write(data)
     else:
         data = await runner.write_missing(

@@ -38,7 +38,8 @@ def _compare_libraries(
 ) -> Benchmark:
     """Return a benchmark of each store with its own Python library.
 
-    It compares the median latency if `in_flight` is 1, and the throughput otherwise.
+    It compares the median latency if `in_flight` is 1, and the throughput otherwise. `blocking` selects the
+    synchronous libraries instead of the asyncio ones. `target` bounds the desired ratio of kvstore's result to etcd's.
     """
 
     def run(harness: Harness, cluster: Cluster, generator: LoadGenerator) -> Json:
@@ -46,7 +47,7 @@ def _compare_libraries(
         result = generator.run(harness.settings.client_library_workload(operation, in_flight=in_flight))
         if result["errors"]:
             raise BenchmarkError(f"{cluster.name}: requests failed: {result['error_examples']}")
-        workloads.run(workloads.Runner.wait_applied, cluster, harness.settings)
+        workloads.run(workloads.Runner.wait_until_nodes_caught_up, cluster, harness.settings)
         return result | {"server_cpu_us": (cluster.total_cpu_seconds() - cpu_s) / max(1, result["completed"]) * 1e6}
 
     def measure(harness: Harness) -> Json:
@@ -92,8 +93,8 @@ def _compare_with_delay(round_trip_ms: int) -> Benchmark:
 SUITE: Final = Suite(
     "compare",
     "Compare throughput and latency with etcd.",
-    # These share their clusters, so those that leave much data behind come last. `get` must precede the
-    # Python libraries, which overwrite the values that it checks.
+    # These benchmarks share their clusters, so those that leave much data behind come last. `get` must precede the
+    # benchmarks of the Python libraries, which overwrite the values that it checks.
     {
         "put": compare_workload("Puts, 256 in flight", workloads.puts, target_ratio_min=1.5),
         "get": compare_workload("Gets, 256 in flight", workloads.gets, target_ratio_min=1.5),

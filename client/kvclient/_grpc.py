@@ -45,7 +45,7 @@ STREAMS_MAX: Final = 128  # per connection, because h2 visits all streams whenev
 LIVENESS_TICK_S: Final = 0.25
 PROBE_AFTER_S: Final = 0.75
 IDLE_PROBE_AFTER_S: Final = 10.0  # a connection without any stream is closed instead
-PROBE_TIMEOUT_S: Final = 1.0  # if a probe is unanswered this long, repeatable calls fail so that they can be retried
+PROBE_TIMEOUT_S: Final = 1.0  # if a probe is unanswered this long, the calls that are safe to retry fail early
 DEAD_AFTER_S: Final = 10.0  # after this much further silence, all other calls fail; also the limit for connecting
 SLOW_LINK_BYTES_PER_S: Final = 100_000  # a probe gets extra time for the data ahead of it
 

@@ -55,7 +55,7 @@ class NodeStatus:
     connected: frozenset[int] = frozenset()
     """This node and the peers to which it has working connections."""
     election_grace_s: float = 0.0
-    """While there is no leader: seconds left until that counts as an outage rather than an ordinary election."""
+    """The seconds left until the current lack of a leader counts as an outage rather than an ordinary election."""
 
 
 class SnapshotData(Protocol):
@@ -145,7 +145,7 @@ class Backend(StateBackend, Protocol):
         """Return this node's current view of consensus."""
 
     def configuration(self) -> Configuration:
-        """Return the newest configuration that this node knows to be decided."""
+        """Return the newest configuration (member list) that this node knows to be decided."""
 
     async def change_members(self, change: Change) -> ChangeOutcome:
         """Send `change` to the leader and wait until it is in effect or refused. If cancelled, it may still happen."""

@@ -142,6 +142,7 @@ class WaitQueues(Service):
             TooManyRequests: If `WAITERS_MAX` calls are already waiting on this node.
             KeyDeleted: If the key is deleted during the wait, for example because its lease expires.
         """
+        # The call's metadata may require that the cluster has a leader, or that it has a particular id.
         await self._check_leader_and_cluster_id(context)
         await self._require_permission(_queue_range(name), context)
         if self._waiters + len(self._cleanups) >= WAITERS_MAX:
@@ -168,7 +169,7 @@ class WaitQueues(Service):
         try:
             key, header = await self._wait(name, lease, value, context)
             ttls = await self._with_deadline(self._backend.keep_alive([lease]), context)
-            if ttls[lease] < 0:
+            if ttls[lease] < 0:  # the lease no longer exists
                 raise KeyDeleted(key.key)
         except BaseException:
             with suppress(ApiError):

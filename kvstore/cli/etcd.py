@@ -26,9 +26,9 @@ from kvstore.cli.node_command import (
     RETENTION_HELP,
     WATCH_PROGRESS_HELP,
     compaction_mode_option,
+    limit_auth_and_monitoring_options,
     run_command,
     run_node,
-    shared_options,
 )
 from kvstore.cli.tls_flags import TlsFlags, tls_options
 from kvstore.net import is_wildcard
@@ -230,7 +230,7 @@ def _parse_url(url: str, flag: str) -> Address:
 @click.option("--auto-compaction-retention", metavar="DURATION|N", default="0", help=RETENTION_HELP)
 @click.option("--quota-backend-bytes", default=0, help=f"Size limit in bytes. 0: {QUOTA_BYTES >> 30} GiB; -1: none.")
 @tls_options
-@shared_options
+@limit_auth_and_monitoring_options
 @click.option(
     "--watch-progress-notify-interval", metavar="DURATION", default=WATCH_PROGRESS_INTERVAL, help=WATCH_PROGRESS_HELP
 )

@@ -45,7 +45,7 @@ compaction_mode_option = click.option(
 )
 
 
-_SHARED_OPTIONS: Final = (
+_LIMIT_AUTH_AND_MONITORING_OPTIONS: Final = (
     click.option(
         "--quota-index-bytes",
         default=INDEX_QUOTA_BYTES,
@@ -102,9 +102,9 @@ _SHARED_OPTIONS: Final = (
 )
 
 
-def shared_options(command: Callable[..., None]) -> Callable[..., None]:
+def limit_auth_and_monitoring_options(command: Callable[..., None]) -> Callable[..., None]:
     """Add the flags for limits, access control and monitoring. `ServerConfig.build` takes their values by name."""
-    for option in reversed(_SHARED_OPTIONS):
+    for option in reversed(_LIMIT_AUTH_AND_MONITORING_OPTIONS):
         command = option(command)
     return command
 

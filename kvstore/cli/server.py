@@ -14,9 +14,9 @@ from kvstore.cli.node_command import (
     RETENTION_HELP,
     WATCH_PROGRESS_HELP,
     compaction_mode_option,
+    limit_auth_and_monitoring_options,
     run_command,
     run_node,
-    shared_options,
 )
 from kvstore.cli.tls_flags import TlsFlags, tls_options
 from kvstore.net.tls import CertsDirectory
@@ -169,7 +169,7 @@ def _load_config(context: click.Context, _parameter: click.Parameter, path: str 
     default=QUOTA_BYTES,
     help="Database size in bytes above which writes that add data are rejected (NOSPACE alarm). 0 disables the quota.",
 )
-@shared_options
+@limit_auth_and_monitoring_options
 @click.option(
     "--watch-progress-interval", metavar="DURATION", default=WATCH_PROGRESS_INTERVAL, help=WATCH_PROGRESS_HELP
 )
@@ -200,13 +200,14 @@ def command(*, log_level: str, log_format: LogFormat, certs_dir: str | None, ins
             "on the network may read and change all data"
         )
     try:
-        failpoints.arm(os.environ.get(failpoints.FAILPOINTS_ENV_VAR, ""))  # crashes that tests inject
+        failpoints.arm(os.environ.get(failpoints.FAILPOINTS_ENV_VAR, ""))  # lets tests inject crashes
     except ValueError as error:
         raise ConfigError(str(error)) from error
     configure_logging(level=log_level, log_format=log_format, node_id=config.node_id)
     try:
         run_node(serve(config))
     except ReplacementNeeded as error:
+        # Suggest --replace, unless the flags already allow this node to replace the member with its id.
         if config.replace or config.auto_join:
             raise
         command_line = shlex.join(["kv-server", *sys.argv[1:], "--replace"])

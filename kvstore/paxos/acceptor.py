@@ -13,7 +13,7 @@ from kvstore.paxos.types import Ballot, Payload, Slot, Value, WriteId
 
 
 def size_of(value: Value) -> int:
-    """Estimate the encoded size of `value` in bytes."""
+    """Estimate the encoded size in bytes: a payload's data plus overhead, or a flat amount for any other value."""
     return len(value.data) + 32 if isinstance(value, Payload) else 256
 
 

@@ -82,7 +82,7 @@ class ConfigurationSchedule:
         """Return whether `nodes` include a majority of every active configuration."""
         return all(is_quorum(configuration, nodes) for configuration in self.active(decided_end))
 
-    def reached_by_quorum(self, decided_end: Slot, values: Mapping[AcceptorId, float]) -> float:
+    def highest_reached_by_quorum(self, decided_end: Slot, values: Mapping[AcceptorId, float]) -> float:
         """Return the highest value that a joint quorum has reached.
 
         For three voters with values 5, 7 and 9, the result is 7. A voter missing from `values` counts as -inf.

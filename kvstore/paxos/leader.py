@@ -26,7 +26,7 @@ class Proposal:
     value: Value
     resend_at: float
     resend_s: float  # the current retransmission timeout
-    accepted_by: dict[AcceptorId, None] = field(default_factory=dict)
+    accepted_by: dict[AcceptorId, None] = field(default_factory=dict)  # used as an ordered set
     chosen: bool = False
 
 
@@ -72,10 +72,10 @@ class LeaderState:
         self._last_contact: dict[AcceptorId, float] = dict.fromkeys(phase_one.promised_by, now)
         self.reports: dict[AcceptorId, MemberReport] = {}  # each follower's progress, from its latest heartbeat reply
         self.elected_at = now
-        self._acked_heartbeats: dict[AcceptorId, float] = {}  # the highest heartbeat number that each acknowledged
+        self._acked_heartbeats: dict[AcceptorId, float] = {}  # the highest heartbeat number acknowledged, per follower
         # A follower grants a *read lease* by agreeing to ignore other candidates until this time on the leader's clock.
         self._lease_expiries: dict[AcceptorId, float] = {}
-        self.rtt_sampled_at = now
+        self.rtt_sampled_at = now  # send time of the last heartbeat used to measure the round trip to a quorum
         self.heartbeat_at = now  # the first heartbeat is due immediately
         self.announced_end = decided_end  # last decided_end sent to the followers
         self._announce_at = inf
@@ -139,7 +139,7 @@ class LeaderState:
         self._next_slot = max(self._next_slot, Slot(slot + 1))
         self.last_decided_at = now
         if isinstance(value, Configuration):
-            self._lease_expiries.clear()  # The lease duration may have been shortened.
+            self._lease_expiries.clear()  # The new configuration may specify a shorter lease duration.
             for member in value.members:
                 self._last_contact.setdefault(member, now)  # Give new members a full timeout to reply.
 
@@ -201,7 +201,9 @@ class LeaderState:
 
     def last_quorum_contact(self, decided_end: Slot, *, now: float) -> float:
         """Return the latest time at which a quorum was known to follow this leader."""
-        return self._configurations.reached_by_quorum(decided_end, self._last_contact | {self._acceptor_id: now})
+        return self._configurations.highest_reached_by_quorum(
+            decided_end, self._last_contact | {self._acceptor_id: now}
+        )
 
     def add_read(self, read_id: ReadId, *, index: Slot) -> None:
         """Queue a read for the next heartbeat. A heartbeat sent before the read arrived cannot confirm it."""
@@ -219,13 +221,13 @@ class LeaderState:
         if self.transfer is not None:
             return False
         expiries = self._lease_expiries | {self._acceptor_id: inf}
-        return now < self._configurations.reached_by_quorum(decided_end, expiries)
+        return now < self._configurations.highest_reached_by_quorum(decided_end, expiries)
 
     def take_confirmed_reads(self, decided_end: Slot, *, now: float) -> list[ReadReady]:
         """Remove and return the reads confirmed by a quorum or covered by the lease (Raft thesis, §6.4)."""
         assert self.reads, "no read is waiting"
         acked_heartbeats = self._acked_heartbeats | {self._acceptor_id: self.heartbeat_number}
-        confirmed_number = self._configurations.reached_by_quorum(decided_end, acked_heartbeats)
+        confirmed_number = self._configurations.highest_reached_by_quorum(decided_end, acked_heartbeats)
         if confirmed_number < self.reads[-1].heartbeat_number and self.holds_lease(decided_end, now=now):
             confirmed_number = inf
         if confirmed_number < self.reads[0].heartbeat_number:
@@ -236,7 +238,7 @@ class LeaderState:
         if decided_end < self.phase_one.recovered_end or self.configurations_lacking_promises(decided_end):
             return []
         # A retired configuration no longer confirms reads. It may have chosen values under another leader before the
-        # read arrived, so the read index must cover all its slots.
+        # read arrived, so the read index must cover all slots before the current configuration took effect.
         end = max(self.phase_one.recovered_end, self._configurations.effective_from(decided_end))
         ready = [ReadReady(r.read_id, max(r.index, end)) for r in self.reads if r.heartbeat_number <= confirmed_number]
         self.reads = [read for read in self.reads if read.heartbeat_number > confirmed_number]

@@ -5,7 +5,8 @@ The leader also expires unused sessions and compacts MVCC history. Its clock dec
 the log, so that all replicas agree whatever their own clocks say.
 
 A *session* numbers a client's writes so that retries are applied once. The store's `applied_end` is the first slot that
-it has not applied, and its `durable_end` is the first slot whose effects it has not synced to disk.
+it has not applied, and its `durable_end` is the first slot whose effects it has not synced to disk. Entries
+with `INTERNAL_CREDENTIAL` are authorized as coming from the node itself rather than from a user.
 """
 
 from collections import deque
@@ -30,7 +31,7 @@ _COMMIT_INTERVAL_S: Final = 0.1
 _COMMIT_ROWS_MAX: Final = 2048
 _COMMIT_BYTES_MAX: Final = 4 << 20
 _GC_INTERVAL_S: Final = 0.01
-_GC_ROWS: Final = 128  # per step, plus one for each row written since the previous step
+_GC_ROWS: Final = 128  # rows to collect per step; each row written since the previous step adds one extra row
 _GC_EXTRA_ROWS_MAX: Final = 4096
 _VACUUM_PAGES_MAX: Final = 16
 
@@ -218,7 +219,7 @@ class MaintenanceScheduler:
 
     def prepare_truncation(self) -> Slot | None:
         """Return the log's new first slot, if any, after making the state below it durable."""
-        target = self.log_retention.first_slot
+        target = self.log_retention.first_slot  # the oldest slot to keep
         if target == self._truncation_target:
             return None
         self._truncation_target = target

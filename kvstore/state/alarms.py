@@ -28,7 +28,7 @@ class Alarms:
 
     def __init__(self, connection: sqlite3.Connection, state_hash: StateHash, members: Members) -> None:
         self._connection = connection
-        self._hash = state_hash
+        self._hash = state_hash  # a running hash of all changes, which is compared between replicas
         self._members = members
         self.active: list[tuple[int, int]] = list(ALARMS.read(connection, _IN_ORDER))  # (member id, alarm type)
         self.corrupt_alarm_activations = 0

@@ -47,7 +47,7 @@ class ReadInterruptedBySnapshot(RequestRejected):
 
 
 class KeyNotFound(RequestRejected):
-    """`ignore_value` or `ignore_lease` on an absent key; also, as in etcd, an empty operation in a transaction."""
+    """A put uses `ignore_value` or `ignore_lease` on an absent key, or a transaction has an empty operation."""
 
     message = "etcdserver: key not found"
 
@@ -130,7 +130,7 @@ class ResponseDropped(RequestRejected):
 
 
 class CorruptCluster(RequestRejected):
-    """At least half of the members have a CORRUPT alarm."""
+    """At least half of the voters have a CORRUPT alarm."""
 
     code = Code.DATA_LOSS
     message = "etcdserver: corrupt cluster"
@@ -199,7 +199,7 @@ class SequenceInvalid(RequestRejected):
 
 
 class UnknownCommand(Exception):
-    """The log contains a command from a newer release. The replica must stop, as skipping it would diverge."""
+    """The log contains a command from a newer release. The replica must stop, or its state would diverge."""
 
 
 class StateUnusable(Exception):
@@ -207,7 +207,7 @@ class StateUnusable(Exception):
 
 
 class StateFormatError(StateUnusable):
-    """The database has an unsupported format or was created with different `StateLimits`."""
+    """The database has an unsupported format or SQLite setting, or was created with other limits than this node's."""
 
 
 class StateFull(StateUnusable):

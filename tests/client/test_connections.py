@@ -100,7 +100,7 @@ def test_calls_and_watches_abandon_a_connection_that_drops_all_packets(monkeypat
         ):
             await client.put("b", "1")
             proxy.connections[-1].stall_downstream()
-            proxy.black_hole_next = 1  # the first new connection gets no answer either
+            proxy.new_connections_to_black_hole = 1  # the first new connection gets no answer either
             await asyncio.gather(client.put("a", "1"), client.members(), client.put("c", "1", ttl=60))
             assert (await watch.next(timeout=WAIT_S)).value == b"1"
             assert ((await client.get("a")).version, len(await client.leases.all())) == (1, 1)

@@ -98,4 +98,5 @@ def test_writes_apply_exactly_once_across_leader_kills(cluster, kills):
             cluster.restart(leader)
             cluster.wait_serving()
     assert not load.errors
+    # Read the writes back, then kill the nodes and check that their stored data agrees and matches the writes.
     check_writes_and_disks(cluster, load.writes)

@@ -50,11 +50,11 @@ class ProxiedCluster:
             for connection in self._live_connections(sender, to, channel):
                 self._failed.append(connection)
                 if fault == "stall_handshake":
-                    self._proxies[to].black_hole_next += 1  # the next connection is dead from its first byte
+                    self._proxies[to].new_connections_to_black_hole += 1
                     connection.reset()
                 else:
                     getattr(connection, fault)()
-        await until(lambda: not any(proxy.black_hole_next for proxy in self._proxies.values()))
+        await until(lambda: not any(proxy.new_connections_to_black_hole for proxy in self._proxies.values()))
 
         # Each wait counts as at most `_TICK_S`, to leave out time in which a busy machine does not run this process.
         probe, started_at, waited_s = asyncio.create_task(self._probe_all_nodes()), time.monotonic(), 0.0
@@ -70,6 +70,7 @@ class ProxiedCluster:
 
     def _live_connections(self, sender: int, to: int, channel: int) -> list[ProxiedConnection]:
         healthy = [c for c in self._proxies[to].connections if not (c in self._failed or c.dialer.is_closing())]
+        # The handshake identifies the dialer. No node is replaced here, so its acceptor id equals its node id.
         return [c for c in healthy if (c.handshake.acceptor_id, c.handshake.channel) == (sender, channel)]
 
     async def _probe_all_nodes(self) -> None:

@@ -17,7 +17,7 @@ from typing import NamedTuple
 import pytest
 
 from tests.mutants.catalogue import MUTANTS, load_seeds, save_seed
-from tests.mutants.mutant import ROOT, Mutant, is_missing_name_in_edit
+from tests.mutants.mutant import ROOT, Mutant, is_caused_by_outdated_mutant
 from tests.mutants.seed_search import fails_unmutated, find_seed
 
 
@@ -82,7 +82,7 @@ def _check_tests(mutant: Mutant, tests: Sequence[str]) -> _Outcome:
         run = _PytestRun(tests)
     if not run.failed_test:
         return _Outcome(ok=False, text=f"no test fails:\n{run.output.getvalue()}")
-    if is_missing_name_in_edit(run.error):
+    if is_caused_by_outdated_mutant(run.error):
         return _Outcome(ok=False, text=f"out of date: {run.error}")
     if _PytestRun([run.failed_test]).status != pytest.ExitCode.OK:
         return _Outcome(ok=False, text=f"{run.failed_test} fails without the mutant too")

@@ -253,7 +253,7 @@ MUTANTS: Final = (
     Mutant(
         "confirms a read one acknowledgement short of a majority",
         Edit(
-            ConfigurationSchedule.reached_by_quorum,
+            ConfigurationSchedule.highest_reached_by_quorum,
             "configuration.quorum_size - 1",
             "max(0, configuration.quorum_size - 2)",
         ),

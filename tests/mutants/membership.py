@@ -5,7 +5,7 @@ a random simulation must fail.
 
 A *configuration* is a member list, numbered by its *epoch*. It takes effect a fixed number of slots after it is
 decided, and an idle leader *pads* the log with no-ops to get there. It is durable on a node after the next SQLite
-checkpoint of that node's state.
+checkpoint of that node's state, and *settled* once it is in effect and durable on a quorum.
 
 A node votes under an *acceptor id*, which the configuration binds to one disk by that disk's random *storage id*. A
 node whose log is corrupt *resets* (discards) the log and, having forgotten its votes, rejoins under a new acceptor id.
@@ -28,6 +28,7 @@ from tests.mutants.mutant import Edit, Mutant
 _CHANGES: Final = "tests/membership/test_changes.py"
 
 MUTANTS: Final = (
+    # A node's generation counts the replacements of its disk, and is part of its acceptor id.
     Mutant("gives a replacement the old acceptor id", Edit(_add, "max(old_generations, default=-1) + 1", "0")),
     Mutant("forgets the ids of removed members", Edit(_drop, "_with(current.removed, member)", "current.removed")),
     Mutant(
@@ -36,6 +37,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "keeps its identity after a log reset",
+        # The new, empty log inherits the cluster membership that the discarded log had recorded.
         Edit(build_reset_meta, "replaced_log=replaced_log", "replaced_log=replaced_log, cluster_info=cluster"),
     ),
     Mutant(
@@ -44,6 +46,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "does not promote the replacement of a voter",
+        # `promoting` lists the learners that become voters once they have caught up.
         Edit(_replace_member, "member not in current.voters + current.promoting", "True"),
     ),
     Mutant(
@@ -92,6 +95,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         "lets an old disk evict its successor with --auto-join",
+        # --auto-join replaces a failed member with the same node id. A member whose log was reset (`must_rejoin`) may
+        # not do that, because another disk may already have taken its place.
         Edit(Joiner.__init__, "auto_join and not must_rejoin(log)", "auto_join"),
         test="tests/membership/test_join.py::test_auto_join_replaces_only_a_failed_member",
     ),

@@ -75,7 +75,7 @@ class Mutant:
         before = {edit: _names(edit.target.__code__) for edit in self.edits}
         with self.activate():
             for edit, names in before.items():
-                # After a rename the mutant would be "caught" by a NameError or an AttributeError.
+                # An edit that uses a since-renamed name would fail tests for that reason, and falsely count as caught.
                 added = _names(edit.target.__code__) - names
                 if unknown := (added - _known_names()) | _undefined_globals(edit.target):
                     raise ValueError(f"the edit of {edit.location} uses unknown names: {sorted(unknown)}")
@@ -114,14 +114,14 @@ def _undefined_globals(function: FunctionType) -> set[str]:
     return used - function.__globals__.keys() - vars(builtins).keys()
 
 
-def is_missing_name_in_edit(error: BaseException | None) -> bool:
-    """Return whether `error` comes from an edit that uses a missing name, and not from the bug that it describes."""
+def is_caused_by_outdated_mutant(error: BaseException | None) -> bool:
+    """Return whether `error` arose because edited code uses a name that no longer exists, not from the intended bug."""
     if error is None:
         return False
     # An AttributeError on None points to a wrong value, which the bug may cause, rather than to a missing name.
     if isinstance(error, NameError) or (isinstance(error, AttributeError) and error.obj is not None):
         return traceback.extract_tb(error.__traceback__)[-1].filename == _EDITED_FILENAME
-    return is_missing_name_in_edit(error.__cause__)
+    return is_caused_by_outdated_mutant(error.__cause__)
 
 
 @cache

@@ -60,7 +60,7 @@ MUTANTS: Final = (
         "serves lease reads with a single grant",
         Edit(
             LeaderState.holds_lease,
-            "self._configurations.reached_by_quorum(decided_end, expiries)",
+            "self._configurations.highest_reached_by_quorum(decided_end, expiries)",
             'max(self._lease_expiries.values(), default=float("-inf"))',
         ),
         test="tests/paxos/test_read_lease.py::test_lease_needs_quorum_of_grants",

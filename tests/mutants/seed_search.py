@@ -13,7 +13,7 @@ from types import FrameType
 
 from kvstore.sim import InvariantViolation, Simulation, SimulationConfig
 from tests.mutants import membership
-from tests.mutants.mutant import Mutant, is_missing_name_in_edit
+from tests.mutants.mutant import Mutant, is_caused_by_outdated_mutant
 
 SEEDS_MAX = 200
 """A mutant that survives this many seeds reveals a gap in the checkers."""
@@ -67,7 +67,7 @@ def _run(seed: int, *, membership_profile: bool) -> Detection | None:
                 if not simulation.step():
                     return None
     except InvariantViolation as violation:
-        if is_missing_name_in_edit(violation):  # the mutant's patch uses a name that no longer exists
+        if is_caused_by_outdated_mutant(violation):  # the mutant's patch uses a name that no longer exists
             raise
         return Detection(seed, violation.invariant, str(violation))
     except _StepTimeout:

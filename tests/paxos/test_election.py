@@ -1,7 +1,8 @@
 """Leader election: failover, pre-vote, campaigns, stepping down and the election timer.
 
 A `SingleNode` is one Paxos instance whose peers, disk and clock the test simulates. Its methods return what the node
-outputs in response. Its `tick` advances the clock, by default to the node's next timer.
+outputs in response. Its `tick` advances the clock, by default to the node's next timer. `decided_end` is a node's first
+undecided slot, and a `CatchUp` message asks a peer for the decided values from a given slot on.
 """
 
 from random import Random
@@ -117,7 +118,7 @@ def test_isolated_leader_steps_down() -> None:
         cluster.propose(1, b"v")
     cluster.sent.clear()
     cluster.run(5.0)
-    sent = cluster.sent_by(1, object)
+    sent = cluster.sent_by(1, object)  # messages of every type
     assert sent, "expected pre-votes"
     assert {type(message) for message in sent} <= {PreVote, CatchUp}, "heartbeats must stop"
 
@@ -301,7 +302,7 @@ def test_paged_phase_1_may_outlast_election_timeout() -> None:
     for number in range(60):
         cluster.propose(1, b"%d" % number)
     for _ in range(len(cluster.network)):
-        cluster.deliver(0)
+        cluster.deliver()
     while cluster.complete_one_log_write_per_node():
         pass
     cluster.network.clear()
@@ -315,7 +316,7 @@ def test_paged_phase_1_may_outlast_election_timeout() -> None:
         assert cluster.now - start < 60 * 2 * 0.05 + 8.0, "no leader was elected"
         cluster.pass_time(0.05)  # message latency
         for _ in range(len(cluster.network)):
-            cluster.deliver(0)
+            cluster.deliver()
         cluster.complete_one_log_write_per_node()
     assert cluster.now - start > 4.0, "phase 1 should span several election timeouts"
 
@@ -355,7 +356,7 @@ def test_rejoining_node_with_higher_promise_forces_new_ballot() -> None:
     cluster.elect(1)
     cluster.isolate(3)
     cluster.run(0.3)
-    cluster.receive(2, 3, Prepare(ballot(9, by=2), slot(0)))
+    cluster.receive(sender=2, to=3, message=Prepare(ballot(9, by=2), slot(0)))
     cluster.heal()
     elapsed_s = cluster.run_until(
         lambda: bool(cluster.leaders()) and cluster.paxos(cluster.leader()).status().ballot > ballot(9, by=2),
@@ -397,7 +398,7 @@ def test_timer_ranges(seed: int) -> None:
     assert 1.0 <= election.deadline <= 2.0
     election.set_first_election_timer(10.0)
     assert 10.15 <= election.deadline <= 10.3
-    election.back_off(10.0)
+    election.back_off(10.0)  # as a candidate does after a Nack
     assert 10.1 <= election.deadline <= 10.6
     election.on_leader_disconnected(10.0)
     assert 10.0 < election.deadline <= 10.1
@@ -489,7 +490,7 @@ def test_latency_stretches_elections_but_not_failure_detection() -> None:
         election = make_election(seed, slow_network)
         election.start_pre_vote(node(1), 10.0)
         assert 12.0 <= election.deadline <= 14.0
-        election.reset_timer(10.0)
+        election.reset_timer(10.0)  # gives the current candidate time to win
         assert 14.0 <= election.deadline <= 18.0
         election.on_leader_contact(10.0)
         assert 11.0 <= election.deadline <= 12.0

@@ -92,12 +92,12 @@ def test_joint_quorum_covers_all_active_configurations() -> None:
 
 def test_reached_by_quorum_is_the_highest_value_that_a_joint_quorum_has_reached() -> None:
     schedule = make_schedule((0, configuration_of(1, 2, 3)))
-    assert schedule.reached_by_quorum(slot(0), {node(1): 9.0, node(2): 5.0, node(3): 1.0}) == 5.0
-    assert schedule.reached_by_quorum(slot(0), {node(1): 9.0}) == float("-inf")
+    assert schedule.highest_reached_by_quorum(slot(0), {node(1): 9.0, node(2): 5.0, node(3): 1.0}) == 5.0
+    assert schedule.highest_reached_by_quorum(slot(0), {node(1): 9.0}) == float("-inf")
     joint = make_schedule((0, configuration_of(1, 2, 3)), (6, configuration_of(3, 4, 5, epoch=2)))
     times = {node(1): 9.0, node(2): 8.0, node(3): 7.0, node(4): 3.0}
-    assert joint.reached_by_quorum(slot(0), times) == 3.0
-    assert joint.reached_by_quorum(slot(0), dict(reversed(times.items()))) == 3.0
+    assert joint.highest_reached_by_quorum(slot(0), times) == 3.0
+    assert joint.highest_reached_by_quorum(slot(0), dict(reversed(times.items()))) == 3.0
 
 
 def test_superseded_configurations_are_dropped() -> None:

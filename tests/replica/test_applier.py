@@ -1,4 +1,4 @@
-"""Consensus and lease renewals while an apply lasts for many election timeouts.
+"""Consensus and lease renewals while applying one command takes many election timeouts.
 
 A replica spreads a large command over many iterations of its main loop.
 """
@@ -26,7 +26,7 @@ def delete_one_key_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def slow_cluster() -> tuple[Cluster, Member, Member]:
     """Return a cluster that applies about two keys per iteration, its leader and a follower."""
-    cluster = Cluster(apply_work_max=1)
+    cluster = Cluster(apply_work_max=1)  # the budget per iteration, in units of about one small row write
     leader, follower, _ = cluster.elect_and_put_via_each_member()
     cluster.write(leader, entry(grant(BULK_LEASE, 600)))
     for first in range(0, KEYS, 20):
@@ -99,4 +99,5 @@ def test_leader_elected_during_a_long_apply_renews_leases() -> None:
     assert renew(cluster, follower, LOCK_LEASE) == TTL_S
     assert all(member.store.is_slot_partly_applied for member in cluster.up)
     cluster.start(leader.node_id)
+    # The restarted node must reach the same state as the others. An empty store has revision 1.
     iterate_until(cluster, lambda: cluster[leader.node_id].store.revision > 1 and cluster.converged())

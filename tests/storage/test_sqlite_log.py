@@ -207,13 +207,13 @@ def test_records_beyond_mark_are_verified(directory: Path) -> None:
 
 def test_one_corrupt_high_water_block_is_tolerated(directory: Path) -> None:
     for block in range(BLOCKS):
-        flip_bit(directory / "high-water", block * BLOCK_BYTES + 40)  # any byte of the mark after its version
+        flip_bit(directory / "high-water", block * BLOCK_BYTES + 40)  # a byte of the mark, past its format version
         open_sqlite(directory).close()
 
 
 def test_fully_corrupt_high_water_file_is_detected(directory: Path) -> None:
     for block in range(BLOCKS):
-        flip_bit(directory / "high-water", block * BLOCK_BYTES + 40)  # any byte of the mark after its version
+        flip_bit(directory / "high-water", block * BLOCK_BYTES + 40)  # a byte of the mark, past its format version
     with pytest.raises(LogIntegrityError, match=r"no block of .*high-water is intact"):
         open_sqlite(directory)
 
@@ -261,7 +261,7 @@ def test_corrupt_schema_is_reported_on_one_line(directory: Path) -> None:
 def test_wrong_node_id_leaves_files_unchanged(directory: Path) -> None:
     before = contents(directory)
     with pytest.raises(WrongNode, match=re.escape(f"{directory} belongs to node 1, this is node 2")):
-        open_sqlite(directory, 2)
+        open_sqlite(directory, node_id=2)
     assert contents(directory) == before
 
 
@@ -275,7 +275,7 @@ def test_interrupted_initialization_resumes(tmp_path: Path, monkeypatch: pytest.
         with pytest.raises(DirectoryUnusable, match="power failure"):
             open_sqlite(tmp_path / "data")
     with pytest.raises(WrongNode):
-        open_sqlite(tmp_path / "data", 2)
+        open_sqlite(tmp_path / "data", node_id=2)
 
     log = open_sqlite(tmp_path / "data")
     assert log.identity.incarnation == 1
@@ -371,7 +371,7 @@ def test_wal_is_checkpointed_and_reused(tmp_path: Path) -> None:
     for slot in range(200):
         log.append(write(accept(slot=slot, round_=1, data=bytes(30_000))))
     assert wal.stat().st_size < 1.25 * schema.CHECKPOINT_BYTES
-    assert (tmp_path / "data" / "acceptor.db").stat().st_size > 160 * 30_000
+    assert (tmp_path / "data" / "acceptor.db").stat().st_size > 160 * 30_000, "most values must have left the WAL"
     log.close()
 
 

@@ -105,6 +105,7 @@ def test_decision_does_not_overtake_its_accept(after_write: ThriftySender) -> No
 
 @pytest.mark.parametrize("message", [Forward(1, CommandBatch()), ReadIndex(1)])
 def test_follower_gets_accepts_at_once_while_it_has_clients(after_write: ThriftySender, message) -> None:
+    """A follower that forwards writes or asks for a read index has clients, until it stops for `CLIENTS_IDLE_S`."""
     after_write.on_received(4, message, VOTERS, now=0.0)
     assert recipients(after_write, accept(11)) == [2, 3, 4]
     # The first Accept after a pause goes to everyone. The next shows that node 4 no longer counts as having clients.

@@ -1,8 +1,8 @@
 """Stalled connections are replaced; slow networks and busy peers keep theirs.
 
 The watchdog probes a silent peer on a new connection, and gives up the old one if the probe is answered. A black-holed
-connection stays open but passes no data; `black_hole_next` is the number of future connections to treat that way.
-`dialer.link` sends messages to one peer, and reconnects whenever its connection is lost.
+connection stays open but passes no data. `dialer.link` sends messages to one peer, and reconnects whenever its
+connection is lost.
 """
 
 import asyncio
@@ -55,7 +55,7 @@ async def test_link_is_closed_eventually_when_probes_fail_too(monkeypatch: pytes
     async with proxied_listener() as (_, proxy, address), running_link(address) as dialer:
         await until(lambda: dialer.link.is_up)
         monkeypatch.setattr(watchdog, "IDLE_TIMEOUT_S", 1)
-        proxy.black_hole_next = 1000
+        proxy.new_connections_to_black_hole = 1000
         proxy.connections[0].black_hole()
         await until(lambda: ("lost", LISTENER_ID) in dialer.events)
 
@@ -66,10 +66,10 @@ async def test_link_survives_idleness_a_paused_peer_and_a_slow_message() -> None
         await until(lambda: dialer.link.is_up)
         await asyncio.sleep(_LONG_PAUSE_S)
 
-        proxy.black_hole_next = 1000
+        proxy.new_connections_to_black_hole = 1000
         proxy.connections[0].black_hole()
-        await until(lambda: proxy.black_hole_next <= 998)  # one probe has timed out, another is waiting
-        proxy.black_hole_next = 0
+        await until(lambda: proxy.new_connections_to_black_hole <= 998)  # one probe has timed out, another is waiting
+        proxy.new_connections_to_black_hole = 0
         for connection in proxy.connections:
             connection.resume()
 

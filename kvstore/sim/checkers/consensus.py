@@ -242,13 +242,13 @@ class ConsensusChecker:
         node = self._nodes[acceptor_id]
         node.reads[read_id] = (node.newest_round, self.decided_end)
 
-    def on_read_ready(self, acceptor_id: AcceptorId, ready: ReadReady, *, previous_decided_end: Slot) -> None:
+    def on_read_ready(self, acceptor_id: AcceptorId, ready: ReadReady, *, decided_end_at_step_start: Slot) -> None:
         """Check that a read index covers all earlier decisions, and that the node has confirmed its leadership.
 
         That takes either a read lease, or a quorum's replies to a heartbeat round that began after the read arrived.
 
-        `previous_decided_end` is the node's `decided_end` before the decisions reported together with this read. A
-        quorum of any configuration in effect from there to the node's current `decided_end` suffices.
+        The Paxos step that confirmed the read may also have decided slots, and so changed the voters. A quorum of any
+        configuration in effect from `decided_end_at_step_start` to the node's current `decided_end` suffices.
 
         The leader's own acceptor counts towards the quorum unless it has promised another node's ballot.
         """
@@ -260,9 +260,9 @@ class ConsensusChecker:
         intermediate = (
             entry.configuration
             for entry in self.configurations
-            if previous_decided_end < entry.from_slot <= node.decided_end
+            if decided_end_at_step_start < entry.from_slot <= node.decided_end
         )
-        configurations = (self.configuration_at(previous_decided_end), *intermediate)
+        configurations = (self.configuration_at(decided_end_at_step_start), *intermediate)
         confirmed_by = {peer for peer, acked_round in node.acked_rounds.items() if acked_round > arrival_round}
         if node.promised.acceptor_id == acceptor_id:
             confirmed_by.add(acceptor_id)

@@ -426,12 +426,12 @@ class Incarnation:
     def _on_effects(self, effects: Effects) -> None:
         # This is the node's first undecided slot before these effects. Their decisions may change the membership, and
         # the checker accepts a read that a quorum of either the earlier or the later members has confirmed.
-        previous_decided_end = self._consensus.decided_end_of(self._acceptor_id)
+        decided_end_at_step_start = self._consensus.decided_end_of(self._acceptor_id)
         for decided in effects.decided:
             self._consensus.on_decide(self._acceptor_id, decided)
             self._trace.emit(Decided(self._scheduler.now, self._machine_id, decided.slot, decided.value))
         for ready in effects.reads_ready:
-            self._consensus.on_read_ready(self._acceptor_id, ready, previous_decided_end=previous_decided_end)
+            self._consensus.on_read_ready(self._acceptor_id, ready, decided_end_at_step_start=decided_end_at_step_start)
             self._state_checker.on_read_index_confirmed(self._machine_id, ready.read_id)
 
     def _on_read_index_requested(self, read_id: ReadId) -> None:

@@ -53,7 +53,7 @@ def join(log: MemoryAcceptorLog, store: Store, machine_id: MachineId, options: J
         log,
         address=address_of(machine_id),
         seeds=[address_of(seed) for seed in options.seeds],
-        stored_configurations=load_configurations(store),
+        stored_configurations=load_configurations(store),  # member lists, which supply more addresses to try
         has_applied_entries=store.applied_end > 0,
         is_learner=options.is_learner,
         replace=options.replace,
@@ -64,7 +64,7 @@ def join(log: MemoryAcceptorLog, store: Store, machine_id: MachineId, options: J
 
 def fetch_first_snapshot(log: MemoryAcceptorLog, install: Callable[[MachineId, bytes], bool]) -> StartupSteps:
     """Ask each member for a snapshot until `install` accepts one. If that fails, refresh the member list."""
-    handshaker = LogHandshaker(log)
+    handshaker = LogHandshaker(log)  # introduces this node to peers by the identity stored in its log
     peer_machines = machines_of_peers(log)
     for member, machine_id in peer_machines.items():
         content = yield PeerRpc(machine_id, handshaker.create(member))

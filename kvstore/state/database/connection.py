@@ -16,7 +16,7 @@ from kvstore.state.errors import (
 )
 
 _CACHE_KIB = 16 * 1024
-PAGE_BYTES = 16 << 10  # a 4 KiB page holds only one value of 2 kB, and each page costs system calls
+PAGE_BYTES = 16 << 10  # SQLite's default of 4 KiB would fit only one 2 kB value per page, and need more system calls
 _CHECKPOINT_BYTES = 4 << 20
 _WAL_BYTES = 5 << 20
 _SYNCHRONOUS_NORMAL = 1  # what `PRAGMA synchronous` reads back for NORMAL
@@ -75,7 +75,7 @@ def open_state(path: str | os.PathLike[str]) -> sqlite3.Connection:
 
 
 def _has_invalid_version_bytes(path: str | os.PathLike[str]) -> bool:
-    """Check the write and read versions in bytes 18 and 19 of the SQLite header, which must be 1 or 2."""
+    """Return whether the write or read version, in bytes 18 and 19 of the SQLite header, is neither 1 nor 2."""
     with open(path, "rb") as file:
         return not {*file.read(20)[18:]} <= {1, 2}
 
@@ -94,7 +94,7 @@ class Database:
     """The operations on a connection that concern the file as a whole. They raise `StateUnusable`.
 
     Attributes:
-        failure: The error because of which the connection was closed, if any.
+        failure: The error that caused the connection to be closed, if any.
     """
 
     def __init__(self, connection: sqlite3.Connection) -> None:

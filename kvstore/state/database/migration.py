@@ -13,7 +13,12 @@ from contextlib import closing
 from kvstore.state.database.schema import FORMAT_VERSION, create_schema, read_progress
 from kvstore.state.database.verification import Verification
 from kvstore.state.mvcc.encoding import encode_record
-from kvstore.state.mvcc.history_table import SKIP_LINK_INTERVAL, HistoryTable, RowHeader, write_garbage_collected_count
+from kvstore.state.mvcc.history_table import (
+    KEY_CHANGES_PER_SKIP_LINK,
+    HistoryTable,
+    RowHeader,
+    write_garbage_collected_count,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -58,7 +63,7 @@ def _move_rows(connection: sqlite3.Connection, table: HistoryTable) -> int:
             # The rows of one key form a skip list. `previous` is the id of the key's preceding row. `milestone` is the
             # id of the row that a read can jump back to: the key's last earlier row whose `skip_count` is 0.
             # `ordinal` is this row's number among the key's rows.
-            skip_count = ordinal % SKIP_LINK_INTERVAL
+            skip_count = ordinal % KEY_CHANGES_PER_SKIP_LINK
             header = RowHeader(row, revision, created, version, lease, previous, len(value), milestone, skip_count)
             table.append(key, header, encode_record(key, value, created, revision, version, lease))
     return connection.execute("DELETE FROM old_revisions WHERE id < ?", (table.next_row_id,)).rowcount

@@ -22,7 +22,7 @@ from zlib import crc32
 from kvstore.state.database.tables import META, read_meta_value
 from kvstore.state.errors import StateCorrupt
 
-SKIP_LINK_INTERVAL = 64  # rows of one key
+KEY_CHANGES_PER_SKIP_LINK = 64  # the most rows of one key that a read of an old revision jumps back at once
 
 
 class RowHeader(NamedTuple):
@@ -40,7 +40,7 @@ class RowHeader(NamedTuple):
     previous: int  # id of the key's preceding row, or 0
     value_length: int
     skip_link: int  # id of the key's last earlier row with a `skip_count` of 0, or 0 if there is none
-    skip_count: int  # counts the key's rows, modulo `SKIP_LINK_INTERVAL`
+    skip_count: int  # counts the key's rows, modulo `KEY_CHANGES_PER_SKIP_LINK`
 
 
 ROW_HEADER: Final = struct.Struct(">6qIqB")

@@ -10,8 +10,8 @@ return `Resumable` are generators that the caller can pause. They yield the esti
 work. One unit is about the cost of writing a small row, so counts of cheaper operations are divided by a constant.
 
 A *record* is a row's encoded `KeyValue`. A row links to its key's preceding row in `previous`. To shorten long walks,
-`skip_count` numbers a key's rows modulo `SKIP_LINK_INTERVAL`, and `skip_link` leads to the last earlier row numbered 0.
-A row with version 0 is a tombstone. The *state hash* is a running hash of all changes, which nodes compare.
+`skip_count` numbers a key's rows modulo `KEY_CHANGES_PER_SKIP_LINK`, and `skip_link` leads to the last earlier row
+numbered 0. A row with version 0 is a tombstone. The *state hash* is a running hash of all changes, which nodes compare.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -24,7 +24,7 @@ from kvproto.etcd.rpc_pb2 import KeyValue
 from kvstore.state.errors import Compacted, FutureRevision, StateCorrupt
 from kvstore.state.leases import LeaseTable
 from kvstore.state.mvcc.encoding import encode_record, encode_tombstones, value_of
-from kvstore.state.mvcc.history_table import ROW_HEADER, SKIP_LINK_INTERVAL, HistoryTable, RowHeader, make_header
+from kvstore.state.mvcc.history_table import KEY_CHANGES_PER_SKIP_LINK, ROW_HEADER, HistoryTable, RowHeader, make_header
 from kvstore.state.mvcc.key_index import KeyIndex
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable, finish
 from kvstore.state.state_hash import StateHash
@@ -358,7 +358,7 @@ class Keyspace:
             if not skip_count:
                 skip_link = previous
         create_revision, version = written = created_and_version or (create_revision or revision, old_version + 1)
-        skip_count = (skip_count + 1) % SKIP_LINK_INTERVAL
+        skip_count = (skip_count + 1) % KEY_CHANGES_PER_SKIP_LINK
         header = (
             self.rows.next_row_id,
             revision,
@@ -390,7 +390,7 @@ class Keyspace:
         previous, *_, old_skip_links, old_skip_counts = zip(*old_headers, strict=True)
         links = zip(previous, old_skip_links, old_skip_counts, strict=True)
         skip_links = [skip_link if skip_count else row for row, skip_link, skip_count in links]
-        skip_counts = [(skip_count + 1) % SKIP_LINK_INTERVAL for skip_count in old_skip_counts]
+        skip_counts = [(skip_count + 1) % KEY_CHANGES_PER_SKIP_LINK for skip_count in old_skip_counts]
         hashed = (
             list(range(self.rows.next_row_id, self.rows.next_row_id + len(keys))),
             [self.revision + 1] * len(keys),

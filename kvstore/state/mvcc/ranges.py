@@ -4,7 +4,7 @@ The key index supplies the keys and their *headers*: the revisions, version, lea
 `keys_only` need nothing else. Key-value pairs are stored as *records* (encoded `KeyValue` messages), which are
 concatenated into a response without being parsed. A *row* is one stored change of one key; row ids increase with
 revisions. Methods that return `Resumable` yield the estimated cost of each step, in units of about one small row write,
-so that the caller can pause them.
+so that the caller can pause them. Counts of cheaper operations are therefore divided by a constant.
 
 `count` is the number of keys in the range, regardless of `limit` and the revision filters. There are two differences
 from etcd. Ties in the sort order are broken by key, so that all replicas agree. And the limit always applies after
@@ -85,6 +85,7 @@ class RangeScan:
         """Read the range. Without `with_count`, the response counts only its own pairs."""
         request, keyspace = self._request, self._keyspace
         has_filters = has_revision_filters(request)
+        # A single key can be read directly if nothing was written after the requested revision.
         if not (request.range_end or has_filters) and self._row_id_end == keyspace.rows.next_row_id:
             self._read_key()
             yield 1 + self.response_bytes // BYTES_PER_WORK_UNIT
@@ -105,7 +106,7 @@ class RangeScan:
         return response
 
     def _read_key(self) -> None:
-        """Read one current key, the commonest read."""
+        """Read the newest version of a single key, which is the most common request."""
         request, key = self._request, self._request.key
         header = self._keyspace.live_header(key)
         self._count = int(header is not None)
@@ -122,7 +123,7 @@ class RangeScan:
             size = min(size, _PAGE_ROWS)
             keys, headers, rest = yield from self._page(rest, size, descending=descending)
             yield from self._add(keys, headers)
-            size *= 4
+            size *= 4  # if this page had too few matching keys, examine more at once
 
     def _read_sorted(self, rest: Interval | None) -> Resumable[None]:
         """Read the range sorted by a field other than the key, dropping rows as they fall beyond the request's limit.
@@ -150,11 +151,12 @@ class RangeScan:
                 size = _SORTED_ROW_BYTES + (0 if field else header.value_length)
                 rows.append((getattr(header, field) if field else self._keyspace.value(header), key, packed, size))
                 held_bytes += size
+                # Sort only once half of the rows can be dropped, which keeps the number of sorts low.
                 if len(rows) > 2 * self._remaining + 2:
                     held_bytes -= sort()
                 if held_bytes > RANGE_BYTES_MAX and self._bytes_max is None:
                     held_bytes -= sort()
-                    # Fail even if just under the size limit, where every further row would cause another sort.
+                    # Add a margin of an eighth: just under the size limit, every further row would cause another sort.
                     self._check_size(held_bytes + held_bytes // 8)
                 if not field:
                     yield 1 + size // BYTES_PER_WORK_UNIT

@@ -74,6 +74,7 @@ async def test_certificate_identifies_a_user_unless_there_is_a_token():
     async with secured_node() as node:
         write = node.methods["Put"].handler
         await write(put(b"a/1"), Context(caller=Caller(common_name="alice")))
+        # A certificate that is also valid for a server marks another node, which may list the members but not write.
         peer = Caller(common_name="node1", has_server_certificate=True)
         await node.methods["MemberList"].handler(MemberListRequest(), Context(caller=peer))
         for caller, user in ((Caller(common_name="bob"), ""), (Caller(common_name="root"), "bob"), (peer, "")):
@@ -118,6 +119,7 @@ async def test_write_is_applied_once_across_a_new_login(change):
             node.apply(auth_entry(disable={}))
         stream, resume = await open_session(node, "alice")
         assert (await exchange(stream, session_put(1, b"a/1"))).put_revisions == [2]
+        # Changing alice's password or enabling authentication forces her to log in again.
         entry, error = REVOCATIONS.get(change, (auth_entry(enable={}), NO_USER))
         node.apply(entry)
         assert await outcome_of(exchange(stream, session_put(2, b"a/1"))) == error

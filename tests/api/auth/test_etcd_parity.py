@@ -22,7 +22,7 @@ from tests.client.etcd import etcd
 from tests.state.accounts import DENIED, INVALID_TOKEN, NO_USER
 from tests.waiting import WAIT_S
 
-pytestmark = [pytest.mark.needs("etcd"), pytest.mark.usefixtures("cheap_passwords")]
+pytestmark = [pytest.mark.needs("etcd"), pytest.mark.usefixtures("fast_password_hashing")]
 
 FRAME_HEADER_BYTES = 9
 ETCD_FLAGS = (

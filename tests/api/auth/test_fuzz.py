@@ -52,7 +52,7 @@ async def status_of(node: SecuredNode, request: bytes, *, half_close: bool = Fal
         writer.close()
 
 
-@pytest.mark.usefixtures("cheap_passwords")
+@pytest.mark.usefixtures("fast_password_hashing")
 @short_and_long
 async def test_random_json(count, caplog):
     rng, failures = Random(count), {}

@@ -53,7 +53,7 @@ def test_checker_detects_early_expiry(harness: LeaseHarness) -> None:
 def test_checker_uses_clock_of_expiring_leader(harness: LeaseHarness) -> None:
     harness.now = 1.0
     harness.expire(by=NODE_2)
-    assert not harness.checker.active
+    assert not harness.checker.active, "no lease should remain"
 
 
 def test_checker_measures_ttl_from_renewal_request(harness: LeaseHarness) -> None:

@@ -30,7 +30,7 @@ def test_quiet_omits_trace() -> None:
     summary = kv_sim("--rounds 2 --quiet")
     assert summary in kv_sim("--rounds 2")
     assert "all invariants held" in summary
-    assert "→" not in summary
+    assert "→" not in summary, "arrows appear only in the trace"
 
 
 def test_json_output() -> None:
@@ -71,7 +71,7 @@ def test_help_has_examples(subcommand: str) -> None:
 
 
 def test_violation_is_reported_with_replay_command(monkeypatch: pytest.MonkeyPatch) -> None:
-    break_value_selection(monkeypatch)
+    break_value_selection(monkeypatch)  # new leaders propose no-ops instead of the values reported in promises
     output = kv_sim("--scenario leader-crash", exit_code=1)
     assert "Value selection violated" in output
     assert kv_sim(output.rpartition("To reproduce: kv-sim ")[2], exit_code=1) == output

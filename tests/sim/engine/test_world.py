@@ -1,6 +1,8 @@
 """The network, disks, clocks and processes of a simulated cluster (`World`) behave like their real counterparts.
 
 A node's *log* is its Paxos acceptor log, and its *state* is the SQLite database to which it applies that log.
+`applied_end` is the first slot that it has not applied, and `sqlite_committed_end` is the first slot whose effects it
+has not committed to SQLite.
 """
 
 import pytest
@@ -103,13 +105,14 @@ def test_only_majority_side_of_partition_completes_writes() -> None:
     world.heal()
     wait_until_caught_up(world)
     assert read(world, small[1], b"k") is not None
-    world.check_histories()
+    world.check_histories()  # checks that the recorded client calls are linearizable
 
 
 def test_state_reverted_by_power_loss_is_replayed_from_log() -> None:
     lost = 0
     for seed in range(1, 9):
-        world = start_world(seed=seed, state_checkpoint_chance=0.2)  # syncs a fifth of the SQLite commits
+        # Only a fifth of the SQLite commits are followed by a WAL checkpoint, which syncs them to disk.
+        world = start_world(seed=seed, state_checkpoint_chance=0.2)
         leader = wait_for_election(world)
         for number in range(20):
             write(world, leader, b"k", b"%d" % number)

@@ -141,10 +141,10 @@ def test_malformed_range_is_rejected(store, request_, error):
     assert isinstance(caught.value, RequestRejected)
 
 
-@pytest.mark.parametrize("interval", [2, 3, keyspace.SKIP_LINK_INTERVAL])
+@pytest.mark.parametrize("interval", [2, 3, keyspace.KEY_CHANGES_PER_SKIP_LINK])
 def test_long_history_is_readable_at_every_revision(monkeypatch, interval):
-    """A key's changes form a skip list. Following its links must never skip the requested revision."""
-    monkeypatch.setattr(keyspace, "SKIP_LINK_INTERVAL", interval)
+    """A key's changes form a skip list whose links span up to `interval` changes. A read must not jump too far back."""
+    monkeypatch.setattr(keyspace, "KEY_CHANGES_PER_SKIP_LINK", interval)
     store = new_store()
     expected = {1: None}
     changes = []

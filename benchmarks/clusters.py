@@ -169,7 +169,7 @@ class Cluster(ABC):
         def try_read(node_id: int) -> bool:
             self.check_alive(node_id)
             with self._connect([node_id], read_timeout_s) as client, suppress(KvError):
-                client.get("key-000000000")
+                client.get("key-000000000")  # the key need not exist
                 return True
             return False
 
@@ -207,6 +207,7 @@ class Cluster(ABC):
         return totals
 
     def _connect(self, node_ids: Iterable[int], timeout_s: float) -> Client:
+        # `pipelined=False` turns off the batching of calls on one stream, which only kvstore supports.
         return Client(map(self.endpoint, node_ids), timeout=timeout_s, pipelined=False, **self._credentials)
 
     def _port(self, node_id: int) -> int:
@@ -294,10 +295,10 @@ class SecureKvStoreCluster(KvStoreCluster):
         self.wait_serving()
         with self._connect(self.node_ids, _START_TIMEOUT_S) as client:
             for name in ("root", "app"):
-                client.auth.add_user(name, None)
+                client.auth.add_user(name, password=None)
                 client.auth.add_role(name)
                 client.auth.grant_role(name, name)
-            for prefix in ("key-", "leased/", "missing", "objects/", "txn/"):
+            for prefix in ("key-", "leased/", "missing", "objects/", "txn/"):  # the prefixes that the workloads use
                 client.auth.grant_permission("app", "readwrite", prefix, prefix=True)
             client.auth.enable()
 

@@ -48,10 +48,11 @@ def test_failed_attempts_do_not_count_as_cpu_time(monkeypatch: pytest.MonkeyPatc
 
     monkeypatch.setattr(integrity, "_OPEN_RETRY_S", 0)
     monkeypatch.setattr(integrity, "time", SimpleNamespace(monotonic=lambda: now))
-    assert asyncio.run(integrity._run_check(check)) == ("result", 2.0)
+    assert asyncio.run(integrity._run_check(check)) == ("result", 2.0)  # the duration of the successful attempt
 
 
 def test_shutdown_marker_is_valid_once_and_only_for_unchanged_file(tmp_path: Path) -> None:
+    """`consume_shutdown_marker` returns whether verification can be skipped."""
     state_db = tmp_path / "state.db"
     assert consume_shutdown_marker(state_db), "a missing database needs no verification"
     state_db.write_bytes(b"one")
@@ -67,7 +68,8 @@ def test_shutdown_marker_is_valid_once_and_only_for_unchanged_file(tmp_path: Pat
 
 
 def test_missing_database_is_corruption(tmp_path: Path) -> None:
-    log = open_sqlite(tmp_path / "data")
+    """The background check (scrub) expects `state.db` in the directory of the acceptor log."""
+    acceptor_log = open_sqlite(tmp_path / "data")
     with pytest.raises(StateCorrupt, match="unable to open"):
-        asyncio.run(integrity.scrub(log))
-    log.close()
+        asyncio.run(integrity.scrub(acceptor_log))
+    acceptor_log.close()

@@ -1,4 +1,4 @@
-"""Benchmark of a real kube-apiserver on three nodes of kvstore and of etcd."""
+"""Benchmark of a real kube-apiserver that stores its data in a three-node cluster of either kvstore or etcd."""
 
 import tempfile
 import time
@@ -23,14 +23,16 @@ _LABELS: Final = {
 
 
 def _measure(harness: Harness) -> Json:
-    count, variants = 2 * harness.settings.keys, {}
-    for name, cluster in harness.shared_kvstore_and_etcd().items():
+    count = 2 * harness.settings.keys  # ConfigMaps per round: twice the default number of keys in a benchmark
+    run_round_by_store = {}
+    for name, cluster in harness.shared_kvstore_and_etcd().items():  # other benchmarks use these clusters too
         harness.show_progress(f"starting kube-apiserver on {name}")
         plane = ControlPlane(Path(tempfile.mkdtemp(dir=harness.scratch)))
         harness.callback(plane.stop)  # the harness is an `ExitStack`
         plane.start_apiserver((f"http://{e}" for e in cluster.endpoints_leader_first()), "--request-timeout=5m")
-        variants[name] = partial(_run_round, cluster, ConfigMaps(plane, "benchmark"), count)
-    return {"objects": count, **harness.run_alternating(variants, rounds=min(harness.settings.rounds, _ROUNDS_MAX))}
+        run_round_by_store[name] = partial(_run_round, cluster, ConfigMaps(plane, "benchmark"), count)
+    results_by_store = harness.run_alternating(run_round_by_store, rounds=min(harness.settings.rounds, _ROUNDS_MAX))
+    return {"objects": count, **results_by_store}
 
 
 def _run_round(cluster: Cluster, objects: ConfigMaps, count: int) -> Json:

@@ -164,6 +164,7 @@ class KeepAlive:
         self.stopped = asyncio.Event()
         self._scope: CancelScope | None = None
         self._was_released = False
+        # The reason to report if the lease is lost. A failed renewal replaces it.
         self._failure = Failure(Code.NOT_FOUND, "the TTL expired", connections.context.endpoints[0])
         self._connections = connections
         self._deadline = LeaseDeadline()
@@ -191,6 +192,7 @@ class KeepAlive:
         """Return an exception that explains why the lease was lost."""
         failure = self._failure
         message = f"lease {self.lease_id:x} (TTL {self.ttl_s} s) was lost: {failure.message}"
+        # The failure names a new cluster id if the cluster was replaced, for example by restoring a backup.
         error_type = ClusterChangedLeaseLost if parse_new_cluster_id(failure) else LeaseLost
         return error_type(code=failure.code, message=message, endpoint=failure.endpoint)
 
@@ -242,7 +244,7 @@ class KeepAlive:
     async def _revoke(self, timeout_s: float) -> None:
         """Keep trying for one TTL, so that an abandoned lock does not block others once an outage is over."""
         deadline = clock() + self.ttl_s
-        with suppress(KvError, asyncio.CancelledError):  # a stored traceback would keep connections alive
+        with suppress(KvError, asyncio.CancelledError):  # a traceback in the task would keep connections alive
             while clock() < deadline:
                 with suppress(Unavailable, DeadlineExceeded, UnknownOutcome):
                     await self._connections.run_unary(_revoke_call(self.lease_id), timeout_s, is_idempotent=True)
@@ -274,7 +276,7 @@ class KeepAlive:
         return result
 
     async def _renew_loop(self) -> None:
-        with suppress(asyncio.CancelledError):  # a stored traceback would keep connections alive
+        with suppress(asyncio.CancelledError):  # a traceback in the task would keep connections alive
             while (now := clock()) < self._deadline.expires_at and not self.is_inherited:
                 if now < self._deadline.renew_at:
                     await asyncio.sleep(min(CLOCK_CHECK_S, self._deadline.renew_at - now))
@@ -301,6 +303,7 @@ class KeepAlive:
     async def _renew(self, now: float) -> None:
         try:
             call = _keep_alive_call(self.lease_id)
+            # With `hedge`, a slow attempt keeps running while the next endpoint is tried.
             ttl_s = await self._connections.run_unary(
                 call, self._deadline.expires_at - now, cluster_id=self.cluster_id, hedge=True
             )

@@ -1,8 +1,9 @@
 """Batch handlers, which serve several unary calls of one method at once.
 
-A task, a deadline and a wake-up per call would cost more than executing a small request. The frontend therefore passes
-calls that arrive together, on one connection and with equal headers, to their method's `BatchHandler`. Clients get the
-same responses as from the method's ordinary handler. A batch is not a transaction: each write has its own outcome.
+A task, a deadline and a wake-up per call would cost more than executing a small request. The gRPC server therefore
+passes calls that arrive together, on one connection and with equal headers, to their method's `BatchHandler`. That
+consists of a predicate, which says whether a request can be batched, and the function that serves a batch. Clients get
+the same responses as from the method's ordinary handler. A batch is not a transaction: each write has its own outcome.
 """
 
 from collections.abc import Callable, Sequence
@@ -49,6 +50,8 @@ class BatchService(Service):
     def _write_handler(
         self, to_entries: Callable[[Sequence[Any]], list[Entry]], accepts: Callable[[Any], bool] = lambda _: True
     ) -> BatchHandler:
+        """Return a handler that converts requests to log entries, replicates them and encodes their results."""
+
         async def write(requests: Sequence[Any], context: Context) -> BatchResponses:
             await self._check_leader_and_cluster_id(context)
             return self._encode_writes(await self._write_all(to_entries(requests), context))

@@ -10,7 +10,7 @@ from kvstore.replica.log_truncation import LOG_BYTES_MAX, LOG_SLOTS_MAX
 from kvstore.state.resumable import WORK_PER_ITERATION
 
 APPLY_WORK_MAX = 4 * WORK_PER_ITERATION
-"""Large enough that a full batch of ordinary writes is applied in one loop iteration."""
+"""Four times the usual work budget of an event loop iteration, so that a full batch of ordinary writes fits in one."""
 
 
 class Overloaded(Exception):
@@ -38,7 +38,7 @@ class ReplicaConfig:
     Attributes:
         incarnation: Number that increases with every start of this node.
         retry_s: Minimum timeout of read index and lease requests, and the backoff after the leader rejects a request.
-        forward_timeout_s: Time after which a forwarded write without a result is sent again.
+        forward_timeout_s: Time after which a write forwarded to the leader is sent again if it has no result.
         session_ttl_s: Minimum time before an unused session expires.
         sessionless_writes_max: Limit on pending writes from clients without a session.
         pending_requests_max: Limit that applies separately to local writes, forwarded writes, reads and lease requests.
@@ -46,8 +46,9 @@ class ReplicaConfig:
         log_slots_max: Decided slots retained for lagging followers. `log_bytes_max` limits their size.
         history: MVCC history that auto-compaction retains.
         quota_bytes: Database size above which the NOSPACE alarm is raised, or None for no quota.
-        index_quota_bytes: The same for the memory of the key index.
-        apply_work_max: Work units (about one small row write each) spent on applying per loop iteration.
+        index_quota_bytes: Size of the in-memory key index above which that alarm is raised, or None for no quota.
+        apply_work_max: Limit on the work of applying slots in one event loop iteration. One unit is about the cost of
+            writing a small database row.
         backlog_bytes_max: Size of decided but unapplied slots at which the replica stops accepting new ones.
     """
 
@@ -70,5 +71,5 @@ class ReplicaConfig:
 
     @property
     def first_message_id(self) -> int:
-        """Where this incarnation starts numbering, so that a reply from before a restart matches no new request."""
+        """The first id for requests to peers. It differs per incarnation, so an old reply matches no new request."""
         return (self.incarnation << 32) + 1

@@ -5,7 +5,9 @@ Paxos algorithm (`kvstore.paxos`), which itself checks ballots and senders.
 
 Encoding fills protobufs in place, because constructors copy submessages and an Accept can be large.
 
-The message classes document their fields.
+`decided_end` is the sender's first undecided slot, and `first_slot` is the oldest slot in its log. A long list of slots
+is sent in *pages*, one per message, each starting at slot `page_start`. A *configuration* is a member list, and its
+`epoch` is its sequence number.
 """
 
 import itertools
@@ -160,9 +162,9 @@ def _encode_heartbeat_reply(out: pb.HeartbeatReply, message: HeartbeatReply) -> 
     out.heartbeat_number = message.heartbeat_number
     out.sent_at = message.sent_at
     out.decided_end = message.decided_end
-    out.lease_s = message.lease_s
-    out.durable_epoch = message.durable_epoch
-    out.version = message.version
+    out.lease_s = message.lease_s  # how long the sender will ignore other candidates
+    out.durable_epoch = message.durable_epoch  # of the configuration in effect in the sender's state on disk
+    out.version = message.version  # the newest protocol version that the sender supports
 
 
 def _decode_heartbeat_reply(wire: pb.HeartbeatReply) -> HeartbeatReply:
@@ -203,7 +205,7 @@ def _decode_pre_vote_reply(wire: pb.PreVoteReply) -> PreVoteReply:
 def _encode_prepare(out: pb.Prepare, message: Prepare) -> None:
     _encode_ballot(out.ballot, message.ballot)
     out.page_start = message.page_start
-    if message.transferred_from is not None:
+    if message.transferred_from is not None:  # the old leader's ballot, in a leadership transfer
         _encode_ballot(out.transferred_from, message.transferred_from)
 
 
@@ -321,7 +323,7 @@ def _decode_read_index(wire: pb.ReadIndex) -> ReadIndex:
 
 def _encode_read_index_reply(out: pb.ReadIndexReply, message: ReadIndexReply) -> None:
     out.message_id = message.message_id
-    out.confirmed = message.confirmed
+    out.confirmed = message.confirmed  # whether the leader could confirm its leadership
     out.index = message.index
 
 
@@ -341,7 +343,7 @@ def _decode_lease_ttl(wire: pb.LeaseTtl) -> LeaseTtl:
 
 def _encode_lease_ttl_reply(out: pb.LeaseTtlReply, message: LeaseTtlReply) -> None:
     out.message_id = message.message_id
-    out.lease_ids.extend(message.remaining_s)
+    out.lease_ids.extend(message.remaining_s)  # `remaining_s` is keyed by lease id
     out.remaining_s.extend(message.remaining_s.values())
 
 
@@ -352,6 +354,7 @@ def _decode_lease_ttl_reply(wire: pb.LeaseTtlReply) -> LeaseTtlReply:
 
 
 def _encode_state_digest(out: pb.StateDigest, message: StateDigest) -> None:
+    """Encode a hash of the state changes in slots [start_slot, end). `version` identifies the hash algorithm."""
     out.end = message.end
     out.digest = message.digest
     out.version = message.version
@@ -398,7 +401,7 @@ def _encode_change_reply(out: pb.ChangeReply, message: ChangeReply) -> None:
     out.configuration.CopyFrom(configuration_to_wire(message.outcome.configuration))
     if message.outcome.refusal is not None:
         out.refusal.CopyFrom(refusal_to_wire(message.outcome.refusal))
-    for member in message.outcome.progress:
+    for member in message.outcome.progress:  # how far each member has replicated the log
         out.progress.add(**_fields_of(member))
 
 
@@ -415,6 +418,7 @@ def join_to_wire(join: Join) -> pb.JoinMember:
 
 def join_from_wire(wire: pb.JoinMember) -> Join:
     """Convert a `Join` from its protobuf form, without validating it."""
+    # A storage id identifies a node's log on disk. The replaced ones are logs that the node discarded as corrupt.
     return replace(Join(**_fields_of(wire, Join)), replaced_storage_ids=tuple(wire.replaced_storage_ids))
 
 
@@ -526,6 +530,7 @@ def configuration_from_wire(wire: pb.Configuration) -> Configuration:
         raise MalformedMessage("configuration contains the invalid node id 0")
     if max((*voters, *learners, *wire.removed)) > SQLITE_INTEGER_MAX:
         raise MalformedMessage(f"configuration contains a node id above {SQLITE_INTEGER_MAX}")
+    # `promoting` members become voters once they have caught up. `leaving` ones are former voters being removed.
     if not {*wire.promoting, *wire.leaving} <= set(learners):
         raise MalformedMessage(f"promoting and leaving members must be among the learners {learners}")
     if wire.epoch > SQLITE_INTEGER_MAX:
@@ -536,15 +541,15 @@ def configuration_from_wire(wire: pb.Configuration) -> Configuration:
         learners=tuple(AcceptorId(learner) for learner in learners),
         # Protobuf maps are unordered, but every replica must store the same bytes for a configuration.
         addresses={AcceptorId(acceptor_id): wire.addresses[acceptor_id] for acceptor_id in sorted(wire.addresses)},
-        read_lease_ms=wire.read_lease_ms,
+        read_lease_ms=wire.read_lease_ms,  # how long the leader may serve reads without asking a quorum
         storage_ids={
             AcceptorId(acceptor_id): wire.storage_ids[acceptor_id] for acceptor_id in sorted(wire.storage_ids)
         },
         promoting=tuple(map(AcceptorId, wire.promoting)),
         leaving=tuple(map(AcceptorId, wire.leaving)),
         removed=tuple(map(AcceptorId, wire.removed)),
-        version=wire.version,
-        change_ids=tuple(wire.change_ids),
+        version=wire.version,  # the protocol version that every member supports
+        change_ids=tuple(wire.change_ids),  # the request ids of the latest membership changes
     )
 
 

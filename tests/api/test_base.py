@@ -25,7 +25,7 @@ from tests.state.helpers import entry, get, put, txn
 from tests.waiting import start_task
 
 MB = 1_000_000
-REQUIRE_LEADER = (("hasleader", "true"),)
+REQUIRE_LEADER = (("hasleader", "true"),)  # the gRPC metadata of etcd's WithRequireLeader
 
 
 async def test_deadline_passes_results_and_errors_through():
@@ -119,6 +119,7 @@ def test_wait_for_a_leader_is_bounded(grace_s, context, replica):
 
 
 async def test_concurrent_reads_share_one_budget_per_iteration(replica):
+    """All reads together may do only a limited amount of work in each event loop iteration."""
     replica.apply_all([entry(put(b"k%d" % n)) for n in range(900)])
     kv, request = KvService(replica), get(b"k", b"l", serializable=True)
     reads = [asyncio.create_task(kv.range(request, Context())) for _ in range(20)]
@@ -139,6 +140,7 @@ async def test_small_reads_finish_in_one_event_loop_iteration():
 
 
 def test_server_timeout_is_extended_during_a_long_apply():
+    """While the node is busy applying a large write, `busy_timeout_s` replaces the normal timeout."""
     deadlines = Deadlines(is_busy=lambda: True)
     assert asyncio.run(deadlines.wait(asyncio.sleep(0.1, "done"), 0.01, busy_timeout_s=60)) == "done"
 

@@ -1,4 +1,8 @@
-"""The `kv-admin` commands, run on real data directories."""
+"""The `kv-admin` commands, run on real data directories.
+
+A directory holds the Paxos log (`acceptor.db`) and the key-value data (`state.db`). `recover` makes a backup from both
+without a running cluster. `rebuild` deletes `state.db`, and with `--log` also the log, for the node to recreate.
+"""
 
 import json
 import shutil
@@ -44,7 +48,7 @@ def template(tmp_path_factory: pytest.TempPathFactory) -> Path:
         client.delete("gone")
         result = admin("check", directory / "1")
         assert (result.exit_code, "failed" in result.output) == (0, False), result.output
-        cluster.restart(1)  # commits state.db, which the crash at the end of the `with` block would not
+        cluster.restart(1)  # a graceful stop commits state.db, whereas leaving the `with` block kills the node
     return directory / "1"
 
 
@@ -63,7 +67,7 @@ def test_check_passes_on_intact_directory(directory: Path) -> None:
 
 
 def test_check_reports_progress_with_fixed_total(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(check, "_ROWS_PER_STEP", 1)
+    monkeypatch.setattr(check, "_ROWS_PER_STEP", 1)  # report progress after every database row
     reports: list[tuple[int, int]] = []
     check.check_state(directory, progress=lambda *step: reports.append(step))
     assert len(reports) > 20
@@ -153,7 +157,7 @@ def test_log_with_an_oversized_txn_from_before_the_limits_is_replayed(tmp_path: 
             client.put(f"big/{number}", bytes(1_000_000))
         cluster.restart(1)
         old_state = sqlite_copy(data / "1" / "state.db")
-        with pytest.raises(UnknownOutcome, match="was applied"):
+        with pytest.raises(UnknownOutcome, match="was applied"):  # the response is too large to return
             client.txn().then(Put("marker", "1"), *[Get("big/", prefix=True)] * 127).commit()
         cluster.kill(1)
         monkeypatch.undo()
@@ -175,7 +179,7 @@ def test_recover_replays_unapplied_log(tmp_path: Path) -> None:
     replace_state(data / "1", old_state)
     result = admin("recover", data / "1", tmp_path / "last.db", "--accept-data-loss")
     assert result.exit_code == 0, result.output
-    assert " 0 slots" not in result.output
+    assert " 0 slots" not in result.output  # the number of slots replayed from the log
     admin("restore", tmp_path / "last.db", "--data-dir", tmp_path / "new")
     result = admin("sql", tmp_path / "new", "select key, value from current_keys order by key", "-o", "json")
     assert json.loads(result.output) == [{"key": "in the log", "value": "9"}, {"key": "in the state", "value": "1"}]

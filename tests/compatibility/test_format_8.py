@@ -39,7 +39,7 @@ LEASE = 2**62 + 1  # id of the lease of the key `leased`
 IN_BACKUP = {b"key": b"third", b"leased": b"\xff\0"}
 LOG_SLOTS, FINAL_REVISION = 22, 12
 FINAL_STATE_HASH = "c99c2fbb157bfceacd32f5b9a6b52508f6f7648f6663a8b7cbb2855a0cf7fc41"
-"""What the old version computed after applying the whole log."""
+"""The hash of all state changes that the old version computed after applying the whole log."""
 
 
 @pytest.fixture
@@ -97,6 +97,7 @@ def test_node_starts_and_applies_the_log_tail(old: Path) -> None:
     admin("dump-log", old / "node")
     asyncio.run(scenario())
     admin("check", old / "node")
+    # A node that finds a database corrupt leaves a file with "damaged" in its name.
     assert not list(old.glob("node/*damaged*")), "the node rebuilt a database instead of opening it"
 
 
@@ -104,6 +105,7 @@ def test_replaying_the_log_gives_the_same_state_hash(old: Path) -> None:
     admin("recover", old / "node", old / "recovered.db", "--accept-data-loss")
     admin("restore", old / "recovered.db", "--data-dir", old / "new", "--bump-revision", 0)
     with closing(Store(open_state(old / "new" / "state.db"))) as store:
+        # `applied_end` is the number of applied slots.
         assert (store.applied_end, store.revision, store.state_hash.hex()) == (
             LOG_SLOTS,
             FINAL_REVISION,
@@ -139,12 +141,12 @@ def test_migration_interrupted_anywhere_loses_nothing(old: Path) -> None:
         with closing(open_state(old / "node" / "state.db")) as connection:
             assert [connection.execute(view).fetchall() for view in views] == before
             if check_format(connection)["format_version"] != "8":
-                verify(Store(connection))
+                verify(Store(connection))  # checks the tables and the key index for corruption
                 break
             # The handler lets 100 * attempt instructions run by returning 0, and then aborts by returning 1.
             connection.set_progress_handler(itertools.chain([0] * 100 * attempt, itertools.repeat(1)).__next__, 1)
             with suppress(StateUnusable):
-                Store(connection)
+                Store(connection)  # migrates the database
     assert attempt > 10
 
 
@@ -167,6 +169,7 @@ def test_snapshot_of_an_old_peer_is_migrated(old: Path) -> None:
         await destination.write(content)
 
     async def run_now(install: Callable[[], bool]) -> bool:
+        """Install at once. A server would first wait until nothing else is using the store."""
         return install()
 
     with closing(Store(open_state(old / "state.db"))) as store:

@@ -65,7 +65,7 @@ def test_commands_parse(page, tmp_path, monkeypatch):
     lines = [code for code in page.inline_code if code.startswith("make ")]
     for language, block in page.blocks:
         if language == "console":
-            lines += [command for command, _ in parse_console(block)]
+            lines += [command for command, _output in parse_console(block)]
         elif language == "sh":
             lines += block.splitlines()
     for command in (part for line in lines for part in line.split(" | ")):
@@ -77,6 +77,7 @@ def test_commands_parse(page, tmp_path, monkeypatch):
 
 
 def test_flags_and_environment_variables_exist():
+    # These exist, but are not among the commands' declared parameters.
     known = {"--help", failpoints.FAILPOINTS_ENV_VAR, "KV_FENCING_TOKEN", "KV_PASSWORD"}
     known.update(f"KV_{parameter.name}".upper() for parameter in server.command.params)
     for parameter in all_parameters(COMMANDS.values()):

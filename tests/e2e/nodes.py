@@ -16,7 +16,7 @@ from tests.e2e.clusters import KV_SERVER, call_rpc, environment_without_kv_setti
 from tests.http_client import fetch_status_and_body
 from tests.waiting import WAIT_S, block_until
 
-KVSTORE_ETCD = (sys.executable, "-m", "kvstore.cli.etcd")  # kvstore with etcd's command line
+ETCD_COMPATIBLE_COMMAND = (sys.executable, "-m", "kvstore.cli.etcd")  # kvstore with etcd's command line
 
 
 class Node:
@@ -33,7 +33,7 @@ class Node:
         return self.run((*KV_SERVER, f"--data-dir={self.directory}", *map(str, flags)), **environment)
 
     def start_with_etcd_flags(self, command: Sequence[str], **environment: str) -> "Node":
-        """Run etcd or `KVSTORE_ETCD`, adding the flags for this node's directory and addresses."""
+        """Run etcd or `ETCD_COMPATIBLE_COMMAND`, adding the flags for this node's directory and addresses."""
         url, peer_url = f"http://{self.client_address}", f"http://{self.peer_address}"
         flags = (f"--listen-client-urls={url}", f"--advertise-client-urls={url}", f"--listen-peer-urls={peer_url}")
         return self.run((*command, f"--data-dir={self.directory}", *flags), **environment)

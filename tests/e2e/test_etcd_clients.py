@@ -18,7 +18,7 @@ from kvstore.devcluster.cluster import LocalCluster
 from kvstore.net.ports import HOST, free_base_port
 from tests.e2e.clusters import leader_of, peers_of
 from tests.e2e.etcdctl import Etcdctl
-from tests.e2e.nodes import KVSTORE_ETCD, Node
+from tests.e2e.nodes import ETCD_COMPATIBLE_COMMAND, Node
 from tests.waiting import WAIT_S, block_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
@@ -77,7 +77,7 @@ def check_maintenance(etcdctl: Etcdctl) -> None:
     assert etcdctl("compaction", revision, fails=True).endswith("required revision has been compacted")
     assert etcdctl("defrag").startswith("Finished defragmenting")
     assert etcdctl("endpoint", "health", "-w", "json").startswith("[")
-    assert "3.6.0" in etcdctl("endpoint", "status")
+    assert "3.6.0" in etcdctl("endpoint", "status")  # the etcd version that kvstore reports
     assert etcdctl("endpoint", "hashkv").startswith("127.0.0.1:")
     assert etcdctl("alarm", "list") == etcdctl("alarm", "disarm") == ""
     assert etcdctl("member", "list").count("started") == 3
@@ -166,7 +166,7 @@ def test_cluster_starts_from_etcd_command_line(nodes: dict[int, Node]) -> None:
     cluster_flags = ("--initial-cluster", peers, "--initial-cluster-token", "t", "--initial-cluster-state", "new")
     for name, node in members.items():
         own_flags = ("--name", name, "--initial-advertise-peer-urls", f"http://{node.peer_address}")
-        node.start_with_etcd_flags((*KVSTORE_ETCD, *own_flags, *cluster_flags))
+        node.start_with_etcd_flags((*ETCD_COMPATIBLE_COMMAND, *own_flags, *cluster_flags))
     etcdctl = Etcdctl(*(node.wait_voting().client_address for node in members.values()))
     etcdctl("put", "key", "value")
     assert etcdctl("get", "key", "--print-value-only") == "value\n"
@@ -188,7 +188,7 @@ def test_etcd_service_notifies_systemd_and_honours_host_whitelist(tmp_path: Path
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd, ExitStack() as stack:
         systemd.bind(environment["NOTIFY_SOCKET"])
         systemd.settimeout(WAIT_S)
-        process = stack.enter_context(subprocess.Popen(KVSTORE_ETCD, env=environment))
+        process = stack.enter_context(subprocess.Popen(ETCD_COMPATIBLE_COMMAND, env=environment))
         stack.callback(process.terminate)
         assert systemd.recv(100) == b"READY=1"
         for host, status in (("advertised", 200), ("second", 200), ("evil", 403)):

@@ -18,7 +18,7 @@ from kvproto.etcd import rpc_pb2 as rpc
 from kvstore.state.validation import interval
 from tests.client.etcd import etcd
 from tests.e2e.clusters import call_rpc, run_cluster
-from tests.state.helpers import op
+from tests.state.helpers import op as to_request_op
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs("etcd")]
 
@@ -29,6 +29,8 @@ RANGE_ENDS = [b"\0", *KEYS]
 VALUES = [b"", b"1", b"2", b"10", b"\xff\0"]
 LEASES = [1, 2, 3, -4, 2**62]
 SORTED_BY = ["key", "version", "create_revision", "mod_revision", "value"]  # indexed by SortTarget
+COMPARE_OPERATOR_COUNT = 4
+COMPARE_TARGET_COUNT = 5
 
 METHODS = {
     rpc.RangeRequest: "KV/Range",
@@ -66,7 +68,9 @@ class RequestGenerator:
         if self._one_in(2):
             request.sort_order = rng.choice([request.NONE, request.ASCEND, request.DESCEND])
             # With a limit but no sort order, etcd sorts only the first keys that it reads, so sort by key then.
-            request.sort_target = rng.randrange(5) if request.sort_order or not request.limit else request.KEY
+            request.sort_target = (
+                rng.randrange(len(SORTED_BY)) if request.sort_order or not request.limit else request.KEY
+            )
         if self._one_in(4):
             bound = rng.choice(["min_mod_revision", "max_mod_revision", "min_create_revision", "max_create_revision"])
             setattr(request, bound, self._any_revision())
@@ -99,7 +103,7 @@ class RequestGenerator:
 
         def branch() -> list[rpc.RequestOp]:
             nested = [lambda: self._txn(kinds, operations_max=operations_max // 2, depth=depth - 1)] if depth else []
-            return [op(rng.choice([*kinds * 2, *nested])()) for _ in range(rng.randint(0, operations_max))]
+            return [to_request_op(rng.choice([*kinds * 2, *nested])()) for _ in range(rng.randint(0, operations_max))]
 
         compares = [self._compare() for _ in range(rng.choice([0, 1, 1, 2]))]
         return rpc.TxnRequest(compare=compares, success=branch(), failure=branch())
@@ -124,9 +128,12 @@ class RequestGenerator:
     def _compare(self) -> rpc.Compare:
         rng = self._rng
         compare = rpc.Compare(
-            result=rng.randrange(4), target=rng.randrange(5), key=self._key(), range_end=self._range_end()
+            result=rng.randrange(COMPARE_OPERATOR_COUNT),
+            target=rng.randrange(COMPARE_TARGET_COUNT),
+            key=self._key(),
+            range_end=self._range_end(),
         )
-        match rng.randrange(6):
+        match rng.randrange(6):  # the operand need not fit the target, and 5 leaves it unset
             case 0:
                 compare.version = rng.randrange(4)
             case 1:

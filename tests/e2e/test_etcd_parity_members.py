@@ -11,7 +11,7 @@ import pytest
 from google.protobuf.json_format import MessageToDict
 
 from tests.e2e.etcdctl import Etcdctl
-from tests.e2e.nodes import KVSTORE_ETCD, Node, unstarted_nodes
+from tests.e2e.nodes import ETCD_COMPATIBLE_COMMAND, Node, unstarted_nodes
 from tests.waiting import block_until
 
 pytestmark = pytest.mark.e2e
@@ -96,7 +96,7 @@ def run_requests(node: Node, protocol: str) -> list[Any]:
 def test_responses_and_errors_match_etcd(tmp_path: Path) -> None:
     outcomes = []
     with unstarted_nodes(tmp_path, count=1) as nodes:
-        for program in (("etcd",), KVSTORE_ETCD):
+        for program in (("etcd",), ETCD_COMPATIBLE_COMMAND):
             start_first_member(program, nodes[1])
             outcomes.append(run_requests(nodes[1], "grpc") + run_requests(nodes[1], "json"))
             nodes[1].wipe()
@@ -106,7 +106,9 @@ def test_responses_and_errors_match_etcd(tmp_path: Path) -> None:
 
 @pytest.mark.needs("etcdctl")
 @pytest.mark.parametrize(
-    "program", [KVSTORE_ETCD, pytest.param(("etcd",), marks=pytest.mark.needs("etcd"))], ids=["kvstore", "etcd"]
+    "program",
+    [ETCD_COMPATIBLE_COMMAND, pytest.param(("etcd",), marks=pytest.mark.needs("etcd"))],
+    ids=["kvstore", "etcd"],
 )
 def test_grow_from_one_member_to_two(tmp_path: Path, program: Sequence[str]) -> None:
     """In kvstore, initial members get ids in name order. Adding member `a` must not change the id of member `b`."""
@@ -142,12 +144,12 @@ def test_mistyped_url_and_wiped_member(tmp_path: Path) -> None:
     """Runs on kvstore only: in etcd, adding a second member with a mistyped URL loses the quorum."""
     with unstarted_nodes(tmp_path, count=3) as nodes:
         one, two, mistyped = nodes.values()
-        start_first_member(KVSTORE_ETCD, one)
+        start_first_member(ETCD_COMPATIBLE_COMMAND, one)
         environment = {
             key: text.replace(mistyped.peer_address, two.peer_address)
             for key, text in add_member(one, "a", mistyped).items()
         }
-        log = two.start_with_etcd_flags(KVSTORE_ETCD, **environment).wait_exit(status=2)
+        log = two.start_with_etcd_flags(ETCD_COMPATIBLE_COMMAND, **environment).wait_exit(status=2)
         assert f"no member has the peer URL http://{two.peer_address}" in log
         one.put_test_key("value")
 

@@ -1,7 +1,8 @@
 """Membership changes: which configuration applies to a slot, and which quorums each operation needs.
 
 A configuration (member list) is *active* while it applies to an undecided slot. A *joint quorum* is a majority of each
-active one. Successive configurations are numbered by their `epoch`.
+active one. Successive configurations are numbered by their `epoch`. One that is decided in slot s applies from slot
+s + `reconfig_delay_slots` on.
 
 A `SingleNode` is one Paxos instance whose peers, disk and clock the test simulates. Its methods return what the node
 outputs in response. `decided_end` is the first slot that a node does not know to be decided.
@@ -81,6 +82,7 @@ def test_configuration_takes_effect_after_reconfig_delay() -> None:
 
 def test_joint_quorum_covers_all_active_configurations() -> None:
     schedule = make_schedule((0, configuration_of(1, 2, 3)), (6, configuration_of(3, 4, 5, epoch=2)))
+    # The slot argument of these methods is the first undecided slot.
     assert [c.epoch for c in schedule.active(slot(5))] == [1, 2]
     assert [c.epoch for c in schedule.active(slot(6))] == [2]
     assert not schedule.is_joint_quorum(slot(5), [node(1), node(2)])
@@ -130,6 +132,10 @@ def test_voter_cannot_also_be_learner() -> None:
 
 
 def test_election_needs_joint_quorum() -> None:
+    """The candidate logs its own promise (`log_write`) only after winning the pre-vote.
+
+    `page_start` is the first slot for which a promise reports votes.
+    """
     candidate = SingleNode(
         1, voters=(1, 2, 3, 4, 5), configurations=TWO_CONFIGURATIONS, decided_end=10, promised=ballot(1, by=1)
     )
@@ -211,16 +217,17 @@ def test_replace_all_voters_under_load() -> None:
 
 def test_reconfiguration_leaves_no_expired_timer_on_follower() -> None:
     follower = SingleNode(2)
-    own_ballot = ballot(1, by=1)
+    leader_ballot = ballot(1, by=1)
     new = configuration_of(1, 2, 4, epoch=2)
-    follower.receive(1, make_accept(own_ballot, slot(0), new))
-    follower.receive(1, make_heartbeat(own_ballot, decided_end=1))
+    follower.receive(1, make_accept(leader_ballot, slot(0), new))
+    follower.receive(1, make_heartbeat(leader_ballot, decided_end=1))
     assert follower.paxos.status().decided_end == 1
     follower.tick(after_s=0.0)
     assert follower.paxos.next_deadline() > follower.now
 
 
 def test_leader_waits_one_timeout_for_new_voters() -> None:
+    """A leader steps down after an election timeout (1 s) without replies from a quorum."""
     leader = SingleNode(1)
     own_ballot = leader.become_leader()
     leader.tick(after_s=0.9)
@@ -237,6 +244,7 @@ def test_leader_waits_one_timeout_for_new_voters() -> None:
 
 
 def test_removed_leader_keeps_deciding_and_serving_slots() -> None:
+    """`cached_bytes_max` is small, so that the in-memory cache of decided values overflows."""
     leader = SingleNode(1, reconfig_delay_slots=2, inflight_slots_max=2, cached_bytes_max=400)
     own_ballot = leader.become_leader()
     leader.paxos.propose_configuration(configuration_of(2, 3, epoch=2), leader.now)

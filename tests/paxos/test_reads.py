@@ -4,6 +4,8 @@ A read must see all slots below its index. *Recovered* slots are those in which 
 
 A `SingleNode` is one Paxos instance whose peers, disk and clock the test simulates. Its methods return what the node
 outputs in response. A configuration (member list) decided in slot s takes effect at slot s + `reconfig_delay_slots`.
+Configurations are numbered by their `epoch`. `applied_end` and `decided_end` are the first unapplied and the first
+undecided slot. `Cluster.network` lists the messages in flight.
 """
 
 from dataclasses import replace
@@ -135,7 +137,7 @@ def test_read_waits_for_configuration_recovered_in_phase_1() -> None:
     cluster.run_until(lambda: cluster.paxos(1).proposal_capacity > 0, within_s=0.9)
     cluster.propose(1, b"two")
     cluster.run_until_idle()
-    assert cluster.checker.decided_end >= 3
+    assert cluster.checker.decided_end >= 3  # the safety checker observes all nodes
     assert cluster.nodes[node(2)].applied_end == 0
     cluster.isolate(1)
     cluster.unblock(2, 3)
@@ -149,6 +151,7 @@ def test_read_waits_for_configuration_recovered_in_phase_1() -> None:
     cluster.run_until(
         lambda: read in (*cluster.nodes[leader].reads_ready, *cluster.nodes[leader].reads_failed), within_s=5.0
     )
+    # `reads_ready` maps reads to their indexes. The read may fail, but otherwise its index must cover slot 2.
     assert cluster.nodes[leader].reads_ready.get(read, cluster.checker.decided_end) >= 3
 
 
@@ -177,6 +180,7 @@ def test_read_index_covers_slots_of_retired_configuration() -> None:
     while cluster.nodes[node(1)].applied_end < 2:
         cluster.pass_time(0.1)
         cluster.complete_log_write(node(1))
+    # Drop the Prepares, so that node 1 cannot learn of slot 2 from a promise.
     cluster.network[:] = [p for p in cluster.network if not isinstance(p.message, Prepare)]
     read = cluster.read(1)
     while cluster.nodes[node(1)].applied_end < 3:

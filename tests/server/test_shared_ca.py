@@ -47,7 +47,7 @@ def connect_as_root(cluster, node_id=1) -> Client:
 def peer_address(cluster, node_id: int) -> str:
     first_port = int(cluster.endpoint(1).partition(":")[2])
     client_port = first_port + PORTS_PER_NODE * (node_id - 1)
-    return f"{NODE_HOST}:{client_port + 1}"
+    return f"{NODE_HOST}:{client_port + 1}"  # the peer port follows the client port
 
 
 @pytest.fixture(scope="module")
@@ -55,7 +55,7 @@ def victim():
     """Run a cluster that has the unprivileged user mallory, and whose node 3 is down."""
     with InProcessCluster(secure=True) as cluster:
         with connect_as_root(cluster) as root:
-            root.auth.add_user("mallory", None)
+            root.auth.add_user("mallory", password=None)
         cluster.kill(3)
         yield cluster
 
@@ -85,11 +85,12 @@ async def test_client_cannot_join_copy_data_or_forge_members(
         return await connector.call_unary(address, JOIN_METHOD, request, pb.JoinReply, timeout_s=WAIT_S)
 
     before = await call_join()  # an empty request lists the members
-    join = Join(member_id, f"{host}:1", b"x" * STORAGE_ID_BYTES, replace=member_id == 3)
+    storage_id = b"x" * STORAGE_ID_BYTES  # identifies a node's log on disk
+    join = Join(member_id, f"{host}:1", storage_id, replace=member_id == 3)
     assert await call_join(join=join_to_wire(join)) is None
     assert join_refusal in connector.access_errors[address]
 
-    forged = next_configuration(configuration_from_wire(before.configuration), join)
+    forged = next_configuration(configuration_from_wire(before.configuration), join)  # as if the join had succeeded
     claims = {
         "cluster_id": before.cluster_id,
         "acceptor_id": forged.acceptor_id_of(member_id),
@@ -100,7 +101,7 @@ async def test_client_cannot_join_copy_data_or_forge_members(
     with pytest.raises(SnapshotTransferError, match=stream_refusal):
         await fetch_snapshot(connector, address, make_handshake(**claims), MemoryDestination())
     caplog.clear()
-    async with running_link(address, connector=connector, **claims):
+    async with running_link(address, connector=connector, **claims):  # opens the stream of Paxos messages
         await until(lambda: stream_refusal in logged_reasons(caplog))
     assert (await call_join()).configuration == before.configuration
 
@@ -111,7 +112,7 @@ def test_lagging_node_follows_a_leader_that_was_added_meanwhile(monkeypatch, is_
     cluster = InProcessCluster(nodes=1, secure=True, heartbeat_ms=100, election_timeout_ms=1000)
     with cluster, connect_as_root(cluster) as root:
         root.membership.add(peer_address(cluster, 2), learner=True)
-        cluster.add(learner=True)
+        cluster.add(learner=True)  # starts the node that was just announced
         if is_down:
             cluster.kill(2)
         else:
@@ -132,5 +133,5 @@ def test_lagging_node_follows_a_leader_that_was_added_meanwhile(monkeypatch, is_
 def test_allowed_name_joins_without_member_add_even_if_it_is_a_user(monkeypatch, settings):
     use_host_certificates(monkeypatch, **settings)
     with InProcessCluster(nodes=1, secure=True) as cluster, connect_as_root(cluster) as root:
-        root.auth.add_user("db2", None)
+        root.auth.add_user("db2", password=None)
         assert cluster.add() == 2

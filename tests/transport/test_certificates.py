@@ -40,7 +40,7 @@ def make_checker(overrides=None, **options) -> PeerCertificateChecker:
 
     `overrides` maps node ids to additional addresses, as the flag `--peer-addresses` does.
     """
-    certificate_checker = PeerCertificateChecker({}, overrides or {}, **options)
+    certificate_checker = PeerCertificateChecker(initial={}, overrides=overrides or {}, **options)
     certificate_checker.set_members(MEMBERS)
     return certificate_checker
 
@@ -81,9 +81,10 @@ async def try_every_call(listener_tls, dialer_tls, caplog, *, claimed=MEMBERS) -
         except SnapshotTransferError as error:
             errors.append(str(error))
         async with running_link(address, connector=connector, **claims) as dialer:
-            dialer.send_numbered_messages(1)
+            dialer.send_numbered_messages(1)  # one message, whose content does not matter
             await until(lambda: receiver.messages or link_failure())
             errors.append(link_failure())
+    # Refused calls must have no effect at either end. If none is refused, all must take effect.
     effects = [joins, source.reads, destination.content == SNAPSHOT_CONTENT, receiver.handshakes]
     assert not any(effects) if any(errors) else all(effects)
     return errors
@@ -95,7 +96,7 @@ async def test_own_certificates_are_accepted(certs, host, caplog):
     assert await try_every_call(*(tls_credentials(certs, pair) for pair in files), caplog) == [None] * 4
 
 
-# By expected error text: a function that returns the certificate to present in place of a node's own.
+# Maps the expected error text to a function that returns the certificate to present in place of a node's own.
 IMPOSTORS = {
     "belongs to node 3": lambda certs, _: certs.node(3),
     "wrong host name": lambda certs, _: issue_for_host(certs, "db3.db.example"),
@@ -136,7 +137,7 @@ async def test_both_ends_report_plaintext_against_tls(certs, plaintext, caplog):
 
 
 def test_allowed_host_certificate_follows_moves_joins_and_replacements(certs):
-    """`has_name_allowlist` means that callers passed a `--peer-cert-allowed-*` check."""
+    """`has_name_allowlist` means that a `--peer-cert-allowed-*` flag already restricts which peers can connect."""
     old, new = (parse_certificates(issue_for_host(certs, f"db{n}.db.example").cert.read_bytes())[0] for n in (2, 3))
     certificate_checker = make_checker(has_name_allowlist=True)
 

@@ -214,7 +214,7 @@ def cas(ctx: click.Context, key: bytes, values: tuple[bytes, ...], *, absent: bo
     settings: Settings = ctx.obj
     condition = Compare.absent(key) if absent else Compare.value(key) == values[0]
     result = settings.connect().txn().when(condition).then(Put(key, values[-1])).otherwise(Get(key)).commit()
-    render.print_swap(result, settings.output)
+    render.print_cas(result, settings.output)
     if not result.succeeded:
         match result.results:
             case (RangeResult(kvs=(current, *_)),):

@@ -103,7 +103,7 @@ def hashkv(ctx: click.Context, *, rev: int) -> None:
 @click.argument("member_id", type=click.IntRange(1, 2**64 - 1), metavar="ID")
 @click.pass_obj
 def move_leader(settings: Settings, member_id: int) -> None:
-    """Transfer leadership to the member ID.
+    """Transfer leadership to the member with the given ID.
 
     ID is decimal, as shown by kv-client status. The current leader must be among the endpoints.
 
@@ -137,7 +137,7 @@ def save(settings: Settings, file: Path) -> None:
     """  # noqa: DOC501 - help text
     client = settings.connect()
     with progress_bars() as progress:
-        task = progress.add_task("snapshot", total=None, note="")
+        task = progress.add_task("snapshot", total=None, note="")  # no text after the bar
         try:
             size = client.maintenance.snapshot(
                 file, progress=lambda done, left: progress.update(task, completed=done, total=done + left)
@@ -201,7 +201,7 @@ def restore(ctx: click.Context, file: Path, data_dir: str, *, bump_revision: int
 
 
 def _has_valid_checksum(file: Path) -> bool:
-    digest = TrailingDigest()
+    digest = TrailingDigest()  # a backup ends with the SHA-256 of the bytes before it
     with file.open("rb") as data:
         while chunk := data.read(READ_BYTES):
             digest.update(chunk)
@@ -214,6 +214,7 @@ def _read_summary(file: Path) -> tuple[int | None, int | None]:
         if data.read(len(SQLITE_MAGIC)) != SQLITE_MAGIC:
             return None, None
     with closing(sqlite3.connect(f"{file.absolute().as_uri()}?mode=ro&immutable=1", uri=True)) as connection:
+        # `progress` is a one-row table of the store's counters.
         query = "SELECT (SELECT revision FROM progress), (SELECT count(*) FROM current_keys)"
         revision, keys = connection.execute(query).fetchone()
     return revision, keys

@@ -84,7 +84,7 @@ def print_delete(result: DeleteResult, output: str | None) -> None:
     _print_result(output, _result_json(result), b"%d" % result.deleted)
 
 
-def print_swap(result: TxnResult, output: str | None) -> None:
+def print_cas(result: TxnResult, output: str | None) -> None:
     """Print OK if a compare-and-swap succeeded. The caller reports a mismatch on stderr."""
     if output == "json":
         _print_json(_txn_json(result))

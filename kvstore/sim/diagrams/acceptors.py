@@ -30,6 +30,7 @@ def state_changes(event: events.Event) -> list[StateChange]:
         case events.ProcessStarted(node=node):
             return [
                 StateChange(node=node, acceptor=event.acceptor, role="follower", is_paused=False),
+                # A node that has just started counts only its applied slots as decided.
                 StateChange(node=node, promised=str(event.promised), applied_end=event.decided_end),
             ]
         case events.LogWritePersisted(node=node):
@@ -39,7 +40,7 @@ def state_changes(event: events.Event) -> list[StateChange]:
                 else StateChange(node=node, entry=(record.slot, str(record.ballot), format_value(record.value)))
                 for record in event.write.records
             ]
-        case events.LogReset():
+        case events.LogReset():  # the node's log was replaced by an empty one
             return [StateChange(node=event.node, acceptor=0, promised="nothing")]  # no id until it rejoins
         case events.Decided():
             return [StateChange(node=event.node, decided=(event.slot, format_value(event.value)))]
@@ -50,6 +51,7 @@ def state_changes(event: events.Event) -> list[StateChange]:
         case events.LeadershipChanged():
             return [StateChange(node=event.node, role=event.role.name.lower())]
         case events.ProcessCrashed():
+            # `applied_end` falls back to what the database on disk contains.
             return [StateChange(node=event.node, role="down", is_paused=False, applied_end=event.applied_end)]
         case events.ProcessExited():
             return [StateChange(node=event.node, role="down", is_paused=False)]

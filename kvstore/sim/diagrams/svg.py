@@ -1,4 +1,4 @@
-"""Renders a recording as a space-time diagram, either as an SVG file or as a self-contained HTML page.
+"""Renders a recorded simulation as a space-time diagram, either as an SVG file or as a self-contained HTML page.
 
 Messages are arrows between lifelines, and dropped ones end in a cross. Bars show when a node is leader or candidate,
 and symbols show its state changes. The HTML page (`page.html`, `page.css` and `page.js`) adds message filters, and lets
@@ -6,6 +6,7 @@ the reader step through the events with each acceptor's state beside them.
 
 A *mark* is a state change at one node, and an *idle* heartbeat is one that had no effect. Coordinates are in pixels.
 A value is *chosen* once a quorum has accepted it, even if no node knows that yet.
+A `Placement` positions one `point` of the timeline: a message, a mark, or the start or end of an injected fault.
 """
 
 import json
@@ -38,7 +39,7 @@ _COLORS: Final = {
     MessageKind.HEARTBEAT: "#6b7280",
     MessageKind.CATCH_UP: "#0f766e",
     MessageKind.FORWARD: "#be185d",
-    MessageKind.TRANSFER: "#4338ca",
+    MessageKind.TRANSFER: "#4338ca",  # leadership transfer
     MessageKind.CLIENT: "#111827",
 }
 _SYMBOLS: Final = {
@@ -50,7 +51,7 @@ _SYMBOLS: Final = {
     MarkKind.SNAPSHOT_INSTALLED: ("triangle", "#d97706"),
     MarkKind.MEMBERSHIP_REQUEST: ("square", "#0f766e"),
     MarkKind.CRASHED: ("cross", "#dc2626"),
-    MarkKind.WRITE_LOST: ("cross", "#dc2626"),
+    MarkKind.WRITE_LOST: ("cross", "#dc2626"),  # the node lost unsynced log writes, or its whole log
     MarkKind.STARTED: ("triangle", "#15803d"),
     MarkKind.PAUSED: ("square", "#d97706"),
     MarkKind.RESUMED: ("triangle", "#d97706"),
@@ -68,7 +69,9 @@ _LEGEND_SYMBOLS: Final = {
     "candidate": ("bar", "#93c5fd"),
 }
 _HEADING_PX: Final = 26
-_CROP_PX: Final = TOP_PX - 14  # The HTML page cuts off the participants' names, and shows them in its own header.
+_TIMESTAMP_SPACING_PX: Final = 38
+# The top margin (`TOP_PX`) holds the participants' names. The HTML page cuts them off and shows them in its own header.
+_CROP_PX: Final = TOP_PX - 14
 _STYLE: Final = """
 text { font: 11px ui-monospace, Menlo, Consolas, "DejaVu Sans Mono", monospace; fill: currentColor; }
 svg { color: #1f2937; text-rendering: geometricPrecision; }
@@ -145,6 +148,7 @@ def _encode_steps(layout: Layout) -> str:
     """Return the JSON that `page.js` reads, escaped so that no text can end its script element."""
     recording = layout.recording
     hint = "Press → and ← to step through the events, or click one in the diagram."
+    # For each step, "changes" is how many of `recording.state_changes` the page replays to get the acceptors' state.
     steps = [{"y": 0, "text": hint, "changes": recording.initial_state_change_count}]
     steps += [{"y": round(p.y), "text": _describe(p), "changes": p.point.state_change_count} for p in layout.placements]
     return json.dumps({"nodes": recording.nodes, "steps": steps, "changes": recording.state_changes}).replace(
@@ -172,7 +176,7 @@ def _draw_diagram(layout: Layout) -> str:
     for participant in layout.participants:
         x = layout.x(participant)
         parts.append(f'<text class="participant" x="{x:.1f}" y="{TOP_PX - 24}">{_format_name(participant)}</text>')
-        dash = "" if participant in recording.nodes else ' stroke-dasharray="2 4"'
+        dash = "" if participant in recording.nodes else ' stroke-dasharray="2 4"'  # clients get dashed lifelines
         parts.append(f'<line class="lifeline" x1="{x:.1f}" x2="{x:.1f}" y1="{TOP_PX - 14}" y2="{bottom:.1f}"{dash}/>')
     parts += [_draw_state_span(layout, span) for span in find_state_spans(recording)]
     parts += [_draw_fault_bar(layout, span, index) for index, span in enumerate(recording.faults)]
@@ -220,6 +224,7 @@ def _draw_arrow(layout: Layout, arrow: Arrow, placement: Placement) -> str:
     direction = 1 if x2 > x1 else -1
     color = _COLORS[arrow.kind]
     if arrow.drop_reason:
+        # A dropped message stops short of the next lifeline.
         end = x1 + direction * NODE_COLUMN_PX * 0.62
         tail, marker = _draw_symbol("cross", end, placement.y, color), ""
     else:
@@ -309,7 +314,7 @@ def _draw_timestamps(layout: Layout) -> list[str]:
     idle_period_ys = [y for y, _ in layout.compressed_idle_periods]
     for placement in layout.placements:
         at = placement.point.at
-        if placement.y < last + 38 or any(abs(placement.y - y) < 14 for y in idle_period_ys):
+        if placement.y < last + _TIMESTAMP_SPACING_PX or any(abs(placement.y - y) < 14 for y in idle_period_ys):
             continue
         last = placement.y
         parts.append(f'<text class="time" x="78" y="{placement.y + 4:.1f}">{at * 1000:.1f} ms</text>')

@@ -146,6 +146,7 @@ class _LogChecker:
         if execution.changed_state:
             self._matched_revisions.add(execution.response.revision)
         if execution.command.action != request.action:
+            # The log holds a write that no client requested.
             self._report(Anomaly.PHANTOM_WRITE, [request], request.action, execution.command.action, execution)
         elif request.failed:
             self._report(Anomaly.FAILED_WRITE_APPLIED, [request], "not in the log", request.action, execution)
@@ -178,6 +179,7 @@ class _LogChecker:
             if not command.session and candidates[command.action]:
                 self.unknown_writes[revision] = candidates[command.action].pop()
             else:
+                # No request accounts for this change. Cite up to two requests with the same action as evidence.
                 requests = by_action[command.action]
                 self._report(classify_extra_write(requests), requests[:2], "one request per change", command, execution)
 

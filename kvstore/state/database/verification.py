@@ -6,7 +6,8 @@ dangling reference, so the tables are checked against each other too:
 - `revisions`, which holds one row per change of a key, has as many rows as were written and not garbage-collected.
 - After the compacted revision, row ids have no gaps and the previous row of each row's key exists.
 - The lease of every live key exists.
-- The counters in `progress` match the tables: `rows_end` is the next row id, and `applied_end` the next slot to apply.
+- The counters in the one-row table `progress` match the other tables: `rows_end` is the next row id in `revisions`, and
+  `applied_end` is the next slot to apply.
 
 Each step runs in its own read transaction, so the replica can keep writing. A database of the older file format 8,
 which has not been migrated yet, is checked by the rules of that format.
@@ -71,6 +72,7 @@ _RULES: Final = {
             " OR t.revision != (SELECT ifnull(max(revision), t.revision) FROM revisions WHERE id = t.rows_end - 1)",
         ),
     ),
+    # A session caches the responses to one client's writes, for retries. `last_slot` is where it was last used.
     "sessions": (_Rule("session is ahead of progress", "t.id > :sessions_opened OR t.last_slot >= :applied_end"),),
     RESPONSES.name: (_Rule("cached response has no session", "t.session NOT IN (SELECT id FROM sessions)"),),
     "leases": (_Rule("lease was granted in an unapplied slot", "t.granted_in >= :applied_end"),),
@@ -99,6 +101,7 @@ _ROW_COUNT: Final = _Rule(
 _LEASES_EXIST: Final = _Rule(
     "key is attached to a missing lease",
     "EXISTS (SELECT 1 FROM revisions r WHERE r.lease != 0 AND r.lease NOT IN (SELECT id FROM leases)"
+    # A row that no other row names as its `previous` is the newest of its key.
     " AND r.id NOT IN (SELECT previous FROM revisions))",
 )
 
@@ -107,8 +110,8 @@ _LEASES_EXIST: Final = _Rule(
 
 
 def _check_old_rows(connection: sqlite3.Connection, clause: str, parameters: dict[str, Any]) -> None:
-    # The stored checksum is that of the first seven columns, plus the three integers that form a skip list of the
-    # key's older rows: `previous`, `milestone` and `ordinal`.
+    # The stored checksum is that of the first seven columns, plus the values of three integer columns (`previous`,
+    # `milestone` and `ordinal`). Those serve only to find a key's older rows, so they are simply subtracted here.
     columns = "id, revision, key, value, create_revision, version, lease, checksum - previous - milestone - ordinal"
     for *row, checksum in connection.execute(f"SELECT {columns} {clause}", parameters):
         if list(map(type, row)) != [int, int, bytes, bytes, int, int, int] or key_change_checksum(*row) != checksum:
@@ -160,7 +163,7 @@ _OLD_HEADS: Final = _TableScan(
 
 def _plan(connection: sqlite3.Connection, *, with_history: bool) -> list[_TableScan]:
     tables = {name for (name,) in connection.execute("SELECT name FROM sqlite_master")}
-    if "head" in tables:
+    if "head" in tables:  # only format 8 has this table
         return [*(scan for scan in _TABLES if scan.table in tables), _OLD_LEASE_KEYS, _OLD_HISTORY, _OLD_HEADS]
     if not with_history:
         return [*_TABLES]

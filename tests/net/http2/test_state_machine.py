@@ -86,7 +86,7 @@ class ConnectionMachine(RuleBasedStateMachine):
     @rule(stream_id=half_closed_calls, data=MESSAGES)
     def respond_unary(self, stream_id: int, data: bytes) -> None:
         if not self.calls[stream_id].server_ended and not self.calls[stream_id].responses:
-            self.pair.server.calls.respond(stream_id, data)
+            self.pair.server.calls.respond(stream_id, data)  # sends the message and ends the call
             self.calls[stream_id].responses.append(data)
             self.calls[stream_id].server_ended = True
 
@@ -120,7 +120,7 @@ class ConnectionMachine(RuleBasedStateMachine):
             assert call.received == call.sent[: len(call.received)] if call.server_ended else call.received == call.sent
             assert call.saw_half_close or call.server_ended or not call.client_ended
             assert self.pair.messages(stream_id) == call.responses
-            assert stream_id in self.pair.ended
+            assert stream_id in self.pair.ended  # the client has seen the end of the response
         assert self.pair.server.calls.streams == {}
         assert self.pair.server.unsent_response_bytes == 0
 
@@ -155,12 +155,12 @@ class ConnectionMachine(RuleBasedStateMachine):
                     assert not call.received
                 case MessageReceived(stream_id, data):
                     call.received.append(data)
-                    self.pair.server.calls.consume(stream_id, len(data))
+                    self.pair.server.calls.consume(stream_id, len(data))  # frees flow control window for the client
                 case HalfClosed():
                     call.saw_half_close = True
                 case Cancelled():
                     assert call.reset
-                case Drained(stream_id):
+                case Drained(stream_id):  # all queued responses of the call have been sent
                     assert stream_id in self.pair.server.calls.streams
         if any(isinstance(event, MessageReceived) for event in events):
             self._exchange()

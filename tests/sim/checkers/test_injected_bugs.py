@@ -1,4 +1,4 @@
-"""A bug that is patched into production code makes a random simulation report the expected invariant."""
+"""A bug that is patched into production code makes a random simulation report a violation of the expected invariant."""
 
 from collections.abc import Callable
 from typing import Any
@@ -15,6 +15,7 @@ from kvstore.state.store import Store
 
 
 def _nondeterministic_hash(patch: pytest.MonkeyPatch) -> None:
+    """After each slot, mix a memory address into the hash with which replicas compare their states."""
     original = StateHash.end_slot
 
     def end_slot(self: StateHash, *args: Any) -> Any:
@@ -33,7 +34,7 @@ def _commit_without_applied_end(patch: pytest.MonkeyPatch) -> None:
 
     def apply(self: Store, slot: int, batch: CommandBatch | None, **options: Any) -> Any:
         results = yield from original(self, slot, batch, **options)
-        self._sessions.flush()
+        self._sessions.flush()  # writes the cached responses to SQLite
         self._connection.execute("COMMIT")
         self._connection.execute("BEGIN IMMEDIATE")
         return results

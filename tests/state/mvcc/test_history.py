@@ -1,7 +1,7 @@
 """Compaction, garbage collection, HashKV, vacuum, and reading changes for watches.
 
-The first write has revision 2. Methods named `*_in_steps` return generators, which `next` advances and `finish`
-completes.
+`run` applies and commits one command, and `apply_batches` does so for batches of commands, one per log slot. The first
+write has revision 2. Methods named `*_in_steps` return generators, which `next` advances and `finish` completes.
 
 `store.collect_garbage` and `store.vacuum` do one step and return whether work remains. A row is *committed* once its
 SQLite transaction is; the word does not refer to consensus here.
@@ -83,7 +83,7 @@ def test_compacted_changes_stay_readable_until_gc(store):
     collect_garbage(store)
     with pytest.raises(Compacted) as error:
         store.changes(from_revision=3, rows_max=9, bytes_max=99)
-    assert error.value.first_revision == 4
+    assert error.value.first_revision == 4  # the oldest revision that is still available
     (deletion,) = store.changes(from_revision=4, rows_max=9, bytes_max=99)
     assert (deletion.key, deletion.version, decode_key_value(store.encoded_prev_kv(deletion))) == (b"a", 0, None)
 
@@ -116,6 +116,7 @@ def test_gc_resumes_after_restart(store):
 
 
 def test_state_hash_covers_compaction_but_not_gc():
+    """Replicas compare `state_hash` to detect divergence. It is separate from etcd's HashKV."""
     collected, uncollected, less_compacted = new_store(), new_store(), new_store()
     for store in (collected, uncollected, less_compacted):
         run_all(store, put(b"a"), put(b"a"))
@@ -152,8 +153,8 @@ def test_kv_hash_includes_uncommitted_rows():
     command = batch(entry(put(b"a")))
     apply_batches(committed, command)
     applied.begin_applying()
-    applied.apply(applied.applied_end, command)
-    applied.end_applying()
+    applied.apply(applied.applied_end, command)  # `applied_end` is the next slot to apply
+    applied.end_applying()  # does not commit
     assert kv_hash(applied) == kv_hash(committed) != kv_hash(new_store())
 
 
@@ -213,7 +214,7 @@ def test_revision_is_split_only_if_it_alone_exceeds_a_limit(store):
     run(store, txn(success=[put(b"b"), put(b"c"), put(b"d")]))
     run(store, put(b"e"))
     read = store.changes
-    size = len(read(from_revision=1, rows_max=1, bytes_max=100)[0].record)
+    size = len(read(from_revision=1, rows_max=1, bytes_max=100)[0].record)  # the stored size of the first change
     assert revisions(read(from_revision=1, rows_max=1, bytes_max=100)) == [2]
     assert revisions(read(from_revision=1, rows_max=3, bytes_max=100)) == [2, 3, 3, 3]
     assert revisions(read(from_revision=1, rows_max=100, bytes_max=size)) == [2]

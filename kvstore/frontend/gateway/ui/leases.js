@@ -1,7 +1,8 @@
 // Shows one page of leases, and the locks and elections in which they take part.
 //
 // As in etcd, each contender for the lock or election NAME owns the key NAME/<its lease id in hexadecimal>. The one
-// whose key was created first holds it. `readable` lists the [start, end) key ranges that the user may read.
+// whose key was created first holds it. `readable` lists the [start, end) key ranges that the user may read, and `END`
+// sorts after every key.
 
 import { END, TooLarge, call, intersect, poll, prefixEnd, range } from "./api.js";
 import { code, element, errorNote, formatInteger, hex, link, muted, note, plural, render, table } from "./view.js";
@@ -91,6 +92,7 @@ async function lockRow(lockPrefix, readable, signal) {
   const { pairs: [holder], count } = await range(keyRange, oldest, signal);
   if (!holder) return undefined;
   const value = code(holder.value, VALUE_BYTES_SHOWN);
+  // The holder's create revision is its fencing token. All other contenders are waiting.
   return [name, code(hex(holder.lease ?? 0)), value, holder.create_revision, formatInteger(count - 1)];
 }
 

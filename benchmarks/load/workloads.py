@@ -232,7 +232,7 @@ async def large_puts(runner: Runner) -> Json:
 
 
 async def transactions(runner: Runner) -> Json:
-    """Compare a key's revision, then put it or else get it."""
+    """Run transactions that put a key if its revision is unchanged, and otherwise get it."""
     data = await runner.write_missing(Dataset(b"txn/", runner.settings.keys, _OBJECT_BYTES))
     return await runner.repeat(await _prepare_updates(runner, data), in_flight=64)
 
@@ -250,6 +250,7 @@ async def lease_grants(runner: Runner) -> Json:
 
 
 async def _unused_keys(runner: Runner) -> Dataset:
+    """Return as many keys as one bulk load writes, under a prefix that no earlier round has used."""
     revision = await runner.wait_until_nodes_caught_up()
     return Dataset(b"bulk/%d/" % revision, runner.settings.bulk_keys, runner.settings.value_bytes)
 
@@ -303,6 +304,7 @@ async def _page(channel: Channel, data: Dataset, revision: int = 0) -> None:
 
 
 async def _prepare_objects(runner: Runner) -> Dataset:
+    """Return the dataset for range reads, writing it if needed. `settings.listed_keys` is its number of keys."""
     return await runner.write_missing(Dataset(b"objects/", runner.settings.listed_keys, _OBJECT_BYTES))
 
 
@@ -437,7 +439,7 @@ async def watch_replay(runner: Runner, *, prev_kv: bool = False) -> Json:
 
 
 async def mixed(runner: Runner) -> Json:
-    """Send 50% gets, 35% compare-and-puts, 14% leased puts and 1% pages, while four `prev_kv` watches follow."""
+    """Send 50% gets, 35% compare-and-puts, 14% leased puts and 1% pages, with four `prev_kv` watches open."""
     data, leased = await _prepare_objects(runner), replace(default_dataset(runner.settings), prefix=b"leased/")
     update, lease, updates = await _prepare_updates(runner, data), await _grant(runner.channels[0]), 0
     streams = [_WatchStream(channel, data, prev_kv=True) for channel in runner.channels]
@@ -483,7 +485,7 @@ async def failover(runner: Runner, *, fault: signal.Signals = signal.SIGKILL) ->
             cluster.kill(leader)
     cluster.restart(leader)
     cluster.wait_serving()
-    await asyncio.sleep(runner.settings.settle_s)
+    await asyncio.sleep(runner.settings.settle_s)  # Let the cluster become idle before the next round.
     return {"outage_ms": outage_s * 1000}
 
 

@@ -174,7 +174,7 @@ class AsyncLock(AsyncLeaseHolder):
 
     @property
     def fencing_token(self) -> int:
-        """A number that increases with each new holder; RuntimeError until acquired. See `Lock.fencing_token`."""
+        """See `Lock.fencing_token`. Raises `RuntimeError` if the lock has never been acquired."""
         if not self._create_revision:
             raise RuntimeError("the lock has not been acquired; use a with block or call acquire()")
         return self._create_revision
@@ -218,7 +218,7 @@ class AsyncLock(AsyncLeaseHolder):
         return True
 
     async def _enqueue_and_wait(self, owner: object, *, wait_s: float | None, timeout_s: float) -> None:
-        """Enter the queue within `timeout_s` and reach its front within `wait_s`. Never outlast the longer of them."""
+        """Enter the queue within `timeout_s` and reach its front within `wait_s`. The longer one limits the total."""
         wait_until = math.inf if wait_s is None else clock() + wait_s
         deadline = max(wait_until, clock() + timeout_s)
         wait_until = min(wait_until, deadline - min(_LEAVE_QUEUE_RESERVE_S, timeout_s / 10))
@@ -294,6 +294,7 @@ class AsyncLock(AsyncLeaseHolder):
 
     async def _wait_for_delete(self, key: bytes, *, since: int, deadline: float) -> None:
         """Wait until `key` is deleted or the deadline passes. May return early, so the caller must check again."""
+        # The cursor specifies the watch: only deletions of `key` after revision `since`.
         cursor = WatchCursor(single_key(key), start_revision=since + 1, prev_kv=False, puts=False)
         watch = AsyncWatch(self._connections, cursor, timeout_s=self._timeout_s)
         with suppress(Compacted, Unavailable, DeadlineExceeded):
@@ -426,7 +427,7 @@ class AsyncLeadership(AsyncLock):
         """Publish a new value without a new election. See `Leadership.proclaim`."""
         call = _proclaim_call(self._stored_key, to_bytes(value), self.lease_id, self.fencing_token)
         keep_alive = self._require_keep_alive()
-        with suppress(ClusterChanged):  # reported as the loss of the leadership
+        with suppress(ClusterChanged):  # another cluster now answers, so the leadership is lost
             if await self._connections.run_unary(
                 call, self._timeout_s, is_idempotent=True, cluster_id=keep_alive.cluster_id
             ):

@@ -52,8 +52,8 @@ class ConfigurationSchedule:
     def decide(self, slot: Slot, configuration: Configuration) -> bool:
         """Schedule a configuration decided in `slot` to take effect α slots later, unless it is outdated.
 
-        Phase 1 can recover a deposed leader's proposal after another change was made from the same epoch. It would undo
-        that change, so it counts as a no-op.
+        Phase 1 can recover a deposed leader's proposal after another configuration with the same epoch was decided.
+        The recovered proposal would undo that change, so it counts as a no-op.
 
         Returns:
             Whether the configuration was scheduled.

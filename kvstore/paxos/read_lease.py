@@ -2,7 +2,7 @@
 
 With each HeartbeatReply an acceptor undertakes to ignore other candidates for the lease duration. While a quorum of
 these grants is unexpired, no other leader can be elected. The leader counts each lease from when it *sent* the
-heartbeat, which is before the acceptor starts counting, and shortens it by `clock_drift_max`.
+heartbeat, which is before the acceptor starts counting, and shortens it by the fraction `clock_drift_max`.
 
 This is the only place where safety depends on clocks, which is why leases are off by default. Clock rates must differ
 by less than `clock_drift_max`, and no clock may stop while its process runs.
@@ -25,12 +25,14 @@ from kvstore.paxos.types import ZERO_BALLOT, Ballot
 class ReadLeaseGrants:
     """The acceptor's side of read leases.
 
-    Grants from before a restart may last until `pre_restart_grants_until`.
+    Args:
+        barrier: Numbers the writes to the acceptor's log, and tracks which of them are durable.
+        pre_restart_grants_until: The time until which grants from before a restart may last.
     """
 
     def __init__(self, barrier: DurabilityBarrier, *, pre_restart_grants_until: float) -> None:
         self._barrier = barrier
-        self._duration_write_id = barrier.latest_write_id
+        self._required_write_id = barrier.latest_write_id  # no lease is granted until this write is durable
         self._pre_restart_grants_until = pre_restart_grants_until
         self._until = float("-inf")
         self._holder = ZERO_BALLOT
@@ -40,13 +42,13 @@ class ReadLeaseGrants:
 
         Call this when a decided slot may have changed the lease duration, which a restarted acceptor must know.
         """
-        self._duration_write_id = self._barrier.latest_write_id
+        self._required_write_id = self._barrier.latest_write_id
 
     def grant(self, ballot: Ballot, *, now: float, until: float) -> bool:
         """Grant or extend the lease of the leader of `ballot` if that is safe, and return whether it was granted."""
         if ballot < self._holder or (ballot != self._holder and now < self._until):
             return False
-        if not self._barrier.is_durable(self._duration_write_id):
+        if not self._barrier.is_durable(self._required_write_id):
             return False
         self._until = max(self._until, until)
         self._holder = ballot

@@ -28,8 +28,8 @@ from kvproto.command_pb2 import ExpireLeases
 from kvstore.paxos.types import Ballot
 from kvstore.state import Lease
 
-_EXPIRED_MAX = 256  # leases per `ExpireLeases` entry
-_SCANNED_MAX = 4096  # heap entries examined per `take_due_expiry`
+_LEASES_PER_EXPIRY_MAX = 256  # leases per `ExpireLeases` entry
+_HEAP_ENTRIES_PER_SCAN_MAX = 4096  # heap entries examined per `take_due_expiry`
 _SLEW_MAX_S = 1.0  # the largest offset that NTP corrects gradually
 _LONG_TERM_DRIFT = 0.001  # clock error as a fraction of the TTL
 
@@ -77,7 +77,7 @@ class LeaseTimers:
             else:
                 self._ttls.pop(lease_id, None)
                 self._deadlines.pop(lease_id, None)
-        if len(self._heap) > 2 * len(self._deadlines) + _SCANNED_MAX:
+        if len(self._heap) > 2 * len(self._deadlines) + _HEAP_ENTRIES_PER_SCAN_MAX:
             self._rebuild_heap()  # drops the entries of revoked leases
 
     def take_due_expiry(self, now: float, *, applied_end: int) -> ExpireLeases | None:
@@ -91,8 +91,8 @@ class LeaseTimers:
         if not self._own_batch_decided and self._ttls:
             self._own_batch_proposed = True
             return ExpireLeases(applied_end=applied_end)
-        for _ in range(_SCANNED_MAX):
-            if len(self._expiring) >= _EXPIRED_MAX or not self._heap or self._heap[0][0] > now:
+        for _ in range(_HEAP_ENTRIES_PER_SCAN_MAX):
+            if len(self._expiring) >= _LEASES_PER_EXPIRY_MAX or not self._heap or self._heap[0][0] > now:
                 break
             _, lease_id = heapq.heappop(self._heap)
             if lease_id not in self._deadlines:

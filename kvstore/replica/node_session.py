@@ -30,7 +30,7 @@ class NodeSession:
     """Assigns sequence numbers to sessionless writes and maps their results back to request ids.
 
     Args:
-        writes: The pipeline to submit to.
+        writes: The pipeline that sends writes to the leader and collects their results.
         window: How far sequence numbers may run ahead of the lowest one without a result.
         pending_requests_max: Limit on pending requests. Each put of a `PutBatch` counts as one.
     """
@@ -41,7 +41,7 @@ class NodeSession:
         self._pending_requests_max = pending_requests_max
         self._session = 0  # 0 while none is open
         self._sessions: set[int] = set()  # includes expired ones, whose writes still get results
-        self._open_request = 0  # id of the pending request to open a session, or 0
+        self._open_request_id = 0  # id of the pending request to open a session, or 0
         self._next_request_id = 1
         self._next_sequence = 1
         self._pending: dict[int, _PendingWrite] = {}
@@ -81,7 +81,7 @@ class NodeSession:
         if not self._queued:
             return False
         if not self._session:
-            return not self._open_request
+            return not self._open_request_id
         first = self._pending.get(self._queued[0])
         return self._capacity >= (first.request_count if first is not None else 1)
 
@@ -90,8 +90,8 @@ class NodeSession:
         if not self._queued:
             return
         if not self._session:
-            if not self._open_request:
-                self._open_request = self._writes.open_session()
+            if not self._open_request_id:
+                self._open_request_id = self._writes.open_session()
             return
         lowest, capacity = self._lowest_pending, self._capacity
         entries: list[Entry] = []
@@ -112,14 +112,14 @@ class NodeSession:
             entries[0].acknowledged_below = lowest  # lets the state machine forget the results of lower numbers
             self._writes.submit(self._session, entries)
 
-    def adopt_if_own_request(self, open_request: int, session: int) -> bool:
-        """Adopt the session that `open_request` opened, if this object made that request. Return whether it did."""
-        if open_request != self._open_request:
+    def adopt_if_own_request(self, open_request_id: int, session: int) -> bool:
+        """Start using a newly opened session if this object requested it, and return whether it did."""
+        if open_request_id != self._open_request_id:
             return False
-        self._session, self._open_request = session, 0
+        self._session, self._open_request_id = session, 0
         self._sessions.add(session)
         self._next_sequence = 1
-        self._writes.attach(session)
+        self._writes.attach(session)  # makes the pipeline accept the session's writes and collect their results
         return True
 
     def owns(self, session: int) -> bool:

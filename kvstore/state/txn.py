@@ -8,7 +8,8 @@ Each change of a key is stored as a row. Its `RowHeader` holds the revisions, ve
 `KeyValue`, encoded as the protobuf field `PutResponse.prev_kv`; `as_prev_kv` changes the field number to that of
 `DeleteRangeResponse.prev_kvs`.
 
-`keyspace.visible_revision`, unlike `keyspace.revision`, counts the write in progress.
+`keyspace.visible_revision`, unlike `keyspace.revision`, counts the write in progress. `keyspace.live_header` returns
+the header of a key's newest row, or None if the key is absent or deleted.
 
 Functions that return `Resumable` are generators that yield the cost of each step, so that the caller can pause them.
 One unit of work is about the cost of writing a small row.
@@ -286,7 +287,7 @@ def execute_txn(
 def execute_puts(keyspace: Keyspace, plan: Plan) -> Resumable[EncodedTxnResponse]:
     """Run a plan with `only_puts`. Their responses are all the same, so only one is encoded."""
     count = len(plan.operations)
-    if count < BULK_ROWS_MIN:
+    if count < BULK_ROWS_MIN:  # too few puts for a bulk write to be faster
         for _, put in plan.operations:
             key, value = put.key, put.value
             keyspace.put(key, value, put.lease)
@@ -328,7 +329,7 @@ def _execute(
 def _holds_for_range(keyspace: Keyspace, compare: Compare, pinned_revision: int | None) -> Resumable[bool]:
     """Return whether the compare holds for every key in its range or, if there is none, for an absent key."""
     found = False
-    row_id_end = keyspace.row_id_end_at(pinned_revision or keyspace.revision)
+    row_id_end = keyspace.row_id_end_at(pinned_revision or keyspace.revision)  # rows from this id on are too new
     rest: Interval | None = interval(compare.key, compare.range_end)
     while rest is not None:
         _, headers, rest = yield from keyspace.page(rest, row_id_end, _COMPARED_KEYS_PER_STEP)

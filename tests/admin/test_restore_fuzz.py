@@ -43,11 +43,11 @@ def test_damaged_backup(tmp_path, count):
     database = create_database(tmp_path / "state.db")
     expected = contents(tmp_path / "state.db")
     nonzero_offsets = [offset for offset, byte in enumerate(database) if byte]
-    samples = [b"", b"x", database[:512], database]
+    edge_cases = [b"", b"x", database[:512], database]
     for attempt in range(count):
         damaged = bytearray(database)
         damaged[rng.choice(nonzero_offsets)] ^= 1 << rng.randrange(8)
-        data = samples.pop() if samples else rng.choice([damaged] * 9 + [mutate(database, rng)])
+        data = edge_cases.pop() if edge_cases else rng.choice([damaged] * 9 + [mutate(database, rng)])
         # A backup may end in its SHA-256. Hash the damaged data, so that the other checks have to find the damage.
         backup.write_bytes(data + rng.choice([b"", hashlib.sha256(data).digest()]))
         try:

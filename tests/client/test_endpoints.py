@@ -127,6 +127,7 @@ def test_connect_timeout_is_a_share_of_the_call_timeout():
     def connect_ms(endpoints: int, timeout_s: float) -> int:
         return ClientContext(list("abc"[:endpoints]), timeout_s=timeout_s).connect_timeout_s * 1000
 
+    # The call timeout is divided by the number of endpoints plus one.
     assert connect_ms(1, 1.0) == 500
     assert connect_ms(3, 1.0) == 250
     assert connect_ms(1, 60.0) == 500, "upper bound"

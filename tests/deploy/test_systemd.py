@@ -35,13 +35,14 @@ def test_units_verify_without_warnings(tmp_path: Path) -> None:
 @pytest.mark.needs("curl")
 def test_commands_form_a_cluster_and_back_it_up(tmp_path: Path) -> None:
     authority = Authority.create(tmp_path / "certs")
-    root = authority.issue_client("root")
+    root_cert_and_key = authority.issue_client("root")
     with private_network(tmp_path) as network:
         hosts = {}
         for node_id in (1, 2, 3):
             machine = tmp_path / f"kv{node_id}"
             (machine / "etc/certs").mkdir(parents=True)
-            for file in (authority.directory.ca.cert, *authority.issue_node(node_id, [machine.name]), *root):
+            node_cert_and_key = authority.issue_node(node_id, [machine.name])
+            for file in (authority.directory.ca.cert, *node_cert_and_key, *root_cert_and_key):
                 shutil.copy(file, machine / "etc/certs")
             config = (UNITS / "kvstore.toml").read_text().replace("id = 1", f"id = {node_id}")
             (machine / "etc/kvstore.toml").write_text(config)

@@ -103,7 +103,7 @@ def test_get_output_formats(etcdctl: Etcdctl) -> None:
 
     as_json = json.loads(etcdctl("get", "key", "-w", "json"))
     (kv,) = as_json["kvs"]
-    assert (kv["key"], kv["value"], kv["version"]) == ("a2V5", "dmFsdWU=", 2)
+    assert (kv["key"], kv["value"], kv["version"]) == ("a2V5", "dmFsdWU=", 2)  # "key" and "value" in base64
     assert kv["mod_revision"] == kv["create_revision"] + 1 == as_json["header"]["revision"]
     assert as_json["count"] == 1
     assert set(as_json["header"]) == {"cluster_id", "member_id", "revision", "raft_term"}  # JSON omits zero fields

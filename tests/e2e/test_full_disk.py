@@ -45,6 +45,7 @@ def test_startup_waits_for_free_space(small_disk: Path) -> None:
         with connect(cluster, 1) as client:
             client.put("key", "value")
         cluster.kill(1)
+        # Remove the disk space that the node has set aside, so that it cannot free any by itself.
         (small_disk / "cluster" / "1" / "reserve").unlink(missing_ok=True)
         filler = small_disk / "filler"
         fill_disk(filler)

@@ -68,7 +68,7 @@ async def test_batch_shares_one_entry_or_read_index():
         assert [response.header.revision for response in responses] == [2, 3, 4, 5, 6]
         assert {response.header.cluster_id for response in responses} == {CLUSTER_ID}
 
-        # Every other read has a limit, as those of Kubernetes do. That must not exclude it from the batch.
+        # Half of the reads set a limit, as Kubernetes does. That must not exclude them from the batch.
         gets = [client.call(get(b"k%d" % n, limit=n % 2).SerializeToString(), headers=RANGE_HEADERS) for n in range(6)]
         assert await client.statuses(*gets) == [Code.OK] * 6
         assert server.replica.read_index_requests == 1
@@ -87,6 +87,7 @@ async def test_leased_puts_share_an_entry_once_all_members_are_upgraded():
             replica = server.replica
             replica.members = replace(replica.members, version=version)
             replica.apply(entry(grant(1)))
+            # Lease 0 means no lease, and lease 9 does not exist.
             calls = [client.call(put(b"k%d" % lease, lease=lease).SerializeToString()) for lease in (0, 9, 1)]
             assert await client.statuses(*calls) == [Code.OK, Code.NOT_FOUND, Code.OK]
             assert len(replica.proposed) == expected_entries
@@ -117,7 +118,8 @@ async def test_writes_share_a_log_position_and_respond_like_separate_calls(metho
             replica.apply_all([entry(grant(1)), entry(put(b"a", b"old"))])
         calls = [client.call(request.SerializeToString(), headers=headers) for request in WRITES[method]]
         statuses = await client.statuses(*calls)
-        assert server.replica.store.applied_end == 2  # one log position for the setup, and one for all calls
+        # Two log positions have been applied: one for the setup, and one for all calls.
+        assert server.replica.store.applied_end == 2
     for request, call, status in zip(WRITES[method], calls, statuses, strict=True):
         try:
             expected = Code.OK, (await etcd_methods(reference)[path].handler(request, Context())).SerializeToString()

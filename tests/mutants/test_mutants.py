@@ -64,14 +64,15 @@ def test_mutants_are_unique() -> None:
 def test_validation_finds_missing_tests_and_unknown_names() -> None:
     with pytest.raises(ValueError, match="no test"):
         Mutant("stale", test="tests/conftest.py::test_missing").validate()
-    with pytest.raises(ValueError, match="renamed_since"):
-        Mutant("stale", Edit(_id, "description", "renamed_since")).validate()
-    with pytest.raises(ValueError, match="ballot"):  # a common name in the product, but not defined here
+    with pytest.raises(ValueError, match="undefined_name"):
+        Mutant("stale", Edit(_id, "description", "undefined_name")).validate()
+    with pytest.raises(ValueError, match="ballot"):  # defined in kvstore, but not in the scope of `_id`
         Mutant("stale", Edit(_id, "mutant.description", "ballot")).validate()
 
 
 def test_error_from_a_missing_attribute_does_not_count_as_a_detection() -> None:
     stale = Mutant("stale", Edit(World.start, "machine.start()", "machine.ballot"))
+    # The simulator wraps the error in a violation, which `find_seed` must raise instead of returning the seed.
     with pytest.raises(InvariantViolation, match="AttributeError"):
         find_seed(stale, saved_seed=None, seeds=[1])
 

@@ -1,8 +1,10 @@
 """The leader's lease timers.
 
-Passing `Lease(id, ttl_s=0)` reports that a lease has ended. `take_due_expiry` returns the expiry to propose, and copies
-`applied_end`, the number of applied log entries, into it. A lease may be renewed only while no expiry in flight can end
-it. A new leader cannot rule out an earlier leader's expiry until the highest ballot of any applied entry is its own.
+An *expiry* is an `ExpireLeases` command. `take_due_expiry` returns the next one to propose, and copies `applied_end`,
+the number of applied log entries, into it. Passing `Lease(id, ttl_s=0)` to `on_applied` reports that a lease has ended.
+
+A lease may be renewed only while no expiry in flight can end it. A new leader must assume that an earlier leader's
+expiry is in flight until `highest_ballot`, the highest ballot of any applied entry, is its own ballot.
 """
 
 from math import inf
@@ -82,7 +84,7 @@ def test_lease_is_not_renewable_while_expiry_is_in_flight() -> None:
 
 
 def test_one_bounded_expiry_is_in_flight_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lease_expiry, "_EXPIRED_MAX", 2)
+    monkeypatch.setattr(lease_expiry, "_LEASES_PER_EXPIRY_MAX", 2)
     timers = leader_timers(Lease(1, ttl_s=12), Lease(2, ttl_s=10), Lease(3, ttl_s=11))
     assert timers.take_due_expiry(now=200.0, applied_end=50) == ExpireLeases(ids=[2, 3], applied_end=50)
     assert timers.next_deadline() == inf
@@ -92,7 +94,7 @@ def test_one_bounded_expiry_is_in_flight_at_a_time(monkeypatch: pytest.MonkeyPat
 
 
 def test_heap_scan_is_bounded_per_call(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lease_expiry, "_SCANNED_MAX", 2)
+    monkeypatch.setattr(lease_expiry, "_HEAP_ENTRIES_PER_SCAN_MAX", 2)
     timers = leader_timers(Lease(1, ttl_s=10), Lease(2, ttl_s=10), Lease(3, ttl_s=10), Lease(4, ttl_s=10))
     for lease_id in (1, 2, 3):
         timers.renew(lease_id, now=105.0)
@@ -149,8 +151,8 @@ def test_regranted_id_gets_a_new_deadline() -> None:
 
 
 def test_revoked_leases_are_purged_from_heap(monkeypatch: pytest.MonkeyPatch) -> None:
-    """With no live lease, the heap of deadlines is rebuilt once it has more than `_SCANNED_MAX` entries."""
-    monkeypatch.setattr(lease_expiry, "_SCANNED_MAX", 4)
+    """With no live lease, the heap of deadlines is rebuilt once it exceeds `_HEAP_ENTRIES_PER_SCAN_MAX` entries."""
+    monkeypatch.setattr(lease_expiry, "_HEAP_ENTRIES_PER_SCAN_MAX", 4)
     timers = leader_timers()
     for lease_id in range(1, 101):
         timers.on_applied([Lease(lease_id, ttl_s=1000)], highest_ballot=CURRENT_BALLOT, now=100.0)

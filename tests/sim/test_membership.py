@@ -2,8 +2,8 @@
 
 A replacement keeps the old node's `--id`, but Paxos knows it by a new acceptor id, made of that id and a *generation*
 that counts replacements. A configuration (member list) is numbered by its *epoch*. `world.join(n)` erases machine `n`
-and starts a node on it with `--join` and, unless `node_id` is given, `--id n`. A new configuration
-takes effect `reconfig_delay_slots` after it is decided.
+and starts a node on it with `--join` and, unless `node_id` is given, `--id n`. A configuration decided in slot s takes
+effect at slot s + `reconfig_delay_slots`.
 """
 
 import statistics
@@ -80,6 +80,7 @@ def test_replacement_needs_a_quorum_of_the_old_voters_until_it_is_in_effect() ->
     world.restart(replaced)
     world.run_for(3 * world.config.election_timeout_s)
     assert replaced not in world.up_nodes
+    # The change is stalled: no majority of the new voters has recorded on disk that it is in effect.
     assert not world.reconfiguration_checker.is_durably_in_effect(world.consensus_checker.newest_configuration)
     world.restart(failed)
     finish_changes(world)

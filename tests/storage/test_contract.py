@@ -182,8 +182,8 @@ def test_truncation_keeps_promise_and_later_slots(disk: Disk) -> None:
         )
     )
     log.append(write(accept(slot=3, round_=7, data=b"three"), accept(slot=1, round_=8, data=b"new")))
-    # A separate file tracks the log's `sequence`, and truncation deletes only records up to its last synced value.
-    log = disk.reopen()  # syncs that file
+    # The log copies its `sequence` to a separate file, and truncation spares all records newer than the copy on disk.
+    log = disk.reopen()  # brings that copy up to date
 
     log.truncate(first_slot=Slot(2))
     log.append(write(accept(slot=4, round_=8, data=b"four")))

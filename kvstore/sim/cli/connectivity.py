@@ -137,7 +137,7 @@ def check_graph(graph: Graph, seed: int) -> GraphResult:
                     error = f"the first write succeeded, but a second one timed out after {timeout_s:g} s"
         elif quorum_nodes:
             error = f"no progress in {timeout_s:g} s although nodes {quorum_nodes} are quorum-connected"
-        world.check_histories()
+        world.check_histories()  # checks that what the clients observed is linearizable
     except InvariantViolation as violation:
         error = str(violation)
     return GraphResult(graph, first_write_s, timeout_s, len(cluster.recording.leader_ballots) - setup_elections, error)
@@ -146,8 +146,9 @@ def check_graph(graph: Graph, seed: int) -> GraphResult:
 def _write_while_isolated(cluster: ScriptedCluster, isolated_nodes: tuple[int, ...]) -> None:
     for node in isolated_nodes:
         cluster.world.isolate(node)
+    client_name = "before"
     for number in range(3):
-        cluster.put("before", _LEADER, "k", f"before {number}")
+        cluster.put(client_name, _LEADER, key="k", value=f"before {number}")
         cluster.wait_for("a write by the majority", cluster.clients_done)
 
 

@@ -22,6 +22,7 @@ LINE_PX: Final = 15
 
 _CLIENT_COLUMN_PX: Final = 134
 _LEFT_PX: Final = 126
+_BOTTOM_PX: Final = 50
 _MARGIN_PX: Final = 13  # between a lifeline and a label
 _GAP_PX: Final = 7  # between labels
 _IDLE_MAX_PX: Final = 44
@@ -84,7 +85,8 @@ class Layout:
 
     Attributes:
         placements: The items from top to bottom, excluding idle heartbeats (those without any effect).
-        compressed_idle_periods: The (y, duration in seconds) of each compressed idle period.
+        compressed_idle_periods: The (y, duration in seconds) of each idle period that is compressed to less than a
+            third of its length.
     """
 
     def __init__(self, recording: Recording) -> None:
@@ -96,7 +98,7 @@ class Layout:
         self._ys: list[float] = []
         self.width = self.x(self.participants[-1]) + NODE_COLUMN_PX
         self._place_items()
-        self.height = max([TOP_PX, *self._ys, *(p.label.top + p.label.height for p in self.placements)]) + 50
+        self.height = max([TOP_PX, *self._ys, *(p.label.top + p.label.height for p in self.placements)]) + _BOTTOM_PX
 
     def x(self, participant: Participant) -> float:
         """Return the horizontal position of a lifeline. Clients are spaced more closely than nodes."""
@@ -171,7 +173,7 @@ class Layout:
                 self._times.append(at)
                 self._ys.append(y)
             elif isinstance(item, Mark) and item.kind in _TRANSITIONS:
-                self._ys[-1] = y  # so that the bar of a state starts at its mark
+                self._ys[-1] = y  # so that a `StateSpan` is drawn from the mark that starts it
 
 
 def find_state_spans(recording: Recording) -> list[StateSpan]:

@@ -1,7 +1,7 @@
 """Client request handling in a simulated node, in place of the server's gRPC services.
 
-A session is unrelated to etcd's lease-based one: it numbers a client's writes with a *sequence*, and the store caches
-their responses, so that a retry is not applied twice.
+A *session* gives each of a client's writes a sequence number, under which the store caches the response, so that a
+retry is not applied twice. It is unrelated to etcd's lease-based sessions.
 
 A `Call` is one attempt of a client's request, with an id of its own. A *request id* is assigned by the replica,
 which repeats it in its response.
@@ -155,6 +155,7 @@ class RequestHandler:
                 if request_id in self._membership_changes:
                     self._membership_changes.pop(request_id)(outcome)
             case ReadAllowed(request_id):
+                # The checker verifies that the store, which has applied the slots below `applied_end`, is not stale.
                 self._checker.on_read_allowed(self._machine_id, request_id, applied_end=self._store.applied_end)
                 call = self._reads.pop(request_id)
                 if call in self._waiting:

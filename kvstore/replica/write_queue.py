@@ -30,7 +30,7 @@ class Submission:
     @classmethod
     def of(cls, entry: Entry) -> Self:
         """Wrap `entry`, discarding its unknown fields."""
-        # Unknown fields can nest so deeply that a request parses on its own, but no longer inside a batch.
+        # Unknown fields can nest so deeply that a request parses on its own, but not inside a log slot's value.
         entry.DiscardUnknownFields()
         return cls(entry, entry.session, entry.sequence, count_requests(entry), entry.ByteSize())
 
@@ -90,7 +90,7 @@ Item = TypeVar("Item", bound=_QueueItem)
 
 
 class RequestQueue(Generic[Item]):
-    """A FIFO queue drained in bounded batches. It never splits an item, and skips those that `is_cancelled` reports."""
+    """A FIFO queue drained in bounded batches. `take` never splits an item, and skips cancelled ones."""
 
     def __init__(self, is_cancelled: Callable[[Item], bool] = lambda _: False) -> None:
         self._is_cancelled = is_cancelled
@@ -124,7 +124,7 @@ class RequestQueue(Generic[Item]):
         return taken
 
     def take_all(self) -> list[Item]:
-        """Dequeue all items."""
+        """Dequeue all items, including cancelled ones."""
         items = list(self._items)
         self._items.clear()
         self.request_count = 0

@@ -74,8 +74,7 @@ class Administrator:
         consensus = self._world.consensus_checker
         if not machine.is_up or self._has_undetected_rollback():
             return False
-        # `consensus.identity` tracks which machine and which log belong to each acceptor id.
-        lost = consensus.identity.acceptors_with_lost_log | self._replacing | {machine.acceptor_id}
+        lost = consensus.acceptor_log_checker.acceptors_with_lost_log | self._replacing | {machine.acceptor_id}
         # The previous configuration needs a quorum too, until the newest one would stay in effect after a power loss.
         is_settled = self._world.reconfiguration_checker.is_durably_in_effect(consensus.newest_configuration)
         for entry in consensus.configurations[-1 if is_settled else -2 :]:

@@ -247,7 +247,7 @@ class Nemesis:
         if machine.acceptor_id is None or not self._administrator.quorum_survives_log_loss(machine):
             return None
         others = [other for other in self._world.machines.values() if other is not machine and other.is_in_service]
-        lost = self._world.consensus_checker.identity.acceptors_with_lost_log
+        lost = self._world.consensus_checker.acceptor_log_checker.acceptors_with_lost_log
         # Each peer stores the number of the last record that it knows this node's log to have. A directory rollback
         # must go back beyond all of those numbers, so that every peer can detect it.
         peer_log_sequence = min(

@@ -140,7 +140,7 @@ class World:
             reconfig_delay_slots=config.reconfig_delay_slots,
             inflight_slots_max=config.inflight_slots_max,
             elapsed_s=lambda acceptor: (
-                self.machines[self.consensus_checker.identity.machine_of(acceptor)].clock.elapsed_s
+                self.machines[self.consensus_checker.acceptor_log_checker.machine_of(acceptor)].clock.elapsed_s
             ),
         )
         self.reconfiguration_checker = ReconfigurationChecker(
@@ -378,7 +378,10 @@ class World:
                 # A removed node can find out only if its process (`incarnation`) knows the address of a member.
                 if machine.is_up and any(peer in members for peer in machine.incarnation.peer_machines.values()):
                     remaining.append(f"node {machine_id} has not exited")
-            elif member != machine.acceptor_id or member in self.consensus_checker.identity.acceptors_with_lost_log:
+            elif (
+                member != machine.acceptor_id
+                or member in self.consensus_checker.acceptor_log_checker.acceptors_with_lost_log
+            ):
                 remaining.append(f"node {machine_id} is not replaced")
             elif member in newest.promoting + newest.leaving:  # learners that await promotion or removal
                 remaining.append(f"node {machine_id} is still a learner")

@@ -7,9 +7,10 @@ from dataclasses import dataclass
 from typing import Final
 
 COST_LIMITS_VERSION: Final = 1
-"""Version of the limits below, and of how `cost_budget` measures a command (a request in the log) against them.
+"""Version of the limits below, and of how `cost_budget.py` measures a command (a request in the log) against them.
 
-The leader records it in every batch that it proposes, so that a later release replays the batch with the same result.
+The leader records it in every batch of commands that it proposes, so that a later release replays the batch with the
+same result.
 """
 
 READ_KEYS_MAX: Final = 100_000

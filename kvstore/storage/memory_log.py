@@ -5,7 +5,8 @@ ways and is verified by the same code. To simulate a crash, drop the log and ope
 
 The acceptor log holds a node's Paxos promises and votes, like etcd's WAL. The *high-water mark* records the log's end
 in a separate file, to detect lost commits. A record's *sequence* is its number in append order, and its *chain hash*
-covers it and all earlier records. A *commit* here is one atomic write to the disk.
+covers it and all earlier records. A *commit* here is one atomic write to the disk. A log's `identity` includes a
+random *storage id*, by which peers detect a replaced disk, and an *incarnation*, which counts how often it was opened.
 """
 
 from dataclasses import dataclass, field, replace
@@ -80,7 +81,7 @@ class MemoryAcceptorLog(AcceptorLog):
         """
         if disk.meta is None and disk.high_water.mark is None:
             disk.meta = LogMetadata.of_new_log(node_id, storage_id=rng.randbytes(STORAGE_ID_BYTES))
-        meta = verify_files_present(disk.meta, disk.high_water.mark, high_water="the high-water mark")
+        meta = verify_files_present(disk.meta, disk.high_water.mark, mark_name_in_errors="the high-water mark")
         if meta.identity.node_id != node_id:
             raise WrongNode("a memory disk", stored=meta.identity.node_id, given=node_id)
         mark = disk.high_water.mark or LogIndex(meta.truncated_prefix).high_water_mark(meta.identity)
@@ -115,6 +116,7 @@ class MemoryAcceptorLog(AcceptorLog):
         chain_hash = self._disk.records[end].chain_hash if end > before.sequence else before.chain_hash
         for sequence in range(before.sequence + 1, end + 1):
             del self._disk.records[sequence]
+        # The summary becomes the new `truncated_prefix`: what the log must remember of the deleted records.
         self._index.truncate(self._index.summarize_records_through(end, chain_hash=chain_hash, first_slot=first_slot))
         self._store(replace(self._meta, truncated_prefix=self._index.truncated_prefix))
         self._end_commit()

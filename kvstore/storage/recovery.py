@@ -59,7 +59,7 @@ def load_or_create(
         _create_database(connection, LogMetadata.of_new_log(node_id, storage_id=_new_storage_id()))
         sync_directory(data.path)
     meta = None if is_new and mark is not None else read_meta(connection)
-    return verify_files_present(meta, mark, high_water=data.high_water)
+    return verify_files_present(meta, mark, mark_name_in_errors=data.high_water)
 
 
 def _create_database(connection: sqlite3.Connection, meta: LogMetadata) -> None:
@@ -107,7 +107,7 @@ def _owner(source: Identity | HighWaterMark) -> str:
 
 
 def verify_files_present(
-    meta: LogMetadata | None, mark: HighWaterMark | None, *, high_water: Path | str
+    meta: LogMetadata | None, mark: HighWaterMark | None, *, mark_name_in_errors: Path | str
 ) -> LogMetadata:
     """Return `meta`. Raise `LogIntegrityError` if it is missing, or if an initialized log has no mark."""
     if meta is None:
@@ -118,7 +118,7 @@ def verify_files_present(
         )
     if mark is None and meta.identity.incarnation > 0:
         raise LogIntegrityError(
-            f"{high_water} is missing",
+            f"{mark_name_in_errors} is missing",
             in_mark="nothing",
             in_database=f"node {meta.identity.node_id}, incarnation {meta.identity.incarnation}",
         )

@@ -68,7 +68,7 @@ class ClusterInfo:
         """The configuration of the cluster's first slot."""
         acceptor_ids = {node_id: make_acceptor_id(node_id, generation=0) for node_id in self.peers}
         return Configuration(
-            epoch=1,
+            epoch=1,  # configurations are numbered from 1
             voters=tuple(sorted(acceptor_ids.values())),
             addresses={acceptor_ids[node_id]: address for node_id, address in self.peers.items()},
             read_lease_ms=self.read_lease_ms,

@@ -71,6 +71,7 @@ class ThriftySender:
     def on_received(self, sender: AcceptorId, message: PeerMessage, voters: Collection[AcceptorId], now: float) -> None:
         """Learn from an incoming message which of `voters` are the fastest, or that its sender has clients waiting."""
         if type(message) is Accepted:
+            # `end` is one past the last slot that the sender voted for in this message.
             self._write_majority.on_reply(sender, (message.ballot, message.end), voters)
         elif type(message) is HeartbeatReply:
             self._read_majority.on_reply(sender, (message.ballot, message.heartbeat_number), voters)
@@ -113,6 +114,6 @@ class ThriftySender:
             has_clients = now < self._has_clients_until.get(to, -inf)
             return not has_clients and now < self._last_accept_at.get(to, -inf) + DELAY_MAX_S
         if type(message) is Heartbeat and self._read_majority.excludes(to) and (last := self._last_heartbeat.get(to)):
-            is_repeated = (message.ballot, message.decided_end) == (last.ballot, last.decided_end)
-            return is_repeated and message.sent_at < last.sent_at + DELAY_MAX_S
+            reports_nothing_new = (message.ballot, message.decided_end) == (last.ballot, last.decided_end)
+            return reports_nothing_new and message.sent_at < last.sent_at + DELAY_MAX_S
         return False

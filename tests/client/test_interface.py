@@ -58,7 +58,7 @@ def public_signatures(cls: type) -> dict[str, str]:
 )
 def test_sync_and_async_signatures_match(module, name):
     async_signatures = public_signatures(getattr(module, f"Async{name}"))
-    for helper in ("start", "next_nowait", "loss_error"):  # building blocks of the blocking wrappers
+    for helper in ("start", "next_nowait", "loss_error"):  # async-only members that the sync classes use internally
         async_signatures.pop(helper, None)
     if "update" in async_signatures:  # also takes a coroutine function
         async_signatures["update"] = async_signatures["update"].replace(str(AsyncUpdater), str(Updater))
@@ -129,7 +129,7 @@ def test_members(client, server):
         member = PublishMember(node_id=1, name="one", client_urls=["http://127.0.0.1:2379"])
         server.replica.apply(Entry(publish_member=member))
 
-    server.loop.call(publish)
+    server.loop.call(publish)  # runs it on the server's event loop
     first, second = client.members()
     assert first == Member(
         1,

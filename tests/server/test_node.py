@@ -109,6 +109,7 @@ def test_rejection_by_the_state_machine_is_raised(cluster: InProcessCluster) -> 
 @single_node
 def test_batch_beyond_the_pending_limit_is_rejected_whole(cluster: InProcessCluster) -> None:
     async def check(node: Node) -> None:
+        # The default limit on pending writes from plain etcd clients. The two arguments do not affect it.
         limit = ReplicaConfig(acceptor_id=1, incarnation=1).sessionless_writes_max
         with pytest.raises(TooManyRequests):
             await node.write_all([put(b"key") for _ in range(limit + 1)])

@@ -56,7 +56,10 @@ def revisions(results: list) -> list:
 
 
 def dump_without_hash(store: Store) -> tuple[Progress, list[str]]:
-    """Dump the state without the state hash, which depends on whether puts were batched."""
+    """Dump the state without the state hash, which depends on whether puts were batched.
+
+    The hash is in the single row of the table `progress`, along with counters such as the revision.
+    """
     progress = read_progress(store._connection)._replace(state_hash="")
     return progress, [line for line in dump(store) if not line.startswith('INSERT INTO "progress"')]
 
@@ -98,9 +101,9 @@ def test_batch_is_equivalent_to_single_puts(slots):
     """Covers partial retries, evicted responses, unknown sessions, and a restart after every slot."""
     batched, unbatched = new_store(LIMITS), new_store(LIMITS)
     connection = sqlite3.connect(":memory:")
-    run_all(Store(connection, LIMITS), OpenSession(), OpenSession(), grant(7), grant(-8))
+    run_all(Store(connection, LIMITS), OpenSession(), OpenSession(), grant(lease_id=7), grant(lease_id=-8))
     for store in (batched, unbatched):
-        run_all(store, OpenSession(), OpenSession(), grant(7), grant(-8))
+        run_all(store, OpenSession(), OpenSession(), grant(lease_id=7), grant(lease_id=-8))
     for entries in slots:
         results = revisions(apply_batches(batched, batch(*entries)))
         assert results == revisions(
@@ -123,7 +126,7 @@ def test_state_hash_covers_leases():
     hashes = set()
     for leases in ([], [7, 0], [0, 7]):
         store = new_store()
-        run_all(store, OpenSession(), grant(7))
+        run_all(store, OpenSession(), grant(lease_id=7))
         apply_batches(store, batch(put_batch((b"a", b""), (b"b", b""), session=1, sequence=1, leases=leases)))
         hashes.add(store.state_hash)
     assert len(hashes) == 3

@@ -10,7 +10,7 @@ from kvstore.net.tls.authority import Authority
 @pytest.mark.kv_cluster(secure=True)
 def test_secured_cluster_changes_members_and_denies_unknown_users(kv_cluster, kv_client):
     kv_client.put("large", b"x" * 1_000_000)
-    kv_cluster.replace(kv_cluster.leader())
+    kv_cluster.replace(kv_cluster.leader())  # deletes the node's data, and starts a new node with the same id
     added = kv_cluster.add()
     kv_cluster.remove(1)
 

@@ -51,6 +51,7 @@ class SessionService(Service):
         first = await anext(batches, None)
         if first is None:
             return
+        # Requests are not allowed yet: neither writes (`entries`) nor reads (`reads` and `gets`).
         if not first.HasField("open") or first.entries or first.reads or first.HasField("gets"):
             raise ApiError(Code.INVALID_ARGUMENT, "kvstore: the first batch of a session stream must contain only open")
         if first.open.session:
@@ -68,6 +69,7 @@ class SessionService(Service):
         remove_leader_listener = self._backend.add_leader_listener(stream.on_leadership_change)
         unsubscribe = self.leader_monitor.subscribe(stream.reject_unproposed_writes)
         reader = self._readers[session] = asyncio.get_running_loop().create_task(stream.receive(batches))
+        # Wake `stream.responses` when the reader ends, so that it can finish or raise an error.
         reader.add_done_callback(lambda _: stream.buffer.wake_sender())
         try:
             yield stream.first_response(token)
@@ -80,7 +82,7 @@ class SessionService(Service):
             remove_leader_listener()
             unsubscribe()
             self._backend.detach_session(session, stream.on_results)
-            stream.record_cancelled_writes()
+            stream.record_unanswered_writes_in_metrics()
             await asyncio.gather(reader, stream.reads.close(), return_exceptions=True)
 
     async def _authorize_resume(self, request: Open, context: Context) -> None:

@@ -113,7 +113,7 @@ class SessionStream:
         self._has_sent_leader_urls = False
         self.buffer.wake_sender()
 
-    def record_cancelled_writes(self) -> None:
+    def record_unanswered_writes_in_metrics(self) -> None:
         """Record the unanswered writes as cancelled in the metrics, after the stream has ended."""
         for pending in self._pending.values():
             pending.measurement.end(pending.requests, Code.CANCELLED)

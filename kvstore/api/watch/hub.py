@@ -43,8 +43,8 @@ from kvstore.state.validation import interval
 
 _EVENT_OVERHEAD_BYTES: Final = 500  # approximate memory of an event without its key and value
 _BYTES_PER_RESPONSE: Final = 16 << 10  # assembling this much counts as one more response
-_COPY_ROWS_MAX: Final = 8192
-_STEP_BYTES_MAX: Final = 1 << 20
+_COPY_ROWS_MAX: Final = 8192  # one call of `queue_new_changes` stops once it has copied this many changes
+_STEP_BYTES_MAX: Final = 1 << 20  # after encoding this much, `read_history` stops even inside a revision
 _PAGE_COST: Final = 16  # fetching a history page counts as this many responses, plus its rows
 _ROWS_PER_RESPONSE: Final = 4  # reading this many history rows counts as one response
 _COMPACTED_TRIM_DIVISOR: Final = 32  # divides the feeds' memory limit while they hold compacted events
@@ -612,6 +612,7 @@ class WatchHub:
             self._skip_to(compacted.first_revision)
             return
         self._inbox += changes
+        # A change's `record` is its stored form, which includes the value.
         self._inbox_bytes += sum(len(change.key) + len(change.record) + _EVENT_OVERHEAD_BYTES for change in changes)
         self._next_revision_to_copy, self._next_row_to_copy = self.store.position_after(changes[-1])
 

@@ -28,7 +28,7 @@ from kvstore.paxos.messages import (
 )
 from kvstore.paxos.types import ZERO_BALLOT, AcceptorId, Ballot, Configuration, ReadId, Slot, Value
 from kvstore.sim.checkers.invariants import InvariantTracker
-from kvstore.sim.checkers.membership import IdentityChecker
+from kvstore.sim.checkers.membership import AcceptorLogChecker
 from kvstore.sim.checkers.read_leases import ReadLeaseChecker
 from kvstore.sim.engine.event_text import describe_value
 from kvstore.sim.engine.events import AnyMessage
@@ -133,7 +133,7 @@ class ConsensusChecker:
         self.logs: dict[AcceptorId, dict[Slot, Value]] = {acceptor_id: {} for acceptor_id in self._nodes}
         """The values that each node has decided, across restarts."""
         self.read_leases = ReadLeaseChecker(tracker, elapsed_s=elapsed_s)
-        self.identity = IdentityChecker(tracker)
+        self.acceptor_log_checker = AcceptorLogChecker(tracker)
 
     def decided_end_of(self, acceptor_id: AcceptorId) -> Slot:
         """Return the first slot that the node has not decided."""
@@ -152,7 +152,7 @@ class ConsensusChecker:
         """Check that a starting process recovered its durable promise."""
         node = self._nodes.setdefault(acceptor_id, _Node(acceptor_id))
         self._checks["Persist before send"] += 1
-        if promised != node.promised and acceptor_id not in self.identity.acceptors_with_lost_log:
+        if promised != node.promised and acceptor_id not in self.acceptor_log_checker.acceptors_with_lost_log:
             self._fail("Persist before send", f"{node} recovered promise {promised}, not {node.promised}")
         if acceptor_id not in self.logs:
             self.logs[acceptor_id] = {slot: value for slot, value in self.decided.items() if slot < decided_end}
@@ -295,7 +295,7 @@ class ConsensusChecker:
         """Check a message as it leaves a node."""
         node = self._nodes[acceptor_id]
         self.read_leases.on_send(acceptor_id, message)
-        self.identity.on_send(acceptor_id, message)
+        self.acceptor_log_checker.on_send(acceptor_id, message)
         match message:
             case Accept():
                 self._check_accept(node, message)
@@ -420,7 +420,7 @@ class ConsensusChecker:
                 acceptor_id
                 for acceptor_id, node in self._nodes.items()
                 if acceptor_id in low_voters
-                or (node.promised <= low and acceptor_id not in self.identity.acceptors_with_lost_log)
+                or (node.promised <= low and acceptor_id not in self.acceptor_log_checker.acceptors_with_lost_log)
             }
             if _is_quorum(self.configuration_at(slot), possible_voters):
                 self._fail(
@@ -455,7 +455,7 @@ class ConsensusChecker:
             chosen = self.chosen[self.chosen_end]
             # A configuration whose epoch (sequence number) is outdated acts as a no-op.
             if isinstance(chosen, Configuration) and chosen.epoch > self.newest_configuration.epoch:
-                self.identity.on_configuration(self.newest_configuration, chosen)
+                self.acceptor_log_checker.on_configuration(self.newest_configuration, chosen)
                 self.configurations.append(
                     EffectiveConfiguration(Slot(self.chosen_end + self._reconfig_delay_slots), chosen)
                 )

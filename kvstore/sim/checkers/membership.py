@@ -21,7 +21,7 @@ from kvstore.sim.engine.events import AnyMessage, Event, MachineId, MembershipCh
 MEMBERSHIP_CHANGE_KINDS: Final = ("joins", "promotions", "removals", "replacements")
 
 
-class IdentityChecker:
+class AcceptorLogChecker:
     """Checks that each acceptor id has one log, and never votes again once that log is lost.
 
     Attributes:

@@ -172,7 +172,7 @@ class StateChecker:
             return
         self._encoded_results[slot] = encoded
         self.results[slot] = responses
-        proposer = self._consensus.identity.machine_of(AcceptorId(batch.origin.acceptor_id))
+        proposer = self._consensus.acceptor_log_checker.machine_of(AcceptorId(batch.origin.acceptor_id))
         entries = expand_put_batches(batch.entries)
         for index, (entry, result, response) in enumerate(zip(entries, responses, encoded, strict=True)):
             if isinstance(result, SessionOpened) and entry.open_session.acceptor_id:

@@ -109,7 +109,9 @@ def _log_rows(cluster: ScriptedCluster) -> Iterator[LogRow]:
     checker = cluster.world.consensus_checker
     for slot, value in sorted(checker.chosen.items()):
         # A node gets a new acceptor id when its disk is replaced, so show the number of its simulated machine instead.
-        decided_by = {checker.identity.machine_of(acceptor) for acceptor, log in checker.logs.items() if slot in log}
+        decided_by = {
+            checker.acceptor_log_checker.machine_of(acceptor) for acceptor, log in checker.logs.items() if slot in log
+        }
         ballot = cluster.recording.chosen_ballots.get(slot, "")
         yield LogRow(slot, str(ballot), format_value(value), tuple(sorted(decided_by)))
 

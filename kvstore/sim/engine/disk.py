@@ -70,7 +70,7 @@ class SimulatedDisk:
             if not error.is_corruption:
                 raise
             self._trace.emit(LogReset(self._scheduler.now, self._machine_id, str(error)))
-            self._checker.identity.on_log_reset(self.acceptor_id)
+            self._checker.acceptor_log_checker.on_log_reset(self.acceptor_id)
             self._forget_log()
             self._files.reset(self._rng)
             log = self._files.open(self._rng)
@@ -80,7 +80,9 @@ class SimulatedDisk:
     def on_acceptor_started(self, acceptor_id: AcceptorId) -> None:
         """Record the id under which the node votes with this log. A node gets a new acceptor id if it loses its log."""
         self.acceptor_id = acceptor_id
-        self._checker.identity.on_start(acceptor_id, machine_id=self._machine_id, log_generation=self._log_generation)
+        self._checker.acceptor_log_checker.on_start(
+            acceptor_id, machine_id=self._machine_id, log_generation=self._log_generation
+        )
 
     def erase(self, node_id: NodeId) -> None:
         """Replace the closed log with an empty directory for the node `node_id`."""
@@ -89,14 +91,14 @@ class SimulatedDisk:
         self._files = LogFiles(node_id, self._scheduler)
 
     def _forget_log(self) -> None:
-        self._report_loss()
+        self._report_log_lost()
         self._log_generation += 1
         self.acceptor_id = None
         self.is_rolled_back = False
 
-    def _report_loss(self) -> None:
+    def _report_log_lost(self) -> None:
         if self.acceptor_id is not None:
-            self._checker.identity.acceptors_with_lost_log.add(self.acceptor_id)
+            self._checker.acceptor_log_checker.acceptors_with_lost_log.add(self.acceptor_id)
 
     def start_write(self, write: LogWrite, *, on_durable: Callable[[], None]) -> bool:
         """Start a write and call `on_durable` once it is durable. Return False on an I/O error, which is fatal."""
@@ -158,7 +160,7 @@ class SimulatedDisk:
         assert self._log is None, "the log is open"
         corrupted = corruptor(self._files, rng)
         if corrupted:
-            self._report_loss()
+            self._report_log_lost()
         return corrupted
 
     def reset_log_at_next_start(self, reason: str) -> None:

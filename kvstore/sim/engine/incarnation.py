@@ -361,7 +361,9 @@ class Incarnation:
                 for response in responses:
                     self.handler.complete(response)
             case ReportLeadership(change):
-                leader = None if change.leader is None else self._consensus.identity.machine_of(change.leader)
+                leader = (
+                    None if change.leader is None else self._consensus.acceptor_log_checker.machine_of(change.leader)
+                )
                 self._trace.emit(
                     LeadershipChanged(self._scheduler.now, self._machine_id, change.role, leader, change.ballot)
                 )

@@ -71,22 +71,22 @@ def test_detects_promise_lost_in_restart(harness: CheckerHarness) -> None:
 def test_detects_needless_reset_and_votes_with_corrupt_log(harness: CheckerHarness) -> None:
     """A node may reset (discard) its log only if that log has lost data, and must not vote with such a log."""
     with pytest.raises(CheckFailed, match="Persist before send"):
-        harness.consensus.identity.on_log_reset(NODE_3)
+        harness.consensus.acceptor_log_checker.on_log_reset(NODE_3)
     harness.persist(NODE_3, PromiseRecord(HIGH_BALLOT))
-    harness.consensus.identity.acceptors_with_lost_log.add(NODE_3)
+    harness.consensus.acceptor_log_checker.acceptors_with_lost_log.add(NODE_3)
     harness.consensus.on_start(NODE_3, promised=LOW_BALLOT, decided_end=SLOT_0)
     with pytest.raises(CheckFailed, match="Log integrity"):
         harness.consensus.on_send(NODE_3, heartbeat_reply(HIGH_BALLOT, number=1))
-    harness.consensus.identity.on_log_reset(NODE_3)
+    harness.consensus.acceptor_log_checker.on_log_reset(NODE_3)
 
 
 def test_detects_a_second_disk_for_one_acceptor(harness: CheckerHarness) -> None:
     """`log_generation` tells apart the logs that one machine has had."""
-    identity = harness.consensus.identity
-    identity.on_start(NODE_3, machine_id=NODE_3, log_generation=1)
-    identity.on_start(NODE_3, machine_id=NODE_3, log_generation=1)
+    checker = harness.consensus.acceptor_log_checker
+    checker.on_start(NODE_3, machine_id=NODE_3, log_generation=1)
+    checker.on_start(NODE_3, machine_id=NODE_3, log_generation=1)
     with pytest.raises(CheckFailed, match="Stable identity"):
-        identity.on_start(NODE_3, machine_id=NODE_3, log_generation=2)
+        checker.on_start(NODE_3, machine_id=NODE_3, log_generation=2)
 
 
 def test_detects_reused_or_foreign_ballot(harness: CheckerHarness) -> None:

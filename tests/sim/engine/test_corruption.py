@@ -70,7 +70,7 @@ def test_corrupt_log_is_reset_and_node_recovers(name: str, seed: int) -> None:
     resets = collect_events(world, LogReset)
     world.crash(follower)
     assert world.machines[follower].disk.corrupt(corruptor, Random(seed))
-    assert world.consensus_checker.identity.acceptors_with_lost_log == {follower}
+    assert world.consensus_checker.acceptor_log_checker.acceptors_with_lost_log == {follower}
     world.restart(follower)
     (event,) = resets
     assert isinstance(event, LogReset)

@@ -57,7 +57,7 @@ class Bridge:
         self._connections = connections
         self._is_closed = False
         self.reset_after_fork()
-        _process.reset_in_child.add(self)
+        _process.objects_to_reset_after_fork.add(self)
 
     def reset_after_fork(self) -> object:
         """Forget the thread and its calls.

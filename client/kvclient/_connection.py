@@ -1,4 +1,4 @@
-"""Connection management and unary RPCs, shared by both clients.
+"""Connection management and unary RPCs, shared by `Client` and `AsyncClient`.
 
 Key-value calls use the session stream if the server supports it; otherwise the client permanently falls back to
 standard etcd unary RPCs. All other calls, and requests too large for a batch, are always unary.
@@ -20,7 +20,7 @@ from kvclient import _calls
 from kvclient._calls import Call
 from kvclient._context import ClientContext, remaining_s
 from kvclient._pool import ConnectionPool, timeout_header
-from kvclient._process import reset_in_child, start_task
+from kvclient._process import objects_to_reset_after_fork, start_task
 from kvclient._retry import Attempt, Failure, is_stale_token, parse_new_cluster_id, to_error
 from kvclient._session.pending import PendingCall, can_pipeline
 from kvclient._session.pipeline import Pipeline, StreamUnsupported
@@ -47,7 +47,7 @@ class ConnectionManager:
         self._pool: ConnectionPool | None = None
         self._tasks: set[asyncio.Task[None]] = set()
         self._closed = False
-        reset_in_child.add(self)
+        objects_to_reset_after_fork.add(self)
 
     def reset_after_fork(self) -> object:
         """Forget the connections, the session and the tasks without I/O.
@@ -136,7 +136,8 @@ class ConnectionManager:
             timeout_s: Time for all attempts; None for the client's default.
             cluster_id: The only cluster that may execute the call. With 0, a write is restricted to the cluster that
                 the client saw last and a read is unrestricted.
-            hedge: For reads only. Keep a slow attempt running while the next endpoint is tried, and use its response.
+            hedge: For reads only. Keep a slow attempt running while the next endpoint is tried, and use whichever
+                response arrives first.
             is_idempotent: For writes only. Retry even after an attempt that may have been applied.
 
         Returns:
@@ -177,6 +178,7 @@ class ConnectionManager:
                             _parse_cluster_id(response), endpoint=attempt.endpoint, expected=expected
                         )
                     return result
+                # If the server refused the call because it belongs to another cluster, remember that cluster's id.
                 cluster.record_and_check_id(parse_new_cluster_id(result), endpoint=attempt.endpoint)
                 attempt = retries.next_attempt(result, now=time.monotonic())
         finally:
@@ -240,8 +242,8 @@ class ConnectionManager:
         return pool.discard_suspect_token_or_connection(stream, response) if isinstance(response, Failure) else response
 
     async def _refresh_endpoints(self, interval_s: float) -> None:
-        """Refresh the endpoints until `close`. The read is linearizable, so a lagging node cannot undo an update."""
-        with suppress(asyncio.CancelledError):  # a stored traceback would keep connections alive
+        """Refresh the endpoints until `close`. The read is linearizable, so it never returns a stale member list."""
+        with suppress(asyncio.CancelledError):  # otherwise the task keeps a traceback that holds connections
             while not self._closed:
                 with suppress(KvError):
                     self.context.update_endpoints(await self.run_unary(_calls.members(with_details=False), None))
@@ -300,5 +302,6 @@ async def _first_response(
     done, _ = await asyncio.wait(running, timeout=newest.timeout_s, return_when=asyncio.FIRST_COMPLETED)
     if not done:
         return Failure(Code.DEADLINE_EXCEEDED, "timed out waiting for a response", newest.endpoint), newest
+    # If several have finished, prefer one that succeeded.
     task = min(done, key=lambda task: isinstance(task.result(), Failure))
     return task.result(), replace(newest, endpoint=running.pop(task))

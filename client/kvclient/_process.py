@@ -81,7 +81,7 @@ class ResetAfterFork(Protocol):
         """Start afresh without I/O, and return the old state, which is kept so that its finalizers do not run."""
 
 
-reset_in_child: "weakref.WeakSet[ResetAfterFork]" = weakref.WeakSet()
+objects_to_reset_after_fork: "weakref.WeakSet[ResetAfterFork]" = weakref.WeakSet()
 
 fork_locks: set[Any] = set()
 """Reentrant locks that background threads hold while they work. A fork waits for them, so that the child inherits
@@ -117,7 +117,7 @@ def reset_clients_if_forked() -> None:
             if os.path.samestat(identity, os.fstat(descriptor)):
                 os.dup2(null.fileno(), descriptor, inheritable=False)
     _sockets.clear()
-    _inherited.extend([owner.reset_after_fork() for owner in list(reset_in_child)])
+    _inherited.extend([owner.reset_after_fork() for owner in list(objects_to_reset_after_fork)])
 
 
 def _pause_threads() -> None:

@@ -3,7 +3,8 @@
 Unlike in etcd, a member that is added as a voter does not count towards a quorum until it has caught up. Until then
 etcd's clients see it as an unstarted voter, so a tool that waits for a member to start also waits for it to vote.
 
-The member id that clients see is the node id, the node's `--id`.
+The member id that clients see is the node id, the node's `--id`. The configuration lists acceptor ids instead, which
+combine the node id with a count of how often the node's disk was replaced.
 """
 
 import re
@@ -65,6 +66,8 @@ _ETCD_ERRORS: Final = {
 
 class ClusterService(Service):
     """Handlers of `etcdserverpb.Cluster`. A change returns once it is in effect.
+
+    A call's gRPC metadata can require a leader or a particular cluster id, which each handler checks first.
 
     Args:
         backend: The node that executes requests.
@@ -140,7 +143,7 @@ class ClusterService(Service):
         raise ApiError(Code.FAILED_PRECONDITION, f"kvstore: {refusal.message}")
 
     async def _detailed_members(self, context: Context) -> list[Member]:
-        """List the members with their roles and, if a leader answers, their progress."""
+        """List the members with their roles and, if a leader answers, their reachability and replication lag."""
         outcome = ChangeOutcome(self._backend.configuration())
         if self._backend.status().leader is not None:
             with suppress(ApiError):

@@ -47,8 +47,8 @@ class NotReady(ApiError):
     If the RPC can carry a write, the message must say "not proposed": that tells kvclient that it may retry the write.
     """
 
-    def __init__(self, reason: str, *, may_write: bool) -> None:
-        prefix = "etcdserver: not proposed" if may_write else "kvstore: not ready"
+    def __init__(self, reason: str, *, rpc_can_write: bool) -> None:
+        prefix = "etcdserver: not proposed" if rpc_can_write else "kvstore: not ready"
         super().__init__(Code.UNAVAILABLE, f"{prefix}: {reason}; retry, or use another endpoint")
 
 

@@ -47,7 +47,7 @@ from kvstore.net.tls.authority import ensure_certificates
 READY_LINE: Final = b"ready to serve client requests on "  # logged by kv-server, followed by the address
 _KV_SERVER: Final = (sys.executable, "-m", "kvstore.cli.server")
 _TIMEOUT_S: Final = 60.0  # starting or stopping takes a second or two, but far longer on a busy machine
-_REMOVED_EXIT_TIMEOUT_S: Final = 10.0
+_REMOVED_EXIT_TIMEOUT_S: Final = 10.0  # how long a removed node may take to exit by itself before it is killed
 _LOG_TAIL_LINES: Final = 8
 
 
@@ -133,7 +133,7 @@ class LocalCluster:
             raise ClusterError(f"no cluster is running in {data_dir}: start one with kv-cluster up")
         cluster = cls(
             data_dir,
-            nodes=1,
+            nodes=1,  # a placeholder until `reload_nodes` reads the real nodes
             base_port=layout.base_port,
             server_flags=state.server_flags,
             environment=next(iter(state.nodes.values())).environment,
@@ -438,7 +438,7 @@ class LocalCluster:
         )
 
     def _load_layout(self) -> None:
-        """Continue with the nodes of an earlier run, unless their data is gone."""
+        """Use the layout of an earlier run, unless no node still has its Paxos log (acceptor.db)."""
         saved = self._file.read_layout()
         if saved is None or not any(self.data_dir.glob("*/acceptor.db")):
             return

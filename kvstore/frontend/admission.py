@@ -221,7 +221,7 @@ class ConnectionAdmission:
         assert handle is not None, f"{method.path} is a stream"
         if self._dispatcher.stopping.done():
             self._dispatcher.saw_request_while_stopping = True
-            raise NotReady("this node is stopping", may_write=method.path not in READ_ONLY_PATHS)
+            raise NotReady("this node is stopping", rpc_can_write=method.path not in READ_ONLY_PATHS)
         if not self.try_acquire(1, size):
             raise TooManyRequests
         try:

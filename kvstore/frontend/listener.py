@@ -129,9 +129,9 @@ class Frontend:
         request_metrics: Counts and times the calls.
         request_bytes_max: Size of the largest request that the API accepts.
         in_flight_max: Limit on concurrent unary calls.
-        connections_max: Limit on open connections. Defaults to the clients' share of the file descriptor limit.
+        connections_max: Limit on open connections. The default is derived from the file descriptor limit.
         trusted_hosts: Lower-case DNS names, or `*`, under which browsers may call the API without TLS.
-        on_corruption: Called when a request finds the state corrupt.
+        on_corruption: Called when a request finds the key-value database corrupt.
     """
 
     def __init__(
@@ -224,11 +224,12 @@ class Frontend:
 
         def rejecting_method(path: str) -> Method:
             def reject(_request: object, _context: Context) -> NoReturn:
-                raise NotReady(reason, may_write=path not in READ_ONLY_PATHS)
+                raise NotReady(reason, rpc_can_write=path not in READ_ONLY_PATHS)
 
+            # The path and the message types are placeholders. `Policy.PUBLIC` means that no login is needed.
             return Method("/suspended", Empty, Empty, handler=reject, stream_handler=reject, policy=Policy.PUBLIC)
 
-        self._dispatcher.fallback = rejecting_method
+        self._dispatcher.fallback = rejecting_method  # handles every path that is not in its `methods`
         for path in self._methods:
             self._dispatcher.methods.pop(path, None)
 

@@ -41,7 +41,7 @@ _ACCEPT_RETRY_S: Final = 0.1
 _ACCEPT_BATCH: Final = 8
 """Accepts per event loop iteration. Small, because an evicted connection frees its descriptor one iteration later."""
 _EVICTION_SAMPLE: Final = 256  # connections examined in one search for an idle one
-_IDLE_MIN_S: Final = 0.1
+_EVICTABLE_AFTER_IDLE_S: Final = 0.1
 """A connection that was accepted or used within this many seconds is not evicted."""
 
 
@@ -296,13 +296,13 @@ class Listener:
                 return False
             fields = {"port": port, "limit": len(candidates), "remote": host}
             idle = _sample_idle(candidates)
-            cutoff = asyncio.get_running_loop().time() - _IDLE_MIN_S
+            cutoff = asyncio.get_running_loop().time() - _EVICTABLE_AFTER_IDLE_S
             victim = min(idle, key=idle.__getitem__, default=None)
             if victim is not None and idle[victim] <= cutoff:
                 logger.warning("connection limit reached, closing an idle connection; check ulimit -n", extra=fields)
                 self._evict(victim)
             elif idle and arrived_at > cutoff:
-                await asyncio.sleep(_IDLE_MIN_S / 4)  # too early to tell whether they stay idle
+                await asyncio.sleep(_EVICTABLE_AFTER_IDLE_S / 4)  # too early to tell whether they stay idle
             else:
                 logger.warning("connection limit reached, refusing a connection; check ulimit -n", extra=fields)
                 return False

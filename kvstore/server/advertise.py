@@ -44,7 +44,10 @@ async def publish_member(config: ServerConfig, node: Node) -> None:
 
 
 async def publish_peer_address(config: ServerConfig, node: Node, acceptor_id: AcceptorId) -> None:
-    """Update this node's peer address in the member list if its settings ask for that, retrying until it is done."""
+    """Update this node's peer address in the member list if its settings ask for that, retrying until it is done.
+
+    `acceptor_id` identifies this node in the member list, which `node.configuration()` returns.
+    """
     address, is_wildcard_host = str(config.advertise_peer), is_wildcard(config.peers[config.node_id].host)
     # Update the address if --advertise-peer or --peer-addresses sets it. Also do so if this node is the only member
     # and --peers gives it a wildcard host such as 0.0.0.0, which nodes that join later could not dial.

@@ -28,8 +28,10 @@ _DISK_ERROR_CODES: Final = (sqlite3.SQLITE_IOERR, sqlite3.SQLITE_FULL, sqlite3.S
 async def serve(config: ServerConfig) -> None:
     """Run a node until SIGTERM or SIGINT, or, without `--auto-join`, until it is removed from its cluster.
 
-    A corrupt state database or a rolled-back acceptor log restarts the process, which repairs it at start-up. Any other
-    failure of a running node exits with status 1.
+    With `--auto-join`, the node asks its peers whether to create a new cluster or join an existing one.
+
+    If the key-value database (state.db) is corrupt, or the acceptor log turns out to be an old copy, the process
+    restarts and repairs the damage at start-up. After any other failure of a running node, it exits with status 1.
 
     Raises:
         ConfigError: If a port cannot be bound.
@@ -87,7 +89,7 @@ async def _idle(config: ServerConfig, stop: asyncio.Event) -> None:
 
     If a removed node exited instead, its orchestrator would restart it, and it would join again.
     """
-    frontend, tls = Frontend({}), NodeTls(config)
+    frontend, tls = Frontend(methods={}), NodeTls(config)
     frontend.suspend("this node was removed from the cluster; restart it to join again")
     for address in config.listen_metrics or (config.listen_client,):
         frontend.listen(str(address), tls=tls.credentials_for(address), probes_only=True)

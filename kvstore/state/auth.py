@@ -40,7 +40,7 @@ ROOT: Final = "root"
 """The name of the role that may do everything, and of the user that must have it."""
 
 TOKENS_MAX: Final = 10_000
-ACCOUNT_BYTES_MAX: Final = 4 << 20  # stored size of all users and roles
+USERS_AND_ROLES_BYTES_MAX: Final = 4 << 20  # stored size of all users and roles
 AUTH_TOKEN_ROWS_GLOB: Final = "auth/token/*"  # noqa: S105 - a pattern of row names
 
 _CACHE_MAX: Final = 4096
@@ -347,8 +347,10 @@ class Auth:
 
     def _check_account_quota(self) -> None:
         query = "SELECT total(length(name) + length(value)) FROM meta WHERE name GLOB ? OR name GLOB ?"
-        if self._connection.execute(query, ("auth/user/*", "auth/role/*")).fetchone()[0] >= ACCOUNT_BYTES_MAX:
-            raise LimitExceeded(f"users and roles have reached the limit of {ACCOUNT_BYTES_MAX} bytes", "delete some")
+        if self._connection.execute(query, ("auth/user/*", "auth/role/*")).fetchone()[0] >= USERS_AND_ROLES_BYTES_MAX:
+            raise LimitExceeded(
+                f"users and roles have reached the limit of {USERS_AND_ROLES_BYTES_MAX} bytes", "delete some"
+            )
 
     def _set_password(self, user: User, password_hash: str | None) -> None:
         self._last_credential += 1

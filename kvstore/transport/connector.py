@@ -43,7 +43,7 @@ class Connector:
         tls: This node's credentials, or None for plaintext.
         check: Checks that a certificate belongs to the intended node. By default any node at the address will do.
         is_for_peer_port: False for client ports, which are exempt from the allowlist of peer certificate names.
-        access_errors: By address, the TLS or permission error of the latest unary call, if it had one.
+        access_errors: By address, why the latest unary call was refused (TLS, permission or invalid argument).
     """
 
     tls: TlsCredentials | None
@@ -153,6 +153,7 @@ class Connector:
         return reply
 
     def _check(self, certificate: Certificate, address: str) -> str | None:
+        """Return why the certificate is not acceptable for a node at `address`, or None if it is."""
         assert self.tls is not None
         if self.is_for_peer_port and (problem := self.tls.check_name_allowlist(certificate)):
             return problem
@@ -193,6 +194,7 @@ class _Relay(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         if not self._has_received:
+            # A server that refuses the connection starts with an HTTP/2 GOAWAY frame that gives the reason.
             self._has_received, self.refusal = True, goaway_text(data)
         self.other.write(data)
 

@@ -62,7 +62,10 @@ class Handshake:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HandshakeContext:
-    """The listening node's view of the cluster. The `_seen` fields are the dialer's highest earlier values, or 0."""
+    """The listening node's view of the cluster.
+
+    The `_seen` fields are the highest values that the dialer has reported before, or 0.
+    """
 
     acceptor_id: AcceptorId
     cluster_id: bytes
@@ -74,7 +77,10 @@ class HandshakeContext:
 
 @dataclass(frozen=True, slots=True)
 class HandshakeRejection:
-    """Why a handshake was rejected. Each optional field is the listener's value, set if a check of it failed."""
+    """Why a handshake was rejected.
+
+    An optional field is set only if it caused the rejection. It holds the value that the listener checked against.
+    """
 
     reason: str  # gives the expected and actual values, because it is all that the rejected node's operator sees
     log_sequence_seen: int = 0
@@ -111,6 +117,7 @@ def verify_handshake(handshake: Handshake, context: HandshakeContext) -> Handsha
     newest = context.configuration
     if handshake.configuration is not None and handshake.configuration.epoch > newest.epoch:
         newest = handshake.configuration
+    # Each check returns an error message or None. Both nodes must support the cluster version that `newest` records.
     reason = (
         check_version(newest, peer, handshake.version)
         or check_version(newest, node_id_of(context.acceptor_id), context.version)

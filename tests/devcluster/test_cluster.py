@@ -18,6 +18,8 @@ from kvstore.devcluster.state import ClusterError
 from kvstore.net.ports import free_base_port, is_free
 from tests.waiting import WAIT_S, block_until
 
+# The fake server logs its `KV_FAKE` environment variable. `-SE` makes Python skip `site` and ignore `PYTHON*`
+# variables.
 FAKE_SERVER = (sys.executable, "-SE", str(Path(__file__).with_name("fake_node.py")))
 
 
@@ -268,6 +270,7 @@ def test_free_base_port_covers_all_nodes() -> None:
     assert all(is_free(f"127.0.0.1:{base + 10 * i + offset}") for i in range(5) for offset in (0, 1))
 
 
+# Runs `kv-cluster`, and sends it SIGINT just as its `up` command is about to start the nodes.
 INTERRUPTED_UP_PROGRAM = """
 import os, signal
 from kvstore.cli.cluster import LocalCluster, main

@@ -202,10 +202,10 @@ def restart_to_drop_send_queues(cluster: LocalCluster) -> None:
         client.put("restarted", "")
 
 
-def kill_followers_and_truncate_log(cluster: LocalCluster, *, last_value: int, count: int = 1) -> list[int]:
+def kill_followers_and_truncate_log(cluster: LocalCluster, *, test_keys_value: int, count: int = 1) -> list[int]:
     """Kill followers of a `SHORT_LOG_RETENTION` cluster, write until they need a snapshot, and return their ids.
 
-    The test keys end up set to `last_value`.
+    The test keys end up set to `test_keys_value`.
     """
     set_test_keys_to(cluster, 0)
     lagging = followers_of(cluster)[:count]
@@ -213,7 +213,7 @@ def kill_followers_and_truncate_log(cluster: LocalCluster, *, last_value: int, c
         cluster.kill(node_id)
     set_test_keys_to(cluster, *range(1, 6))
     restart_to_drop_send_queues(cluster)
-    set_test_keys_to(cluster, last_value)
+    set_test_keys_to(cluster, test_keys_value)
     return lagging
 
 

@@ -48,7 +48,8 @@ class Load(abc.ABC):
         self._cluster = cluster
         self._timeout_s = timeout_s
         self._stop = threading.Event()
-        self.acknowledged_by_node: Counter[int] = Counter()  # by preferred node, even after a failover
+        # A request counts for the node that its client prefers, even if another node served it.
+        self.acknowledged_by_node: Counter[int] = Counter()
 
     def __enter__(self) -> Self:
         pool = ThreadPoolExecutor(1)

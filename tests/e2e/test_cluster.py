@@ -84,6 +84,7 @@ def test_five_nodes_tolerate_two_failures(tmp_path: Path) -> None:
 
 def test_full_restart_keeps_data_revisions_and_ballots(cluster: LocalCluster, clients: Clients) -> None:
     last = [client.put(f"key {number}", f"value {number}").revision for number, client in clients.items()][-1]
+    # kvstore reports the round number of the Paxos ballot in etcd's `raftTerm` field.
     ballot_rounds = {node_id: status.raftTerm for node_id, status in statuses(cluster).items()}
 
     assert cluster.stop() == (), "these nodes did not stop gracefully and were killed"
@@ -145,10 +146,11 @@ def test_rolling_restart_causes_no_write_errors(stable_cluster: LocalCluster) ->
             load.wait_for_progress()
             cluster.restart(node_id)
             cluster.wait_serving(node_id)
-            load.reconnect(node_id)
+            load.reconnect(node_id)  # moves the writers that failed over back to this node
         load.wait_for_progress()
 
     assert not load.errors
+    # Check that every acknowledged write can be read back, and that the nodes' data directories agree.
     check_writes_and_disks(cluster, load.writes)
 
 
@@ -209,6 +211,7 @@ def test_paused_follower_catches_up_without_election(tmp_path: Path) -> None:
 def test_killed_leader_rejoins_as_follower(cluster: LocalCluster) -> None:
     leader = leader_of(cluster)
     cluster.kill(leader)
+    # Write "1" to each of `TEST_KEY_COUNT` keys under key/.
     set_test_keys_to(cluster, 1)
     cluster.restart(leader)
     cluster.wait_serving(leader)

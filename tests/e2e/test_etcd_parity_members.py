@@ -1,4 +1,7 @@
-"""The same membership procedures give the same responses and errors with `kvstore-etcd` as with etcd."""
+"""The same membership procedures give the same responses and errors with `kvstore-etcd` as with etcd.
+
+`kvstore-etcd` runs a kvstore node with etcd's flags and environment variables.
+"""
 
 import json
 import re
@@ -76,17 +79,17 @@ def run_requests(node: Node, protocol: str) -> list[Any]:
     # etcd derives ids from the URL and the current second, so each protocol needs URLs of its own.
     own, host = f"http://{node.peer_address}", "127.0.0.2" if protocol == "json" else "127.0.0.3"
     taken, free, other = (f"http://{host}:{port}" for port in (1, 2, 3))
-    first_member = int(send("List")["members"][0]["ID"])
+    first_member_id = int(send("List")["members"][0]["ID"])
     for urls in ([], ["no scheme"], ["http://no-port"], [f"{free}/path"], [own]):
         send("Add", peerURLs=urls, isLearner=True)
     learner = int(send("Add", peerURLs=[taken], isLearner=True)["member"]["ID"])
-    for member in (first_member, learner, UNKNOWN_ID):
+    for member in (first_member_id, learner, UNKNOWN_ID):
         send("Promote", ID=member)
     # No learner is updated, because etcd then lists it as a voter.
-    for member, url in ((first_member, taken), (first_member, free), (first_member, own), (UNKNOWN_ID, other)):
+    for member, url in ((first_member_id, taken), (first_member_id, free), (first_member_id, own), (UNKNOWN_ID, other)):
         send("Update", ID=member, peerURLs=[url])
     send("Remove", ID=learner)
-    error = send("Remove", ID=first_member)
+    error = send("Remove", ID=first_member_id)
     # Compare only the text of this error, because etcd gives it the generic status code UNKNOWN.
     outcomes[-1] = error["message"] if protocol == "json" else error
     return outcomes
@@ -116,7 +119,7 @@ def test_grow_from_one_member_to_two(tmp_path: Path, program: Sequence[str]) -> 
         one, two = nodes.values()
         start_first_member(program, one)
         one.put_test_key("value")
-        (first_member,) = one.peer_addresses()
+        (first_member_id,) = one.peer_addresses().keys()  # the keys are member ids
 
         environment = add_member(one, "a", two)
         assert environment["ETCD_INITIAL_CLUSTER_STATE"] == "existing"
@@ -131,7 +134,7 @@ def test_grow_from_one_member_to_two(tmp_path: Path, program: Sequence[str]) -> 
         )
         wait_started(one, "a", "b")
         # etcd refuses membership changes until its peers have been connected for a few seconds.
-        block_until(lambda: Etcdctl(two.client_address).run("member", "remove", f"{first_member:x}").returncode == 0)
+        block_until(lambda: Etcdctl(two.client_address).run("member", "remove", f"{first_member_id:x}").returncode == 0)
         one.wait_exit(status=0)
         # A write also makes the removal durable in etcd.
         block_until(lambda: Etcdctl(two.client_address).run("put", "other", "value").returncode == 0)

@@ -155,7 +155,7 @@ def test_io_error_during_snapshot_install(
 ) -> None:
     """A node discards a downloaded snapshot after an I/O error in it, but exits if it cannot replace state.db."""
     cluster = short_retention_cluster
-    (lagging,) = kill_followers_and_truncate_log(cluster, last_value=6)  # leaves the test keys set to 6
+    (lagging,) = kill_followers_and_truncate_log(cluster, test_keys_value=6)
     disk.fail("truncate state.db.incoming")  # the file that a snapshot is downloaded to
     cluster.restart(lagging, environment=disk.environment)
     wait_for_output(cluster, lagging, "state.db.incoming: disk I/O error")

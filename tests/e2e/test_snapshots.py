@@ -2,6 +2,8 @@
 
 Peers queue messages for a node that is down. The tests restart those peers, so that the node cannot catch up from the
 queued messages instead of a snapshot.
+
+The *test keys* are a fixed set of keys. `set_test_keys_to` overwrites all of them with each given value in turn.
 """
 
 import re
@@ -41,7 +43,7 @@ def cluster(short_retention_cluster: LocalCluster) -> LocalCluster:
 
 
 def test_lagging_follower_installs_snapshot(cluster: LocalCluster) -> None:
-    (lagging,) = kill_followers_and_truncate_log(cluster, last_value=6)
+    (lagging,) = kill_followers_and_truncate_log(cluster, test_keys_value=6)
     cluster.restart(lagging)
     check_test_keys_on_all_nodes(cluster, value=6)
     assert count_installed_snapshots(cluster, lagging) == 1
@@ -65,7 +67,7 @@ def test_node_catches_up_after_admin_rebuild(cluster: LocalCluster) -> None:
 @pytest.mark.long
 def test_two_followers_install_snapshots_concurrently(tmp_path: Path) -> None:
     with run_cluster(tmp_path / "cluster", nodes=5, flags=SHORT_LOG_RETENTION) as cluster:
-        lagging = kill_followers_and_truncate_log(cluster, last_value=6, count=2)
+        lagging = kill_followers_and_truncate_log(cluster, test_keys_value=6, count=2)
         for node_id in lagging:
             cluster.restart(node_id)
         check_test_keys_on_all_nodes(cluster, value=6)
@@ -106,7 +108,7 @@ def test_repeated_snapshot_installs_under_load(cluster: LocalCluster) -> None:
             load.wait_for_progress(requests=600)
             cluster.restart(lagging)
             wait_for_output(cluster, lagging, "installed snapshot", count=installs + 1)
-            load.reconnect(lagging)
+            load.reconnect(lagging)  # moves the writer that failed over back to this node
     check_revision_order(load.writes)
     wait_converged(cluster)
     for endpoint in cluster.endpoints:
@@ -116,7 +118,7 @@ def test_repeated_snapshot_installs_under_load(cluster: LocalCluster) -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("point", ["snapshot.fetched", "install.before", "install.after"])
 def test_crash_during_snapshot_install(cluster: LocalCluster, point: str) -> None:
-    (lagging,) = kill_followers_and_truncate_log(cluster, last_value=6)
+    (lagging,) = kill_followers_and_truncate_log(cluster, test_keys_value=6)
     cluster.restart(lagging, environment=crash_at_failpoint(point))
     block_until(lambda: not cluster.is_alive(lagging))
     cluster.restart(lagging)
@@ -128,6 +130,7 @@ def test_crash_during_snapshot_install(cluster: LocalCluster, point: str) -> Non
 def test_crash_during_log_truncation(cluster: LocalCluster, point: str) -> None:
     victim = followers_of(cluster)[0]
     cluster.kill(victim)
+    # The node crashes the second time that it reaches the failpoint.
     cluster.restart(victim, environment=crash_at_failpoint(point, hit=2))
     cluster.wait_serving(victim)  # otherwise it catches up in one batch and truncates only once
 

@@ -42,7 +42,8 @@ async def test_new_client_replaces_an_idle_connection(sent):
 
 
 async def test_connection_in_use_is_never_evicted(monkeypatch):
-    monkeypatch.setattr("kvstore.net.listener._IDLE_MIN_S", 0.0)  # so that only its call protects the connection
+    # Without this delay, only the call in progress protects the connection from eviction.
+    monkeypatch.setattr("kvstore.net.listener._EVICTABLE_AFTER_IDLE_S", 0.0)
     async with serve(connections_max=1) as server:
         server.replica.lose_quorum()
         call = server.call("KV/Put", put(b"a"))
@@ -72,6 +73,7 @@ SLOW_SENDERS = {
 @pytest.mark.parametrize(("start", "drip"), SLOW_SENDERS.values(), ids=SLOW_SENDERS)
 async def test_slow_sender_is_disconnected(monkeypatch, start, drip):
     monkeypatch.setattr(connection, "REQUEST_TIMEOUT_S", 0.1)
+    # Shorten the interval at which the server checks for HTTP/2 requests that arrive too slowly.
     monkeypatch.setattr(grpc_connection, "STALL_CHECK_S", 0.03)
     async with serve() as server, connect(server) as (reader, writer):
         writer.write(start)
@@ -101,7 +103,7 @@ def has_ipv6_loopback() -> bool:
 @pytest.mark.parametrize("wildcard", ["0.0.0.0", "[::]"])
 def test_wildcard_accepts_both_address_families(wildcard):
     async def scenario() -> None:
-        frontend = Frontend({})
+        frontend = Frontend(methods={})
         port = frontend.listen(f"{wildcard}:0")
         await frontend.start()
         for host in ("127.0.0.1", "::1") if has_ipv6_loopback() else ("127.0.0.1",):

@@ -126,7 +126,7 @@ async def test_unfinished_handshakes_displace_only_each_other(certs, monkeypatch
     monkeypatch.setattr(listener, "TLS_HANDSHAKES_MAX", handshakes_max)
     # Remove the grace periods during which a connection cannot be closed to make room for another.
     monkeypatch.setattr(listener, "_TLS_HANDSHAKE_MIN_S", 0.0)
-    monkeypatch.setattr(listener, "_IDLE_MIN_S", 0.0)
+    monkeypatch.setattr(listener, "_EVICTABLE_AFTER_IDLE_S", 0.0)
     context = client_context(certs, certs.client("root"))
     async with contextlib.AsyncExitStack() as stack:
         server = await stack.enter_async_context(serve(tls=credentials(certs), connections_max=connections_max))

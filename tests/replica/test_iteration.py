@@ -21,7 +21,7 @@ def test_single_node_logs_and_responds_in_one_iteration() -> None:
     (node,) = cluster.elect_and_put_via_each_member()
     request_id = node.replica.write(put("k", "v"))
     assert node.replica.next_deadline() <= cluster.now
-    append, respond = cluster.run_iteration(1)
+    append, respond = cluster.run_iteration(node.node_id)
     assert isinstance(append, AppendLog)
     assert isinstance(respond, Respond)
     assert [response.request_id for response in respond.responses] == [request_id]
@@ -42,6 +42,7 @@ def test_single_node_does_not_respond_before_its_log_write() -> None:
 
 def test_follower_sends_accepted_before_applying(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     leader, follower, _ = cluster.elect_and_put_via_each_member()
+    # Hold back heartbeats, so that the follower learns that "a" is decided only from the Accept for "b".
     cluster.hold_if = lambda packet: isinstance(packet.message, Heartbeat)
     leader.replica.write(put("a"))
     cluster.run_until_idle()
@@ -50,10 +51,11 @@ def test_follower_sends_accepted_before_applying(cluster: Cluster, monkeypatch: 
     cluster.deliver_all()
     assert follower.value("a") is None
     seen = []
+    # The test cluster calls `observe` just before it performs each step.
     monkeypatch.setattr(follower, "observe", lambda step: seen.append((type(step), follower.value("a"))))
     cluster.run_iteration(follower.node_id)
     assert seen == [(AppendLog, None), (Send, None)]
-    assert follower.value("a") == ""
+    assert follower.value("a") == ""  # `put` writes an empty value by default
 
 
 def test_leader_sends_before_writing_its_log(cluster: Cluster) -> None:
@@ -77,6 +79,7 @@ def test_response_does_not_wait_for_leader_disk(cluster: Cluster) -> None:
 
 @pytest.mark.parametrize("seed", range(6))
 def test_step_order_holds_under_random_load(seed: int) -> None:
+    # With only two slots cached in memory, catching up a follower requires a `ReadLog` step.
     cluster = Cluster(seed=seed, paxos={"cached_slots_max": 2, "inflight_slots_max": 2})
     _, follower, _ = cluster.elect()
     write_ids: dict[int, set[int]] = {member.node_id: set() for member in cluster.up}
@@ -122,15 +125,15 @@ def test_iteration_is_due_once_node_session_opens() -> None:
     (node,) = cluster.elect()
     cluster.stalled_disks.add(node.node_id)
     node.replica.write(put("k"))
-    cluster.run_iteration(1)
+    cluster.run_iteration(node.node_id)
     assert node.replica.next_deadline() > cluster.now, "the log write is pending"
     cluster.stalled_disks.clear()
-    cluster.run_iteration(1)
+    cluster.run_iteration(node.node_id)
     assert node.replica.next_deadline() <= cluster.now
 
 
 def test_iteration_is_due_once_forward_completes(cluster: Cluster) -> None:
-    """A follower delays forwarding a small batch of writes until a larger one completes, but no longer."""
+    """A follower holds back a small batch of writes only while a larger one that it sent to the leader is pending."""
     _, follower, _ = cluster.elect_and_put_via_each_member()
     for number in range(4):
         follower.replica.write(put(f"a{number}"))

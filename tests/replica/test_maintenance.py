@@ -2,6 +2,9 @@
 
 A store's `applied_end`, `sqlite_committed_end` and `durable_end` are the first log slots that it has not yet applied,
 committed to SQLite and synced to disk, respectively.
+
+`CounterSampler` records a counter periodically, and `poll` returns a recorded value once it is `age_s` seconds old.
+Throughout, `next_deadline` is the time at which an object next has work to do, or infinity if it has none.
 """
 
 from contextlib import closing
@@ -81,6 +84,7 @@ def test_revision_compaction_advances_in_steps() -> None:
     compacted = [
         revision for revision in range(0, 100_000, 10) if poll(compactor, now=0.0, revision=revision) is not None
     ]
+    # Each step is a tenth of the number of revisions to retain.
     assert compacted == [55_000, 60_000, 65_000, 70_000, 75_000, 80_000, 85_000, 90_000, 95_000]
     assert compactor.next_deadline == inf
 
@@ -110,7 +114,8 @@ def test_all_replicas_compact_and_collect_garbage() -> None:
     (compacted,) = {member.store.compacted_revision for member in members}
     assert compacted == members[0].store.revision
     for member in members:
-        assert member.connection.execute("SELECT count(*) FROM revisions").fetchone() == (2,)  # the initial put and "k"
+        # One row remains for "k", and one for the key that `elect_and_put_via_each_member` wrote.
+        assert member.connection.execute("SELECT count(*) FROM revisions").fetchone() == (2,)
         assert member.value("k") == "399"
 
 
@@ -160,7 +165,7 @@ def test_garbage_collection_pauses_between_steps() -> None:
     assert collector.next_deadline == inf
     run(store, compact(1001))
     collector.run_due(1.0)
-    assert collector.next_deadline == 1.01
+    assert collector.next_deadline == 1.01  # the pause lasts 10 ms
     rows = store.changes(from_revision=1001, rows_max=9, bytes_max=99)
     collector.run_due(1.009)
     assert collector.next_deadline == 1.01
@@ -178,6 +183,7 @@ def test_compacted_changes_stay_readable_for_watchers_until_next_iteration() -> 
         store.changes(from_revision=2, rows_max=9, bytes_max=99)
 
 
+# The first quota limits the size of the database, and the second the memory of the key index.
 @pytest.mark.parametrize("quota", [{"quota_bytes": 400_000}, {"index_quota_bytes": 6000}])
 def test_nospace_alarm_blocks_writes_until_disarmed(quota: dict[str, int]) -> None:
     no_space = Rejection(Code.RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded")

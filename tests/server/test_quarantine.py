@@ -210,8 +210,8 @@ async def test_node_is_live_but_unavailable_until_verified(
         await has_started.wait()
         for path, requests in [*READS.values(), ("/etcdserverpb.KV/Put", [rpc.PutRequest(key=KEY)])]:
             # "not proposed" tells a client that its write had no effect and is safe to retry.
-            may_write = path.endswith(("/Put", "/Txn", BATCH_STREAM))
-            message = "etcdserver: not proposed" if may_write else "kvstore: not ready"
+            rpc_can_write = path.endswith(("/Put", "/Txn", BATCH_STREAM))
+            message = "etcdserver: not proposed" if rpc_can_write else "kvstore: not ready"
             await assert_unavailable(call(channel, path, requests[:1]), message)
         for path, status in {
             "/livez": 200,

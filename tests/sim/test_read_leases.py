@@ -14,7 +14,7 @@ from kvstore.sim.world import World
 from tests.sim.helpers import any_follower, read, send, start_world, wait, wait_for_election, write
 
 LEASE_S = 0.5
-CLOCK_DRIFT = 0.1
+CLOCK_DRIFT = 0.1  # the largest difference between the rates of two clocks
 FASTEST_CLOCK_RATE = 1 + CLOCK_DRIFT / 2
 
 
@@ -50,21 +50,23 @@ def test_lease_delays_election_and_old_leader_serves_no_stale_read() -> None:
     others = [n for n in world.machine_ids if n != leader]
     cut_at = world.scheduler.now
     world.isolate(leader)
+    # Let the followers notice the failure at once, so that only the lease delays the election.
     for other in others:
         world.network.break_connection(leader, other, detected_after_s=0.0)
     wait(world, lambda: any(n in others for n in world.leaders()))
-    last_heartbeat_at = cut_at - world.config.heartbeat_s * 1.1  # at the earliest, allowing for a slow clock
+    # This is the earliest that the last heartbeat can have been sent. The extra 10% allows for a slow clock.
+    last_heartbeat_at = cut_at - world.config.heartbeat_s * 1.1
     assert world.scheduler.now >= last_heartbeat_at + LEASE_S / FASTEST_CLOCK_RATE
     write(world, others[0], b"k", b"new")
     before = world.consensus_checker.read_leases.reads_served
-    late = send(world, leader, Range(b"k"))
+    pending_read = send(world, leader, Range(b"k"))
     world.run_for(0.5)
-    assert not late.replies
+    assert not pending_read.replies
     assert world.consensus_checker.read_leases.reads_served == before
     world.heal()
-    wait(world, lambda: bool(late.replies))
-    assert isinstance(late.reply, RangeResponse)
-    assert [kv.value for kv in late.reply.kvs] == [b"new"]
+    wait(world, lambda: bool(pending_read.replies))
+    assert isinstance(pending_read.reply, RangeResponse)
+    assert [kv.value for kv in pending_read.reply.kvs] == [b"new"]
 
 
 def test_restart_delays_election_by_one_lease() -> None:

@@ -2,8 +2,8 @@
 
 An entry's *credential* is a number that names its sender: a user's `id` after a certificate login, or `password_id`
 after a password login. An entry with the `session` and `sequence` of an earlier one is a retry. `auth_entry` builds an
-entry that changes users, roles or tokens and needs no permission. `grant` and `revoke`
-act on leases, whereas `REVOCATIONS` are the ways to take away alice's access.
+entry that changes users, roles or tokens and needs no permission. `grant` and `revoke` act on leases, whereas
+`REVOCATIONS` holds entries that take away the user alice's access, each with the error that she then gets.
 """
 
 from itertools import product
@@ -39,6 +39,7 @@ def store_with_auth(*more: Entry) -> Store:
     """Return a store with authentication enabled, after applying `more`.
 
     alice may read and write under a/, only read under r/ and only write under w/. bob may read and write under b/.
+    The user "nobody" has no permissions.
     """
     store = new_store()
     results = apply_batches(store, batch(*enable_auth(), *more))
@@ -116,6 +117,7 @@ def test_lease_with_a_forbidden_key_can_be_neither_used_nor_revoked():
         assert outcome(store, "bob", command) == DENIED
     assert outcome(store, "root", put(b"secret", lease=7)) == "ok"
     assert outcome(store, "alice", revoke(7)) == DENIED
+    # Expiry needs no permission.
     assert run(store, ExpireLeases(ids=[7])).lease_ids == (7,)
 
 
@@ -140,10 +142,13 @@ def test_new_user_does_not_inherit_the_logins_of_a_deleted_user_of_that_name():
 
 
 def test_restart_keeps_everything_and_restore_drops_tokens():
+    # The user name and the key range contain unusual characters, which must survive being stored.
+    # The suffix "_max" must not make the user look like one of the limits that are stored in the same table.
     store = store_with_auth(auth_entry(user_add={"name": 'x/"\0é_max'}), permit("bob", "READ", b"\xff", b"\0"))
     log_in(store, "alice", b"1")
     before, after = store.auth, crash_and_reopen(store).auth
     assert (after.revision, after.tokens) == (before.revision, before.tokens)
+    # Treat the database as a backup from which a new cluster starts. The keyword arguments do not matter here.
     prepare_for_restore(store._connection, origin="backup", bump_revision_at_start=False)
     after = Store(store._connection).auth
     assert (after.is_enabled, after.users, after.roles, after.tokens) == (True, before.users, before.roles, {})
@@ -153,6 +158,7 @@ def test_state_hash_covers_auth():
     assert len({store_with_auth(revocation).state_hash for revocation, _ in REVOCATIONS.values()}) == len(REVOCATIONS)
 
 
+# The `meta` table stores each user, each role and the authentication status as a named row.
 @pytest.mark.parametrize("damage", ["DELETE FROM meta", "UPDATE meta SET value = value || ' '"])
 @pytest.mark.parametrize("row", ["auth/status/*", "auth/user/*bob*", "auth/role/*bob*"])
 def test_damage_is_detected(damage, row):
@@ -170,6 +176,7 @@ def test_repeated_logins_evict_only_that_users_tokens(monkeypatch):
     log_in(store, "bob", b"\xbb")
     for number in range(1, 6):
         log_in(store, "alice", bytes([number]), now_s=number)
+    # Tokens are indexed by their hash in hexadecimal.
     assert set(store.auth.tokens) == {"bb", "04", "05"}
     log_in(store, "bob", b"\xcc", now_s=104)  # tokens last 100 s, so "bb" and "04" have expired
     assert set(store.auth.tokens) == {"05", "cc"}
@@ -177,6 +184,6 @@ def test_repeated_logins_evict_only_that_users_tokens(monkeypatch):
 
 def test_users_and_roles_are_bounded(monkeypatch):
     store = store_with_auth()
-    monkeypatch.setattr(auth, "ACCOUNT_BYTES_MAX", 100)
+    monkeypatch.setattr(auth, "USERS_AND_ROLES_BYTES_MAX", 100)
     assert "limit" in outcome(store, "root", AuthCommand(role_add={"name": "more"}))
     assert outcome(store, "root", AuthCommand(role_delete={"role": "bob"})) == "ok"

@@ -1,4 +1,4 @@
-"""Opening the state database read-only while another thread replaces the file."""
+"""Opening the state database (the SQLite file with the keys) read-only while another thread replaces the file."""
 
 import sqlite3
 import subprocess
@@ -65,5 +65,6 @@ def test_reader_sees_old_or_new_database(tmp_path: Path) -> None:
 
 
 if __name__ == "__main__":
+    # Switch threads often, to make a race likely.
     sys.setswitchinterval(1e-5)
     read_during_swaps(Path(sys.argv[1]))

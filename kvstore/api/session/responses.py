@@ -105,10 +105,12 @@ class ResponseBuffer:
         batch.put_sequences.append(sequence)
         batch.put_revisions.append(revision)
         batch.put_counts.append(count)
-        self.write_bytes += ITEM_OVERHEAD_BYTES
+        self.write_bytes += ITEM_OVERHEAD_BYTES  # an estimate of the size of these three numbers
 
     def _add_full_response(self, sequence: int, result: Result) -> None:
         size = result.ByteSize() if isinstance(result, Message) else 0
+        # When the buffer is full, a large response is replaced by an error, although its write was applied. A response
+        # of up to `SMALL_COMMAND_BYTES` is always kept.
         if size > SMALL_COMMAND_BYTES and self.write_bytes > UNSENT_WRITE_BYTES_MAX:
             result, size = Rejection.from_error(ResponseDropped()), 0
         self.write_bytes += size + _RESPONSE_OVERHEAD_BYTES

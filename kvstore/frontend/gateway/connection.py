@@ -128,7 +128,7 @@ class HttpConnection(asyncio.Protocol):
         self._console_files = {} if probes_only else console_responses()  # the web UI's files, by URL path
         self._body_bytes_max = 2 * dispatcher.message_bytes_max  # allows for base64 and field names
         self._dispatcher = dispatcher
-        self._admission = ConnectionAdmission(dispatcher)
+        self._admission = ConnectionAdmission(dispatcher)  # keeps this connection to its share of the server's quotas
         self._probes = probes
         self._converter = converter
         self._on_closed = on_closed
@@ -282,7 +282,7 @@ class HttpConnection(asyncio.Protocol):
                 self._send_response(_CROSS_ORIGIN)
             elif _may_be_dns_rebinding(request, self._trusted_hosts):
                 self._send_response(HttpResponse(403, _JSON, encode_error(_UNTRUSTED_HOST)))
-            elif method.handler is not None:
+            elif method.handler is not None:  # the handler for unary calls
                 self._send_response(await self._handle_unary(method, body, self._context(request)))
             else:
                 await self._handle_stream(method, body, self._context(request))
@@ -305,6 +305,7 @@ class HttpConnection(asyncio.Protocol):
         return Context(
             metadata=metadata,
             stopping=self._dispatcher.stopping,
+            # This tells handlers whether the queue of responses that await conversion to JSON has room.
             can_buffer_response=self._converter.can_buffer_response,
             caller=self._caller,
         )
@@ -314,6 +315,7 @@ class HttpConnection(asyncio.Protocol):
             self._close_transport()
             return
         self._http.start_next_cycle()
+        # Release the finished request's bytes. Only those received after it still count against the quota.
         self._request_buffer_quota.add(len(self._http.trailing_data[0]) - self._request_buffer_quota.bytes)
         self._report_buffered()
         self._request = None

@@ -46,7 +46,7 @@ _STATUS_CHARACTERS_MAX: Final = 1000  # even when percent-encoded, this many fit
 _SMALL_FRAME_BYTES: Final = 1024  # shorter DATA frames count toward the flood limit
 _RESET_FLOOD_TOKENS: Final = 10  # what an aborted call takes from `FloodLimiter`'s token bucket; a small frame takes 1
 _QUOTA_GRANULARITY_BYTES: Final = 1024
-"""Smaller changes in a call's buffers are not charged to the quota. Any call takes roughly this much memory."""
+"""Smaller changes in a call's buffers are not charged to the quota. Even an empty call takes about this much."""
 
 
 class Calls:
@@ -100,6 +100,7 @@ class Calls:
         stream = self.streams.get(stream_id)
         if stream is None or stream.trailers is not None:
             return
+        # If the trailers have to wait behind queued data, `on_drained` removes the stream later.
         if self._sender.end(stream_id, stream, status, text[:_STATUS_CHARACTERS_MAX]):
             self._remove(stream_id, stream)
 
@@ -118,7 +119,7 @@ class Calls:
     # Called by `ServerConnection`, which handles `Http2StreamError`, `Http2ConnectionError` and `CallRejected`
 
     def on_headers(self, flags: int, stream_id: int, headers: RequestHeaders) -> None:
-        """Open a stream."""
+        """Open a stream, or answer with the HTTP error in `headers.http_status` if the request is not valid gRPC."""
         if len(self.streams) >= STREAMS_MAX:
             raise Http2StreamError(ErrorCode.REFUSED_STREAM, f"more than {STREAMS_MAX} concurrent streams")
         stream = self.streams[stream_id] = Stream(headers, self._sender.peer_settings.stream_window)
@@ -189,7 +190,7 @@ class Calls:
             self.cancel(stream_id)
 
     def on_window_update(self, stream_id: int, increment: int) -> None:
-        """Handle a stream's WINDOW_UPDATE."""
+        """Handle a stream's WINDOW_UPDATE, and call `on_drained` if the larger window empties its send queue."""
         self._check_not_idle(stream_id)
         stream = self.streams.get(stream_id)
         if stream is not None and self._sender.update_stream_window(stream_id, stream, increment):

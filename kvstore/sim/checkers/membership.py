@@ -2,7 +2,8 @@
 
 A *configuration* is a member list, numbered by its *epoch*. It is *chosen* once a quorum has accepted it, even if no
 node knows that yet. It takes effect at a later slot, `from_slot`. It binds each acceptor to one disk by recording its
-*storage id*, a random id that is created with the acceptor's log.
+*storage id*, a random id that is created with the acceptor's log. A node whose disk is replaced keeps its node id, but
+gets a new acceptor id.
 
 The simulated disk tells the checker whenever a fault corrupts or destroys a log, and numbers the logs that it creates
 (`log_generation`). The checks therefore rely neither on a node detecting the loss nor on storage ids being unique.
@@ -74,7 +75,7 @@ class AcceptorLogChecker:
 
 
 class ReconfigurationChecker:
-    """Checks the Reconfiguration invariant. Subscribe `on_event` to the trace.
+    """Checks the Reconfiguration invariant. Call `on_event` with every event of the simulation.
 
     Args:
         tracker: Counts the checks.
@@ -104,7 +105,7 @@ class ReconfigurationChecker:
             previous, chosen = self._configurations[self._checked - 1 : self._checked + 1]
             self._checked += 1
             self._check_transition(previous.configuration, chosen.configuration)
-        if type(event) is StateCheckpointed:
+        if type(event) is StateCheckpointed:  # a node has synced its database to disk
             self._durable_ends[event.acceptor] = event.end
         elif type(event) is MembershipChangeAnswered and not (
             event.outcome.refusal or isinstance(event.change, ListMembers)
@@ -112,6 +113,7 @@ class ReconfigurationChecker:
             self._check_acknowledgement(event.acceptor, event.outcome.configuration)
 
     def _is_durable(self, configuration: Configuration, acceptor_id: AcceptorId) -> bool:
+        """Return whether the acceptor has durably applied all slots before `configuration` takes effect."""
         return self._durable_ends.get(acceptor_id, 0) >= self._configurations[configuration.epoch - 1].from_slot
 
     def _check_transition(self, previous: Configuration, chosen: Configuration) -> None:

@@ -5,7 +5,8 @@ all later transactions, while corruption in the database affects only the record
 the production code that opens the log.
 
 Records are numbered by a *sequence* and linked by a hash chain. The *high-water mark* is a separate file with the
-latest sequence and the node's *incarnation*, which counts its starts. It reveals that the log has lost its end.
+latest sequence and the node's *incarnation*, which counts its starts. It reveals that the log has lost its end. The
+*truncated prefix* stands for the records discarded from the log's start, and keeps their last sequence and chain hash.
 
 Losses beyond the high-water mark are not injected, because the node cannot detect them. The mark is synced a few
 milliseconds late, so a real drive that lost both the latest synced transactions and their marks would go unnoticed.
@@ -98,7 +99,7 @@ class LogFiles:
         return 0 if self._disk.meta is None else self._meta.peer_log_sequences.get(peer, 0)
 
     def bootstrap(self, cluster: ClusterInfo) -> None:
-        """Create the log of an initial member."""
+        """Create the log of one of the cluster's initial members. Its storage id is the unique id of that log."""
         node_id, storage_id = self._node_id, cluster.storage_ids[self._node_id]
         self._disk.meta = LogMetadata(
             identity=Identity(node_id=node_id, storage_id=storage_id, incarnation=0, cluster_id=cluster.cluster_id),
@@ -193,7 +194,8 @@ class LogFiles:
         return True
 
     def roll_back_directory(self, rng: Random, *, peer_log_sequence: int) -> bool:
-        """Restore both files from a backup that ends below `peer_log_sequence`, a sequence that all peers have seen."""
+        """Restore both files from a backup that ends below `peer_log_sequence`."""
+        # All peers know that this log has reached that sequence, so they can detect the rollback.
         if not (older := [backup for backup in self._backups if backup.mark.sequence < peer_log_sequence]):
             return False
         backup = rng.choice(older)

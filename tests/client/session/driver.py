@@ -20,7 +20,7 @@ from kvproto.session_pb2 import ClientBatch, Error, Opened, ServerBatch
 from kvstore.sim.workloads.actions import expand_put_batches
 
 ENDPOINT = "a:1"
-STALL_TIMEOUT_S = 1.0
+STALL_TIMEOUT_S = 1.0  # how long the engine waits for a response before it considers the stream stalled
 CONNECTION_LOST = Failure(Code.UNAVAILABLE, "Socket closed", ENDPOINT)
 NO_LEADER = "etcdserver: no leader"
 SESSION_EXPIRED = Error(
@@ -58,7 +58,10 @@ def txn(key: str = "k", *, deadline: float = 100.0) -> PendingCall:
 
 
 class EngineDriver:
-    """Feeds stream events and time to an engine and delivers its results to the calls."""
+    """Feeds stream events and time to an engine and delivers its results to the calls.
+
+    With `single_endpoint`, the engine has no other server to fail over to.
+    """
 
     def __init__(self, *, single_endpoint: bool = False) -> None:
         self.engine = SessionEngine(
@@ -137,7 +140,7 @@ def unavailable(text: str = NO_LEADER, *, outcome_unknown: bool = False) -> Erro
 
 
 def expand_batch(batch: ClientBatch) -> ClientBatch:
-    """Return a copy of `batch` with one entry per call. The client packs puts and gets into one list per field."""
+    """Return a copy of `batch` with one entry per call. The client packs puts and gets into parallel lists."""
     expanded = ClientBatch()
     expanded.CopyFrom(batch)
     del expanded.entries[:]

@@ -94,7 +94,7 @@ class FakeStore:
         return response
 
     def _txn(self, txn: rpc.TxnRequest) -> rpc.TxnResponse:
-        """Execute a transaction. Supports only the comparisons of `compare_and_swap`."""
+        """Execute a transaction. A comparison can test only that a key has a given value or does not exist."""
         succeeded = all(
             self.values.get(compare.key) == compare.value
             if compare.target == rpc.Compare.VALUE
@@ -138,6 +138,7 @@ class StreamServer:
         open_reply: Merged into the response to a stream's first message, which opens the session. An `AbortStream`
             replaces that response, and None withholds it.
         requested_sessions: The session id requested by each stream.
+        requests_max: The limit on requests that the server announces when it opens the session.
     """
 
     store: FakeStore = field(default_factory=FakeStore)
@@ -162,7 +163,7 @@ class StreamServer:
         return [(entry.session, entry.sequence) for batch in self.batches for entry in batch.entries]
 
     def push(self, batch: ServerBatch | AbortStream) -> None:
-        """Send an unsolicited message."""
+        """Send an unsolicited message from the background event loop on which the test servers run."""
         shared_loop().call(lambda: self.unsolicited_batches.put_nowait(batch))
 
     async def stream(self, requests: AsyncIterator[bytes], context: "grpc.aio.ServicerContext") -> None:
@@ -212,5 +213,6 @@ class StreamServer:
 @contextmanager
 def stream_server(store: FakeStore | None = None, **options) -> Iterator[StreamServer]:
     server = StreamServer(store or FakeStore(), **options)
+    # `grpc_server` takes a function that looks up a method's handler, and yields the port that it listens on.
     with grpc_server({STREAM_METHOD: grpc.stream_stream_rpc_method_handler(server.stream)}.get) as server.port:
         yield server

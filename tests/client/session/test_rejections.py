@@ -3,7 +3,7 @@
 The client's `SessionEngine` sends calls in batches on one stream. It tags each write with a session id and a sequence
 number, by which servers recognize a retry. `driver` plays the server and the clock.
 A write is in doubt if an unanswered attempt may have been applied. An error is definite if it guarantees that no
-attempt was applied.
+attempt was applied. A retry is late if less than `WRITE_RETRY_MARGIN_S` remains until the write's deadline.
 """
 
 import pytest
@@ -101,7 +101,7 @@ def test_write_rejected_until_its_deadline(outcome_unknown, kind):
 
 
 def test_rejected_write_is_not_retried_near_its_deadline():
-    """A late response would turn a definite failure into an unknown outcome."""
+    """If the retry were still unanswered at the deadline, it would turn a definite failure into an unknown outcome."""
     driver = EngineDriver(single_endpoint=True)
     call = put(deadline=2)
     driver.open_and_send(call)

@@ -27,9 +27,9 @@ from kvstore.sim.checkers.state import StateChecker
 from kvstore.sim.engine.addresses import bootstrapped_cluster, machine_of
 from kvstore.sim.engine.disk import SimulatedDisk
 from kvstore.sim.engine.events import MachineId, Trace
-from kvstore.sim.engine.incarnation import NodeSettings
 from kvstore.sim.engine.machine import Machine, ProcessState
 from kvstore.sim.engine.network import LinkFault, Network
+from kvstore.sim.engine.process import NodeSettings
 from kvstore.sim.engine.scheduler import Scheduler, seeded_rng, vary_clock_rate
 from kvstore.sim.engine.startup import JoinOptions
 from kvstore.sim.engine.state_file import StateFile
@@ -375,8 +375,8 @@ class World:
             if machine.state is ProcessState.STARTING:
                 remaining.append(f"node {machine_id} is starting")
             elif member is None:
-                # A removed node can find out only if its process (`incarnation`) knows the address of a member.
-                if machine.is_up and any(peer in members for peer in machine.incarnation.peer_machines.values()):
+                # A removed node can find out only if it knows the address of a member.
+                if machine.is_up and any(peer in members for peer in machine.process.peer_machines.values()):
                     remaining.append(f"node {machine_id} has not exited")
             elif (
                 member != machine.acceptor_id

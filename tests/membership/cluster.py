@@ -28,7 +28,7 @@ from tests.sim.helpers import collect_events, wait
 
 def configuration_of(machine: Machine) -> Configuration:
     """Return the newest member list that the running node has stored."""
-    return machine.incarnation.log.cluster_info.configuration  # `incarnation` is the current run of the process
+    return machine.process.log.cluster_info.configuration
 
 
 @contextmanager

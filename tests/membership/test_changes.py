@@ -183,7 +183,7 @@ def test_recovered_proposal_of_a_deposed_leader_does_not_undo_a_change() -> None
     cluster.put()
     cluster.run_for(1.0)
     for node in map(cluster.machines.get, cluster.up_nodes):
-        log = node.incarnation.log  # `incarnation` is the current run of the node's process
+        log = node.process.log
         values = [entry.value for entry in log.read_decided(Slot(0), Slot(20), bytes_max=1 << 20)]
         assert [value.addresses[4] for value in values if isinstance(value, Configuration)] == [
             "kept:2380",

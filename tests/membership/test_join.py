@@ -6,8 +6,7 @@ one. The member list's *epoch* increases with each change.
 `cluster.admit` runs the join protocol for a node without starting it. With `auto_join`, the node replaces the member
 that has its node id if there is one, and is otherwise added.
 
-The simulated cluster is indexed by machine id, which equals the node id unless a test passes `machine_id`. A machine's
-`incarnation` is its running process.
+The simulated cluster is indexed by machine id, which equals the node id unless a test passes `machine_id`.
 """
 
 from dataclasses import replace
@@ -51,7 +50,7 @@ def test_data_and_settings_outlive_the_initial_member(read_lease_ms: int) -> Non
     wait_until_caught_up(cluster)
     assert node.store.state_hash == cluster[2].store.state_hash
     assert configuration_of(node).read_lease_ms == read_lease_ms
-    assert node.incarnation.log.cluster_info.reconfig_delay_slots == cluster.config.reconfig_delay_slots
+    assert node.process.log.cluster_info.reconfig_delay_slots == cluster.config.reconfig_delay_slots
 
 
 def test_promotion_does_not_stall_writes_for_a_read_lease() -> None:
@@ -115,7 +114,7 @@ def test_waiting_joiner_skips_members_that_never_started() -> None:
     cluster = Cluster(2)
     busy = replace(cluster.change(AddMember("unstarted:2380")), refusal=Refusal(RefusalReason.IN_PROGRESS, "busy"))
     joiner = Joiner(cluster.empty_node(4).disk.open(), address="node4:2380", seeds=["node1:2380"])
-    assert not joiner.on_reply(make_join_reply(cluster[1].incarnation.log.cluster_info, busy))
+    assert not joiner.on_reply(make_join_reply(cluster[1].process.log.cluster_info, busy))
     assert {joiner.next_address() for _ in range(3)} == {"node1:2380", "node2:2380"}
 
 
@@ -167,9 +166,9 @@ def test_reset_does_not_bring_back_a_removed_node() -> None:
 
 def test_directory_of_another_cluster_is_refused() -> None:
     cluster = Cluster()
-    other = replace(cluster[1].incarnation.log.cluster_info, cluster_id=b"cluster2")
+    other = replace(cluster[1].process.log.cluster_info, cluster_id=b"cluster2")
     # For an empty request or one that it refuses, `parse_join_request` returns the reply to send.
-    log, foreign_reply = cluster[3].incarnation.log, parse_join_request(pb.JoinRequest(), other)
+    log, foreign_reply = cluster[3].process.log, parse_join_request(pb.JoinRequest(), other)
     foreign_reply.configuration.epoch += 1
     store_reported_membership(log, foreign_reply)
     assert log.cluster_info.configuration.epoch < foreign_reply.configuration.epoch

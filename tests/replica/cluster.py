@@ -6,7 +6,7 @@ and never run, so nothing happens unless the test asks for it.
 An *iteration* is one pass of a node's main loop, and its *steps* are the I/O that the replica asks for. A *session*
 numbers a client's writes so that retries are applied once. A write is *sessionless* if its client has no session; the
 node then numbers it in a session of its own (`NodeSession`). A node is *quarantined* once it has found its state
-corrupt. An *incarnation* is one run of a node's process.
+corrupt.
 """
 
 import sqlite3
@@ -45,9 +45,9 @@ from kvstore.sim.checkers.state import StateChecker
 from kvstore.sim.engine.addresses import bootstrapped_cluster
 from kvstore.sim.engine.disk import SimulatedDisk
 from kvstore.sim.engine.events import Trace
-from kvstore.sim.engine.incarnation import NodeSettings
 from kvstore.sim.engine.machine import Machine
 from kvstore.sim.engine.network import Network
+from kvstore.sim.engine.process import NodeSettings
 from kvstore.sim.engine.scheduler import Clock, Scheduler
 from kvstore.sim.engine.state_file import StateFile
 from kvstore.sim.workloads.actions import expand_put_batches
@@ -59,6 +59,7 @@ RETRY_S = 0.3
 
 
 def replica_config(**settings: float) -> ReplicaConfig:
+    """Return the settings of node 1 at its first start, which is incarnation 1."""
     return ReplicaConfig(acceptor_id=AcceptorId(1), incarnation=1, **settings)  # type: ignore[arg-type]
 
 
@@ -140,7 +141,7 @@ class Member(Machine):
         self.iterations.append([])
         while not stalled and self._disk_events.step():
             pass
-        self.incarnation.run_iteration(blocks_on_log_writes=not stalled)
+        self.process.run_iteration(blocks_on_log_writes=not stalled)
         while not stalled and self._disk_events.step():
             pass
         return self.iterations[-1] or self.iterations.pop()  # an iteration without steps is not kept
@@ -190,7 +191,7 @@ class Member(Machine):
 
     @property
     def log(self) -> MemoryAcceptorLog:
-        return self.incarnation.log
+        return self.process.log
 
     @property
     def connection(self) -> sqlite3.Connection:

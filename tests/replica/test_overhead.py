@@ -6,11 +6,11 @@ An *iteration* is one pass of a node's main loop. The puts use a *session*, whic
 import sys
 from types import FrameType
 
-from kvstore.sim.engine import incarnation, state_file
+from kvstore.sim.engine import process, state_file
 from tests.replica.cluster import Cluster, session_put
 
 PUTS = 20
-SIMULATED_MAIN_LOOP_MODULE = incarnation.__name__
+SIMULATED_MAIN_LOOP_MODULE = process.__name__
 
 
 class CallCounter:

@@ -1,7 +1,7 @@
 """A simulated machine: its disk, its clock and the node that runs on it, across restarts and replacements.
 
-An *incarnation* is one run of the node's process, from start to crash. It runs a loop, and each *iteration* handles
-the inputs queued in its inbox. Except in `ProcessState` and `Machine.state`, *state* means the key-value database.
+The node's process runs a loop, and each *iteration* handles the inputs queued in its inbox.
+Except in `ProcessState` and `Machine.state`, *state* means the key-value database.
 `applied_end` and `decided_end` are the first slots that are not yet applied and not yet decided.
 """
 
@@ -41,9 +41,9 @@ from kvstore.sim.engine.events import (
     SnapshotInstalled,
     Trace,
 )
-from kvstore.sim.engine.incarnation import Incarnation, NodeSettings, ReceivedMessage
 from kvstore.sim.engine.instrumented import InstrumentedStore
 from kvstore.sim.engine.network import Network, Packet
+from kvstore.sim.engine.process import NodeSettings, ReceivedMessage, SimulatedProcess
 from kvstore.sim.engine.scheduler import Clock, Scheduler
 from kvstore.sim.engine.startup import (
     RPC_TIMEOUT_IN_ELECTION_TIMEOUTS,
@@ -117,7 +117,7 @@ class Machine:
         self._watch_rng = watch_rng
         self._fetch_snapshot = fetch_snapshot
         self._power_lost = False
-        self._incarnation: Incarnation | None = None
+        self._process: SimulatedProcess | None = None  # None while the node is down or still starting
 
     # Lifecycle
 
@@ -216,7 +216,7 @@ class Machine:
         return True
 
     def _run(self, log: MemoryAcceptorLog) -> None:
-        self._incarnation = incarnation = Incarnation(
+        self._process = process = SimulatedProcess(
             self.id,
             settings=self._settings,
             log=log,
@@ -235,7 +235,7 @@ class Machine:
             fetch_snapshot=lambda source: self._fetch_snapshot(self.id, source),
             intercept=self.intercept,
         )
-        recovered = incarnation.recovered
+        recovered = process.recovered
         self._state_checker.check_log_start(self.id, recovered.first_slot, applied_end=recovered.decided_end)
         self.disk.on_acceptor_started(log.acceptor_id)
         self._consensus.on_start(log.acceptor_id, promised=recovered.promised, decided_end=recovered.decided_end)
@@ -244,13 +244,13 @@ class Machine:
                 self._scheduler.now,
                 self.id,
                 log.acceptor_id,
-                log.identity.incarnation,
+                log.identity.incarnation,  # the number of times the node has started
                 recovered.promised,
                 recovered.decided_end,
             )
         )
         self._network.reconnect()
-        incarnation.wake()
+        process.wake()
 
     def kill(self, reason: str, *, power_lost: bool = False) -> None:
         """Crash the process unless it is down. With `power_lost`, unsynced data may be lost too."""
@@ -265,22 +265,22 @@ class Machine:
         self._trace.emit(ProcessExited(self._scheduler.now, self.id, reason))
 
     def _stop(self, *, power_lost: bool) -> None:
-        incarnation, self._incarnation, self._startup = self._incarnation, None, None
-        lock_calls = [] if incarnation is None else incarnation.locks.calls
-        if incarnation is not None:
-            incarnation.end()
+        process, self._process, self._startup = self._process, None, None
+        lock_calls = [] if process is None else process.locks.calls
+        if process is not None:
+            process.end()
         self.disk.crash(power_lost=power_lost)
         if power_lost:
             self._state_file.lose_power()
         else:
             self._state_file.crash()
         self._power_lost = power_lost
-        if incarnation is None:
+        if process is None:
             return
         # Peers notice the closed connections soon, unless a power loss kept them from being closed.
         self._network.process_ended(self.id, detected_after_s=None if power_lost else self._rng.uniform(0.0, 0.01))
         if not power_lost:  # After a power loss, clients see no connection reset.
-            incarnation.handler.process_ended()
+            process.handler.process_ended()
             for call in lock_calls:
                 call.respond(Unknown("the node's process ended"))
 
@@ -290,29 +290,29 @@ class Machine:
 
     def cancel_tasks(self) -> None:
         """Cancel background tasks at the end of a run."""
-        if self._incarnation is not None:
-            self._incarnation.locks.end()
+        if self._process is not None:
+            self._process.locks.end()
 
     def crash_at_failpoint(self, point: str, hits: int, *, then: Callable[[], None]) -> None:
         """Crash when the failpoint `point` has been reached `hits` times, and then call `then`."""
-        self.incarnation.failpoint.arm(point, hits, then)
+        self.process.failpoint.arm(point, hits, then)
 
     def disarm_failpoint(self) -> None:
         """Cancel `crash_at_failpoint`."""
-        if self._incarnation is not None:
-            self._incarnation.failpoint.disarm()
+        if self._process is not None:
+            self._process.failpoint.disarm()
 
     def pause(self) -> None:
         """Suspend the process, like SIGSTOP. Time passes and its inbox fills."""
-        if self._incarnation is not None and not self._incarnation.is_paused:
-            self._incarnation.is_paused = True
+        if self._process is not None and not self._process.is_paused:
+            self._process.is_paused = True
             self._trace.emit(ProcessPaused(self._scheduler.now, self.id))
 
     def resume(self) -> None:
         """Continue the process, like SIGCONT."""
-        if self._incarnation is not None and self._incarnation.is_paused:
+        if self._process is not None and self._process.is_paused:
             self._trace.emit(ProcessResumed(self._scheduler.now, self.id))
-            self._incarnation.resume()
+            self._process.resume()
 
     def set_clock_rate(self, rate: float) -> None:
         """Make the node's clock count `rate` seconds per true second."""
@@ -325,22 +325,22 @@ class Machine:
         self._clock_changed()
 
     def _clock_changed(self) -> None:
-        if self._incarnation is not None:
-            self._incarnation.wake()
+        if self._process is not None:
+            self._process.wake()
 
     # Inspection
 
     @property
     def state(self) -> ProcessState:
         """Whether the process is starting, running, paused or down."""
-        if self._incarnation is None:
+        if self._process is None:
             return ProcessState.DOWN if self._startup is None else ProcessState.STARTING
-        return ProcessState.PAUSED if self._incarnation.is_paused else ProcessState.RUNNING
+        return ProcessState.PAUSED if self._process.is_paused else ProcessState.RUNNING
 
     @property
     def is_up(self) -> bool:
         """Whether the process is running or paused."""
-        return self._incarnation is not None
+        return self._process is not None
 
     @property
     def acceptor_id(self) -> AcceptorId | None:
@@ -349,24 +349,24 @@ class Machine:
 
     @property
     def replica(self) -> Replica:
-        """The current incarnation's replica."""
-        return self.incarnation.replica
+        """The current process's replica."""
+        return self.process.replica
 
     @property
     def paxos(self) -> Paxos:
-        """The current incarnation's Paxos instance."""
-        return self.incarnation.paxos
+        """The current process's Paxos instance."""
+        return self.process.paxos
 
     @property
     def store(self) -> InstrumentedStore:
-        """The current incarnation's state machine."""
-        return self.incarnation.store
+        """The current process's state machine."""
+        return self.process.store
 
     @property
-    def incarnation(self) -> Incarnation:
-        """The current incarnation."""
-        assert self._incarnation is not None, f"node {self.id} is down"
-        return self._incarnation
+    def process(self) -> SimulatedProcess:
+        """The node's process, which must be running or paused."""
+        assert self._process is not None, f"node {self.id} is down"
+        return self._process
 
     def status(self) -> Status:
         """Return the node's Paxos role, ballot and progress."""
@@ -375,25 +375,25 @@ class Machine:
     @property
     def pending_requests(self) -> int:
         """The number of requests that the replica has accepted and not completed."""
-        return 0 if self._incarnation is None else self._incarnation.handler.pending_requests
+        return 0 if self._process is None else self._process.handler.pending_requests
 
     # Inputs
 
     def deliver(self, packet: Packet) -> bool:
         """Put a packet in the inbox. Return False if the inbox is full."""
-        incarnation = self.incarnation
-        if incarnation.inbox_size >= _INBOX_MAX:
+        process = self.process
+        if process.inbox_size >= _INBOX_MAX:
             return False
-        sender = incarnation.peer_acceptors[packet.sender]
-        incarnation.post(ReceivedMessage(packet.message_id, sender, packet.message))
+        sender = process.peer_acceptors[packet.sender]
+        process.post(ReceivedMessage(packet.message_id, sender, packet.message))
         return True
 
     def shake_hands(self, other: "Machine") -> bool:
         """Let two nodes dial each other, and return whether both were accepted."""
         accepted = [self.dial(other), other.dial(self)]
         if all(accepted):
-            self.incarnation.peer_acceptors[other.id] = other.incarnation.log.acceptor_id
-            other.incarnation.peer_acceptors[self.id] = self.incarnation.log.acceptor_id
+            self.process.peer_acceptors[other.id] = other.process.log.acceptor_id
+            other.process.peer_acceptors[self.id] = self.process.log.acceptor_id
         return all(accepted)
 
     def dial(self, listener: "Machine") -> bool:
@@ -407,14 +407,14 @@ class Machine:
         if not (self.is_up and listener.is_up):
             return False
         member = next(
-            (member for member, machine_id in self.incarnation.peer_machines.items() if machine_id == listener.id), None
+            (member for member, machine_id in self.process.peer_machines.items() if machine_id == listener.id), None
         )
         if member is None:
             return False
-        rejection = listener.incarnation.accept_handshake(self.incarnation.handshaker.create(member))
+        rejection = listener.process.accept_handshake(self.process.handshaker.create(member))
         if rejection is None:
             return True
-        self.incarnation.learn_configuration(rejection.configuration)
+        self.process.learn_configuration(rejection.configuration)
         # The peer has seen a longer log or a later start of this node, so our disk was restored from an old copy.
         if rejection.log_sequence_seen or rejection.incarnation_seen:
             self.kill(f"handshake rejected by node {listener.id}")
@@ -427,10 +427,10 @@ class Machine:
         if self.state is not ProcessState.RUNNING:
             respond(None)
         elif isinstance(request, Handshake):
-            is_available = self.incarnation.accept_handshake(request) is None and not self.store.is_slot_partly_applied
+            is_available = self.process.accept_handshake(request) is None and not self.store.is_slot_partly_applied
             respond(self.take_snapshot() if is_available else None)
         else:
-            cluster = self.incarnation.handshaker.cluster
+            cluster = self.process.handshaker.cluster
             parsed = parse_join_request(request, cluster)
             if isinstance(parsed, pb.JoinReply):  # The request is invalid, or only asks for the member list.
                 respond(parsed)
@@ -441,14 +441,14 @@ class Machine:
         """Notify the replica that `peer` is connected."""
         if self.is_up:
             self._trace.emit(LinkUp(self._scheduler.now, self.id, peer))
-            acceptor = self.incarnation.peer_acceptors[peer]
+            acceptor = self.process.peer_acceptors[peer]
             self.run_on_replica(lambda replica, _now: replica.link_up(acceptor))
 
     def link_lost(self, peer: MachineId) -> None:
         """Notify the replica that `peer` is disconnected."""
         if self.is_up:
             self._trace.emit(LinkLost(self._scheduler.now, self.id, peer))
-            acceptor = self.incarnation.peer_acceptors[peer]
+            acceptor = self.process.peer_acceptors[peer]
             self.run_on_replica(lambda replica, now: replica.link_lost(acceptor, now))
 
     def take_snapshot(self) -> bytes:
@@ -458,9 +458,9 @@ class Machine:
 
     def receive_snapshot(self, source: MachineId, content: bytes) -> None:
         """Queue a snapshot from `source` for installation."""
-        incarnation = self._incarnation
-        if incarnation is not None:
-            incarnation.post(lambda now: incarnation.install_snapshot(source, content, now))
+        process = self._process
+        if process is not None:
+            process.post(lambda now: process.install_snapshot(source, content, now))
 
     def transfer_leadership(self) -> None:
         """Start a leadership transfer if this node is the leader."""
@@ -468,8 +468,8 @@ class Machine:
 
     def change_membership(self, change: Change, respond: Callable[[ChangeOutcome | None], None]) -> None:
         """Request a change through this node, which must be up. `respond` gets None if the outcome is unknown."""
-        incarnation = self.incarnation
-        handler, acceptor_id = incarnation.handler, incarnation.log.acceptor_id
+        process = self.process
+        handler, acceptor_id = process.handler, process.log.acceptor_id
 
         def answer(outcome: ChangeOutcome | None) -> None:
             if outcome is not None:
@@ -479,39 +479,37 @@ class Machine:
         self._trace.emit(MembershipChangeRequested(self._scheduler.now, self.id, change))
         request_id = handler.request_change(change, answer)
         self._scheduler.after(self._rpc_timeout_s, partial(handler.cancel_change, request_id))
-        incarnation.wake()
+        process.wake()
 
     def run_on_replica(self, action: Callable[[Replica, float], object]) -> None:
         """Call `action(replica, now)` in the next iteration."""
-        incarnation = self._incarnation
-        if incarnation is not None:
-            incarnation.post(partial(action, incarnation.replica))
+        process = self._process
+        if process is not None:
+            process.post(partial(action, process.replica))
 
     def call(self, call: Call) -> None:
         """Receive a client request."""
-        incarnation = self._incarnation
-        if incarnation is None:
+        process = self._process
+        if process is None:
             call.respond(Failed("connection refused"))
             return
-        handler, locks, request = incarnation.handler, incarnation.locks, call.request
+        handler, locks, request = process.handler, process.locks, call.request
         if isinstance(request, LockRequest | UnlockRequest):
-            incarnation.post(lambda _now: locks.start(call, request))
+            process.post(lambda _now: locks.start(call, request))
             return
         handler.register(call)  # so that the call fails if the process crashes before handling it
-        incarnation.post(lambda _now: handler.handle(call))
+        process.post(lambda _now: handler.handle(call))
 
     def call_watch_server(self, action: Callable[[WatchServer], None]) -> None:
         """Run a watch stream operation between iterations. A paused process drops it."""
-        if self._incarnation is not None and not self._incarnation.is_paused:
-            server = self._incarnation.watch_server
+        if self._process is not None and not self._process.is_paused:
+            server = self._process.watch_server
             action(server)
             server.drain()  # delivers the pending watch events
 
     def cancel(self, call: Call) -> None:
         """Receive a client's cancellation of a call."""
-        incarnation = self._incarnation
-        if incarnation is not None:
-            handler = (
-                incarnation.locks if isinstance(call.request, LockRequest | UnlockRequest) else incarnation.handler
-            )
-            incarnation.post(lambda _now: handler.cancel(call))
+        process = self._process
+        if process is not None:
+            handler = process.locks if isinstance(call.request, LockRequest | UnlockRequest) else process.handler
+            process.post(lambda _now: handler.cancel(call))

@@ -96,7 +96,7 @@ class ReceivedMessage(NamedTuple):
     message: AnyMessage
 
 
-class Incarnation:
+class SimulatedProcess:
     """A node's process from start to crash. It recovers from disk on construction and is idle until `wake`.
 
     Args:

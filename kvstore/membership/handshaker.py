@@ -33,7 +33,7 @@ class LogHandshaker:
         return self._log.cluster_info
 
     def create(self, to: AcceptorId, channel: Channel = Channel.CONSENSUS) -> Handshake:
-        """Return this node's handshake for the peer `to`."""
+        """Return this node's handshake for the peer `to`. `channel` says what the connection will carry."""
         return Handshake(
             cluster_id=self.cluster.cluster_id,
             acceptor_id=self._log.acceptor_id,

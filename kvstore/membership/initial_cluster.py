@@ -11,8 +11,9 @@ Likewise, A held T at a time u after B's last change. Since B ended with T, its 
 Since A ended with S, its last change came after u, so u < t, which is a contradiction. A node announces the cluster id
 only after persisting it, so a crash before that is harmless.
 
-A node that reaches an already bootstrapped peer adopts its set if the set contains the node's own storage id. A
-different id means that its data directory was replaced, so it may have lost promises and must not vote.
+A node that reaches an already bootstrapped peer adopts that peer's set if it contains the node's own storage id.
+If it lists another id for the node, the node's data directory was replaced, so it may have lost promises and must not
+vote.
 """
 
 import asyncio
@@ -282,6 +283,7 @@ async def bootstrap_cluster(
 
     async def poll(node_id: NodeId) -> None:
         address = bootstrap.peers[node_id]
+        # With TLS, refuse a peer whose certificate does not identify it as the expected node.
         to_peer = connector.with_certificate_check(
             lambda certificate: certificate.node_mismatch_reason(node_id, [address])
         )
@@ -295,8 +297,8 @@ async def bootstrap_cluster(
             if bootstrap.outcome is not None:
                 return
             await asyncio.sleep(_POLL_INTERVAL_S * (0.5 + rng.random()))
-            # No peer can confirm while another is unreachable, so name the unconfirmed ones only if none is
-            # unreachable.
+            # One unreachable peer keeps all the others from confirming. Therefore report the unreachable peers if
+            # there are any, and otherwise those that have not confirmed.
             if missing := {peer: bootstrap.peers[peer] for peer in unreachable or bootstrap.waiting_for}:
                 report(f"waiting for initial members {format_peers(missing)}")
 

@@ -22,7 +22,7 @@ _SAMPLE_WINDOW: Final = 3  # the estimate is updated with the shortest of this m
 class _TimedPreVote:
     pre_vote_id: int
     sent_at: float
-    responders: dict[AcceptorId, None]
+    responders: dict[AcceptorId, None]  # used as an ordered set
 
 
 class AdaptiveTimeouts:
@@ -30,7 +30,7 @@ class AdaptiveTimeouts:
 
     def __init__(self, config: PaxosConfig) -> None:
         self._config = config
-        self._rto_max_s = _GROWTH_MAX * config.election_timeout_s / 2
+        self._rto_max_s = _GROWTH_MAX * config.election_timeout_s / 2  # an election is allowed two round trips
         self._samples: deque[float] = deque(maxlen=_SAMPLE_WINDOW)
         self._smoothed_s: float | None = None
         self._variation_s = 0.0

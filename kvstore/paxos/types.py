@@ -11,10 +11,10 @@ NodeId = NewType("NodeId", int)
 """A node's `--id`, starting at 1, which etcd's API calls the member ID. It stays the same when the node is replaced."""
 
 AcceptorId = NewType("AcceptorId", int)
-"""The identity under which one log takes part in Paxos: a node id, plus a generation in the high bits.
+"""The identity under which a node takes part in Paxos: a node id, plus a generation in the high bits.
 
-The generation counts the earlier logs that had this node id, so an acceptor id is never reused. Only `ZERO_BALLOT`
-uses 0.
+The generation increases whenever that node id joins again with an empty disk, so an acceptor id is never reused.
+The acceptor id 0 appears only in `ZERO_BALLOT`.
 """
 
 Slot = NewType("Slot", int)

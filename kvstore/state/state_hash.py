@@ -100,7 +100,7 @@ class StateHash:
         self.add_event("leases attached", struct.pack(f"<{len(leases)}q", *leases))
 
     def add_cached_responses(self, session: int, sequence: int, count: int) -> None:
-        """Record that the responses to a client's `count` requests from `sequence` on were cached for retries."""
+        """Record that `count` responses were cached for a client's retries, starting at request number `sequence`."""
         self._parts.append(_RESPONSES.pack(_RESPONSES_TAG, session, sequence, count))
 
     def add_event(self, kind: str, *fields: int | bytes | str) -> None:
@@ -121,7 +121,8 @@ class StateHash:
             read_rows: Returns the rows with the given ids, in pages.
 
         Yields:
-            The cost of each page, so that the caller can pause. Hashing four small rows counts as 1.
+            The units of work spent on each page, so that the caller can pause a long computation. Every four rows cost
+            one unit, and so do every `BYTES_PER_WORK_UNIT` bytes.
         """
         effects = b"".join(self._parts)
         self._parts.clear()

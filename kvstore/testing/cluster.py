@@ -140,7 +140,7 @@ class InProcessCluster:
         self.node_ids = tuple(NodeId(node_id) for node_id in range(1, nodes + 1))
         self._heartbeat_ms = heartbeat_ms
         self._election_timeout_ms = election_timeout_ms
-        self._base_port: int | None = None
+        self._base_port: int | None = None  # the first of the nodes' ports; None until a new cluster has started
         self._members: dict[NodeId, _Member] = {}
         self._failures: list[tuple[NodeId, BaseException]] = []
         self._exit_tasks: set[asyncio.Future[None]] = set()  # these shut down nodes that failed or were removed
@@ -419,7 +419,7 @@ class InProcessCluster:
                     start.cancel()
                 await asyncio.gather(*starts, return_exceptions=True)
                 await self._crash_all()
-                if not isinstance(error, ConfigError) or not attempts_left:
+                if not isinstance(error, ConfigError) or not attempts_left:  # a port in use raises ConfigError
                     raise
                 for member in self._members.values():  # the old peer addresses are stored on disk
                     shutil.rmtree(member.config.data_dir, ignore_errors=True)

@@ -25,6 +25,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.needs("etcd")]
 
 @pytest.fixture(scope="module")
 def source() -> Iterator[Client]:
+    # `pipelined=False` turns off the batching of calls on one stream, which etcd does not support.
     with etcd() as server, Client(server.endpoint, timeout=WAIT_S, pipelined=False) as client:
         client.leases.grant(900, lease_id=7)
         client.leases.grant(800, lease_id=8)  # has no keys
@@ -48,7 +49,7 @@ def fields(pairs) -> list[tuple]:
 def test_restored_node_continues_where_etcd_stopped(source: Client, tmp_path: Path) -> None:
     backup, expected = tmp_path / "etcd.db", source.get_prefix("")
     summary = json.loads(kv_admin("import-etcd", source.endpoints[0], backup, "-o", "json"))
-    assert summary.pop("not_imported")
+    assert summary.pop("not_imported")  # names the kinds of data that an import never copies
     assert summary == {"revision": expected.revision, "keys": expected.count, "leases": 2, "source_changed": False}
     assert backup.stat().st_mode & 0o777 == 0o600
     with unstarted_nodes(tmp_path, count=1) as nodes, Client(nodes[1].client_address, timeout=WAIT_S) as client:

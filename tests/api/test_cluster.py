@@ -15,7 +15,9 @@ from kvstore.paxos.membership import ChangeOutcome, Refusal, RefusalReason
 from tests.api.fake_replica import FakeReplica, header, members
 from tests.api.helpers import api_error
 
+# The log command with which a node announces its name and URLs.
 PUBLISH = PublishMember(node_id=1, name="one", client_urls=["http://c:1"], peer_urls=["http://p:1"])
+# This extension of etcd's API also asks for each member's role, reachability and lag.
 DETAILED = rpc.MemberListRequest(with_details=True)
 
 

@@ -99,7 +99,7 @@ def test_calls_and_watches_abandon_a_connection_that_drops_all_packets(monkeypat
             client.watch("a") as watch,
         ):
             await client.put("b", "1")
-            proxy.connections[-1].stall_downstream()
+            proxy.connections[-1].stall_downstream()  # nothing from the server reaches the client any more
             proxy.new_connections_to_black_hole = 1  # the first new connection gets no answer either
             await asyncio.gather(client.put("a", "1"), client.members(), client.put("c", "1", ttl=60))
             assert (await watch.next(timeout=WAIT_S)).value == b"1"
@@ -185,6 +185,7 @@ def test_etcd_stream_limit_and_ping_policy(monkeypatch):
             assert len(connections) >= 3
             assert not any(connection.failure for connection in connections)
 
+    # Probe a silent server as often as possible, and give it ample time to answer.
     monkeypatch.setattr(_grpc, "PROBE_AFTER_S", 0)
     monkeypatch.setattr(_grpc, "PROBE_TIMEOUT_S", WAIT_S)
     with etcd("--max-concurrent-streams=4", "--experimental-watch-progress-notify-interval=1h") as process:

@@ -12,6 +12,7 @@ from tests.waiting import WAIT_S, block_until, until
 
 @pytest.mark.kv_cluster(nodes=1)
 def test_confirms_freshness_without_reading_the_prefix(kv_client, monkeypatch):
+    # Keep the mirror from giving up on a slow watch and reading the prefix again.
     monkeypatch.setattr("kvclient.mirror._WATCH_STALL_TIMEOUT_S", WAIT_S)
     with kv_client.mirror("c/", check_interval=0.01) as mirror:
         ranges, original = [], _calls.rpc.RangeRequest
@@ -61,6 +62,7 @@ async def test_lists_again_after_compaction(endpoint, monkeypatch):
 
 @pytest.mark.parametrize(("change", "expected"), [(Put("k", "2"), {"k": b"2"}), (Delete("k"), {})])
 async def test_silent_watch_is_not_mistaken_for_freshness(endpoint, monkeypatch, change, expected):
+    # Make the mirror give up quickly on a watch that is behind and delivers nothing.
     monkeypatch.setattr("kvclient.mirror._WATCH_STALL_TIMEOUT_S", 0.01)
     monkeypatch.setattr(AsyncWatch, "next", lambda _, timeout: asyncio.sleep(timeout))  # never returns an event
     async with AsyncClient(endpoint) as client:

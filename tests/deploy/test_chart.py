@@ -1,6 +1,7 @@
 """Follows the guide "Deploy on Kubernetes" with real Helm, a real apiserver and the real StatefulSet controller.
 
-The namespace enforces the restricted Pod Security Standard. `kubelet.py` runs the pods.
+The namespace enforces the restricted Pod Security Standard. `kubelet.py` runs the pods, each on a `host`
+that stands in for its container.
 """
 
 import base64
@@ -43,8 +44,9 @@ class Release:
         """Install or upgrade. The client keeps the certificates of the first installation."""
         settings = (f"--set={value}" for value in values)
         self.plane.run("helm", "upgrade", "--install", "kv", CHART, "--reuse-values", IMAGE, *settings)
+        # Write the Secrets to the directories that the pods mount.
         self.kubelet.sync_secret("kv-node")
-        root = self.kubelet.sync_secret("kv-client-root")
+        root = self.kubelet.sync_secret("kv-client-root")  # the directory with the root user's certificate
         if self._tls is None:
             self._tls = ssl.create_default_context(cafile=root / "ca.crt")
             self._tls.verify_flags |= ssl.VERIFY_X509_STRICT  # the default from Python 3.13
@@ -166,8 +168,10 @@ def test_install_restart_scale_lose_volumes_and_back_up(release: Release) -> Non
     release.kubelet.unschedulable = {"kv-4"}
     release.helm_upgrade("replicas=3")
     release.wait_rollout(replicas=3)
+    # Scaling up and down restarted none of the first three pods.
     assert all(release.pods[name].host is host for name, host in first_hosts.items())
 
+    # Changing any server flag causes a rolling restart.
     release.helm_upgrade("extraArgs={--log-retention-slots=100}")
     release.wait_rollout(replicas=3, ready_min=2)
     assert all(host.process.returncode == 0 for host in first_hosts.values())

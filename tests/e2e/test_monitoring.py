@@ -109,6 +109,7 @@ def run_prometheus(directory, cluster):
     config = yaml.safe_load((MONITORING / "prometheus.yml").read_text())
     config["global"] = {"scrape_interval": "1s", "evaluation_interval": "1s"}
     (job,) = config["scrape_configs"]
+    # Add the settings from the guide's YAML code block.
     job |= yaml.safe_load(dict(Page(ROOT / "docs/guides/monitoring.md").blocks)["yaml"])
     job["static_configs"] = [{"targets": cluster.endpoints}]
     (directory / "prometheus.yml").write_text(yaml.safe_dump(config))

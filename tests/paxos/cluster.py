@@ -1,7 +1,7 @@
 """A scripted cluster of `Paxos` instances: the test decides when each message arrives and each write becomes durable.
 
-There are no replicas or databases, so a test can propose any bytes and any change of voters. The simulator's consensus
-checker observes every instance, and a violated safety invariant fails the test.
+Nothing interprets the decided values, so a test can propose any bytes and any change of voters. The simulator's
+consensus checker observes every instance, and a violated safety invariant fails the test.
 """
 
 from collections import deque
@@ -46,10 +46,10 @@ class Node:
     log: MemoryAcceptorLog = field(init=False)
     pending_writes: deque[LogWrite] = field(default_factory=deque)
     instance: Paxos | None = None
-    applied_end: Slot = Slot(0)
-    reads_ready: dict[ReadId, Slot] = field(default_factory=dict)
+    applied_end: Slot = Slot(0)  # the first slot that is not applied
+    reads_ready: dict[ReadId, Slot] = field(default_factory=dict)  # the read index of each confirmed read
     reads_failed: list[ReadId] = field(default_factory=list)
-    log_reads: list[LogRead] = field(default_factory=list)
+    log_reads: list[LogRead] = field(default_factory=list)  # reads of decided slots for lagging peers
 
     @property
     def paxos(self) -> Paxos:
@@ -297,7 +297,10 @@ class Cluster:
             self.perform_effects(node_id)
 
     def run_until_idle(self, *, steps_max: int = 100_000, working_disks: Collection[int] | None = None) -> None:
-        """Deliver messages and complete writes until the cluster is idle, without advancing the clock."""
+        """Deliver messages and complete writes until the cluster is idle, without advancing the clock.
+
+        If `working_disks` is given, only the writes of those nodes complete.
+        """
         for _ in range(steps_max):
             if self.network:
                 self.deliver(0)

@@ -53,7 +53,7 @@ def _assert_every_node_serves(world: World, *, within_s: float) -> None:
 
 
 def test_follower_serves_after_only_the_leaders_consensus_stream_is_reset() -> None:
-    """Regression: losing the inbound stream marked the leader unusable until the outbound one reconnected."""
+    """Regression: losing the inbound stream made the follower avoid the leader until its outbound one reconnected."""
     world = start_world()
     leader = wait_for_election(world)
     follower = any_follower(world)
@@ -72,6 +72,7 @@ def test_every_node_serves_after_any_subset_of_a_pairs_connections_fails(fault: 
         follower = any_follower(world)
         for index in subset:
             connection = network.connections(leader, follower)[index]
+            # Stalling a connection that was just reset stalls the handshake with which it reconnects.
             if fault in ("reset", "stalled handshake"):
                 network.reset([connection], detected_after_s=0.0)
             if fault in ("black hole", "stalled handshake"):
@@ -83,7 +84,7 @@ def test_every_node_serves_after_any_subset_of_a_pairs_connections_fails(fault: 
         _assert_every_node_serves(world, within_s=2.0)
         world.run_for(1.0)
         assert network.is_connected(leader, follower)
-    world.check_histories()
+    world.check_histories()  # the end-of-run checks, including linearizability
 
 
 def _wait_until_a_node_leads(world: World, *, within_s: float) -> int:
@@ -141,13 +142,14 @@ def test_slots_missing_from_log_reach_peers_as_snapshot() -> None:
     world.machines[old].store.commit_to_sqlite()  # so that the applied slots survive the crash
     world.crash(old)
     other, lagging = (n for n in world.machine_ids if n != old)
+    # `applied_end` is the first slot that a node has not applied.
     end = Slot(world.state_checker.applied_end(old))
     assert max(world.state_checker.applied_end(n) for n in (other, lagging)) < end
     world.partition((old, other), (lagging,))
     world.restart(old)
     world.run_for(world.config.recovery_timeout_s)  # long enough for the majority to recover
     world.heal()
-    assert world.machines[old].disk.first_slot == end
+    assert world.machines[old].disk.first_slot == end  # its log now starts after the missing slots
     wait_until_caught_up(world)
     assert [read(world, node_id, b"k") for node_id in world.machine_ids] == [b"9"] * 3
 
@@ -162,6 +164,7 @@ def test_restart_truncates_log_after_crash_during_snapshot_install() -> None:
     assert world.machines[leader].disk.first_slot > world.state_checker.applied_end(lagging)
     world.heal()
     machine = world.machines[lagging]
+    # Crash after the snapshot is installed, just before the log is truncated.
     machine.crash_at_failpoint("truncate.before", hits=1, then=lambda: None)
     wait(world, lambda: not machine.is_up)
     assert world.trace.counts["SnapshotInstalled"] == 1

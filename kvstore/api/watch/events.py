@@ -1,11 +1,10 @@
 """Building blocks of the hub that matches changes to watches: limits, filters, event encoding, history cache.
 
-An event is encoded as a `WatchResponse` that contains nothing else, by wrapping the change's *record*: its
-`KeyValue`, which the store keeps already encoded as the field `Event.kv`. Protobuf parsers merge concatenated messages,
+Each event is encoded as a `WatchResponse` that contains nothing else. Protobuf parsers merge concatenated messages,
 so a response is built by joining an encoded header and any number of encoded events.
 
 The hub works in *steps* of bounded length, between which the node serves other requests. A `Change` is one row of the
-MVCC history; its `version` is 0 for a deletion.
+MVCC history; its `version` is 0 for a deletion, and its `record` is its `KeyValue`, already encoded as `Event.kv`.
 """
 
 from bisect import bisect_left
@@ -48,6 +47,7 @@ class WatchLimits:
     step_matches_max: int = 1000
     """Soft limit on the events matched, and on the watches queued for delivery, in one step of the hub."""
     step_responses_max: int = 256
+    """Limit on the responses produced in one step of the hub."""
 
 
 class Selection(NamedTuple):

@@ -22,7 +22,7 @@ class IntervalTree(Generic[T]):
     def __init__(self) -> None:
         self._items: dict[Interval, T] = {}
         self._keys: dict[bytes, T] = {}
-        self._ranges: _Node[T] | None = None
+        self._root: _Node[T] | None = None
 
     def __iter__(self) -> Iterator[T]:
         return iter(self._items.values())
@@ -38,7 +38,7 @@ class IntervalTree(Generic[T]):
         if _is_one_key(interval):
             self._keys[interval.start] = item
         else:
-            self._ranges = _insert(self._ranges, _Node(interval, item))
+            self._root = _insert(self._root, _Node(interval, item))
 
     def remove(self, interval: Interval) -> None:
         """Remove an interval that is in the tree."""
@@ -46,16 +46,16 @@ class IntervalTree(Generic[T]):
         if _is_one_key(interval):
             del self._keys[interval.start]
         else:
-            self._ranges = _remove(self._ranges, _order(interval))
+            self._root = _remove(self._root, _order(interval))
 
     def containing(self, key: bytes) -> list[T]:
         """Return the items of all intervals that contain `key`."""
         item = self._keys.get(key)
         found = [] if item is None else [item]
-        if self._ranges is None:
+        if self._root is None:
             return found
         point: _End = (False, key)  # in the form of a bounded end, so that it can be compared with ends
-        stack: list[_Node[T] | None] = [self._ranges]
+        stack: list[_Node[T] | None] = [self._root]
         while stack:
             node = stack.pop()
             if node is None or node.max_end <= point:

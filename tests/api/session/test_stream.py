@@ -132,6 +132,7 @@ async def test_invalid_write_is_not_proposed(replica):
 
 async def test_write_reports_expired_session(replica):
     async with open_session(replica) as client:
+        # Slot 100 is still in the future, so every session expires.
         replica.apply(Entry(expire_sessions=ExpireSessions(unused_since_slot=100)))
         client.send(client.entry(1, put=put(b"a")))
         (response,) = (await client.receive()).writes
@@ -144,6 +145,7 @@ async def test_leader_change_is_pushed_to_client(replica):
         replica.leader_urls = ["http://127.0.0.1:2389"]
         replica.change_leadership(has_leader=True)
         assert list((await client.receive()).leader.client_urls) == ["http://127.0.0.1:2389"]
+    # Closing the stream unregistered its callback for write results.
     assert not replica.session_callbacks
 
 
@@ -157,6 +159,7 @@ async def test_leader_loss_rejects_unproposed_write(replica):
         assert (response.sequence, response.error.code) == (1, Code.UNAVAILABLE)
         assert response.error.message == "etcdserver: no leader"
         assert not response.error.outcome_unknown
+        # The stream took the write back from the replica, so it cannot be proposed later.
         assert replica.withdrawn_writes == [(client.session, response.sequence)]
 
 

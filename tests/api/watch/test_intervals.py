@@ -9,7 +9,7 @@ from kvstore.api.watch.intervals import IntervalTree
 from kvstore.state.validation import Interval, interval
 
 keys = st.binary(max_size=2)
-spans = st.builds(interval, keys.filter(bool), keys)
+spans = st.builds(interval, keys.filter(bool), keys)  # from an etcd request's `key` and `range_end`
 
 
 @given(st.lists(st.tuples(spans, st.booleans())), st.lists(keys))
@@ -36,7 +36,7 @@ def test_sorted_insertions_keep_tree_balanced():
         intervals.add(span, number)
 
     assert sorted(intervals.containing(b"05000x")) == [4999, 5000]
-    assert _depth(intervals._ranges) < 60  # unbalanced, the depth would be 10,000
+    assert _depth(intervals._root) < 60  # unbalanced, the depth would be 10,000
 
     random.Random(1).shuffle(spans)
     for span in spans:

@@ -178,6 +178,7 @@ def test_large_message_spans_frames(encoding):
     wire = grpc_message(data)
     if encoding == "gzip":
         packed = gzip.compress(data)
+        # The first byte marks the message as compressed.
         wire = b"\1" + len(packed).to_bytes(4, "big") + packed
     call = pair.call(headers=(*REQUEST_HEADERS, ("grpc-encoding", encoding)), end=False)
     while wire:
@@ -186,6 +187,7 @@ def test_large_message_spans_frames(encoding):
         pair.client.send_data(call, wire[:window], end_stream=len(wire) <= window)
         wire = wire[window:]
     pair.exchange()
+    # A `UnaryCallReceived` stands for the three events `CallStarted`, `MessageReceived` and `HalfClosed`.
     assert expand_unary_calls(pair.events)[1:] == [MessageReceived(call, data), HalfClosed(call)]
 
 
@@ -234,6 +236,7 @@ def test_drained_is_emitted_after_window_update():
     pair = ClientServerPair()
     call = pair.call(b"watch", end=False)
     pair.exchange()
+    # The message exceeds the client's window, so `send` returns False: the caller should wait for `Drained`.
     assert not pair.server.calls.send(call, bytes(70_000))
     pair.exchange()
     assert pair.events[-1] == Drained(call)
@@ -283,7 +286,7 @@ def test_messages_are_reassembled_from_any_chunks(sent: list[bytes], sizes: list
     received: list[bytes] = []
     offset = 0
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(stream, "_PIECES_MAX", 3)  # the reader joins its buffered chunks once it has this many
+        patch.setattr(stream, "_PIECES_MAX", 3)  # the reader joins the pieces of a message once it has this many
         while offset < len(raw):
             size = sizes[offset % len(sizes)]
             received += reader.feed(raw[offset : offset + size])

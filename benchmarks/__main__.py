@@ -52,6 +52,7 @@ def _add_suite_command(suite: Suite) -> None:
         settings = QUICK if quick else FULL
         settings = replace(settings, rounds=rounds or settings.rounds, etcd=etcd)
         names, results = [name for name in suite.benchmarks if name in only or not only], {}
+        # `shared` keeps clusters running, so that a benchmark can reuse the data of the previous one.
         with tempfile.TemporaryDirectory(prefix="kv-bench-", dir=scratch) as directory, SharedClusters() as shared:
             for name in names:
                 benchmark, start = suite.benchmarks[name], time.monotonic()

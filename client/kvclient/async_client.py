@@ -13,7 +13,7 @@ from kvclient._connection import ConnectionManager
 from kvclient._context import DEFAULT_TIMEOUT_S, ClientContext
 from kvclient._credentials import Credentials
 from kvclient._endpoints import DEFAULT_ENDPOINT
-from kvclient._session.pending import REQUEST_BYTES_MAX, PendingCall
+from kvclient._session.pending import PIPELINED_BYTES_MAX, PendingCall
 from kvclient._update import ATTEMPTS_PER_READ, AsyncUpdater, UpdateState
 from kvclient.auth import AsyncAuth
 from kvclient.concurrency import AsyncElection, AsyncLock
@@ -118,7 +118,7 @@ class AsyncClient:
     ) -> KeyValue | None:
         """Return one key, or None if it does not exist. See `Client.get`."""
         pipeline = self._connections.pipeline()
-        if pipeline is None or revision or serializable or len(key) > REQUEST_BYTES_MAX:
+        if pipeline is None or revision or serializable or len(key) > PIPELINED_BYTES_MAX:
             return await self._connections.run(_calls.get(key, revision=revision, serializable=serializable), timeout)
         loop = pipeline.loop  # much cheaper than asyncio.get_running_loop()
         deadline = loop.time() + self._context.timeout_or_default(timeout)
@@ -184,7 +184,7 @@ class AsyncClient:
         key, value = to_bytes(key), to_bytes(value)
         timeout_s = self._context.timeout_or_default(timeout)
         pipeline = self._connections.pipeline()
-        if pipeline is None or len(key) + len(value) > REQUEST_BYTES_MAX:
+        if pipeline is None or len(key) + len(value) > PIPELINED_BYTES_MAX:
             return await self._connections.run_unary(_calls.put(key, value), timeout_s)
         loop = pipeline.loop
         call = PendingCall.put(key, value, deadline=loop.time() + timeout_s, future=loop.create_future())

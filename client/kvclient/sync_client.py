@@ -18,7 +18,7 @@ from kvclient._connection import ConnectionManager
 from kvclient._context import DEFAULT_TIMEOUT_S, ClientContext, remaining_s
 from kvclient._credentials import Credentials
 from kvclient._endpoints import DEFAULT_ENDPOINT
-from kvclient._session.pending import REQUEST_BYTES_MAX, PendingCall, can_pipeline
+from kvclient._session.pending import PIPELINED_BYTES_MAX, PendingCall, can_pipeline
 from kvclient._session.pipeline import StreamUnsupported
 from kvclient._update import ATTEMPTS_PER_READ, Updater, UpdateState
 from kvclient.auth import AsyncAuth, Auth
@@ -93,7 +93,7 @@ class Client:
         )
         self._connections = ConnectionManager(self._context, pipelined=pipelined)
         self._is_pipelined = pipelined
-        self._bridge = Bridge(self._connections)
+        self._bridge = Bridge(self._connections)  # hands calls to the background event loop and waits for them
         weakref.finalize(self, self._bridge.close, wait=False).atexit = False
 
     @classmethod
@@ -181,7 +181,7 @@ class Client:
             Compacted: If `revision` has been compacted.
             FutureRevision: If `revision` is newer than the current revision.
         """
-        if not self._is_pipelined or revision or serializable or len(key) > REQUEST_BYTES_MAX:
+        if not self._is_pipelined or revision or serializable or len(key) > PIPELINED_BYTES_MAX:
             return self._run(_calls.get(key, revision=revision, serializable=serializable), timeout)
         deadline = time.monotonic() + self._context.timeout_or_default(timeout)
         result: KeyValue | None = self._run_pipelined(PendingCall.get(to_bytes(key), deadline=deadline))
@@ -277,7 +277,8 @@ class Client:
 
         Args:
             prefix: The key prefix, which is removed from the mapping's keys.
-            check_interval: Seconds between the checks that bound `Mirror.staleness`. Changes do not wait for one.
+            check_interval: Seconds between checks that the mapping is up to date, which limit `Mirror.staleness`.
+                Changes arrive independently of these checks.
             timeout: Time limit for loading the keys, in seconds.
 
         Returns:
@@ -318,7 +319,7 @@ class Client:
             return self._run(_calls.put(key, value, lease=lease), timeout)
         key, value = to_bytes(key), to_bytes(value)
         deadline = time.monotonic() + self._context.timeout_or_default(timeout)
-        if not self._is_pipelined or len(key) + len(value) > REQUEST_BYTES_MAX:
+        if not self._is_pipelined or len(key) + len(value) > PIPELINED_BYTES_MAX:
             return self._run_unary(_calls.put(key, value), deadline)
         result: PutResult = self._run_pipelined(PendingCall.put(key, value, deadline=deadline))
         return result
@@ -416,9 +417,11 @@ class Client:
         state = UpdateState(key, self._context.timeout_or_default(timeout), self.endpoints[0])
         while True:
             state.current = self.get(key, timeout=state.remaining_s())
+            # A transaction that meets a conflict returns the current value, so an immediate retry needs no new read.
             for _ in range(ATTEMPTS_PER_READ):
                 txn = state.build_txn(self.txn(), function(state.value))
-                if state.record_result(txn.commit(timeout=state.remaining_s())):
+                succeeded = state.record_result(txn.commit(timeout=state.remaining_s()))
+                if succeeded:
                     return state.new_value
             time.sleep(state.backoff_s())
 

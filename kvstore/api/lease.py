@@ -34,7 +34,7 @@ from kvstore.state.auth import PermissionDenied
 from kvstore.state.errors import RequestRejected
 from kvstore.state.resumable import Resumable
 
-RENEWALS_MAX: Final = 1024
+PENDING_RENEWALS_MAX: Final = 1024
 """A stream queues at most this many requests, and starts no new batch while this many batches are unanswered."""
 _ORDERING_TIMEOUT_S: Final = 0.25
 """How long a renewal may hold up the others on its stream."""
@@ -85,7 +85,7 @@ class LeaseService(Service):
         reader, is_open = asyncio.ensure_future(anext(batches, None)), True
         try:
             while is_open or pending:
-                may_read = is_open and len(pending) < RENEWALS_MAX
+                may_read = is_open and len(pending) < PENDING_RENEWALS_MAX
                 futures: list[asyncio.Future[Any]] = [*pending, reader] if may_read else [*pending]
                 with leader_guard():
                     await asyncio.wait(futures, return_when=asyncio.FIRST_COMPLETED)
@@ -188,7 +188,7 @@ async def _batch_requests(
         async for request in requests:
             queue.append(request)
             changed.set()
-            while len(queue) >= RENEWALS_MAX:
+            while len(queue) >= PENDING_RENEWALS_MAX:
                 has_space.clear()
                 await has_space.wait()
 

@@ -55,7 +55,7 @@ class ClusterState:
 class Layout:
     """The contents of `nodes.json`. `flags` maps each node id to the flags that tell it how to find the others."""
 
-    base_port: int
+    base_port: int  # the client port of node 1, from which all other ports are derived
     flags: dict[int, list[str]]
     is_secure: bool = False  # whether the nodes use TLS
 

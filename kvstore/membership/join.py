@@ -155,6 +155,9 @@ class Joiner:
             raise JoinFailed(
                 RefusalReason.NOT_FOUND, f"node {identity.node_id} was removed or replaced while it was joining"
             )
+        # `initial` is the configuration with which the cluster was founded. Each later one takes effect
+        # `reconfig_delay_slots` slots after it is decided. `read_lease_ms` is how long a leader may serve reads
+        # without contacting a quorum.
         self._log.store_cluster_info(
             ClusterInfo(
                 cluster_id=reply.cluster_id,

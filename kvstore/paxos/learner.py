@@ -4,7 +4,7 @@ A node learns that a value is chosen in one of three ways:
 
 - As leader, it counts a quorum of votes (`decide_chosen`).
 - As follower, it voted for the value and then receives the leader's `decided_end` (`decide_below`).
-- It fetches the value from a peer (`learn`), as directed by `CatchUpScheduler`.
+- It fetches the value from a peer (`learn`) when it has fallen behind.
 
 A value is *chosen* once a quorum has accepted it. A slot (log position) is *decided* once this node knows its chosen
 value and all earlier ones; `decided_end` is the first slot that is not. A stored value is marked `learned` if it is
@@ -39,13 +39,15 @@ class Learner:
         self._config = config
         self._acceptor = acceptor
         self._on_decided = on_decided
+        # A decided configuration takes effect `reconfig_delay_slots` slots later.
         self.configurations = ConfigurationSchedule(
             recovered.configurations, reconfig_delay_slots=config.reconfig_delay_slots
         )
         self.configurations.drop_superseded(recovered.decided_end)
         self.decided_end = recovered.decided_end
         self.first_cached_slot = recovered.decided_end  # first decided slot still in memory
-        self.durable_epoch = 0  # number of the newest member list that is in effect in the state machine on disk
+        # Configurations (member lists) are numbered by epoch. This is the one in effect in the state machine on disk.
+        self.durable_epoch = 0
         self._cached_bytes = 0
         self._snapshot_end = Slot(0)  # first slot after the last installed snapshot
         self._proposals: dict[Slot, list[tuple[ProposalId, Value]]] = {}

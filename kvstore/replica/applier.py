@@ -82,6 +82,7 @@ class Applier:
 
     def load_configurations(self, configurations: tuple[EffectiveConfiguration, ...]) -> None:
         """Start from the store's configurations. Those of `Paxos` may come from slots that are not applied yet."""
+        # A decided configuration (member list) takes effect `reconfig_delay_slots` slots later.
         self._schedule = ConfigurationSchedule(
             configurations, reconfig_delay_slots=self._paxos.config.reconfig_delay_slots
         )
@@ -96,6 +97,7 @@ class Applier:
         if self._store.durable_end < self.unpersisted_configuration_slot:
             self._store.checkpoint()
         if self._store.durable_end >= self.unpersisted_configuration_slot:
+            # The epoch is the configuration's sequence number.
             self._paxos.on_configuration_durable(self._schedule.newest.configuration.epoch)
             self.unpersisted_configuration_slot = inf
 
@@ -126,6 +128,7 @@ class Applier:
                 case Payload(data):
                     proposal = None if slot_value.proposal_id is None else self._proposals.pop(slot_value.proposal_id)
                     batch = proposal.batch if proposal is not None else decode_batch(data)
+                    # Either another node proposed the batch, or it contains writes that followers forwarded.
                     has_remote_clients |= proposal is None or proposal.has_forwarded_writes
                     queued = _QueuedSlot(slot_value.slot, batch, len(data))
                 case Configuration() as configuration:
@@ -187,6 +190,7 @@ class Applier:
         results = yield from self._store.apply_in_steps(slot, batch, configuration=encoded, members=members)
         if batch is not None:
             self._writes.on_applied(batch, results)
+        # At intervals, this compares a hash of the store's contents with those of the other voters.
         self._corruption_check.on_applied(Slot(slot + 1), self._schedule)
 
     def _dequeue(self) -> int:

@@ -240,8 +240,8 @@ class Replica:
         self.membership.adopt_newest_configuration()
         self._corruption_check.reload_alarms()
 
-    def pin_log(self, slot: Slot | None) -> None:
-        """Retain the log from `slot` on for a peer that is fetching a snapshot ending there. None releases the pin."""
+    def retain_log_from(self, slot: Slot | None) -> None:
+        """Retain the log from `slot` on for a peer that is fetching a snapshot ending there. None lifts this limit."""
         self._maintenance.log_retention.pin(slot)
 
     def quarantine(self, reason: StateCorrupt) -> None:

@@ -54,7 +54,7 @@ def copy_state(state_db: Path, copy: Path) -> None:
 
 
 class BackupStream:
-    """Streams an open snapshot file in throttled chunks. Implements the API's `SnapshotData`."""
+    """Streams an open snapshot file to a client in throttled chunks."""
 
     def __init__(self, file: BufferedReader) -> None:
         self._file = file
@@ -125,7 +125,7 @@ class SnapshotProvider(Protocol):
 
 
 class CachedSnapshot:
-    """An open snapshot with at least the slots below `end`. Implements the transport's `SnapshotSource`."""
+    """An open snapshot with at least the slots below `end`, from which transfers to peers read."""
 
     def __init__(self, file: BufferedReader, header: SnapshotHeader, *, end: Slot) -> None:
         self._file = file
@@ -188,7 +188,7 @@ class SnapshotCache:
         snapshot, self._snapshot = self._snapshot, None
         if snapshot is not None:
             snapshot.close()
-            self._node.replica.pin_log(None)
+            self._node.replica.retain_log_from(None)  # allows log truncation again
 
     async def close(self) -> None:
         """Abort transfers and the copy in progress."""
@@ -201,9 +201,9 @@ class SnapshotCache:
 
     async def _create(self) -> CachedSnapshot:
         end = Slot(self._node.replica.store.sqlite_committed_end)  # the first slot that the copy may lack
-        self._node.replica.pin_log(end)  # keeps the log from being truncated beyond it
+        self._node.replica.retain_log_from(end)
         with ExitStack() as on_failure:
-            on_failure.callback(self._node.replica.pin_log, None)
+            on_failure.callback(self._node.replica.retain_log_from, None)
             file = on_failure.enter_context(await self._node.copy_state())
             digest = await asyncio.to_thread(compute_digest, file)
             on_failure.pop_all()

@@ -85,7 +85,7 @@ class Store:
     Args:
         connection: The database. The store takes ownership, and must be used from one thread only.
         limits: Must equal the limits that the database was created with.
-        in_background: Load the key index more slowly, but without blocking other threads.
+        in_background: Load the in-memory index of all keys more slowly, but without blocking other threads.
         timers: Measure the duration of commits, for metrics. They have no influence on the state.
 
     Attributes:
@@ -139,9 +139,10 @@ class Store:
             revision=progress.revision,
             compacted_revision=progress.compacted_revision,
         )
+        # `gc_revision` is the latest compacted revision whose garbage has been deleted completely.
         self._gc = GarbageCollector(self._keyspace, gc_revision=progress.gc_revision)
         self._changes = ChangeReader(self._keyspace, self._gc)
-        self._budget = CostBudget(self._keyspace, self._gc)
+        self._budget = CostBudget(self._keyspace, self._gc)  # limits how much a batch may read and return
         self._sessions = Sessions(
             self._connection, self._hash, self.limits, self._budget, last_id=progress.sessions_opened
         )
@@ -265,6 +266,7 @@ class Store:
         try:
             if batch is not None:
                 self._select_limits(slot, batch)
+                # The lease table needs the ballot, so that it can ignore expiries proposed by a deposed leader.
                 self._leases.begin_batch((batch.origin.round, batch.origin.acceptor_id))
                 for entry in batch.entries:
                     yield 1
@@ -272,8 +274,10 @@ class Store:
             if configuration is not None:
                 self._hash.add_event("configuration", configuration)
             if members is not None:
+                # `reconfigure` returns the members that were removed or replaced.
                 for node_id in self._members.reconfigure(members):
                     self._alarms.apply(AlarmRequest(action=AlarmRequest.DEACTIVATE, memberID=node_id))
+            # Add the slot's changes to the state hash. The callback lets it read back the rows that were written.
             yield from self._hash.end_slot(slot, self._keyspace.decoded_row_pages)
         except sqlite3.Error as error:
             raise self._database.on_error(error) from error
@@ -396,7 +400,7 @@ class Store:
             revision: New current revision; not lower than the present one.
         """
         self.begin_applying()
-        self._keyspace.bump(revision)
+        self._keyspace.bump_revision_to(revision)
         self.commit_to_sqlite()
         self._load(self.key_index)
 
@@ -415,10 +419,10 @@ class Store:
                 self._leases.grant(slot=0, lease_id=lease_id, ttl_s=ttl_s)
             for pair in pairs:
                 self._keyspace.import_pair(pair)
-            self._keyspace.bump(revision)
+            self._keyspace.bump_revision_to(revision)
         self.applied_end = max(self.applied_end, 1)  # the leases count as granted in slot 0
         self.commit_to_sqlite()
-        self._load(self.key_index)  # discards the input to the state hash, which belongs to no slot
+        self._load(self.key_index)  # keeps the imported data out of the next slot's state hash
 
     def verify_key_index(self) -> None:
         """Derive the key index from the database again, and raise `StateCorrupt` if the one in use differs. Blocks."""
@@ -546,7 +550,14 @@ class Store:
         return scan.parts, response
 
     def range_page_in_steps(self, request: RangeRequest, bytes_max: int) -> Resumable[RangeResponse]:
-        """Read like `range_in_steps`, but stop with `more` after about `bytes_max`, and count only the pairs read."""
+        """Read like `range_in_steps`, but stop after about `bytes_max` bytes.
+
+        Yields:
+            The units of work done in each step.
+
+        Returns:
+            A response whose `count` covers only the pairs read, and whose `more` is set if others remain.
+        """
         return (yield from self._read(self._scan(request, bytes_max))).fill(RangeResponse())
 
     def _scan(self, request: RangeRequest, bytes_max: int | None = None) -> Resumable[RangeScan]:
@@ -587,7 +598,7 @@ class Store:
         yield from self._read(plan_txn(self._keyspace, parsed, CostBudget(self._keyspace), pin.revision))
 
     def begin_hash_kv(self, revision: int) -> KvHash:
-        """Start a `KvHash` for `hash_kv_in_steps`. Finish garbage collection first, so replicas hash the same rows."""
+        """Start the scan for etcd's HashKV. Finish garbage collection first, so that replicas hash the same rows."""
         assert not self._gc.has_garbage, "garbage collection must finish before hashing"
         with self._database.translated_errors():
             return KvHash(self._keyspace, revision)
@@ -713,7 +724,7 @@ class Store:
         return self._leases.take_changes()
 
     def session_token_hash(self, session: int) -> bytes:
-        """Return the hash of the secret that a client needs to resume the session, or empty bytes if none may."""
+        """Return the hash of the secret needed to resume the session, or empty bytes if it cannot be resumed."""
         with self._database.translated_errors():
             return self._sessions.token_hash(session)
 

@@ -90,7 +90,7 @@ def migrate(connection: sqlite3.Connection) -> None:
     connection.execute(f"PRAGMA user_version = {FORMAT_VERSION}")
 
 
-def allocate_wal(connection: sqlite3.Connection, wal: Path) -> None:
+def preallocate_wal(connection: sqlite3.Connection, wal: Path) -> None:
     """Preallocate and restart the WAL, because overwriting allocated blocks avoids file system journal commits.
 
     This is best effort: a full disk must not prevent startup.
@@ -139,7 +139,7 @@ def _create(database: Database) -> None:
         not_null={"kind", "round", "node", "checksum", "chain"},
     )
     database.create_table("meta", {"name": str, "value": str, "checksum": int}, pk="name")
-    database.create_table("ballast", {"bytes": bytes})  # scratch table for allocate_wal
+    database.create_table("ballast", {"bytes": bytes})  # scratch table for preallocate_wal
 
 
 @contextmanager

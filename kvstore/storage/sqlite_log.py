@@ -1,7 +1,7 @@
 """The production acceptor log: append-only records in SQLite, verified in full at every start.
 
 Each `append` is one transaction with one fsync, followed by an update of the high-water file. That file records
-how far the log has been written, so that the next start can detect lost records.
+how far the log has been written (the *mark*), so that the next start can detect lost records.
 
 The log holds a node's Paxos promises and votes, like etcd's WAL. A *sequence* numbers a record in append order, and its
 *chain hash* covers all records up to it. The database also stores the *peer sequences*: the highest sequence that each
@@ -148,8 +148,9 @@ class SqliteAcceptorLog(AcceptorLog):
             self._checkpoint()
 
     def truncate(self, *, first_slot: Slot) -> None:
-        """Discard the slots below `first_slot`, replacing their records with a summary, the `TruncatedPrefix`."""
+        """Discard the slots below `first_slot`, keeping only a summary of their records."""
         index, connection = self._index, self._connection
+        # Records after the last synced mark must stay, because a restart may have to verify the log against that mark.
         end = index.last_deletable_sequence(
             first_slot=first_slot, durable_mark_sequence=self._high_water.durable_sequence
         )
@@ -204,7 +205,7 @@ class SqliteAcceptorLog(AcceptorLog):
 
     def _begin_incarnation(self) -> None:
         self._meta = replace(self._meta, identity=replace(self.identity, incarnation=self.identity.incarnation + 1))
-        schema.allocate_wal(self._connection, self.directory.acceptor_db_wal)
+        schema.preallocate_wal(self._connection, self.directory.acceptor_db_wal)
         with self._transaction():
             schema.migrate(self._connection)
             write_identity(self._connection, self._meta.identity)

@@ -1,6 +1,7 @@
 """The Lease service, including its keep-alive stream.
 
 `grant(id, ttl_s)` builds a request, by default for 60 s. The fake replica reports every lease as one second old.
+Its `blocked_calls` counts the calls that are waiting for a quorum.
 """
 
 import asyncio
@@ -89,7 +90,7 @@ async def test_keep_alive_responses_keep_request_order(replica):
 
 
 async def test_keep_alive_batches_are_bounded(monkeypatch):
-    monkeypatch.setattr(lease_service, "RENEWALS_MAX", 3)
+    monkeypatch.setattr(lease_service, "PENDING_RENEWALS_MAX", 3)
     replica = FakeReplica()
     replica.lose_quorum()
     responses = LeaseService(replica).keep_alive(renewals(*range(1, 9)), Context())

@@ -166,7 +166,7 @@ def test_tls_in_a_child_that_patches_for_gevent(tls_endpoint, certs):
     assert (result.returncode, result.stderr) == (0, "")
 
 
-def test_advertised_addresses_neither_downgrade_tls_nor_attract_plaintext_credentials():
+def test_advertised_addresses_neither_downgrade_tls_nor_receive_plaintext_credentials():
     """A TLS client trusts only https URLs. Without TLS, a client with a password keeps to its configured endpoints."""
     urls, password = ["http://a:1", "http://b:1", "https://c:1"], Credentials(user="a", password="b")
     assert ClientContext("https://a:1", timeout_s=1, credentials=password).usable_addresses(urls) == ["c:1"]
@@ -226,7 +226,7 @@ def test_write_whose_response_was_lost_is_not_repeated_after_a_new_login():
         async with proxy.listening() as proxied, log_in(direct, "root") as root, log_in(proxied, "app") as app:
             await enable_auth(root)
             await app.put("b", "1")
-            proxy.connections[-1].stall_downstream()
+            proxy.connections[-1].stall_downstream()  # holds back the server's responses
             async with root.watch("a") as watch:
                 put = asyncio.create_task(app.put("a", "1"))
                 applied = await watch.next(timeout=WAIT_S)

@@ -43,7 +43,7 @@ from kvclient._retry import (
 
 TEXT = "etcdserver: some text"
 
-# The expected retry for (a read, a write).
+# Each pair says where a read and a write, respectively, may be retried.
 NOT_APPLIED = (Retry.ANY_ENDPOINT, Retry.ANY_ENDPOINT)
 CONNECTION_LOST = (Retry.ANY_ENDPOINT, Retry.NEVER)
 SERVER_ERROR = (Retry.UNTRIED_ENDPOINT, Retry.NEVER)

@@ -26,7 +26,7 @@ class Disk:
 
 @dataclass
 class World:
-    """Nodes and the messages in flight between them. Each message starts with (calling process, callee id)."""
+    """Nodes and the messages in flight between them. Each tuple starts with the caller and the callee's id."""
 
     rng: Random
     size: int
@@ -37,7 +37,7 @@ class World:
     disks_created: int = 0
 
     def __post_init__(self) -> None:
-        for node_id in peers(*range(1, self.size + 1)):
+        for node_id in map(NodeId, range(1, self.size + 1)):
             self.wipe(node_id)
 
     def wipe(self, node_id: NodeId) -> None:

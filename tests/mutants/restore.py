@@ -43,7 +43,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "leaves history readable after a restore",
-        Edit(Keyspace.bump, "self.compacted_revision = revision", "pass"),
+        Edit(Keyspace.bump_revision_to, "self.compacted_revision = revision", "pass"),
         test="tests/state/test_restore.py::test_restore_keeps_keys_and_drops_history_and_tokens",
     ),
 )

@@ -1,4 +1,7 @@
-"""Defaults and validation of `ServerConfig`."""
+"""Defaults and validation of `ServerConfig`.
+
+`peers` lists the initial members, whereas `peer_addresses` overrides the addresses in the member list.
+"""
 
 from pathlib import Path
 from typing import Any
@@ -121,7 +124,7 @@ def test_parse_peers_sorts_and_strips() -> None:
         ({"auto_compaction_retention": "72"}, HistoryRetention(seconds=72 * 3600)),
         ({"auto_compaction_retention": "1h30m"}, HistoryRetention(seconds=5400)),
         ({"auto_compaction_retention": "0.5s250ms"}, HistoryRetention(seconds=0.75)),
-        ({"auto_compaction_retention": "0"}, HistoryRetention()),
+        ({"auto_compaction_retention": "0"}, HistoryRetention()),  # auto-compaction is off
         ({"auto_compaction_mode": "revision"}, HistoryRetention(revisions=1_000_000)),
         ({"auto_compaction_mode": "revision", "auto_compaction_retention": "1000"}, HistoryRetention(revisions=1000)),
         ({"auto_compaction_mode": "revision", "auto_compaction_retention": "0"}, HistoryRetention()),

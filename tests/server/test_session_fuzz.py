@@ -25,6 +25,7 @@ def random_batch(rng: Random, session: int) -> bytes:
     """Build a batch that usually passes the server's input validation, so that it reaches the replica."""
     if rng.random() < 0.03:
         return rng.randbytes(20)
+    # The client claims to have the responses below this sequence number. `NUMBERS` holds small and extreme integers.
     batch = ClientBatch(acknowledged_below=abs(rng.choice(NUMBERS)))
     for _ in range(rng.randrange(4)):
         sequence = abs(rng.choice(NUMBERS)) if rng.random() < 0.2 else rng.randrange(1, 12)
@@ -33,6 +34,7 @@ def random_batch(rng: Random, session: int) -> bytes:
             entry.put_batch.keys.extend(rng.choices(KEYS, k=rng.randrange(1, 5)))
             entry.put_batch.values.extend(entry.put_batch.keys)
         else:
+            # Usually fill in a key-value request, and occasionally any fields of the entry.
             randomize(rng.choice([entry.put, entry.delete_range, entry.txn] * 5 + [entry]), rng)
     randomize(batch if rng.random() < 0.1 else batch.reads.add(), rng)
     return batch.SerializeToString()
@@ -58,6 +60,7 @@ def fuzz_stream(channel: grpc.Channel, rng: Random, sessions: list[Open], cleanu
             list(call)
     except grpc.RpcError:
         assert call.code() is not grpc.StatusCode.DEADLINE_EXCEEDED, "a half-closed stream did not end"
+        # INTERNAL is allowed only for bytes that are not a valid message.
         assert call.code() is not grpc.StatusCode.INTERNAL or "unmarshalling" in call.details()
 
 

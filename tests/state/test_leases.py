@@ -2,6 +2,7 @@
 
 `grant(7)` grants lease 7 for 60 s. An entry with the `session` and `sequence` of an earlier one is a retry. A ballot is
 written as (round, acceptor id). `to_model_format` converts a rejection to (status name, message).
+`run` applies one command in a slot of its own, and `run_all` applies several in one slot.
 """
 
 import pytest
@@ -63,7 +64,7 @@ def test_key_is_attached_to_lease_of_latest_put(store):
 
 
 def test_revoke_deletes_keys_in_order_in_one_revision(store, monkeypatch):
-    monkeypatch.setattr("kvstore.state.mvcc.keyspace._PAGE_ROWS", 2)
+    monkeypatch.setattr("kvstore.state.mvcc.keyspace._PAGE_ROWS", 2)  # fetch the lease's keys two at a time
     run(store, grant(7))
     for key in (b"c", b"a", b"e", b"b", b"d"):
         run(store, put(key, lease=7))
@@ -167,7 +168,10 @@ def test_expiry_from_stale_ballot_is_ignored(store):
 
 
 def test_expiry_skips_regranted_id(store):
-    """Slot 2 grants the id again. An expiry proposed before the leader applied slot 2 refers to the earlier lease."""
+    """Slot 2 grants the id again. An expiry proposed before the leader applied slot 2 refers to the earlier lease.
+
+    `applied_end` is the first slot that the leader had not applied when it proposed the expiry.
+    """
     apply_batches(store, *(batch(entry(command)) for command in (grant(7), revoke(7), grant(7))))
     assert run(store, ExpireLeases(ids=[7], applied_end=2)) == LeasesExpired(())
     assert run(store, ExpireLeases(ids=[7], applied_end=3)) == LeasesExpired((7,))

@@ -1,6 +1,6 @@
-"""Bookkeeping for `SessionEngine`: the send window, outstanding reads and writes, and retry backoff.
+"""Bookkeeping for the session stream: the send window, outstanding reads and writes, and retry backoff.
 
-For speed, the engine updates the public counters of these classes directly in its per-batch loops.
+For speed, `SessionEngine`, which builds the batches, updates the public counters of these classes directly.
 
 The session stream is kvstore's RPC for batched calls. Its session, unlike etcd's lease-based one, lets servers
 recognize a retried write by its sequence number. A call is *abandoned* if its caller has stopped waiting for it.
@@ -127,7 +127,7 @@ class InFlightReads:
             del reads[sequence]
             requests -= 1
             size_bytes -= call.size_bytes
-            if call.state is State.DONE:
+            if call.state is State.DONE:  # abandoned
                 continue
             call.state = State.DONE
             if version:  # 0 means that the key does not exist

@@ -21,7 +21,7 @@ from kvclient._retry import Failure, to_error
 from kvclient.errors import Code, KvError
 
 OVERHEAD_BYTES: Final = 64  # upper bound on the encoding overhead per request
-REQUEST_BYTES_MAX: Final = 3 * 512 * 1024 - OVERHEAD_BYTES  # larger requests are sent as unary RPCs
+PIPELINED_BYTES_MAX: Final = 3 * 512 * 1024 - OVERHEAD_BYTES  # larger requests are sent as unary RPCs
 PUT_BATCH_MAX: Final = 512  # the server's limit
 
 
@@ -131,7 +131,7 @@ class PendingCall:
 
 def can_pipeline(call: Call[Any], *, is_stream_open: bool) -> bool:
     """Return whether `call` may use the stream. Serializable reads never open one, because that needs a leader."""
-    return (is_stream_open or call.needs_leader) and call.request.ByteSize() <= REQUEST_BYTES_MAX
+    return (is_stream_open or call.needs_leader) and call.request.ByteSize() <= PIPELINED_BYTES_MAX
 
 
 def _copy_request(call: PendingCall, target: Entry | Read) -> None:

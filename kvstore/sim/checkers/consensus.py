@@ -134,6 +134,7 @@ class ConsensusChecker:
         """The values that each node has decided, across restarts."""
         self.read_leases = ReadLeaseChecker(tracker, elapsed_s=elapsed_s)
         self.acceptor_log_checker = AcceptorLogChecker(tracker)
+        """Checks that each acceptor id stays bound to one disk, and never votes after its log has lost data."""
 
     def decided_end_of(self, acceptor_id: AcceptorId) -> Slot:
         """Return the first slot that the node has not decided."""
@@ -379,7 +380,7 @@ class ConsensusChecker:
     def _check_value_selection(self, node: _Node, accept: Accept) -> None:
         """Check that a quorum of complete promises permits this slot and value.
 
-        Every prefix of the promises is tried, because the leader may have proposed before the later ones arrived.
+        The promises are added one by one in order of arrival, because the leader may have proposed before it had all.
         """
         self._checks["Value selection"] += 1
         slot, ballot, value = accept.slot, accept.ballot, accept.value

@@ -37,7 +37,8 @@ class PostRunChecker:
 
     def check_history(self, history: History) -> None:
         """Check that the history is linearizable."""
-        verdict = check(history, {"every replica": self._log})
+        logs_by_replica = {"every replica": self._log}
+        verdict = check(history, logs_by_replica)
         self._tracker.checks["Linearizability"] += len(history.operations)
         if not verdict.ok:
             self._tracker.fail("Linearizability", str(verdict))
@@ -70,10 +71,12 @@ class PostRunChecker:
         """Check that the distributed lock for which the clients compete was always granted to its oldest waiter."""
         for model, _ in self._replay():
             lock.check(model)
+        # Each waiter's key is attached to a lease, so no waiter may remain once all leases have ended.
         if not self._state_checker.leases.active:
             lock.check_no_waiters(model)
 
     def _commands_of(self, slot: Slot, value: Value) -> tuple[Command, ...]:
+        """Convert the requests decided in `slot` to commands for the reference model."""
         return commands_of(
             value,
             self._state_checker.results.get(slot, []),

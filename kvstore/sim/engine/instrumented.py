@@ -55,7 +55,7 @@ class InstrumentedPaxos(Paxos):
         return effects
 
     def _check_proposals(self, effects: Effects) -> None:
-        """Check that each proposal is decided or lost once, and is reported as decided only with its own value."""
+        """Check that each proposal is reported at most once: as lost, or as decided with the value proposed."""
         for decided in effects.decided:
             if decided.proposal_id is not None:
                 proposed = self._unresolved.pop(decided.proposal_id)
@@ -121,4 +121,4 @@ class InstrumentedStore(Store):
         if self.is_slot_partly_applied:
             return
         self._on_state_commit(self.applied_end, self.state_hash)
-        self._file.on_state_commit()
+        self._file.on_state_commit()  # may simulate a background checkpoint

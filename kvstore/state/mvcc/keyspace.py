@@ -103,7 +103,7 @@ class Keyspace:
         self.compacted_revision = revision
         self._hash.add_event("compacted", revision)
 
-    def bump(self, revision: int) -> None:
+    def bump_revision_to(self, revision: int) -> None:
         """Advance to `revision` and mark all earlier history compacted.
 
         Watches and verification rely on every readable revision having a row. The new revision gets a tombstone of

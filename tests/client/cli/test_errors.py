@@ -1,4 +1,8 @@
-"""Error messages and exit codes of `kv-client`."""
+"""Error messages and exit codes of `kv-client`.
+
+`cli(...)` runs a command in this process, against the `server` fixture. `cli.ok(...)` also asserts that it succeeds,
+and returns its standard output.
+"""
 
 import os
 import signal
@@ -132,6 +136,7 @@ def test_status_reports_failed_endpoints(cli, server):
     with unused_endpoint() as unreachable:
         result = cli("--endpoints", f"{unreachable},{server.endpoint}", "-o", "plain", "status")
         assert result.code == 3
+        # The seven columns after the endpoint show a dash.
         assert result.out.decode().splitlines()[0] == f"{unreachable}\t" + "\t".join("-" * 7)
         assert result.out.decode().splitlines()[1].startswith(server.endpoint)
         assert error_line(result.err).startswith(f"{unreachable}: ")
@@ -235,4 +240,5 @@ def test_shell_completion(cli):
         assert script.code == 0
         assert f"_KV_CLIENT_COMPLETE={shell}_complete".encode() in script.out
     cli.environment |= {"_KV_CLIENT_COMPLETE": "bash_complete", "COMP_WORDS": "kv-client get --s", "COMP_CWORD": "2"}
+    # Click prints each completion as "type,value".
     assert cli.run_process().out == b"plain,--serializable\n"

@@ -122,6 +122,7 @@ def test_detects_ignored_promise_value(harness: CheckerHarness) -> None:
     harness.consensus.on_send(NODE_1, Accept(LOW_BALLOT, SLOT_0, VALUE, decided_end=SLOT_0))
     harness.persist(NODE_1, AcceptRecord(SLOT_0, LOW_BALLOT, VALUE))
     harness.elect(HIGH_BALLOT, make_promise(HIGH_BALLOT, AcceptedEntry(SLOT_0, LOW_BALLOT, VALUE)))
+    # The failure message says that the promises permit slots from 0 and report an accepted batch.
     with pytest.raises(CheckFailed, match=r"Value selection: .* from 0 and report batch"):
         harness.consensus.on_send(NODE_2, Accept(HIGH_BALLOT, SLOT_0, OTHER_VALUE, decided_end=SLOT_0))
     harness.consensus.on_send(NODE_2, Accept(HIGH_BALLOT, SLOT_0, VALUE, decided_end=SLOT_0))
@@ -151,6 +152,7 @@ def test_detects_decision_of_unchosen_value(harness: CheckerHarness) -> None:
     with pytest.raises(CheckFailed, match=r"Agreement: .* chosen: batch "):
         harness.consensus.on_decide(NODE_1, DecidedValue(SLOT_0, OTHER_VALUE, proposal_id=None))
     with pytest.raises(CheckFailed, match="Agreement"):
+        # A `LearnRecord` stores a value that a peer reported as decided.
         harness.persist(NODE_3, LearnRecord(SLOT_0, LOW_BALLOT, OTHER_VALUE))
     harness.consensus.on_decide(NODE_1, DecidedValue(SLOT_0, VALUE, proposal_id=None))
 
@@ -206,6 +208,7 @@ def test_detects_stale_read(harness: CheckerHarness) -> None:
     harness.consensus.on_decide(NODE_2, DecidedValue(SLOT_0, VALUE, proposal_id=None))
     harness.state_checker.on_read_request(NODE_1, request_id=1)
     with pytest.raises(CheckFailed, match="Linearizable reads"):
+        # Node 1 serves the read without having applied slot 0, which was decided before the read arrived.
         harness.state_checker.on_read_allowed(NODE_1, request_id=1, applied_end=0)
 
 

@@ -1,7 +1,7 @@
 """The in-memory key index and the encoded rows that it points to.
 
 A *row* is one change of a key, and its *record* is the encoded `KeyValue`. `range_in_steps` is a generator that yields
-the cost of each part of a read.
+the cost of each part of a read. `run_all` applies commands in one slot, and `verify` checks a store for corruption.
 """
 
 import sqlite3
@@ -37,7 +37,7 @@ from tests.state.helpers import (
     verify,
 )
 
-ALL = (b"\0", b"\0")
+ALL_KEYS = (b"\0", b"\0")
 # Includes the numbers at which a varint grows by a byte.
 POSITIVE = st.integers(1, 2**63 - 1) | st.sampled_from([2**bits - less for bits in (7, 14, 21, 28) for less in (0, 1)])
 
@@ -58,6 +58,7 @@ def test_record_parses_as_protobuf(key, length, revision, version, lease):
         key=key, value=value, create_revision=1, mod_revision=revision, version=version, lease=lease
     )
     assert value_of(record, length) == value
+    # The record of a deletion has only a key and a mod revision.
     assert decode_key_value(encode_record(key + value, b"", 0, revision, 0, 0)) == KeyValue(
         key=key + value, mod_revision=revision
     )
@@ -69,7 +70,7 @@ def test_cost_of_a_limited_read_does_not_grow_with_the_keys_that_it_counts():
         store = store_with_keys(count)
         old = store.revision
         run_all(store, delete(b"key/00001"), delete(b"key/00090"), put(b"key/00002"), put(b"new"))
-        page, old_page = get(*ALL, limit=5), get(*ALL, limit=5, revision=old)
+        page, old_page = get(*ALL_KEYS, limit=5), get(*ALL_KEYS, limit=5, revision=old)
         assert (store.range(page).count, store.range(old_page).count) == (count - 1, count)
         assert [kv.value for kv in store.range(old_page).kvs] == [b"value %d" % n for n in range(5)]
         costs.append([sum(store.range_in_steps(request)) for request in (page, old_page)])
@@ -88,12 +89,12 @@ def test_bulk_writes_have_the_same_effects_as_single_ones(first_revision, monkey
         )
         responses = run_all(store, grant(7), new, leased, delete(b"01", b"02"), mixed, leased, revoke(7))
         verify(store)
-        pages = [store.range(get(*ALL, limit=20, revision=n)) for n in range(first_revision, store.revision + 1)]
+        pages = [store.range(get(*ALL_KEYS, limit=20, revision=n)) for n in range(first_revision, store.revision + 1)]
         return responses, pages, store.state_hash, store._connection.execute("SELECT * FROM revisions").fetchall()
 
     in_bulk = write()
     monkeypatch.setattr("kvstore.state.txn.SMALL_COMMAND_BYTES", 0)  # every transaction now runs operation by operation
-    monkeypatch.setattr("kvstore.state.mvcc.keyspace.BULK_ROWS_MIN", 1000)
+    monkeypatch.setattr("kvstore.state.mvcc.keyspace.BULK_ROWS_MIN", 1000)  # fewer rows are written one by one
     assert write() == in_bulk
 
 
@@ -113,7 +114,7 @@ def test_memory_estimate_is_close_and_falls_after_compaction():
     finally:
         tracemalloc.stop()
     assert 0.7 < allocated / store.key_index.memory_bytes < 1.1
-    run_all(store, delete(*ALL), put(b"last"), compact(store.revision + 2))
+    run_all(store, delete(*ALL_KEYS), put(b"last"), compact(store.revision + 2))
     while store.collect_garbage(rows_max=5000):
         pass
     assert store.key_index.memory_bytes < 1000
@@ -125,7 +126,7 @@ def test_deleting_and_compacting_at_that_revision_frees_the_quota(store, count, 
         return store.is_within_quotas(database_bytes=None, index_bytes=5000)
 
     puts = [put(n.to_bytes(key_bytes)) for n in range(count)]
-    run_all(store, *puts, delete(*ALL))
+    run_all(store, *puts, delete(*ALL_KEYS))
     assert not fits()
     run_all(store, compact(store.revision))
     assert fits()
@@ -147,13 +148,13 @@ def test_index_loaded_in_the_background_is_the_same():
     loaded = Store(store._connection, in_background=True)
     assert loaded.key_index == store.key_index
     for revision in range(33, store.revision + 1):
-        request = get(*ALL, revision=revision, limit=12)
+        request = get(*ALL_KEYS, revision=revision, limit=12)
         assert loaded.range(request) == store.range(request)
 
 
 def test_read_that_needs_only_the_index_ends_when_a_snapshot_is_installed():
     store = store_with_keys(10)
-    read = store.range_in_steps(get(*ALL, keys_only=True))
+    read = store.range_in_steps(get(*ALL_KEYS, keys_only=True))
     next(read)
     assert store.try_checkpoint_and_close()
     store.load_database(sqlite3.connect(":memory:"))
@@ -166,7 +167,7 @@ def test_lost_row_of_compacted_history_is_never_taken_for_an_absent_key():
     run_all(store, put(b"key/00000"), compact(12))
     collect_garbage(store)
     store._connection.execute("DELETE FROM revisions WHERE id = 5")
-    for detect in (crash_and_reopen, verify, lambda store: store.range(get(*ALL))):
+    for detect in (crash_and_reopen, verify, lambda store: store.range(get(*ALL_KEYS))):
         with pytest.raises(StateCorrupt):
             detect(store)
 
@@ -179,8 +180,8 @@ def test_bit_flip_in_the_rows_never_changes_a_response(flips, while_running):
     run_all(store, *(put(b"key/%05d" % n) for n in range(20)), delete(b"key/0003", b"key/0004"), compact(75))
     collect_garbage(store)
     reads = (
-        lambda store: store.range(get(*ALL)),
-        lambda store: store.range(get(*ALL, revision=80)),
+        lambda store: store.range(get(*ALL_KEYS)),
+        lambda store: store.range(get(*ALL_KEYS, revision=80)),
         lambda store: store.changes(from_revision=75, rows_max=999, bytes_max=1 << 20),
         lambda store: store.changes(from_revision=85, rows_max=999, bytes_max=1 << 20),
     )
@@ -210,13 +211,14 @@ def test_imported_keys_keep_their_revisions_and_leases(store):
     store.import_keys(pairs, leases=[Lease(7, ttl_s=60)], revision=100)
     store = crash_and_reopen(store)
     run_all(store, put(b"b"), revoke(7))
-    assert list(store.range(get(*ALL, revision=100)).kvs) == pairs
-    assert list(store.range(get(*ALL)).kvs) == [KeyValue(key=b"b", create_revision=40, mod_revision=101, version=2)]
+    assert list(store.range(get(*ALL_KEYS, revision=100)).kvs) == pairs
+    remaining = KeyValue(key=b"b", create_revision=40, mod_revision=101, version=2)
+    assert list(store.range(get(*ALL_KEYS)).kvs) == [remaining]
     collect_garbage(store)
     verify(store)
 
 
-@pytest.mark.parametrize("read", [lambda store: store.range(get(*ALL, revision=3)), Store.leases])
+@pytest.mark.parametrize("read", [lambda store: store.range(get(*ALL_KEYS, revision=3)), Store.leases])
 def test_nothing_is_committed_after_a_read_finds_the_disk_full(tmp_path, read):
     """A read may flush buffered writes. Only its client sees the error, but SQLite rolls back all applied slots."""
     connection = open_state(tmp_path / "state.db")

@@ -87,14 +87,14 @@ export function prefixEnd(prefix) {
   return stem ? stem.slice(0, -1) + String.fromCharCode(stem.charCodeAt(stem.length - 1) + 1) : END;
 }
 
-/** Return the parts of `ranges` within [from, to). The server refuses a range if the user may read only part. */
+/** Clip `ranges` to [from, to). This is needed because the server refuses a range that includes forbidden keys. */
 export function intersect(ranges, from, to) {
   return ranges
     .map(([start, end]) => [start > from ? start : from, end < to ? end : to])
     .filter(([start, end]) => start < end);
 }
 
-/** Run `task` until `signal` aborts. A slow task runs less often, so that the console cannot keep a node busy. */
+/** Run `task` until `signal` aborts. A slow task runs less often, so that this page cannot keep a node busy. */
 export async function poll(intervalMs, signal, task, onError) {
   while (!signal.aborted) {
     const started = performance.now();

@@ -27,13 +27,13 @@ _BACKOFF_MAX_S: Final = 0.1
 class UpdateState:
     """The state of one update across its attempts."""
 
-    def __init__(self, key: Text, timeout_s: float, endpoint: str) -> None:
+    def __init__(self, key: Text, timeout_s: float, *, endpoint_for_errors: str) -> None:
         self.current: KeyValue | None = None
         self.new_value: bytes | None = None
         self._key = to_bytes(key)
         self._timeout_s = timeout_s
         self._deadline = time.monotonic() + timeout_s
-        self._endpoint = endpoint
+        self._endpoint = endpoint_for_errors
         self._conflicts = 0
 
     @property

@@ -117,6 +117,7 @@ class AsyncClient:
         self, key: Text, *, revision: int = 0, serializable: bool = False, timeout: float | None = None
     ) -> KeyValue | None:
         """Return one key, or None if it does not exist. See `Client.get`."""
+        # The pipeline batches calls on one stream. It is None if `pipelined` is off or the server lacks support.
         pipeline = self._connections.pipeline()
         if pipeline is None or revision or serializable or len(key) > PIPELINED_BYTES_MAX:
             return await self._connections.run(_calls.get(key, revision=revision, serializable=serializable), timeout)
@@ -214,14 +215,16 @@ class AsyncClient:
 
     async def update(self, key: Text, function: AsyncUpdater, *, timeout: float | None = None) -> bytes | None:
         """Atomically replace a key's value with `function(value)`, which may be a coroutine. See `Client.update`."""
-        state = UpdateState(key, self._context.timeout_or_default(timeout), self.endpoints[0])
+        state = UpdateState(key, self._context.timeout_or_default(timeout), endpoint_for_errors=self.endpoints[0])
         while True:
             state.current = await self.get(key, timeout=state.remaining_s())
+            # A transaction that meets a conflict returns the current value, so an immediate retry needs no new read.
             for _ in range(ATTEMPTS_PER_READ):
                 value = function(state.value)
                 new_value = await state.await_before_deadline(value) if inspect.isawaitable(value) else value
                 txn = state.build_txn(self.txn(), new_value)
-                if state.record_result(await txn.commit(timeout=state.remaining_s())):
+                succeeded = state.record_result(await txn.commit(timeout=state.remaining_s()))
+                if succeeded:
                     return state.new_value
             await asyncio.sleep(state.backoff_s())
 
@@ -281,7 +284,7 @@ class AsyncClient:
         """The maintenance API: compaction, snapshots, alarms and leadership transfer."""
         return AsyncMaintenance(self._connections)
 
-    # Dispatch
+    # Helpers
 
     async def _scan(self, scan: Scan, timeout: float | None) -> AsyncIterator[KeyValue]:
         while scan.next_page_call is not None:

@@ -414,7 +414,7 @@ class Client:
             DeadlineExceeded: If time ran out, for example because of conflicts. Nothing was written.
             UnknownOutcome: If the write may or may not have been applied.
         """
-        state = UpdateState(key, self._context.timeout_or_default(timeout), self.endpoints[0])
+        state = UpdateState(key, self._context.timeout_or_default(timeout), endpoint_for_errors=self.endpoints[0])
         while True:
             state.current = self.get(key, timeout=state.remaining_s())
             # A transaction that meets a conflict returns the current value, so an immediate retry needs no new read.

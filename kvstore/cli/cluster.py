@@ -98,7 +98,7 @@ def up(*, nodes: int, base_port: int, secure: bool, data_dir: Path, server_flags
         _console.print(f"{len(cluster.node_ids)} nodes are up; their logs are in {escape(str(data_dir))}")
         for node_id in cluster.node_ids:
             _console.print(f"  node {node_id}  [bold]{cluster.endpoint(node_id)}[/bold]")
-        _print_console_address(cluster)
+        _print_web_console_address(cluster)
         _print_exports(cluster)
         _console.print("Ctrl-C stops them.")
         _report_changes(cluster)
@@ -158,7 +158,7 @@ def restart(*, node_id: int, data_dir: Path) -> None:
     """Start node ID with its original flags, stopping it first if necessary."""
     cluster = LocalCluster.attach(data_dir)
     cluster.restart(node_id)
-    cluster.wait_ready(node_id)
+    cluster.wait_ready(node_id)  # until it accepts client requests, even if it has no leader yet
     _console.print(f"node {node_id} is ready on {cluster.endpoint(node_id)}")
 
 
@@ -215,7 +215,7 @@ def main() -> None:
     cli(prog_name="kv-cluster")
 
 
-def _print_console_address(cluster: LocalCluster) -> None:
+def _print_web_console_address(cluster: LocalCluster) -> None:
     address = cluster.endpoint(cluster.node_ids[0]).rpartition("://")[2]
     if cluster.certs is None:
         _console.print(f"Web console: http://{address}/ui")
@@ -226,10 +226,10 @@ def _print_console_address(cluster: LocalCluster) -> None:
 def _print_exports(cluster: LocalCluster) -> None:
     """Print the variables with which kv-client connects and, for a secured cluster, those for etcdctl."""
     variables = {"ENDPOINTS": ",".join(cluster.endpoints)}
-    if options := cluster.client_options:
+    if tls := cluster.client_options:  # empty unless the cluster is secured
         urls = ",".join(f"https://{endpoint}" for endpoint in cluster.endpoints)
-        variables = {"ENDPOINTS": urls, "CACERT": options["ca_cert"], "CERT": options["cert"], "KEY": options["key"]}
-    for prefix in ("KV", "ETCDCTL") if options else ("KV",):
+        variables = {"ENDPOINTS": urls, "CACERT": tls["ca_cert"], "CERT": tls["cert"], "KEY": tls["key"]}
+    for prefix in ("KV", "ETCDCTL") if tls else ("KV",):
         for name, value in variables.items():
             _console.print(f"export {prefix}_{name}={shlex.quote(value)}", markup=False, emoji=False)
 

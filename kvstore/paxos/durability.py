@@ -1,8 +1,8 @@
 """Stable storage: log records and the durability barrier ("Paxos Made Simple", §2.5).
 
-A Promise, an Accepted or a new ballot may leave a node only after it is on disk (the invariant named Persist before
-send). The `Paxos` class enforces this itself: its caller, which does all I/O, does not see such a message until it has
-reported the write as durable.
+A Promise, an Accepted or a new ballot may leave a node only after it is on disk (the "Persist before send"
+invariant). The `Paxos` class enforces this itself: its caller, which does all I/O, does not see such a message until it
+has reported the write as durable.
 
 A value is *chosen* once a quorum has accepted it, and *decided* on a node that knows this and all earlier values.
 """
@@ -153,7 +153,7 @@ class DurabilityBarrier:
         return envelopes
 
     def _coalesce_accepted(self, write_id: WriteId, envelope: Envelope[Message]) -> bool:
-        """Try to merge an Accepted into the last waiting one. A merged range must never span a gap."""
+        """Try to merge an Accepted into the last waiting one. Their slot ranges must be adjacent."""
         if not self._waiting or not isinstance(envelope.message, Accepted):
             return False
         last_write_id, last = self._waiting[-1]

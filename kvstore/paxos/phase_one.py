@@ -1,7 +1,7 @@
 """Phase 1: collecting promises and selecting the values that a new leader must propose again.
 
-This is the Value selection invariant, P2c in "Paxos Made Simple", §2.2. If a lower ballot has chosen a value in a slot,
-that is the value of the highest-ballot vote that any quorum reports for that slot. `Proposer` sends the messages.
+This is the "Value selection" invariant, P2c in "Paxos Made Simple", §2.2. If a lower ballot has chosen a value in a
+slot, that is the value of the highest-ballot vote that any quorum reports for that slot. `Proposer` sends the messages.
 """
 
 from dataclasses import dataclass, field
@@ -56,6 +56,7 @@ class PhaseOne:
             return False
         partial = self._partial.setdefault(sender, _PartialPromise(self.from_slot))
         partial.entries.extend(promise.accepted)
+        # `first_slot` is the oldest slot that is still in the sender's log.
         self.reported_decided_end = max(self.reported_decided_end, promise.decided_end, promise.first_slot)
         self.recovered_end = max(self.recovered_end, self.reported_decided_end)
         if promise.next_page_start is not None:

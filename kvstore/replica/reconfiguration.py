@@ -10,7 +10,7 @@ members, promotes learners that have caught up, and raises the cluster version o
 
 A configuration's `epoch` is its sequence number. Its `storage_ids` has an entry for each member that has started at
 least once. `promoting` lists the learners that are to become voters, and `leaving` lists the former voters being
-removed. `change_ids` identifies the latest requests that led to the configuration.
+removed. `change_ids` identifies the latest `CHANGE_IDS_MAX` requests that led to the configuration.
 """
 
 from collections.abc import Callable
@@ -87,7 +87,7 @@ class Membership:
         self._requests: dict[str, _LocalRequest] = {}
         self._request_count = 0
         self._results: list[MembershipResult] = []
-        self._leader: AcceptorId | None = None  # to which the requests were last sent
+        self._leader: AcceptorId | None = None  # the leader to which the requests were last sent
 
     def request(self, change: Change) -> int:
         """Start a change and return the request id of its `MembershipResult`. Raises `Overloaded`."""
@@ -114,7 +114,7 @@ class Membership:
                 self._complete(change_id, ChangeOutcome(configuration))
 
     def adopt_newest_configuration(self) -> None:
-        """Adopt the newest member list of `Paxos`, which has decided a configuration or installed a snapshot."""
+        """Adopt the newest configuration in `Paxos`. Call this after it decides one or installs a snapshot."""
         self.learn(self._paxos.configurations()[-1].configuration)
         self.has_work = True
 
@@ -213,15 +213,17 @@ class Coordinator:
             self._requests
             or current.leaving
             or any(member in current.storage_ids for member in current.promoting)
-            or current.version < self._paxos.config.version
+            or current.version < self._paxos.config.version  # this node supports a newer cluster version
             or len(self._paxos.configurations()) > 1  # a decided change is not yet in effect
         )
 
     def _is_settled(self, current: Configuration, progress: ClusterProgress) -> bool:
+        # In its heartbeat replies, each member reports the epoch that is in effect in the state on its disk.
         durable = [member for member, report in progress.reports.items() if report.durable_epoch >= current.epoch]
         return self._paxos.status().configuration_epoch == current.epoch and is_quorum(current, durable)
 
     def _may_propose(self, current: Configuration, progress: ClusterProgress) -> bool:
+        # `may_reconfigure` means that the leader can propose and that no newer configuration can be pending.
         return self._paxos.may_reconfigure and self._is_settled(current, progress)
 
     def _continue_changes(self, current: Configuration, progress: ClusterProgress, now: float) -> None:
@@ -238,6 +240,7 @@ class Coordinator:
             if isinstance(target, Configuration) and _check_health(current, target, progress, since=since) is None:
                 self._paxos.propose_configuration(target, now)
                 return
+        # Each member reports the highest cluster version that it supports.
         started = [progress.reports.get(member) for member in current.storage_ids]
         version = min((0 if report is None else report.version for report in started), default=0)
         if version > current.version:
@@ -247,6 +250,7 @@ class Coordinator:
         """Answer a request, propose its change, or leave it waiting."""
         change_id = request.message.change_id
         if isinstance(request.message.change, ListMembers):
+            # The answer says which members are reachable, so a new leader first gives them time to reply.
             has_heard_all = progress.reports.keys() >= current.storage_ids.keys()
             if has_heard_all or now - progress.leader_since >= progress.election_timeout_s / 2:
                 self._answer(request, current, progress, now)
@@ -295,11 +299,13 @@ class Coordinator:
         live = progress.replied_since(request.arrived_at)
         if isinstance(target, Refusal) or target is current:
             return target if is_quorum(current, live) else None  # A deposed leader's configuration may be outdated.
+        # A node that joins with a new disk keeps its node id, but replaces its former acceptor id with a new one.
         replaced = current.acceptor_id_of(message.change.node_id) if isinstance(message.change, Join) else None
         if replaced is not None and replaced not in target.members:
             if replaced in live:
                 where = f"node {node_id_of(replaced)} is still running at {current.addresses.get(replaced)}"
                 return Refusal(RefusalReason.STILL_ALIVE, f"{where}; stop it before you replace it")
+            # Wait until the member to be replaced has not replied for a whole election timeout.
             if not progress.is_silent(replaced, now):
                 return None
         refusal = _check_health(current, target, progress, since=request.arrived_at)

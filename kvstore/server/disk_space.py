@@ -61,16 +61,16 @@ class DiskSpaceMonitor:
         logger.warning("disk full; deleted the reserve file", extra={"path": self._reserve, "bytes": _RESERVE_BYTES})
         return True
 
-    async def run(self, node: Node, *, node_id: int, is_within_quota: bool) -> None:
+    async def run(self, node: Node, *, node_id: int, database_starts_within_quota: bool) -> None:
         """Raise and clear the alarm until cancelled. An alarm caused by the backend quota is only logged.
 
         Args:
             node: The running node.
             node_id: Member id for the alarm.
-            is_within_quota: Whether the database is within its quota, so that an existing alarm is due to the disk.
+            database_starts_within_quota: If true, an alarm that is already active is attributed to the disk.
         """
         alarm = AlarmMember(memberID=node_id, alarm=NOSPACE)
-        is_disk_alarm, was_raised = is_within_quota, False
+        is_disk_alarm, was_raised = database_starts_within_quota, False
         while True:
             free_bytes, is_raised = self.free_bytes, alarm in node.store.alarms()
             is_disk_alarm = is_disk_alarm and is_raised  # the next alarm may be due to the quota

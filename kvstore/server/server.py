@@ -277,11 +277,12 @@ class Server:
         # Bring this node's name, URLs and peer address up to date in the replicated member list.
         self._run_until_stop(publish_member(config, node), name="publish")
         self._run_until_stop(publish_peer_address(config, node, log.acceptor_id), name="peer address")
-        is_within_quota = store.is_within_quotas(
+        database_starts_within_quota = store.is_within_quotas(
             database_bytes=config.quota_bytes, index_bytes=config.index_quota_bytes
         )
         self._run_until_stop(
-            disk_monitor.run(node, node_id=config.node_id, is_within_quota=is_within_quota), name="disk space"
+            disk_monitor.run(node, node_id=config.node_id, database_starts_within_quota=database_starts_within_quota),
+            name="disk space",
         )
         self._run_until_stop(scrub(log), name="scrub")  # rereads both databases to find corruption
 

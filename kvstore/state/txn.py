@@ -243,7 +243,7 @@ def _choose_branches(
             succeeded = yield from _holds_for_range(keyspace, compare, pinned_revision)
         else:
             header = keyspace.live_header(compare.key)
-            succeeded = _holds(keyspace, compare, header)
+            succeeded = _compare_holds(keyspace, compare, header)
             if header is not None and compare.target == _VALUE:
                 yield header.value_length // BYTES_PER_WORK_UNIT
         if not succeeded:
@@ -336,12 +336,12 @@ def _holds_for_range(keyspace: Keyspace, compare: Compare, pinned_revision: int 
         for header in map(make_header, map(ROW_HEADER.unpack, headers)):
             found = True
             yield 1 + (header.value_length // BYTES_PER_WORK_UNIT if compare.target == _VALUE else 0)
-            if not _holds(keyspace, compare, header):
+            if not _compare_holds(keyspace, compare, header):
                 return False
-    return found or _holds(keyspace, compare, None)
+    return found or _compare_holds(keyspace, compare, None)
 
 
-def _holds(keyspace: Keyspace, compare: Compare, header: RowHeader | None) -> bool:
+def _compare_holds(keyspace: Keyspace, compare: Compare, header: RowHeader | None) -> bool:
     """Evaluate a compare for one key. If the key is absent, a value compare fails and all other targets are zero."""
     target, holds = compare.target, _OPERATORS[compare.result]
     expected = getattr(compare, _OPERAND_FIELDS[target])  # zero or empty if another field is set, as in etcd

@@ -15,7 +15,7 @@ from kvstore.replica.messages import Forward, ForwardRejected
 from kvstore.transport.handshake import Channel
 
 BULK_MESSAGES: Final = (Forward, ForwardRejected, CatchUp, Decided, SnapshotOffer)
-"""Message types sent on the bulk channel. All others use the consensus channel."""
+"""Message types sent on the bulk channel. `Decided` answers a `CatchUp`. All others use the consensus channel."""
 
 
 class Direction(enum.Enum):

@@ -13,6 +13,7 @@ from kvstore.net.http2.frames import (
     DATA,
     END_HEADERS,
     END_STREAM,
+    FRAME_HEADER_BYTES,
     GOAWAY,
     HEADERS,
     PREFACE,
@@ -32,6 +33,7 @@ Fault = Callable[[socket.socket, int], None]
 
 def reset(connection: socket.socket, stream: int) -> None:
     """TCP RST."""
+    # With a linger time of zero, closing the socket sends RST instead of FIN.
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
     raise EOFError  # makes the server close the socket
 
@@ -135,7 +137,7 @@ class RawServer:
                 assert _read_exactly(reader, len(PREFACE)) == PREFACE
                 connection.sendall(frame(SETTINGS, 0, 0))
                 while True:
-                    head = _read_exactly(reader, 9)
+                    head = _read_exactly(reader, FRAME_HEADER_BYTES)
                     _read_exactly(reader, int.from_bytes(head[:3], "big"))  # skip the payload
                     kind, flags, stream = head[3], head[4], int.from_bytes(head[5:], "big")
                     if kind == SETTINGS and not flags & ACK:

@@ -19,7 +19,7 @@ def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
 
 
 @pytest.fixture
-def short_retention_cluster(tmp_path: Path) -> Iterator[LocalCluster]:
+def short_log_retention_cluster(tmp_path: Path) -> Iterator[LocalCluster]:
     """A cluster that retains so little log that a lagging node soon needs a snapshot."""
     with run_cluster(tmp_path / "cluster", flags=SHORT_LOG_RETENTION) as cluster:
         yield cluster

@@ -69,16 +69,17 @@ class BitFlipScenario:
         output, directory = read_output(self._cluster, node_id), self._cluster.node_dir(node_id)
         return (
             entries == self._expected
-            # A node that discards its corrupt Paxos log rejoins without a vote, and is promoted later.
+            # A node that discards its corrupt acceptor log rejoins without a vote, and is promoted later.
             and output.count("reset the acceptor log; ") == output.count(PROMOTED_TO_VOTER)
+            # Check the integrity of the files that hold the log and the key-value database.
             and all(finding.ok for finding in (check_log(directory), *check_state(directory)))
         )
 
 
 @pytest.mark.timeout(6 * 3600)
 @pytest.mark.parametrize("flips", [3, pytest.param(500, marks=pytest.mark.long)])
-def test_bit_flip_is_detected_or_harmless(short_retention_cluster: LocalCluster, flips: int) -> None:
-    scenario = BitFlipScenario(short_retention_cluster, Random(flips))
+def test_bit_flip_is_detected_or_harmless(short_log_retention_cluster: LocalCluster, flips: int) -> None:
+    scenario = BitFlipScenario(short_log_retention_cluster, Random(flips))
     for _ in range(5):
         scenario.write(KEYS)
     for number in range(flips):

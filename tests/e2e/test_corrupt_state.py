@@ -58,8 +58,8 @@ def check_rebuilt(cluster: LocalCluster, victim: int, *, value: int) -> None:
     assert cluster.is_alive(victim)
 
 
-def test_flipped_value_is_repaired_from_snapshot(short_retention_cluster: LocalCluster) -> None:
-    cluster = short_retention_cluster
+def test_flipped_value_is_repaired_from_snapshot(short_log_retention_cluster: LocalCluster) -> None:
+    cluster = short_log_retention_cluster
     # Write each value in turn. This cluster retains so little of its log that a rebuild then needs a snapshot.
     set_test_keys_to(cluster, *range(6))
     victim = followers_of(cluster)[0]

@@ -84,9 +84,9 @@ def wait_for_exit(cluster: LocalCluster, node_id: int) -> str:
     ],
 )
 def test_io_error_stops_node(
-    short_retention_cluster: LocalCluster, disk: FailingDisk, failure: str, message: str
+    short_log_retention_cluster: LocalCluster, disk: FailingDisk, failure: str, message: str
 ) -> None:
-    cluster = short_retention_cluster
+    cluster = short_log_retention_cluster
     victim = leader_of(cluster)
     cluster.restart(victim, environment=disk.environment)
     cluster.wait_serving()
@@ -151,10 +151,10 @@ def test_rebuild_resumes_after_rename_failure(cluster: LocalCluster, disk: Faili
 @pytest.mark.long
 @pytest.mark.parametrize("failure", ["truncate state.db-wal", "rename state.db"])
 def test_io_error_during_snapshot_install(
-    short_retention_cluster: LocalCluster, disk: FailingDisk, failure: str
+    short_log_retention_cluster: LocalCluster, disk: FailingDisk, failure: str
 ) -> None:
     """A node discards a downloaded snapshot after an I/O error in it, but exits if it cannot replace state.db."""
-    cluster = short_retention_cluster
+    cluster = short_log_retention_cluster
     (lagging,) = kill_followers_and_truncate_log(cluster, test_keys_value=6)
     disk.fail("truncate state.db.incoming")  # the file that a snapshot is downloaded to
     cluster.restart(lagging, environment=disk.environment)

@@ -38,8 +38,8 @@ pytestmark = pytest.mark.e2e
 
 
 @pytest.fixture
-def cluster(short_retention_cluster: LocalCluster) -> LocalCluster:
-    return short_retention_cluster
+def cluster(short_log_retention_cluster: LocalCluster) -> LocalCluster:
+    return short_log_retention_cluster
 
 
 def test_lagging_follower_installs_snapshot(cluster: LocalCluster) -> None:

@@ -1,4 +1,4 @@
-"""A frontend over a fake replica on a loopback port, with gRPC, HTTP and raw socket clients."""
+"""Runs the client-facing server (`Frontend`) over a fake replica, and provides gRPC, HTTP and raw socket clients."""
 
 import asyncio
 import http.client
@@ -59,7 +59,7 @@ async def serve(*, extra_methods: tuple[Method, ...] = (), tls=None, **options) 
 
 
 def fake_method(name: str, **handlers) -> Method:
-    """Describe a method, named like `KV/Put`, that uses the messages of Range."""
+    """Describe a method, named like `KV/Put`, that uses the messages of Range and needs no authentication."""
     return Method(f"/etcdserverpb.{name}", RangeRequest, RangeResponse, policy=Policy.PUBLIC, **handlers)
 
 

@@ -4,7 +4,8 @@ A node keeps its node id, but gets a new *acceptor id* with each new log. A *res
 one. The member list's *epoch* increases with each change.
 
 `cluster.admit` runs the join protocol for a node without starting it. With `auto_join`, the node replaces the member
-that has its node id if there is one, and is otherwise added.
+that has its node id if there is one, and is otherwise added. `has_applied_entries` says that the joining node's
+key-value database is not new: log entries have already been applied to it.
 
 The simulated cluster is indexed by machine id, which equals the node id unless a test passes `machine_id`.
 """
@@ -46,10 +47,12 @@ def test_data_and_settings_outlive_the_initial_member(read_lease_ms: int) -> Non
     cluster.change(RemoveMember(1), via=2)
     node = cluster.add_node(4)
     assert cluster.voters() == [2, 3, 4]
+    # `cluster.put` writes key=value, and `store.get` returns a tuple that starts with the value.
     assert node.store.get(b"key")[0] == b"value"
     wait_until_caught_up(cluster)
     assert node.store.state_hash == cluster[2].store.state_hash
     assert configuration_of(node).read_lease_ms == read_lease_ms
+    # The new node also inherits the number of slots after which a decided membership change takes effect.
     assert node.process.log.cluster_info.reconfig_delay_slots == cluster.config.reconfig_delay_slots
 
 
@@ -167,7 +170,8 @@ def test_reset_does_not_bring_back_a_removed_node() -> None:
 def test_directory_of_another_cluster_is_refused() -> None:
     cluster = Cluster()
     other = replace(cluster[1].process.log.cluster_info, cluster_id=b"cluster2")
-    # For an empty request or one that it refuses, `parse_join_request` returns the reply to send.
+    # An empty request only asks for the member list. `parse_join_request` returns a ready reply for such a request, and
+    # for one that it refuses.
     log, foreign_reply = cluster[3].process.log, parse_join_request(pb.JoinRequest(), other)
     foreign_reply.configuration.epoch += 1
     store_reported_membership(log, foreign_reply)

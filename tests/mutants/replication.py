@@ -117,6 +117,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "leaves evicted responses on disk",
+        # Without the function name, the call becomes a tuple and runs no SQL.
         Edit(Sessions.flush, "executemany(_EVICT_RESPONSES,", "(_EVICT_RESPONSES,"),
         test="tests/state/test_sessions.py::test_size_limit_evicts_all_but_newest_response",
     ),
@@ -270,11 +271,13 @@ MUTANTS: Final = (
     # MVCC
     Mutant(
         "counts the current keys at an older revision",
+        # `added` is the net number of keys created since the revision that is read.
         Edit(KeyIndex.count_live_before_row, "count - added", "count"),
         test="tests/state/mvcc/test_key_index.py::test_cost_of_a_limited_read_does_not_grow_with_the_keys_that_it_counts",
     ),
     Mutant(
         "omits keys deleted since an older revision",
+        # Each change to a key appends a row. The rows from `row_id_end` on are newer than the revision that is read.
         Edit(Keyspace.page, "self.index.last_tombstone_row >= row_id_end", "False"),
         test="tests/state/mvcc/test_key_index.py::test_cost_of_a_limited_read_does_not_grow_with_the_keys_that_it_counts",
     ),
@@ -297,7 +300,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         "charges for tombstones that await garbage collection",
-        # A tombstone has version 0. Counting compacted ones as work would make replicas differ.
+        # Each key that a command scans counts toward its work limit. Compacted tombstones (version 0) must not count,
+        # because each replica removes them at a different time.
         Edit(CostBudget._charge_index, "version or revision >= compacted", "True"),
         test="tests/state/test_cost_budget.py::test_compacted_tombstones_are_neither_charged_nor_rescanned",
     ),
@@ -315,7 +319,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "fails every comparison with a missing key",
-        Edit(txn._holds, "target != _VALUE and bool(holds(0, expected))", "False"),
+        Edit(txn._compare_holds, "target != _VALUE and bool(holds(0, expected))", "False"),
     ),
     # Peer connections
     Mutant(

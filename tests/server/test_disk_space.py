@@ -21,7 +21,7 @@ async def test_disk_alarm_is_cleared_and_quota_alarm_is_logged_once(
     replica = FakeReplica()
     replica.apply(Entry(publish_member=PublishMember(node_id=1)))
     monitor = DiskSpaceMonitor(tmp_path, free_min_bytes=1 << 60)
-    task = asyncio.create_task(monitor.run(replica, node_id=1, is_within_quota=True))
+    task = asyncio.create_task(monitor.run(replica, node_id=1, database_starts_within_quota=True))
     await until(replica.store.alarms)
     monitor._free_min_bytes = 0
     await until(lambda: not replica.store.alarms())

@@ -19,6 +19,7 @@ for day in (1, 2):
     connection.itself, reference = connection, weakref.ref(connection)
     gc.collect()  # moves it to the oldest generation
     del connection
+    # Advance the clock by a day, so that the periodic collection that `tune_memory` scheduled is due.
     loop.time = lambda later=loop.time() + 86_400: later
     loop.run_until_complete(asyncio.sleep(0))
     assert reference() is None

@@ -37,7 +37,7 @@ LEASE_EXISTS = ("FAILED_PRECONDITION", "etcdserver: lease already exists")
 LEASE_TTL_TOO_LARGE = ("OUT_OF_RANGE", "etcdserver: too large lease TTL")
 DUPLICATE_KEY = ("INVALID_ARGUMENT", "etcdserver: duplicate key given in txn request")
 COMPACTED = ("OUT_OF_RANGE", "etcdserver: mvcc: required revision has been compacted")
-FUTURE = ("OUT_OF_RANGE", "etcdserver: mvcc: required revision is a future revision")
+FUTURE_REVISION = ("OUT_OF_RANGE", "etcdserver: mvcc: required revision is a future revision")
 
 
 class Rejected(Exception):
@@ -174,7 +174,7 @@ class Model:
         if request.revision <= self.compacted:
             raise Rejected(COMPACTED)
         if request.revision > self.revision:
-            raise Rejected(FUTURE)
+            raise Rejected(FUTURE_REVISION)
         self.compacted = request.revision
         return CompactionResponse(header={"revision": self.revision})
 
@@ -204,7 +204,7 @@ class Model:
 
     def _check_range(self, request, current):
         if request.revision > current:
-            raise Rejected(FUTURE)
+            raise Rejected(FUTURE_REVISION)
         if 0 < request.revision < self.compacted:
             raise Rejected(COMPACTED)
 

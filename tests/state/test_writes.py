@@ -24,7 +24,7 @@ from tests.state.helpers import (
     to_model_format,
     txn,
 )
-from tests.state.model import DUPLICATE_KEY, EMPTY_KEY, FUTURE, KEY_NOT_FOUND, LEASE_NOT_FOUND
+from tests.state.model import DUPLICATE_KEY, EMPTY_KEY, FUTURE_REVISION, KEY_NOT_FOUND, LEASE_NOT_FOUND
 
 INVALID = "INVALID_ARGUMENT"
 TOO_MANY = (INVALID, "etcdserver: too many operations in txn request")
@@ -151,7 +151,7 @@ def test_compares(store, compare, holds):
         (put(b"a", lease=7), LEASE_NOT_FOUND),
         (txn(success=[put(b"x"), put(b"a", lease=-1)]), LEASE_NOT_FOUND),
         (txn(success=[get(b"a", sort_target=9)]), (INVALID, "etcdserver: invalid sort option")),
-        (txn(success=[put(b"x"), get(b"a", revision=5)]), FUTURE),
+        (txn(success=[put(b"x"), get(b"a", revision=5)]), FUTURE_REVISION),
         (txn(compare=[Compare(key=b"a", target=9)]), (INVALID, "etcdserver: invalid compare option")),
         (txn(compare=[Compare(key=b"a", result=9)]), (INVALID, "etcdserver: invalid compare option")),
         (txn(success=[put(b"a"), put(b"a")]), DUPLICATE_KEY),
@@ -177,7 +177,8 @@ def test_compares(store, compare, holds):
 def test_invalid_command_is_rejected_without_side_effects(store, command, rejection):
     """`to_model_format` converts a rejection to (gRPC status name, message)."""
     run_all(store, put(b"a", b"1"), put(b"gone"), delete(b"gone"))
-    rows = [line for line in dump(store) if '"progress"' not in line]  # that table counts applied slots
+    # Leave the "progress" table out of the SQL dump: it counts applied slots, including those with rejected commands.
+    rows = [line for line in dump(store) if '"progress"' not in line]
     assert to_model_format(run(store, command)) == rejection
     assert store.revision == 4
     assert [line for line in dump(store) if '"progress"' not in line] == rows
@@ -213,7 +214,7 @@ def test_unknown_command_stops_the_replica(store):
     with pytest.raises(UnknownCommand, match="slot 0"):
         store.apply(0, batch(Entry()))
     store = crash_and_reopen(store)
-    assert store.applied_end == 0
+    assert store.applied_end == 0, "no slot was applied"
 
 
 def test_range_delete_spans_pages(store):

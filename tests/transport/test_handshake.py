@@ -2,7 +2,8 @@
 
 Node 2 dials node 1, and presents its storage id (the id of its data directory), incarnation (number of starts) and log
 sequence (number of its last log record). A configuration is a member list, and its epoch counts membership changes.
-A handshake's `version` is the highest cluster version that its sender supports.
+A handshake's `version` is the highest cluster version that its sender supports, which error messages also call the
+peer protocol. The `_seen` fields hold the highest values that node 1 has seen from node 2.
 
 Each `Channel` (consensus messages or bulk transfers) has its own connection.
 """

@@ -54,10 +54,11 @@ async def apply_root_password_reset(data_dir: Path, backend: Backend, audit: Aud
         try:
             await backend.wait_for_read_index()
             if ROOT in backend.store.auth.users:
+                # INTERNAL_CREDENTIAL is the node's own identity, which passes every permission check.
                 await backend.write(
                     Entry(auth=AuthCommand(reset_root_password=password_hash), credential=INTERNAL_CREDENTIAL)
                 )
-                audit.record("admin", method="ResetRootPassword", outcome="ok")
+                audit.record(event="admin", method="ResetRootPassword", outcome="ok")
                 logger.warning("reset the root password")
             else:
                 logger.warning("no root password to reset: there is no root user, and authentication is disabled")

@@ -100,7 +100,7 @@ class Calls:
         stream = self.streams.get(stream_id)
         if stream is None or stream.trailers is not None:
             return
-        # If the trailers have to wait behind queued data, `on_drained` removes the stream later.
+        # If the trailers have to wait behind queued data, `on_send_queue_drained` removes the stream later.
         if self._sender.end(stream_id, stream, status, text[:_STATUS_CHARACTERS_MAX]):
             self._remove(stream_id, stream)
 
@@ -190,11 +190,11 @@ class Calls:
             self.cancel(stream_id)
 
     def on_window_update(self, stream_id: int, increment: int) -> None:
-        """Handle a stream's WINDOW_UPDATE, and call `on_drained` if the larger window empties its send queue."""
+        """Handle a stream's WINDOW_UPDATE, and call `on_send_queue_drained` if all its queued data can be sent."""
         self._check_not_idle(stream_id)
         stream = self.streams.get(stream_id)
         if stream is not None and self._sender.update_stream_window(stream_id, stream, increment):
-            self.on_drained(stream_id)
+            self.on_send_queue_drained(stream_id)
 
     def adjust_send_windows(self, change: int) -> None:
         """Adjust all send windows after a change of SETTINGS_INITIAL_WINDOW_SIZE (RFC 9113, section 6.9.2)."""
@@ -204,7 +204,7 @@ class Calls:
             except Http2StreamError as error:
                 raise Http2ConnectionError(error.code, str(error)) from None
             if drained:
-                self.on_drained(stream_id)
+                self.on_send_queue_drained(stream_id)
 
     def reject(self, stream_id: int, status: Code, text: str) -> None:
         """End a call with an error status, and emit `Cancelled` if the application has seen the call."""
@@ -228,7 +228,7 @@ class Calls:
         self._mark_closed_locally(stream_id)
         self._flood_limiter.spend(_RESET_FLOOD_TOKENS)
 
-    def on_drained(self, stream_id: int) -> None:
+    def on_send_queue_drained(self, stream_id: int) -> None:
         """Emit `Drained` for a stream whose send queue is now empty, or remove the stream if it has ended."""
         stream = self.streams[stream_id]
         if stream.trailers is None:

@@ -199,7 +199,7 @@ class ServerConnection:
                 if (
                     stream is not None
                     and stream.awaits_first_message
-                    and stream.reader is None
+                    and stream.reader is None  # no earlier DATA frame has needed a reader to reassemble messages
                     and size >= MESSAGE_PREFIX_BYTES
                     and not data[begin]  # the message is not compressed
                     and int.from_bytes(data[begin + 1 : begin + MESSAGE_PREFIX_BYTES], "big")
@@ -289,7 +289,7 @@ class ServerConnection:
     def _on_header_block(self, flags: int, stream_id: int, block: bytes) -> None:
         """Handle headers or trailers. Every block must be decoded to keep the HPACK table in sync."""
         if stream_id <= self.calls.last_stream_id:
-            self._header_reader.decode(block)
+            self._header_reader.decode(block)  # unlike `read`, this does not parse the fields as request headers
             self.calls.on_trailers(flags, stream_id)
             return
         if not stream_id & 1:
@@ -344,7 +344,7 @@ class ServerConnection:
             self.calls.on_window_update(stream_id, increment)
         else:
             for drained_id in self._sender.update_connection_window(increment):
-                self.calls.on_drained(drained_id)
+                self.calls.on_send_queue_drained(drained_id)
 
 
 def _check_size(payload: bytes, size: int, frame_name: str) -> None:

@@ -13,7 +13,7 @@ from typing import Final
 
 from kvstore.sim.diagrams.recording import Arrow, FaultSpan, Item, Mark, MarkKind, Participant, Recording
 
-# Effects that are obvious from the surrounding messages.
+# That a node has lost its leader or rejected a message is obvious from the surrounding messages.
 _IMPLIED_MARKS: Final = (MarkKind.LEADERLESS, MarkKind.REJECTED)
 # Characters that have a meaning in Mermaid's syntax.
 _ESCAPES: Final = str.maketrans({";": ",", "#": " ", "\n": " ", "<": "(", ">": ")", "|": "/"})

@@ -34,7 +34,7 @@ from tests.state.helpers import (
     txn,
     verify,
 )
-from tests.state.model import COMPACTED, FUTURE
+from tests.state.model import COMPACTED, FUTURE_REVISION
 
 
 def rows(store):
@@ -51,7 +51,7 @@ def test_compaction_advances_oldest_readable_revision(store):
     for value in (b"2", b"3", b"4"):
         run(store, put(b"a", value))
     assert run(store, compact(3)) == CompactionResponse(header=ResponseHeader(revision=4))
-    for revision, rejection in ((3, COMPACTED), (2, COMPACTED), (0, COMPACTED), (-1, COMPACTED), (5, FUTURE)):
+    for revision, rejection in ((3, COMPACTED), (2, COMPACTED), (0, COMPACTED), (-1, COMPACTED), (5, FUTURE_REVISION)):
         assert to_model_format(run(store, compact(revision))) == rejection
     with pytest.raises(Compacted, match="has been compacted"):
         read(store, b"a", 2)

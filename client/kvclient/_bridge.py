@@ -182,7 +182,7 @@ class Bridge:
     async def _shut_down(self) -> None:
         self._drain_inbox()
         await self._connections.close()
-        if self._tasks:  # let each call report its own outcome
+        if self._tasks:  # give each call time to wake from its retry backoff and report its own outcome
             await asyncio.wait(self._tasks.values(), timeout=2 * BACKOFF_MAX_S)
         tasks = asyncio.all_tasks() - {asyncio.current_task()}
         for task in tasks:
@@ -302,7 +302,7 @@ class _Waiter:
     def wait(self) -> None:
         # A caller with `wakes_next` is neither the main thread nor a greenlet, so it needs no timeout (-1).
         while not self.lock.acquire(timeout=-1 if self.wakes_next else _SIGNAL_POLL_S):
-            if self.pid != os.getpid():  # unlike threads, greenlets live on in a child
+            if self.pid != os.getpid():  # unlike threads, greenlets keep running in a forked child
                 message = "the process forked during the call, which continues in the parent"
                 raise UnknownOutcome(code=Code.CANCELLED, message=message, endpoint="kvclient")
 

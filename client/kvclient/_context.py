@@ -60,7 +60,8 @@ class ClientContext:
 
     Attributes:
         endpoints: Never empty. The list is updated in place, so that running calls and watches see the change.
-        refresh_interval_s: Time between fetches of the member list, or None if the endpoints are fixed.
+        refresh_interval_s: Time between fetches of the member list, or None if the endpoints are fixed. Users set it
+            with the client option `refresh_members`.
     """
 
     def __init__(

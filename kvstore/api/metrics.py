@@ -104,7 +104,7 @@ class Measurement:
         """
         context, timers = self._context, self._timers
         log_sync_s, apply_s, state_commit_s = self._storage_times_at_start
-        consensus_s = min(context.consensus_s, duration_s)
+        consensus_s = min(context.consensus_s, duration_s)  # time spent waiting for replication or for the leader
         fields = {
             "method": self._stats.name,
             "code": _CODE_LABELS[code],

@@ -233,7 +233,7 @@ class CostBudget:
         # from being garbage-collected meanwhile.
         keyspace.check_readable(request.revision, current=keyspace.revision)
         pin = RevisionPin(keyspace, request.revision if is_historical else keyspace.revision)
-        row_id_end = keyspace.row_id_end_at(pin.revision)  # rows from this id on are newer than the revision to read
+        row_id_end = keyspace.first_row_id_after(pin.revision)  # rows from this id on are too new
         keys = interval(request.key, request.range_end)
         entries, changed = yield from self._charge_index(keys, row_id_end if is_historical else None)
         if request.revision > 0:

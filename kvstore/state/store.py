@@ -325,11 +325,11 @@ class Store:
             self._rows.flush()
             self._leases.flush()
             self._sessions.flush()
-            write_progress(self._connection, self._progress())
+            write_progress(self._connection, self._progress_to_persist())
             self._connection.execute("COMMIT")
         self._mark_committed()
 
-    def _progress(self) -> Progress:
+    def _progress_to_persist(self) -> Progress:
         highest_ballot_round, highest_ballot_acceptor = self._leases.highest_ballot
         return Progress(
             applied_end=self.applied_end,
@@ -446,7 +446,7 @@ class Store:
                 self._connection.execute("BEGIN IMMEDIATE")
             yield
             if not joins:
-                write_progress(self._connection, self._progress())
+                write_progress(self._connection, self._progress_to_persist())
                 self._connection.execute("COMMIT")
 
     # Disk space

@@ -329,7 +329,7 @@ def _execute(
 def _holds_for_range(keyspace: Keyspace, compare: Compare, pinned_revision: int | None) -> Resumable[bool]:
     """Return whether the compare holds for every key in its range or, if there is none, for an absent key."""
     found = False
-    row_id_end = keyspace.row_id_end_at(pinned_revision or keyspace.revision)  # rows from this id on are too new
+    row_id_end = keyspace.first_row_id_after(pinned_revision or keyspace.revision)  # rows from this id on are too new
     rest: Interval | None = interval(compare.key, compare.range_end)
     while rest is not None:
         _, headers, rest = yield from keyspace.page(rest, row_id_end, _COMPARED_KEYS_PER_STEP)

@@ -92,6 +92,7 @@ class LogIndex:
         self.sequence, self.chain_hash = row.sequence, row.chain_hash
         if row.slot is not None:
             self.slots.set(row.slot, row.sequence)
+        # Every record except `LEARN` implies a promise of its ballot, which is the pair (round, node).
         if row.implies_promise and (row.round, row.node) > self.promised:
             self.promised = row.ballot
 

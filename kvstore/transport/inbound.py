@@ -159,7 +159,7 @@ class InboundConnection(Http2Socket[ReplyStream]):
                     self._half_close(stream_id)
                 case Cancelled(stream_id):
                     self._remove_call(stream_id)
-                case Drained(stream_id):
+                case Drained(stream_id):  # the call's send queue is empty again
                     if (reply := self._streams.get(stream_id)) is not None:  # an earlier event may have ended it
                         reply.resume()
                 case _:

@@ -192,7 +192,8 @@ async def _receive(call: Any, destination: SnapshotDestination, watchdog: Watchd
         if raw is EOF:
             raise SnapshotTransferError(f"the stream ended at byte {destination.offset} of {size_bytes}")
         chunk_s, received_at = max(chunk_s * 0.75, loop.time() - received_at), loop.time()
-        watchdog.record_progress(extra_timeout_s=inf)  # a slow local disk is no fault of the connection
+        # Suspend the watchdog during the write, so that a slow local disk is not taken for a stalled connection.
+        watchdog.record_progress(extra_timeout_s=inf)
         size_bytes = await _write_chunk(pb.SnapshotChunk.FromString(raw), destination)
         watchdog.record_progress(extra_timeout_s=_CHUNK_WAIT_FACTOR * chunk_s)
 

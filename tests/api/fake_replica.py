@@ -42,10 +42,10 @@ def members(*voters: int, learners: tuple[int, ...] = ()) -> Configuration:
     addresses = {n: f"127.0.0.1:{2370 + 10 * n}" for n in voters + learners}
     # A member counts as started once it has a storage id, which identifies its data directory.
     return Configuration(
-        1,
-        voters,
-        learners,
-        addresses,
+        epoch=1,  # the first configuration of the cluster
+        voters=voters,
+        learners=learners,
+        addresses=addresses,
         storage_ids={n: bytes([n]) * 16 for n in addresses},
         version=LATEST_CLUSTER_VERSION,
     )
@@ -186,8 +186,8 @@ class FakeReplica:
         if isinstance(changed, Refusal):
             return ChangeOutcome(self.members, changed)
         self.members = changed
-        progress = tuple(MemberProgress(n, n in changed.storage_ids, lag_slots=0) for n in changed.members)
-        return ChangeOutcome(changed, None, progress)
+        progress = tuple(MemberProgress(n, is_reachable=n in changed.storage_ids, lag_slots=0) for n in changed.members)
+        return ChangeOutcome(changed, progress=progress)
 
     @asynccontextmanager
     async def snapshot(self) -> AsyncIterator[FakeSnapshot]:

@@ -1,4 +1,4 @@
-"""Membership changes through both clients and `kv-client`, and refreshing a client's endpoints from the member list."""
+"""Membership changes through the sync and async clients and `kv-client`, and the refresh of a client's endpoints."""
 
 import json
 

@@ -55,7 +55,7 @@ def test_compose_cluster_survives_a_lost_volume(tmp_path: Path) -> None:
                     subprocess.run(["cp", "-a", f"{tmp_path}/image{target}", volume], check=True)
             host = hosts[name] = network.add_host(user=IMAGE["USER"], mounts=mounts)
             host.env = IMAGE_ENV | service["environment"]
-            del host.env["PATH"]
+            del host.env["PATH"]  # the image is not built here, so use the programs of the test environment
             network.set_host_names({name: each.address for name, each in hosts.items()})
             host.start(service["command"])
             return host
@@ -97,7 +97,7 @@ def test_build_steps_produce_a_working_server(tmp_path: Path) -> None:
         host = network.add_host(user=IMAGE["USER"], mounts=mounts)
         host.env = IMAGE_ENV
         host.start(json.loads(IMAGE["CMD"]))
-        assert host.process.wait() == 2
+        assert host.process.wait() == 2  # the exit status of a usage error
         assert "without TLS" in host.log.read_text()
         host.start(["kv-server", "--insecure"])
         wait_healthy(host)

@@ -71,6 +71,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "decides a slot while a crash could restore another value",
+        # `write_id` is the unsynced log write, if any, that replaces a different value in the slot.
         Edit(Acceptor.is_safe_to_decide, "return write_id is None", "return True"),
     ),
     # Crash recovery
@@ -115,6 +116,7 @@ MUTANTS: Final = (
             "DurabilityBarrier(durable_promise=ZERO_BALLOT)",
         ),
         Edit(Paxos.__init__, " promised=recovered.promised", " promised=ZERO_BALLOT"),
+        # Disable the internal assertion, so that the test itself must detect the bug.
         Edit(Paxos.check_invariants, "stored.learned or stored.ballot <= acceptor.promised", "True"),
         test="tests/paxos/test_paxos_made_simple.py::test_p1a_proposal_below_promise_is_rejected",
     ),
@@ -129,7 +131,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "commits an applied index that is one too low",
-        Edit(Store._progress, "applied_end=self.applied_end", "applied_end=self.applied_end - 1"),
+        Edit(Store._progress_to_persist, "applied_end=self.applied_end", "applied_end=self.applied_end - 1"),
     ),
     Mutant(
         "does not store configuration changes",

@@ -34,6 +34,9 @@ MUTANTS: Final = (
     ),
     Mutant(
         "reads only the first page of new events",
-        Edit(WatchHub._copy_page_to_inbox, "self.store.position_after(changes[-1])", "self.store.revision + 1, 0"),
+        # The position to read next is a revision and a row id, where row 0 means the start of that revision.
+        Edit(
+            WatchHub._queue_next_page_of_changes, "self.store.position_after(changes[-1])", "self.store.revision + 1, 0"
+        ),
     ),
 )

@@ -60,7 +60,7 @@ def run(store: Store, command, **entry_fields: int):
     return result
 
 
-def run_all(store: Store, *commands):
+def run_in_one_slot(store: Store, *commands):
     """Apply the commands in one slot, commit, and return their results."""
     return apply_batches(store, batch(*map(entry, commands)))
 

@@ -21,7 +21,7 @@ from tests.state.helpers import (
     put,
     revoke,
     run,
-    run_all,
+    run_in_one_slot,
     to_model_format,
     txn,
 )
@@ -43,7 +43,7 @@ def deactivate(member_id, alarm) -> AlarmRequest:
 
 def with_members(store: Store) -> Store:
     """Add nodes 1, 2 and 3 to the store's member list."""
-    run_all(store, *(PublishMember(node_id=node_id) for node_id in (1, 2, 3)))
+    run_in_one_slot(store, *(PublishMember(node_id=node_id) for node_id in (1, 2, 3)))
     return store
 
 
@@ -60,7 +60,7 @@ def alarm_response(*alarms) -> AlarmResponse:
 
 
 def test_nospace_blocks_only_commands_that_add_data(store):
-    run_all(store, grant(LEASE_A), grant(LEASE_B), put(b"a"))
+    run_in_one_slot(store, grant(LEASE_A), grant(LEASE_B), put(b"a"))
     run(store, activate(2, NOSPACE))
     nested = txn(failure=[txn(success=[get(b"a"), put(b"a")])])
     for command in (put(b"a"), grant(LEASE_C), txn(success=[put(b"b")]), nested):
@@ -84,8 +84,8 @@ def test_nospace_rejects_each_put_of_a_batch(store):
 
 
 def test_corrupt_majority_blocks_all_writes(store):
-    run_all(store, grant(LEASE_A), put(b"a"))
-    run_all(store, activate(1, NOSPACE), activate(1, CORRUPT))
+    run_in_one_slot(store, grant(LEASE_A), put(b"a"))
+    run_in_one_slot(store, activate(1, NOSPACE), activate(1, CORRUPT))
     assert run(store, delete(b"b")).deleted == 0
     run(store, activate(3, CORRUPT))
     for change in (put(b"a"), delete(b"a"), txn(success=[get(b"a")]), grant(LEASE_B), revoke(LEASE_A), compact(2)):

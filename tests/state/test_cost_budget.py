@@ -36,7 +36,7 @@ from tests.state.helpers import (
     read_txn,
     revoke,
     run,
-    run_all,
+    run_in_one_slot,
     txn,
 )
 
@@ -210,7 +210,7 @@ def test_compacted_tombstones_are_neither_charged_nor_rescanned(store):
 
 
 def test_compaction_lowers_costs_only_from_the_next_slot(store):
-    _, read_in_same_slot = run_all(store, compact(store.revision), fan_out(get(*DELETED)))
+    _, read_in_same_slot = run_in_one_slot(store, compact(store.revision), fan_out(get(*DELETED)))
     assert is_rejected(read_in_same_slot)
 
 

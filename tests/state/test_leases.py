@@ -2,7 +2,7 @@
 
 `grant(7)` grants lease 7 for 60 s. An entry with the `session` and `sequence` of an earlier one is a retry. A ballot is
 written as (round, acceptor id). `to_model_format` converts a rejection to (status name, message).
-`run` applies one command in a slot of its own, and `run_all` applies several in one slot.
+`run` applies one command in a slot of its own, and `run_in_one_slot` applies several in one slot.
 """
 
 import pytest
@@ -23,7 +23,7 @@ from tests.state.helpers import (
     put,
     revoke,
     run,
-    run_all,
+    run_in_one_slot,
     to_model_format,
     txn,
 )
@@ -85,7 +85,7 @@ def test_revoking_empty_lease_keeps_revision(store):
 def test_each_expired_lease_takes_one_revision(store):
     """Unknown and repeated ids are ignored."""
     for lease in (7, 8, 9):
-        run_all(store, grant(lease), put(b"of %d" % lease, lease=lease))
+        run_in_one_slot(store, grant(lease), put(b"of %d" % lease, lease=lease))
     assert run(store, ExpireLeases(ids=[8, 5, 8, 7])) == LeasesExpired((8, 7))
     changes = store.changes(from_revision=5, rows_max=100, bytes_max=100)
     assert [(c.revision, c.key) for c in changes] == [(5, b"of 8"), (6, b"of 7")]
@@ -93,7 +93,7 @@ def test_each_expired_lease_takes_one_revision(store):
 
 
 def test_lease_is_usable_in_the_slot_that_grants_it(store):
-    results = run_all(store, grant(7), txn(success=[put(b"a", lease=7), put(b"b", lease=7)]), revoke(7))
+    results = run_in_one_slot(store, grant(7), txn(success=[put(b"a", lease=7), put(b"b", lease=7)]), revoke(7))
     assert results[2].header.revision == 3
     assert store.range(get(b"a")).count == 0
 
@@ -121,7 +121,7 @@ def test_retried_lease_request_gets_cached_response(store):
 
 
 def test_leases_survive_reopening(store):
-    run_all(store, grant(7), put(b"a", lease=7))
+    run_in_one_slot(store, grant(7), put(b"a", lease=7))
     again = crash_and_reopen(store)
     assert (again.leases(), lease_keys(again, 7)) == ([Lease(7, 60)], [b"a"])
     run(again, revoke(7))
@@ -139,13 +139,13 @@ def test_state_hash_covers_leases():
     digests = set()
     for commands in ([grant(7)], [grant(-7)], [grant(7, 61)], [grant(7), revoke(7)], [grant(7), grant(8)]):
         store = new_store()
-        run_all(store, *commands)
+        run_in_one_slot(store, *commands)
         digests.add(store.state_hash)
     assert len(digests) == 5
 
 
 def test_compare_on_lease(store):
-    run_all(store, grant(7), put(b"a", lease=7))
+    run_in_one_slot(store, grant(7), put(b"a", lease=7))
     request = txn(success=[put(b"b")])
     request.compare.add(key=b"a", target="LEASE", lease=7)
     assert run(store, request).succeeded

@@ -18,7 +18,7 @@ from kvproto.status import Code
 from kvstore.state import PutBatchResult, Rejection, StateLimits, Store
 from kvstore.state.database.schema import Progress, read_progress
 from kvstore.state.response_cache import PutRevisions
-from tests.state.helpers import apply_batches, batch, dump, entry, get, grant, new_store, put, run, run_all, txn
+from tests.state.helpers import apply_batches, batch, dump, entry, get, grant, new_store, put, run, run_in_one_slot, txn
 
 LIMITS = StateLimits(sessions_max=2, responses_per_session_max=5, response_bytes_per_session_max=100)
 UINT64_MAX = 2**64 - 1
@@ -101,9 +101,9 @@ def test_batch_is_equivalent_to_single_puts(slots):
     """Covers partial retries, evicted responses, unknown sessions, and a restart after every slot."""
     batched, unbatched = new_store(LIMITS), new_store(LIMITS)
     connection = sqlite3.connect(":memory:")
-    run_all(Store(connection, LIMITS), OpenSession(), OpenSession(), grant(lease_id=7), grant(lease_id=-8))
+    run_in_one_slot(Store(connection, LIMITS), OpenSession(), OpenSession(), grant(lease_id=7), grant(lease_id=-8))
     for store in (batched, unbatched):
-        run_all(store, OpenSession(), OpenSession(), grant(lease_id=7), grant(lease_id=-8))
+        run_in_one_slot(store, OpenSession(), OpenSession(), grant(lease_id=7), grant(lease_id=-8))
     for entries in slots:
         results = revisions(apply_batches(batched, batch(*entries)))
         assert results == revisions(
@@ -126,7 +126,7 @@ def test_state_hash_covers_leases():
     hashes = set()
     for leases in ([], [7, 0], [0, 7]):
         store = new_store()
-        run_all(store, OpenSession(), grant(lease_id=7))
+        run_in_one_slot(store, OpenSession(), grant(lease_id=7))
         apply_batches(store, batch(put_batch((b"a", b""), (b"b", b""), session=1, sequence=1, leases=leases)))
         hashes.add(store.state_hash)
     assert len(hashes) == 3

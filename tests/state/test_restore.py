@@ -15,7 +15,7 @@ from kvproto.command_pb2 import OpenSession, PutBatch
 from kvstore.state import Store
 from kvstore.state.errors import Compacted, StateCorrupt
 from kvstore.state.restore import bump_revision_after_restore, prepare_for_restore
-from tests.state.helpers import collect_garbage, compact, delete, get, put, run, run_all, verify
+from tests.state.helpers import collect_garbage, compact, delete, get, put, run, run_in_one_slot, verify
 
 NOW_MS = 1_800_000_000_000
 
@@ -24,7 +24,7 @@ def restore(bootstrap_time_ms: int = NOW_MS) -> tuple[sqlite3.Connection, Store]
     """Return a small backup as it is after the restored cluster's first start, which bumps the revision."""
     connection = sqlite3.connect(":memory:")
     store = Store(connection)
-    run_all(store, OpenSession(token_hash=b"hash"), put(b"a", b"1"), put(b"b"), delete(b"b"))
+    run_in_one_slot(store, OpenSession(token_hash=b"hash"), put(b"a", b"1"), put(b"b"), delete(b"b"))
     prepare_for_restore(connection, origin="backup", bump_revision_at_start=True)
     store = Store(connection)
     bump_revision_after_restore(connection, store, bootstrap_time_ms=bootstrap_time_ms)

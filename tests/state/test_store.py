@@ -27,7 +27,7 @@ from tests.state.helpers import (
     new_store,
     put,
     run,
-    run_all,
+    run_in_one_slot,
     txn,
 )
 
@@ -164,11 +164,13 @@ def test_state_hashes_realign_after_rolling_upgrade():
         write_progress(store._connection, old._replace(applied_end=applied_end, hash_version=HASH_VERSION - 1))
         store = crash_and_reopen(store)
         assert (store.state_hash, store.state_hash_start_slot) == (EMPTY_DIGEST, applied_end)
-        write_progress(store._connection, store._progress()._replace(applied_end=HASH_RESTART_INTERVAL_SLOTS - 1))
+        write_progress(
+            store._connection, store._progress_to_persist()._replace(applied_end=HASH_RESTART_INTERVAL_SLOTS - 1)
+        )
         store = crash_and_reopen(store)
-        run_all(store, put(b"a"))
+        run_in_one_slot(store, put(b"a"))
         assert store.state_hash_start_slot == applied_end
-        run_all(store, put(b"a"))
+        run_in_one_slot(store, put(b"a"))
         final_hashes.append((store.state_hash, store.state_hash_start_slot))
     assert final_hashes[0] == final_hashes[1]
     assert final_hashes[0][1] == HASH_RESTART_INTERVAL_SLOTS
@@ -266,7 +268,7 @@ def test_applied_slots_share_one_sqlite_transaction_until_it_is_committed(tmp_pa
 def test_views_show_printable_bytes_as_text(tmp_path):
     connection = open_state(tmp_path / "state.db")
     store = Store(connection)
-    run_all(store, put(b"k", b"a"), put(b"k", b"a\nb"), put(b"\xff\0", b"\x80"), put(b"x"), delete(b"x"))
+    run_in_one_slot(store, put(b"k", b"a"), put(b"k", b"a\nb"), put(b"\xff\0", b"\x80"), put(b"x"), delete(b"x"))
     connection.close()
     db = sqlite_utils.Database(tmp_path / "state.db")
     assert list(db["current_keys"].rows) == [

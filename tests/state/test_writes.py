@@ -20,7 +20,7 @@ from tests.state.helpers import (
     put,
     read_txn,
     run,
-    run_all,
+    run_in_one_slot,
     to_model_format,
     txn,
 )
@@ -126,7 +126,7 @@ def test_nested_compares_see_the_state_before_the_whole_txn(store):
     ],
 )
 def test_compares(store, compare, holds):
-    run_all(store, put(b"a", b"k"), put(b"a", b"m"), put(b"b", b"n"))
+    run_in_one_slot(store, put(b"a", b"k"), put(b"a", b"m"), put(b"b", b"n"))
     assert read_txn(store, TxnRequest(compare=[compare])).succeeded is holds
 
 
@@ -176,7 +176,7 @@ def test_compares(store, compare, holds):
 )
 def test_invalid_command_is_rejected_without_side_effects(store, command, rejection):
     """`to_model_format` converts a rejection to (gRPC status name, message)."""
-    run_all(store, put(b"a", b"1"), put(b"gone"), delete(b"gone"))
+    run_in_one_slot(store, put(b"a", b"1"), put(b"gone"), delete(b"gone"))
     # Leave the "progress" table out of the SQL dump: it counts applied slots, including those with rejected commands.
     rows = [line for line in dump(store) if '"progress"' not in line]
     assert to_model_format(run(store, command)) == rejection
@@ -204,7 +204,7 @@ def test_borderline_txn_is_accepted(command):
 
 
 def test_rejection_does_not_affect_rest_of_batch(store):
-    first, second, third = run_all(store, put(b"a"), put(b""), put(b"b"))
+    first, second, third = run_in_one_slot(store, put(b"a"), put(b""), put(b"b"))
     assert (first.header.revision, second.code, third.header.revision) == (2, Code.INVALID_ARGUMENT, 3)
 
 
@@ -218,7 +218,7 @@ def test_unknown_command_stops_the_replica(store):
 
 
 def test_range_delete_spans_pages(store):
-    run_all(store, *(put(b"%05d" % i) for i in range(5000)))
+    run_in_one_slot(store, *(put(b"%05d" % i) for i in range(5000)))
     assert run(store, delete(b"00001", b"\0")).deleted == 4999
     assert store.range(get(b"\0", b"\0")).count == 1
     assert store.range(get(b"\0", b"\0", revision=5001, count_only=True)).count == 5000

@@ -453,14 +453,14 @@ class WatchHub:
                 # Later steps read the rest. Until they have, a compaction must not remove it.
                 self._pin, self._pinned_until = store.pin(self.revision), store.revision
                 return
-            self._copy_page_to_inbox()
+            self._queue_next_page_of_changes()
 
     def step(self) -> bool:
         """Do a bounded amount of matching and delivery. Return whether work remains."""
         self.response_budget = self.limits.step_responses_max
         self._cached_header = (0, b"")
         if self._has_changes_to_copy and self._inbox_bytes < self.limits.inbox_bytes_max:
-            self._copy_page_to_inbox()
+            self._queue_next_page_of_changes()
         self._match_inbox()
         if self.revision >= self._pinned_until:
             self._pin = None
@@ -600,7 +600,7 @@ class WatchHub:
         """Whether there are applied changes that have not been copied to the inbox yet."""
         return self._next_revision_to_copy <= self.store.revision
 
-    def _copy_page_to_inbox(self) -> None:
+    def _queue_next_page_of_changes(self) -> None:
         try:
             changes = self.store.changes(
                 from_revision=self._next_revision_to_copy,

@@ -20,7 +20,7 @@ from kvstore.sim.checkers.invariants import InvariantTracker
 from kvstore.sim.checkers.leases import ClockReadings, LeaseChecker
 from kvstore.sim.checkers.sessions import SessionModel
 from kvstore.sim.engine.events import MachineId
-from kvstore.sim.workloads.actions import expand_put_batches, expand_results
+from kvstore.sim.workloads.actions import expand_put_batch_results, expand_put_batches
 from kvstore.state.limits import StateLimits
 from kvstore.state.response_cache import encode_result
 from kvstore.state.results import CommandResult, Rejection, Result, SessionOpened
@@ -36,7 +36,7 @@ class _Node:
     """The hash of every state that this node committed, by `applied_end`."""
     sqlite_committed_end: int = 0
     reads: dict[int, tuple[Slot, int]] = field(default_factory=dict)
-    """Pending reads: the `decided_end` and the number of confirmations started when each arrived."""
+    """For each pending read: the `decided_end` at its arrival, and how many confirmations had started by then."""
     pending_confirmations: dict[ReadId, int] = field(default_factory=dict)
     """Pending leadership confirmations, numbered cluster-wide in starting order."""
 
@@ -68,7 +68,7 @@ class StateChecker:
         self._sessions = SessionModel(limits)
         self.leases = LeaseChecker(tracker, read_clocks)
         self._renewals: dict[int, int] = {}
-        """Pending renewals by call id: the number of confirmations started when each arrived."""
+        """For each pending renewal, by call id: how many confirmations had started before it arrived."""
         self._confirmations_started = 0
         self._latest_successful_confirmation = 0
         self._node_sessions: set[int] = set()
@@ -160,7 +160,7 @@ class StateChecker:
             self._check_responses(machine_id, slot, batch, results)
 
     def _check_responses(self, machine_id: MachineId, slot: Slot, batch: CommandBatch, results: list[Result]) -> None:
-        responses = list(expand_results(results))
+        responses = list(expand_put_batch_results(results))
         encoded = [encode_result(response) for response in responses]
         expected = self._encoded_results.get(slot)
         self._checks["Determinism"] += 1
@@ -173,8 +173,10 @@ class StateChecker:
         self._encoded_results[slot] = encoded
         self.results[slot] = responses
         proposer = self._consensus.acceptor_log_checker.machine_of(AcceptorId(batch.origin.acceptor_id))
+        # A put batch is one entry that holds several puts. Each put is checked as a request of its own.
         entries = expand_put_batches(batch.entries)
         for index, (entry, result, response) in enumerate(zip(entries, responses, encoded, strict=True)):
+            # `acceptor_id` names the node that requested the session, for itself or for a client.
             if isinstance(result, SessionOpened) and entry.open_session.acceptor_id:
                 self._node_sessions.add(result.session)
             if (entry.session, entry.sequence) not in self._responses:

@@ -69,7 +69,7 @@ def expand_put_batches(entries: Iterable[Entry]) -> Iterator[Entry]:
             )
 
 
-def expand_results(results: Iterable[Result]) -> Iterator[CommandResult]:
+def expand_put_batch_results(results: Iterable[Result]) -> Iterator[CommandResult]:
     """Yield one result for each entry of `expand_put_batches`."""
     for result in results:
         if isinstance(result, PutBatchResult):

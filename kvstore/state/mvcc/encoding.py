@@ -26,7 +26,7 @@ def varint(number: int) -> bytes:
 def encode_record(  # noqa: PLR0917 - hot path; keyword arguments are slower
     key: bytes, value: bytes, create_revision: int, revision: int, version: int, lease: int
 ) -> bytes:
-    """Encode a pair, or a tombstone if `version` is 0."""
+    """Encode a key-value pair, or a tombstone if `version` is 0."""
     if not version:
         return encode_tombstones([key], revision)[0]
     # Each field is preceded by its tag byte, `field number << 3 | wire type`. 0x12 is the tag of the whole record.
@@ -57,8 +57,8 @@ def encode_tombstones(keys: list[bytes], revision: int) -> list[bytes]:
     suffix = b"\x18" + varint(revision)
     prefixes = {}
     for length in set(map(len, keys)):
-        tag = b"\x0a" + varint(length)
-        prefixes[length] = b"\x12" + varint(len(tag) + length + len(suffix)) + tag
+        key_header = b"\x0a" + varint(length)
+        prefixes[length] = b"\x12" + varint(len(key_header) + length + len(suffix)) + key_header
     return [prefixes[len(key)] + key + suffix for key in keys]
 
 

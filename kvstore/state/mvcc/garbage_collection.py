@@ -67,13 +67,12 @@ class GarbageCollector:
         if revision <= self.gc_revision:
             return None
         self.first_intact_revision = max(self.first_intact_revision, revision)
-        # `row_id_end_at(r)` is the id that follows the last row of revision r. The rows of `gc_revision` are visited
-        # again, because the previous pass kept their tombstones.
+        # The rows of `gc_revision` are visited again, because the previous pass kept their tombstones.
         return _Pass(
             revision,
-            next_row=keyspace.row_id_end_at(self.gc_revision - 1),
-            first_row_of_revision=keyspace.row_id_end_at(revision - 1),
-            row_id_end=keyspace.row_id_end_at(revision),
+            next_row=keyspace.first_row_id_after(self.gc_revision - 1),
+            first_row_of_revision=keyspace.first_row_id_after(revision - 1),
+            row_id_end=keyspace.first_row_id_after(revision),
         )
 
     def _collect(self, current: _Pass, rows_max: int) -> None:

@@ -2,7 +2,7 @@
 
 Each change of a key is a row of the history table, and its *record* is the encoded `KeyValue`. After a compaction,
 garbage collection deletes old rows gradually. From `first_intact_revision` on, it has deleted no change. Row ids
-increase with the revision, and `row_id_end_at(r)` is the id that follows the rows of revision r.
+increase with the revision, and `first_row_id_after(r)` is the id that follows the rows of revision r.
 """
 
 from contextlib import closing
@@ -45,8 +45,8 @@ class ChangeReader:
         elif from_revision == self._next_revision:
             start = self._next_row
         else:
-            start = keyspace.row_id_end_at(from_revision - 1)
-        end = keyspace.row_id_end_at(keyspace.revision)
+            start = keyspace.first_row_id_after(from_revision - 1)
+        end = keyspace.first_row_id_after(keyspace.revision)
         changes: list[Change] = []
         revision = size = 0
         earlier_rows = earlier_size = 0  # how much of the page belongs to revisions before `revision`
@@ -75,7 +75,7 @@ class ChangeReader:
         """Return the `from_revision` and `from_row` that follow `last`. The row is 0 at the start of a revision."""
         row = last.row + 1
         # `_next_row` always starts a revision, so comparing with it can save the lookup.
-        continues = self._next_row != row and row < self._keyspace.row_id_end_at(last.revision)
+        continues = self._next_row != row and row < self._keyspace.first_row_id_after(last.revision)
         return (last.revision, row) if continues else (last.revision + 1, 0)
 
     def encoded_prev_kv(self, change: Change) -> bytes:
@@ -111,7 +111,7 @@ class KvHash:
         self.hashed_revision = revision if revision > 0 else keyspace.revision
         self.compacted_revision = keyspace.compacted_revision
         self._keyspace = keyspace
-        self._row_id_end = keyspace.row_id_end_at(self.hashed_revision)
+        self._row_id_end = keyspace.first_row_id_after(self.hashed_revision)
         self._pin = RevisionPin(keyspace, self.compacted_revision)  # protects the rows from later compactions
 
     def run(self) -> Resumable[int]:

@@ -75,7 +75,7 @@ class Keyspace:
         self.pins: WeakSet[RevisionPin] = WeakSet()
         self._hash = state_hash
         self._first_unfinished_row = rows.next_row_id  # the first row of the write transaction in progress
-        self._row_id_ends: dict[int, int] = {}  # caches `row_id_end_at`
+        self._row_id_ends: dict[int, int] = {}  # caches `first_row_id_after`
 
     @property
     def visible_revision(self) -> int:
@@ -262,7 +262,7 @@ class Keyspace:
             yield page
             start = page[-1][1].row + 1
 
-    def row_id_end_at(self, revision: int) -> int:
+    def first_row_id_after(self, revision: int) -> int:
         """Return the exclusive upper bound of the ids of all rows up to and including `revision`."""
         if revision >= self.revision:
             return self._first_unfinished_row if revision == self.revision else self.rows.next_row_id

@@ -75,7 +75,7 @@ class RangeScan:
         self._keyspace = keyspace
         self._request = request
         self._revision = request.revision if request.revision > 0 else self._current
-        self._row_id_end = keyspace.row_id_end_at(self._revision)  # rows from this id on are too new
+        self._row_id_end = keyspace.first_row_id_after(self._revision)  # rows from this id on are too new
         self._bytes_max = bytes_max
         self._remaining = request.limit if request.limit > 0 else _UNLIMITED
         self._more = False

@@ -20,7 +20,7 @@ from kvstore.net.http2.frames import (
 from tests.net.http2.helpers import MESSAGE_BYTES_MAX, grpc_message, header_block
 
 # Valid inputs for the fuzzer to mutate. The arguments of `frame` are type, flags, stream id and payload.
-SEEDS = (
+SEED_INPUTS = (
     frame(HEADERS, END_HEADERS, 1, header_block()) + frame(DATA, END_STREAM, 1, grpc_message(b"a")),
     frame(HEADERS, 0, 1, header_block()[:9])
     + frame(CONTINUATION, END_HEADERS, 1, header_block()[9:])

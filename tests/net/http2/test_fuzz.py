@@ -10,7 +10,7 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from tests.net.http2.fuzz import SEEDS, fuzz_connection
+from tests.net.http2.fuzz import SEED_INPUTS, fuzz_connection
 
 
 @given(st.binary(max_size=300))
@@ -23,7 +23,7 @@ def test_random_bytes(data):
 def test_mutated_valid_frames():
     rng = Random(0)
     for _ in range(2000):
-        data = bytearray(b"".join(rng.choices(SEEDS, k=rng.randint(1, 3))))
+        data = bytearray(b"".join(rng.choices(SEED_INPUTS, k=rng.randint(1, 3))))
         for _ in range(rng.randint(0, 4)):
             data[rng.randrange(len(data))] = rng.randrange(256)
         # The first byte selects how many bytes the server receives at a time, and how it responds to calls.

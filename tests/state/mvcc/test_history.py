@@ -29,7 +29,7 @@ from tests.state.helpers import (
     new_store,
     put,
     run,
-    run_all,
+    run_in_one_slot,
     to_model_format,
     txn,
     verify,
@@ -60,7 +60,9 @@ def test_compaction_advances_oldest_readable_revision(store):
 
 def test_gc_keeps_only_readable_rows(store):
     """Tombstones at the compacted revision survive until the next compaction."""
-    run_all(store, put(b"a"), put(b"a"), put(b"gone"), put(b"late"), delete(b"gone"), delete(b"late"), put(b"new"))
+    run_in_one_slot(
+        store, put(b"a"), put(b"a"), put(b"gone"), put(b"late"), delete(b"gone"), delete(b"late"), put(b"new")
+    )
     run(store, compact(7))
     assert store.collect_garbage(rows_max=1)  # garbage remains
     collect_garbage(store)
@@ -119,7 +121,7 @@ def test_state_hash_covers_compaction_but_not_gc():
     """Replicas compare `state_hash` to detect divergence. It is separate from etcd's HashKV."""
     collected, uncollected, less_compacted = new_store(), new_store(), new_store()
     for store in (collected, uncollected, less_compacted):
-        run_all(store, put(b"a"), put(b"a"))
+        run_in_one_slot(store, put(b"a"), put(b"a"))
     for store in (collected, uncollected):
         run(store, compact(3))
     run(less_compacted, compact(2))
@@ -136,7 +138,7 @@ def kv_hash(store, revision=0):
 def test_kv_hash_ignores_earlier_compactions():
     once, twice, never = new_store(), new_store(), new_store()
     for store in (once, twice, never):
-        run_all(store, *(put(b"%d" % (n % 7), b"%d" % n) for n in range(2500)), delete(b"3"))
+        run_in_one_slot(store, *(put(b"%d" % (n % 7), b"%d" % n) for n in range(2500)), delete(b"3"))
     run(twice, compact(1200))
     collect_garbage(twice)
     for store in (twice, once):
@@ -241,7 +243,7 @@ def test_change_readers_are_independent(store):
 
 
 def test_change_links_to_previous_value(store):
-    run_all(store, put(b"a", b"1"), put(b"a", b"2"), delete(b"a"), put(b"a", b"3"))
+    run_in_one_slot(store, put(b"a", b"1"), put(b"a", b"2"), delete(b"a"), put(b"a", b"3"))
     before = [
         decode_key_value(store.encoded_prev_kv(c)) for c in store.changes(from_revision=1, rows_max=100, bytes_max=100)
     ]

@@ -1,7 +1,7 @@
 """The in-memory key index and the encoded rows that it points to.
 
 A *row* is one change of a key, and its *record* is the encoded `KeyValue`. `range_in_steps` is a generator that yields
-the cost of each part of a read. `run_all` applies commands in one slot, and `verify` checks a store for corruption.
+the cost of each part of a read. `verify` checks a store for corruption.
 """
 
 import sqlite3
@@ -32,7 +32,7 @@ from tests.state.helpers import (
     new_store,
     put,
     revoke,
-    run_all,
+    run_in_one_slot,
     txn,
     verify,
 )
@@ -44,7 +44,7 @@ POSITIVE = st.integers(1, 2**63 - 1) | st.sampled_from([2**bits - less for bits 
 
 def store_with_keys(count: int) -> Store:
     store = new_store()
-    run_all(store, *(put(b"key/%05d" % n, b"value %d" % n) for n in range(count)))
+    run_in_one_slot(store, *(put(b"key/%05d" % n, b"value %d" % n) for n in range(count)))
     return store
 
 
@@ -69,7 +69,7 @@ def test_cost_of_a_limited_read_does_not_grow_with_the_keys_that_it_counts():
     for count in (100, 3000):
         store = store_with_keys(count)
         old = store.revision
-        run_all(store, delete(b"key/00001"), delete(b"key/00090"), put(b"key/00002"), put(b"new"))
+        run_in_one_slot(store, delete(b"key/00001"), delete(b"key/00090"), put(b"key/00002"), put(b"new"))
         page, old_page = get(*ALL_KEYS, limit=5), get(*ALL_KEYS, limit=5, revision=old)
         assert (store.range(page).count, store.range(old_page).count) == (count - 1, count)
         assert [kv.value for kv in store.range(old_page).kvs] == [b"value %d" % n for n in range(5)]
@@ -87,7 +87,7 @@ def test_bulk_writes_have_the_same_effects_as_single_ones(first_revision, monkey
             txn(success=[put(b"%03d" % n, bytes(n), lease=lease * (n % 2)) for n in numbers])
             for numbers, lease in ((range(150), 0), (range(150, 200), 7), (range(220), 0))
         )
-        responses = run_all(store, grant(7), new, leased, delete(b"01", b"02"), mixed, leased, revoke(7))
+        responses = run_in_one_slot(store, grant(7), new, leased, delete(b"01", b"02"), mixed, leased, revoke(7))
         verify(store)
         pages = [store.range(get(*ALL_KEYS, limit=20, revision=n)) for n in range(first_revision, store.revision + 1)]
         return responses, pages, store.state_hash, store._connection.execute("SELECT * FROM revisions").fetchall()
@@ -100,7 +100,7 @@ def test_bulk_writes_have_the_same_effects_as_single_ones(first_revision, monkey
 
 def test_keys_of_adjacent_lease_ids_are_kept_apart(store):
     ids = (-(2**63), -2, -1, 1, 2, 2**63 - 1)
-    run_all(store, *map(grant, ids), *(put(b"\xff%d" % id_, lease=id_) for id_ in ids))
+    run_in_one_slot(store, *map(grant, ids), *(put(b"\xff%d" % id_, lease=id_) for id_ in ids))
     store = crash_and_reopen(store)
     assert [lease_keys(store, id_) for id_ in ids] == [[b"\xff%d" % id_] for id_ in ids]
 
@@ -114,7 +114,7 @@ def test_memory_estimate_is_close_and_falls_after_compaction():
     finally:
         tracemalloc.stop()
     assert 0.7 < allocated / store.key_index.memory_bytes < 1.1
-    run_all(store, delete(*ALL_KEYS), put(b"last"), compact(store.revision + 2))
+    run_in_one_slot(store, delete(*ALL_KEYS), put(b"last"), compact(store.revision + 2))
     while store.collect_garbage(rows_max=5000):
         pass
     assert store.key_index.memory_bytes < 1000
@@ -126,24 +126,26 @@ def test_deleting_and_compacting_at_that_revision_frees_the_quota(store, count, 
         return store.is_within_quotas(database_bytes=None, index_bytes=5000)
 
     puts = [put(n.to_bytes(key_bytes)) for n in range(count)]
-    run_all(store, *puts, delete(*ALL_KEYS))
+    run_in_one_slot(store, *puts, delete(*ALL_KEYS))
     assert not fits()
-    run_all(store, compact(store.revision))
+    run_in_one_slot(store, compact(store.revision))
     assert fits()
     collect_garbage(store)
-    run_all(store, put(b"a"), delete(b"a"))
+    run_in_one_slot(store, put(b"a"), delete(b"a"))
     assert fits()
     store = crash_and_reopen(store)
     assert fits()
-    run_all(store, compact(store.revision))
+    run_in_one_slot(store, compact(store.revision))
     assert fits()
-    run_all(store, *puts)
+    run_in_one_slot(store, *puts)
     assert not fits()
 
 
 def test_index_loaded_in_the_background_is_the_same():
     store = store_with_keys(30)
-    run_all(store, grant(7), put(b"a", lease=7), delete(b"key/0001", b"key/0002"), put(b"key/00015"), compact(33))
+    run_in_one_slot(
+        store, grant(7), put(b"a", lease=7), delete(b"key/0001", b"key/0002"), put(b"key/00015"), compact(33)
+    )
     collect_garbage(store)
     loaded = Store(store._connection, in_background=True)
     assert loaded.key_index == store.key_index
@@ -164,7 +166,7 @@ def test_read_that_needs_only_the_index_ends_when_a_snapshot_is_installed():
 
 def test_lost_row_of_compacted_history_is_never_taken_for_an_absent_key():
     store = store_with_keys(10)
-    run_all(store, put(b"key/00000"), compact(12))
+    run_in_one_slot(store, put(b"key/00000"), compact(12))
     collect_garbage(store)
     store._connection.execute("DELETE FROM revisions WHERE id = 5")
     for detect in (crash_and_reopen, verify, lambda store: store.range(get(*ALL_KEYS))):
@@ -177,7 +179,7 @@ def test_lost_row_of_compacted_history_is_never_taken_for_an_absent_key():
 def test_bit_flip_in_the_rows_never_changes_a_response(flips, while_running):
     """The test does not call `verify`, so the flip must be detected while the index is loaded or by a read."""
     store, rng = store_with_keys(70), Random(flips)
-    run_all(store, *(put(b"key/%05d" % n) for n in range(20)), delete(b"key/0003", b"key/0004"), compact(75))
+    run_in_one_slot(store, *(put(b"key/%05d" % n) for n in range(20)), delete(b"key/0003", b"key/0004"), compact(75))
     collect_garbage(store)
     reads = (
         lambda store: store.range(get(*ALL_KEYS)),
@@ -210,7 +212,7 @@ def test_imported_keys_keep_their_revisions_and_leases(store):
     ]
     store.import_keys(pairs, leases=[Lease(7, ttl_s=60)], revision=100)
     store = crash_and_reopen(store)
-    run_all(store, put(b"b"), revoke(7))
+    run_in_one_slot(store, put(b"b"), revoke(7))
     assert list(store.range(get(*ALL_KEYS, revision=100)).kvs) == pairs
     remaining = KeyValue(key=b"b", create_revision=40, mod_revision=101, version=2)
     assert list(store.range(get(*ALL_KEYS)).kvs) == [remaining]
@@ -223,7 +225,7 @@ def test_nothing_is_committed_after_a_read_finds_the_disk_full(tmp_path, read):
     """A read may flush buffered writes. Only its client sees the error, but SQLite rolls back all applied slots."""
     connection = open_state(tmp_path / "state.db")
     store = Store(connection)
-    run_all(store, grant(7), put(b"a"), put(b"b"))
+    run_in_one_slot(store, grant(7), put(b"a"), put(b"b"))
     sqlite_committed_end = store.applied_end
     connection.execute("PRAGMA max_page_count = 1")  # stays at the current size
     commands = (revoke(7), put(b"a", bytes(100_000)), *(grant(2**62 + n) for n in range(1000)))

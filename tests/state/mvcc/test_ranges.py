@@ -5,7 +5,7 @@ from kvproto.etcd.rpc_pb2 import RangeRequest
 
 from kvstore.state.errors import Compacted, FutureRevision, InvalidSortOption, KeyNotProvided, RequestRejected
 from kvstore.state.mvcc import history_table, keyspace
-from tests.state.helpers import compact, delete, get, new_store, put, read_txn, run, run_all, txn
+from tests.state.helpers import compact, delete, get, new_store, put, read_txn, run, run_in_one_slot, txn
 
 ALL = {"key": b"\0", "range_end": b"\0"}
 
@@ -20,7 +20,9 @@ def store():
     c    7                7             1        1
     """
     store = new_store()
-    run_all(store, put(b"a", b"0"), put(b"b", b"2"), put(b"c", b"9"), delete(b"c"), put(b"a", b"3"), put(b"c", b"1"))
+    run_in_one_slot(
+        store, put(b"a", b"0"), put(b"b", b"2"), put(b"c", b"9"), delete(b"c"), put(b"a", b"3"), put(b"c", b"1")
+    )
     assert store.revision == 7
     return store
 
@@ -151,7 +153,7 @@ def test_long_history_is_readable_at_every_revision(monkeypatch, interval):
     for number in range(2, 400):
         changes.append(delete(b"k") if number % 7 == 0 else put(b"k", b"%d" % number))
         expected[number] = None if number % 7 == 0 else b"%d" % number
-    run_all(store, *changes)
+    run_in_one_slot(store, *changes)
     for revision, value in expected.items():
         found = [kv.value for kv in store.range(get(b"k", revision=revision)).kvs]
         assert found == ([] if value is None else [value])
@@ -159,7 +161,7 @@ def test_long_history_is_readable_at_every_revision(monkeypatch, interval):
 
 def test_skip_links_shorten_historical_lookup():
     store = new_store()
-    run_all(store, *(put(b"k", b"%d" % number) for number in range(2000)))
+    run_in_one_slot(store, *(put(b"k", b"%d" % number) for number in range(2000)))
     queries = []
     store._connection.set_trace_callback(queries.append)
     assert store.range(get(b"k", revision=6)).kvs[0].value == b"4"
@@ -172,7 +174,7 @@ def test_value_cache_is_bounded_and_never_stale(monkeypatch):
     monkeypatch.setattr(history_table, "_RECORD_CACHE_BYTES", 5000)
     store = new_store()
     keys = [b"k%d" % number for number in range(20)]
-    run_all(store, *(put(key, key * 200) for key in keys))
+    run_in_one_slot(store, *(put(key, key * 200) for key in keys))
     for key in keys * 2:
         value, *_ = store.get(key)
         assert value == key * 200
@@ -180,6 +182,6 @@ def test_value_cache_is_bounded_and_never_stale(monkeypatch):
         cached_bytes = sum(map(len, value_cache.entries.values()))
         assert 0 < cached_bytes <= 5000
 
-    run_all(store, put(keys[-1], b"new"), delete(keys[-2]))
+    run_in_one_slot(store, put(keys[-1], b"new"), delete(keys[-2]))
     assert store.get(keys[-1])[0] == b"new"
     assert store.get(keys[-2])[0] == b"", "an absent key reads as an empty value"

@@ -72,7 +72,7 @@ async def _download(connections: ConnectionManager, file: BinaryIO, progress: Pr
     reported = None
     while isinstance(result := await _download_from(connections, selector.endpoint, file, progress), Failure):
         reported = more_informative_failure(reported, result)
-        backoff_s = selector.on_failure(selector.endpoint)  # 0 until all have been tried
+        backoff_s = selector.on_failure(selector.endpoint)  # selects the next endpoint; 0 until all have been tried
         if backoff_s and (reported.code is not Code.UNAVAILABLE or time.monotonic() + backoff_s >= deadline):
             raise to_error(reported)
         await asyncio.sleep(backoff_s)
@@ -86,6 +86,7 @@ async def _download_from(
 ) -> int | Failure:
     size, digest = 0, TrailingDigest()
     pool, connect_timeout_s = connections.pool(), connections.context.connect_timeout_s
+    # A stream marked as safe to retry is abandoned sooner if the server goes silent, which would waste the download.
     stream = await pool.open(
         endpoint, f"{_SERVICE}/Snapshot", REQUIRE_LEADER, connect_timeout_s=connect_timeout_s, is_safe_to_retry=False
     )
@@ -171,7 +172,7 @@ class AsyncMaintenance:
         """Transfer leadership to another member. See `Maintenance.move_leader`."""
         timeout_s = self._connections.context.timeout_or_default(timeout)
         deadline = time.monotonic() + timeout_s
-        # An unresponsive node uses up this call's whole timeout, so keep half of the time for the transfer.
+        # One unresponsive node makes `fetch_statuses` use its whole timeout, so keep half of the time for the transfer.
         statuses = await self._connections.fetch_statuses(timeout_s / 2)
         leaders = [status for status in statuses if status.member_id == status.leader != 0]
         if not leaders:
@@ -206,7 +207,8 @@ class AsyncMaintenance:
     async def _call_endpoint(self, call: Call[T], endpoint: str, timeout_s: float) -> T:
         result = await self._connections.call_endpoint(call, endpoint, timeout_s)
         if isinstance(result, Failure):
-            # Nothing is retried here. Unlike `to_error`, this gives `UnknownOutcome` if a write may have been applied.
+            # Nothing is retried here. `decide_retry` is called only for its error, which is `UnknownOutcome` if a write
+            # may have been applied.
             raise decide_retry(result, is_read=call.is_read).error
         return result
 

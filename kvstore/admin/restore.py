@@ -1,7 +1,7 @@
 """Backup files: writing one, and restoring it into a new data directory.
 
-A backup is a complete `state.db`, optionally followed by its SHA-256, as written by `etcdctl snapshot save`. Every
-node of a new cluster is restored from the same backup, and the cluster gets a new id when it bootstraps.
+A backup is a complete `state.db`, optionally followed by its SHA-256, as `etcdctl snapshot save` downloads it from a
+node. Every node of a new cluster is restored from the same backup, and the cluster gets a new id when it bootstraps.
 `kvstore.state.restore` explains how the new cluster's first revision is chosen.
 """
 
@@ -89,6 +89,7 @@ def restore(
             keys = store.key_index.count(Interval(b"", None))  # all keys
             summary = RestoreSummary(revision=store.revision, keys=keys, sha256_prefix=sha256_prefix)
             options = _apply_revision_options(store, bump_revision, mark_compacted=mark_compacted)
+            # Remove the data that belongs to the old cluster, such as its members.
             # Nodes compare `origin` at bootstrap, to check that they restored the same backup with the same options.
             prepare_for_restore(
                 connection, origin=f"{sha256_prefix} {options}", bump_revision_at_start=bump_revision is None

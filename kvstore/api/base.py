@@ -17,7 +17,7 @@ from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import RequestOp, ResponseHeader, TxnRequest
 
 from kvstore.api.backend import Backend
-from kvstore.api.errors import ApiError, ClusterIdMismatch, NoLeader, TimedOut, write_error
+from kvstore.api.errors import ApiError, ClusterIdMismatch, NoLeader, TimedOut, write_rejection_to_error
 from kvstore.api.method import Context
 from kvstore.api.pacing import ReadPacer, is_cheap
 from kvstore.paxos.types import CLUSTER_VERSION_WITH_OPTIONAL_ENTRY_FIELDS
@@ -239,7 +239,7 @@ class Service:
     async def _write(self, entry: Entry, response_class: type[ResponseT], context: Context) -> ResponseT:
         (response,) = await self._write_all([entry], context)
         if isinstance(response, Rejection):
-            raise write_error(response)
+            raise write_rejection_to_error(response)
         assert isinstance(response, response_class), f"expected {response_class}, got {type(response)}"
         return self._fill_header(response)
 

@@ -21,7 +21,7 @@ from kvproto.etcd.rpc_pb2 import (
 )
 
 from kvstore.api.base import Service
-from kvstore.api.errors import ApiError, TooManyRequests, write_error
+from kvstore.api.errors import ApiError, TooManyRequests, write_rejection_to_error
 from kvstore.api.lease import grant_entry
 from kvstore.api.method import BatchHandler, BatchResponses, Context
 from kvstore.paxos.types import CLUSTER_VERSION_WITH_OPTIONAL_ENTRY_FIELDS
@@ -95,7 +95,7 @@ class BatchService(Service):
         fields = self._backend.header_fields()
         for result in results:
             if type(result) is Rejection:
-                yield write_error(result)
+                yield write_rejection_to_error(result)
             elif type(result) is PutBatchResult:
                 yield from self._encode_puts(result)
             else:
@@ -109,7 +109,7 @@ class BatchService(Service):
         for index, revision in enumerate(result.revisions):
             header.revision = revision
             # A rejected put has revision 0.
-            yield response.SerializeToString() if revision else write_error(result.rejections[index])
+            yield response.SerializeToString() if revision else write_rejection_to_error(result.rejections[index])
 
     async def _get(self, gets: Sequence[RangeRequest], context: Context) -> BatchResponses:
         """Read all keys after waiting once for the local state to reach the leader's read index."""

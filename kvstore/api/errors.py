@@ -111,6 +111,6 @@ class Quarantined(ApiError):
         super().__init__(Code.UNAVAILABLE, "kvstore: this node's data is corrupt; use another endpoint")
 
 
-def write_error(rejection: Rejection) -> ApiError:
+def write_rejection_to_error(rejection: Rejection) -> ApiError:
     """Return the error for the client of a write that the state machine rejected, or whose response is lost."""
     return LeadershipLost() if rejection.outcome_unknown else ApiError(rejection.code, rejection.message)

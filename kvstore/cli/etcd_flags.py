@@ -72,12 +72,14 @@ REFUSED: Final = _reason_by_flag(
 """What to do instead of using each flag. The node refuses to start unless the flag's value turns the feature off."""
 
 _OFF: Final = ("", "0", "f", "false", "off")
+# A setting in a section of the configuration file corresponds to the flag with the section's prefix and the same name.
 _PREFIX_BY_SECTION: Final = {
     "client-transport-security": "",
     "peer-transport-security": "peer-",
     "socket-options": "socket-",
     "discovery-config": "discovery-",
 }
+# The exceptions to that rule. The keys already include the prefix.
 _FLAG_BY_SETTING: Final = {
     "allowed-cn": "client-cert-allowed-cn",
     "allowed-hostname": "client-cert-allowed-hostname",

@@ -21,10 +21,10 @@ from kvstore.server.config import (
     WARNING_REQUEST_DURATION,
     ConfigError,
 )
-from kvstore.server.memory import tune_memory
+from kvstore.server.memory import tune_gc_and_malloc
 from kvstore.server.startup import ClusterMismatch
 from kvstore.state.errors import StateUnusable
-from kvstore.state.limits import REQUEST_BYTES_MAX, TXN_NESTED_OPERATIONS_MAX, TXN_OPERATIONS_MAX
+from kvstore.state.limits import REQUEST_BYTES_MAX, TXN_OPERATIONS_MAX, TXN_TOTAL_OPERATIONS_MAX
 from kvstore.storage.errors import StorageError
 
 _EXIT_CANNOT_START: Final = 2
@@ -59,7 +59,7 @@ _LIMIT_AUTH_AND_MONITORING_OPTIONS: Final = (
     ),
     click.option(
         "--max-txn-ops",
-        type=click.IntRange(1, TXN_NESTED_OPERATIONS_MAX),
+        type=click.IntRange(1, TXN_TOTAL_OPERATIONS_MAX),
         default=TXN_OPERATIONS_MAX,
         help="Maximum number of compares, and of operations per branch, in a transaction sent to this node.",
     ),
@@ -132,7 +132,7 @@ def run_node(node: Coroutine[Any, Any, None]) -> None:
         node.close()
         raise ConfigError(f"the open file limit is {limit}, but {_OPEN_FILES_MIN} is required; raise ulimit -n")
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        tune_memory(runner.get_loop())
+        tune_gc_and_malloc(runner.get_loop())
         runner.run(node)
 
 

@@ -58,7 +58,7 @@ class DigestTable:
                 return f"state hash mismatch at slot {end}: local {local.digest.hex()}, majority {majority.hex()}"
         return None
 
-    def find_majority_match(self, *, since: Slot) -> Slot | None:
+    def find_slot_matching_majority(self, *, since: Slot) -> Slot | None:
         """Return the newest slot, not below `since`, at which the local hash is that of a majority of voters."""
         for end, (local, voters) in sorted(self._local.items(), reverse=True):
             if end >= since and self._majority(local, voters) == local.digest:
@@ -179,7 +179,7 @@ class CorruptionCheck:
             self._last_split_slot = split_slot
             self._write(corrupt_alarm_entry(self._acceptor_id))
         if self.recheck_at < inf:  # A recheck is scheduled, so this node may have an alarm to clear.
-            match_slot = self._digests.find_majority_match(since=self._alarm_slot)
+            match_slot = self._digests.find_slot_matching_majority(since=self._alarm_slot)
             if match_slot not in (None, self._last_cleared_slot) and self._has_alarm:
                 self._last_cleared_slot = match_slot
                 self._write(corrupt_alarm_entry(self._acceptor_id, deactivate=True))

@@ -68,7 +68,7 @@ class LeaseTtlReply:
 class StateDigest:
     """The sender's hash of its state changes in the slots [start_slot, end).
 
-    Two hashes are comparable only if these slots and the `version` of the algorithm are equal.
+    Two hashes are comparable only if these slots and the `version` of the hash algorithm are equal.
     """
 
     end: Slot
@@ -79,7 +79,7 @@ class StateDigest:
 
 @dataclass(frozen=True, slots=True)
 class ChangeRequest:
-    """A membership change for the leader to make once, however often it is sent.
+    """A request for a membership change. The leader makes the change only once, even if the request is repeated.
 
     `epoch` is the sequence number of the member list that the sender knew when it first sent the request.
     """

@@ -17,7 +17,7 @@ _libc: Final = ctypes.CDLL(None)
 _IS_GLIBC: Final = hasattr(_libc, "gnu_get_libc_version")
 
 
-def tune_memory(loop: asyncio.AbstractEventLoop) -> None:
+def tune_gc_and_malloc(loop: asyncio.AbstractEventLoop) -> None:
     """Make allocation cheap, and release unused memory periodically on `loop`. Call this before starting threads."""
     # Requests create few reference cycles. Collecting less often saves about 10% of a put's CPU time.
     gc.collect()
@@ -34,7 +34,7 @@ def tune_memory(loop: asyncio.AbstractEventLoop) -> None:
 
 
 def _release_memory(loop: asyncio.AbstractEventLoop) -> None:
-    """Free long-lived reference cycles, such as closed connections. `tune_memory` makes full collections very rare."""
+    """Free long-lived reference cycles, such as closed connections. `tune_gc_and_malloc` makes full GC runs rare."""
     start = time.thread_time()
     gc.collect()
     if _IS_GLIBC:

@@ -1,7 +1,7 @@
 """Client requests on a node: each is passed to the replica, and waits until the node loop delivers its result.
 
 A *session* here is not etcd's lease-based one. It numbers a client's writes and caches their responses, so that a retry
-is applied only once.
+is applied only once. A session is *attached* to the node that serves its client and delivers its results.
 """
 
 import asyncio
@@ -17,7 +17,7 @@ from kvstore.api.errors import (
     NoLeader,
     NotProposed,
     TooManyRequests,
-    write_error,
+    write_rejection_to_error,
 )
 from kvstore.paxos.membership import Change, ChangeOutcome
 from kvstore.replica.config import Overloaded
@@ -77,7 +77,7 @@ class ClientRequests:
     """The request methods of `kvstore.api.backend.Backend`. The subclass `Node` runs the loop that answers them.
 
     Attributes:
-        failed_writes: Number of proposals that were refused, withdrawn, or lost with their leader.
+        failed_writes: Number of proposals that were refused, withdrawn, or left with an unknown outcome.
     """
 
     def __init__(self, replica: Replica) -> None:
@@ -91,13 +91,13 @@ class ClientRequests:
         self._member_changes: _PendingRequests[ChangeOutcome] = _PendingRequests()
         self._session_callbacks: dict[int, SessionResultsCallback] = {}
         self._request_count = 0  # only grows; the node loop uses it to see whether requests are still arriving
-        self._may_have_write_capacity = asyncio.Event()
+        self._may_have_write_capacity = asyncio.Event()  # set by the node loop to make `submit_writes` try again
 
     async def write(self, entry: Entry) -> Response:
         """Replicate `entry` and return its etcd response, or raise `ApiError`."""
         (result,) = await self.write_all([entry])
         if isinstance(result, Rejection):
-            raise write_error(result)
+            raise write_rejection_to_error(result)
         assert isinstance(result, Response), f"unexpected result of a client write: {result}"
         return result
 
@@ -216,7 +216,7 @@ class ClientRequests:
         match response:
             case WriteApplied():  # the usual response; capturing its fields in the pattern is slower
                 self._writes.resolve(response.request_id, response.result)
-            case WriteFailed(request_id):
+            case WriteFailed(request_id):  # the write may have been applied, but its result is lost
                 self.failed_writes += 1
                 lost = LeadershipLost()
                 self._writes.resolve(request_id, Rejection(lost.code, lost.message, outcome_unknown=True))

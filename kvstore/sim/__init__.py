@@ -18,7 +18,7 @@ not covered: messages travel as objects and snapshots arrive in one piece.
     world.add_client("alice").run(script)  # see kvstore.sim.workloads.clients
     world.partition((1,), (2, 3))
     world.run_for(5)
-    world.check_histories()
+    world.check_histories()  # checks what the clients observed, for example for linearizability
 
 Both raise `InvariantViolation` when a check fails.
 """

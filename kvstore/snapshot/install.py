@@ -1,8 +1,9 @@
 """Snapshot installation: how a node that lags behind its peers' truncated logs catches up.
 
-The snapshot is downloaded to a temporary file, verified and indexed while the node keeps voting and serving. Once it is
-durable, a single rename between two iterations of the node's main loop makes it the state database. The node therefore
-pauses for a time that does not depend on the snapshot's size, and a crash leaves either the old database or the new.
+The snapshot is downloaded to a temporary file and verified, and the in-memory index of its keys is built, while the
+node keeps voting and serving. Once the file is durable, a single rename between two iterations of the node's main loop
+makes it the state database. The node therefore pauses for a time that does not depend on the snapshot's size, and a
+crash leaves either the old database or the new.
 """
 
 import asyncio
@@ -181,7 +182,8 @@ class SnapshotFetcher:
         with closing(open_state(self._incoming.path)) as connection:
             # With `in_background`, building the key index takes longer but lets other threads run.
             store = Store(connection, self._store.limits, in_background=True)
-            mark_as_installed_snapshot(connection)  # so that a restart truncates the log up to the snapshot
+            # If the node crashes just after the rename, this mark tells it to drop the snapshot's slots from its log.
+            mark_as_installed_snapshot(connection)
             is_closed = store.try_checkpoint_and_close()
             assert is_closed, "the downloaded snapshot has another reader"
             return store.applied_end, store.key_index

@@ -147,7 +147,7 @@ class Executor:
         session, sequence, acknowledged_below = entry.session, entry.sequence, entry.acknowledged_below
         cannot_fail = all(keys) and not self._alarms.active and self._auth.may_put(entry.credential, keys)
         if cannot_fail and any(leases):
-            cannot_fail = yield from self._may_attach(entry.credential, set(leases) - {0})
+            cannot_fail = yield from self._may_attach_to_leases(entry.credential, set(leases) - {0})
         # The session is marked as used here only if none of the puts can be a retry.
         if cannot_fail and self._sessions.touch_if_all_new(session, sequence, len(keys), slot, acknowledged_below):
             put_revisions = self._keyspace.put_batch(keys, values, leases)
@@ -164,7 +164,7 @@ class Executor:
             {index: result for index, result in enumerate(results) if isinstance(result, Rejection)},
         )
 
-    def _may_attach(self, credential: int, leases: set[int]) -> Resumable[bool]:
+    def _may_attach_to_leases(self, credential: int, leases: set[int]) -> Resumable[bool]:
         """Return whether all leases exist and the credential permits attaching keys to them."""
         if self._auth.is_enabled:
             try:

@@ -24,7 +24,7 @@ RESPONSE_BYTES_MAX: Final = 16 << 20
 
 ITEM_OVERHEAD_BYTES: Final = 32
 
-TXN_NESTED_OPERATIONS_MAX: Final = 40_000
+TXN_TOTAL_OPERATIONS_MAX: Final = 40_000
 """Compares and operations in one transaction, counting all branches and nested transactions."""
 
 SMALL_COMMAND_BYTES: Final = 64 << 10

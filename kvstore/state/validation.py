@@ -27,7 +27,7 @@ from kvstore.state.errors import (
 )
 from kvstore.state.limits import (
     REQUEST_BYTES_MAX,
-    TXN_NESTED_OPERATIONS_MAX,
+    TXN_TOTAL_OPERATIONS_MAX,
     StateLimits,
 )
 
@@ -114,7 +114,7 @@ class ParsedTxn:
 def parse_txn(request: TxnRequest, limits: StateLimits) -> ParsedTxn:
     """Return the parts of a transaction that has already passed `check_txn`."""
     return _check_and_parse(
-        request, written=[], operations_max=TXN_NESTED_OPERATIONS_MAX, depth_max=limits.txn_depth_max, remaining=inf
+        request, written=[], operations_max=TXN_TOTAL_OPERATIONS_MAX, depth_max=limits.txn_depth_max, remaining=inf
     )
 
 
@@ -127,7 +127,7 @@ def check_txn(
         request: The transaction.
         limits: The limits on operations and nesting.
         operations_max: Overrides `limits.txn_operations_max`, unless it is 0.
-        limit_total: Whether `TXN_NESTED_OPERATIONS_MAX` applies. False for entries logged before that limit existed.
+        limit_total: Whether `TXN_TOTAL_OPERATIONS_MAX` applies. False for entries logged before that limit existed.
 
     Returns:
         The compares and the operations of both branches.
@@ -138,7 +138,7 @@ def check_txn(
         written,
         operations_max or limits.txn_operations_max,
         limits.txn_depth_max,
-        TXN_NESTED_OPERATIONS_MAX if limit_total else inf,
+        TXN_TOTAL_OPERATIONS_MAX if limit_total else inf,
     )
     # Writes can conflict only if there is a delete (recorded as None) or two puts have the same key.
     if len(written) > 1 and (None in written or len(set(written)) < len(written)):
@@ -173,7 +173,7 @@ def _check_and_parse(
     total = compare_count + success_count + failure_count
     if total > remaining:
         raise LimitExceeded(
-            f"it has more than the limit of {TXN_NESTED_OPERATIONS_MAX} compares and operations, nested ones included",
+            f"it has more than the limit of {TXN_TOTAL_OPERATIONS_MAX} compares and operations, nested ones included",
             "split it into several transactions",
         )
     compare_list = compares[:]  # a list is faster to iterate over than a repeated protobuf field

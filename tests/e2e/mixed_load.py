@@ -120,7 +120,7 @@ def to_checker_log(decided: list[Value]) -> list[linearizability.LoggedSlot]:
 
     A retried request can appear in the log more than once. Nodes recognize the copies by the client's session id and
     the request's sequence number. The checker does not know those, so every copy after the first becomes a
-    `NoKeyChange` command, which it compares between nodes but does not execute.
+    `NoKeyChange` command, which the checker compares between nodes but does not execute.
     """
     slots = []
     seen: set[tuple[int, int]] = set()

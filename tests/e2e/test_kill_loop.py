@@ -25,5 +25,5 @@ def test_acknowledged_writes_survive_kills(tmp_path: Path, kills: int) -> None:
     assert report.failpoints_missed <= kills // KILLS_PER_CYCLE
     assert set(report.failpoint_kills) == set(FAILPOINTS)
     assert report.whole_cluster_kills == kills // KILLS_PER_CYCLE
-    assert report.fewest_writes_in_flight >= WRITES_IN_FLIGHT_MIN
+    assert report.fewest_writes_in_flight >= WRITES_IN_FLIGHT_MIN, "a kill happened under too little load"
     assert report.acknowledged > 100 * kills

@@ -30,12 +30,13 @@ MUTANTS: Final = (
     ),
     Mutant(
         "keeps logins valid after a password change",
+        # A login is valid only until its user gets a new `password_id`.
         Edit(Auth._set_password, "password_id=", "password_id=user.password_id or "),
         test=f"{_PARTITION_TEST}[password]",
     ),
     Mutant(
         "does not authorize the leases of a put batch",
-        Edit(Executor._may_attach, "self._auth.is_enabled", "False"),
+        Edit(Executor._may_attach_to_leases, "self._auth.is_enabled", "False"),
         test=f"{_STATE_TESTS}::test_put_batch_cannot_use_a_lease_with_a_forbidden_key",
     ),
     Mutant(
@@ -55,6 +56,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "trusts an earlier check of a lease's keys",
+        # The patched line caches the permissions against which the lease's keys were last checked.
         Edit(Auth.authorize_leases, "[lease_id] = permissions", ".setdefault(lease_id, permissions)"),
         test=f"{_STATE_TESTS}::test_lease_with_a_forbidden_key_can_be_neither_used_nor_revoked",
     ),

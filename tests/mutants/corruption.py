@@ -4,6 +4,8 @@ Each `Edit(function, old, new)` patches source text. The named test, or else a r
 
 Each log record has a sequence number. The *high-water mark* is a separate file that stores the latest sequence number,
 so that records missing from the end of the log are noticed. A node's *incarnation* counts how often it opened its log.
+A handshake carries the sender's incarnation and latest sequence number, and the receiver compares them with the highest
+that it has seen from that peer.
 """
 
 from typing import Final

@@ -1,6 +1,6 @@
 """Deliberate bugs that make replicas with different releases or flags apply a log entry differently.
 
-Each `Edit(function, old, new)` patches source text. The named test, or else a random simulation, must then fail.
+Each `Edit(function, old, new)` patches source text. The named test must then fail.
 
 `CLUSTER_VERSION_WITH_OPTIONAL_ENTRY_FIELDS` is the cluster version from which a log entry may carry the --max-txn-ops
 limit, the leases of a batch of puts, or an alarm for member 0, which means no member in particular.

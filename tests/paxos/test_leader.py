@@ -3,7 +3,8 @@
 A value is *chosen* once a quorum has accepted it, even if no node knows that yet. A new leader must propose again in
 the slots [reported_decided_end, recovered_end): from the first slot that no promise reports as decided, through the
 last slot with a reported vote. A node's `decided_end` is its first undecided slot, and `first_slot` is the oldest slot
-in its log. A long promise is split into several messages, called *pages*.
+in its log. A long promise is split into several messages, called *pages*, each starting at the slot `page_start`.
+A heartbeat reply may grant the leader a lease for serving reads; `lease_until=0.0` grants none.
 """
 
 import pytest
@@ -130,7 +131,7 @@ def report(*, sent_at: float, decided_end: int) -> MemberReport:
 
 def test_next_slot_skips_slots_decided_elsewhere() -> None:
     leader = make_leader(peers_decided_end=7)
-    assert leader.next_recovered_value() is None
+    assert leader.next_recovered_value() is None, "nothing has to be proposed again"
     assert leader.next_slot == 7
 
 
@@ -172,24 +173,25 @@ def test_unexpected_chosen_value_contradicts_leader() -> None:
 
 def test_last_quorum_contact_is_monotonic() -> None:
     leader = make_leader()
-    assert leader.last_quorum_contact(slot(0), now=5.0) == 0.0
+    assert leader.last_quorum_contact(decided_end=slot(0), now=5.0) == 0.0
     leader.record_heartbeat_reply(node(3), report(sent_at=4.0, decided_end=0), heartbeat_number=1, lease_until=0.0)
-    assert leader.last_quorum_contact(slot(0), now=5.0) == 4.0
+    assert leader.last_quorum_contact(decided_end=slot(0), now=5.0) == 4.0
     leader.record_heartbeat_reply(node(3), report(sent_at=3.0, decided_end=0), heartbeat_number=1, lease_until=0.0)
-    assert leader.last_quorum_contact(slot(0), now=5.0) == 4.0
+    assert leader.last_quorum_contact(decided_end=slot(0), now=5.0) == 4.0
 
 
 def test_read_index_covers_retired_configuration() -> None:
-    """The voters change at slot 8. The old ones no longer confirm reads, so a read must see their slots."""
+    """The voters change at slot 8. The old ones no longer confirm leadership, so a read must wait for slots 0-7."""
     schedule = ConfigurationSchedule(
         (EffectiveConfiguration(slot(0), configuration_of(1, 2, 3)),), reconfig_delay_slots=8
     )
     leader = make_leader(schedule=schedule)
     leader.add_read(ReadId(1), index=slot(0))
-    leader.heartbeat_number = 1
+    leader.heartbeat_number = 1  # as if the leader had sent a heartbeat after the read arrived
+    # `epoch` numbers the configurations. One that is decided in slot 0 takes effect `reconfig_delay_slots` later.
     schedule.decide(slot(0), configuration_of(1, epoch=2))
-    schedule.drop_superseded(slot(9))
-    assert leader.take_confirmed_reads(slot(9), now=0.0) == [ReadReady(ReadId(1), index=slot(8))]
+    schedule.drop_superseded(decided_end=slot(9))
+    assert leader.take_confirmed_reads(decided_end=slot(9), now=0.0) == [ReadReady(ReadId(1), index=slot(8))]
 
 
 def test_best_successor_is_live_and_most_up_to_date() -> None:

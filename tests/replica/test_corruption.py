@@ -73,9 +73,12 @@ def test_incomparable_hashes_are_ignored(others: dict[str, int]) -> None:
 
 
 def test_learner_does_not_count_its_own_hash() -> None:
-    assert make_table((2, 3, 4), one=b"a", two=b"a").find_majority_match(since=CHECKED_SLOT) is None
+    assert make_table((2, 3, 4), one=b"a", two=b"a").find_slot_matching_majority(since=CHECKED_SLOT) is None
     assert make_table((2, 3, 4), one=b"a", two=b"b", three=b"c").find_split() is None
-    assert make_table((2, 3, 4), one=b"a", two=b"a", three=b"a").find_majority_match(since=CHECKED_SLOT) == CHECKED_SLOT
+    assert (
+        make_table((2, 3, 4), one=b"a", two=b"a", three=b"a").find_slot_matching_majority(since=CHECKED_SLOT)
+        == CHECKED_SLOT
+    )
 
 
 def test_hashes_are_counted_among_the_voters_of_their_slot() -> None:
@@ -90,7 +93,8 @@ def frequent_checks(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def cluster_with_published_members(**limits: object) -> tuple[Cluster, Member, Member, Member]:
-    """Return a cluster and its members, leader first. Each has published its name, which an alarm requires."""
+    """Return a cluster and its members, leader first. Each has registered its name, so that it can have an alarm."""
+    # The state checker would fail a test as soon as the replicas differ, which these tests cause on purpose.
     cluster = Cluster(use_state_checker=False, **limits)  # type: ignore[arg-type]
     leader, second, third = cluster.elect_and_put_via_each_member()
     for member in (leader, second, third):
@@ -102,8 +106,9 @@ def cluster_with_published_members(**limits: object) -> tuple[Cluster, Member, M
 def make_hash_diverge(member: Member, extra: bytes = b"flipped") -> None:
     """Mix `extra` into the member's state hash, as if it had applied a change that the others did not."""
     member.store.begin_applying()
-    member.store._hash.add_event("a bit", extra)
-    # This generator adds the event to the digest. The callback would read the changed rows, of which there are none.
+    member.store._hash.add_event("any label", extra)
+    # Events enter the hash only when a slot ends, so run the generator `end_slot` to completion.
+    # Its callback reads the database rows that the slot changed, of which there are none.
     list(member.store._hash.end_slot(0, lambda _ids: ()))
     member.store.end_applying()
 

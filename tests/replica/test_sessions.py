@@ -39,6 +39,7 @@ def test_results_are_delivered_together_on_the_attached_node(cluster: Cluster, i
     cluster.run_until_idle()
     assert [revision(member, session, n) for n in (1, 2, 3)] == [2, 3, 4]
     assert other.session_results == other.opened_sessions == {}
+    # Each `Respond` step is a list of client responses that the replica asked its node to deliver.
     responses = [r for step in member.steps(Respond) for r in step.responses]
     (batch,) = [response for response in responses if isinstance(response, SessionResults)]
     assert [sequence for sequence, _ in batch.results] == [1, 2, 3]
@@ -160,7 +161,8 @@ def test_expired_session_makes_outcome_unknown_only_if_resent(resent: bool) -> N
     pipeline.submit(SESSION, [session_put(SESSION, 1, "k")])
     ((_, batch),) = pipeline.take_forwards(now=0.0)
     if resent:
-        pipeline.resend(proposals=())  # requeues only the forwarded writes
+        # `resend` requeues all unanswered forwards, plus the given batches that this node proposed as leader.
+        pipeline.resend(proposals=())
         ((_, batch),) = pipeline.take_forwards(now=0.0)
     pipeline.on_applied(CommandBatch(entries=batch.entries), [Rejection(code=None, message="", session_expired=True)])  # type: ignore[arg-type]
     ((session, ((sequence, result),)),) = pipeline.take_results()
@@ -174,11 +176,12 @@ def test_resent_writes_keep_their_order() -> None:
     pipeline = WritePipeline(replica_config(pending_requests_max=99, batch_requests_max=2))
     pipeline.attach(SESSION)
     pipeline.submit(SESSION, [session_put(SESSION, n, "k") for n in range(1, 6)])
-    proposal = pipeline.take_batch()
+    proposal = pipeline.take_batch()  # writes 1 and 2, as a leader would propose them; the rest are forwarded
     assert proposal is not None
     list(pipeline.take_forwards(now=0.0))
     pipeline.submit(SESSION, [session_put(SESSION, 6, "k")])
     pipeline.resend([proposal])
+    # One entry can hold many puts, which `expand_put_batches` separates.
     retry = [
         entry.sequence for _, batch in pipeline.take_forwards(now=2.0) for entry in expand_put_batches(batch.entries)
     ]

@@ -1,7 +1,8 @@
 """Round trips of peer messages and frames, and rejection of malformed input.
 
 A frame is a batch of messages, with an optional handshake. A long reply is split into *pages*, and `page_start` is the
-first slot of a page. Error messages write a ballot as ROUND.ACCEPTOR_ID.
+first slot of a page. Error messages write a ballot as ROUND.ACCEPTOR_ID. `decided_end` is the sender's first undecided
+slot.
 """
 
 import contextlib
@@ -62,7 +63,7 @@ def any_peer_messages(draw: st.DrawFn) -> pb.PeerMessage:
                 else:
                     fill(getattr(message, field.name).add())
         elif field.message_type == CommandBatch.DESCRIPTOR:
-            getattr(message, field.name).CopyFrom(draw(BATCHES))  # the state machine validates commands
+            getattr(message, field.name).CopyFrom(draw(BATCHES))  # the codec does not validate commands
         elif field.message_type is not None:
             getattr(message, field.name).SetInParent()
             fill(getattr(message, field.name))

@@ -25,7 +25,7 @@ from kvstore.api.session.reads import SessionReads
 from kvstore.api.session.responses import ResponseBuffer
 from kvstore.state import PutBatchResult, Rejection, Result
 from kvstore.state.errors import LimitExceeded, RequestRejected
-from kvstore.state.limits import REQUEST_BYTES_MAX, TXN_NESTED_OPERATIONS_MAX
+from kvstore.state.limits import REQUEST_BYTES_MAX, TXN_TOTAL_OPERATIONS_MAX
 from kvstore.state.txn import txn_may_be_expensive
 from kvstore.state.validation import check_delete_range, check_put, check_size, check_txn
 
@@ -262,7 +262,7 @@ class SessionStream:
                 # The entry carries this node's --max-txn-ops, which the state machine checks after deduplication.
                 entry.txn_operations_max = self._service.txn_operations_max_for_log_entry()
                 # Only the fixed upper limit is checked here, so that a retry still gets its first result.
-                check_txn(entry.txn, self._backend.store.limits, operations_max=TXN_NESTED_OPERATIONS_MAX)
+                check_txn(entry.txn, self._backend.store.limits, operations_max=TXN_TOTAL_OPERATIONS_MAX)
                 check_size(entry.txn, bytes_max)
             case other:
                 raise ApiError(Code.INVALID_ARGUMENT, f"kvstore: unsupported session command: {other or 'none'}")

@@ -78,7 +78,7 @@ class WatchService(Service):
             await asyncio.gather(reader, return_exceptions=True)
 
     def wake(self) -> None:
-        """Schedule a step if the hub has work and is not pausing."""
+        """Schedule a step if the hub has work, unless a step or the pause after one is pending."""
         if self._step_handle is None and self._hub.has_work:
             self._step_handle = asyncio.get_running_loop().call_soon(self._step)
 
@@ -182,10 +182,10 @@ class _WatchCall:
             count += 1
             if not count % _REQUESTS_PER_YIELD:
                 await asyncio.sleep(0)  # a client may send thousands at once
-            while stream.is_full:
+            while stream.is_full:  # too many replies to these requests are waiting to be sent
                 self._drained.clear()
                 await self._drained.wait()
-        # `stopping` completes when the server begins to shut down. Watches outlive a half-close, but must end then.
+        # `stopping` completes when the server begins to shut down. Watches that outlive a half-close end at shutdown.
         if stopping is not None and (stream.watch_count or stopping.done()):
             await asyncio.wait((stopping,))
             raise ApiError(Code.UNAVAILABLE, "etcdserver: server stopped")

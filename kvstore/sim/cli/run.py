@@ -23,7 +23,7 @@ from kvstore.sim.diagrams.labels import format_value
 from kvstore.sim.diagrams.mermaid import render_mermaid
 from kvstore.sim.diagrams.recording import Recording
 from kvstore.sim.diagrams.svg import render_html, render_svg
-from kvstore.sim.diagrams.text import HEADING
+from kvstore.sim.diagrams.text import TRACE_COLUMN_HEADINGS
 
 _RENDERERS: Final[dict[str, Callable[[Recording, str], str]]] = {
     ".mmd": lambda recording, _title: render_mermaid(recording),
@@ -83,10 +83,10 @@ def run_script(cluster: ScriptedCluster, script: Callable[[ScriptedCluster], Non
     violation = None
     try:
         script(cluster)
-        world.check_histories()
+        world.check_histories()  # checks what the clients observed, for example for linearizability
     except InvariantViolation as error:
         violation = error
-    cluster.trace.flush(final=True)
+    cluster.trace.flush(final=True)  # includes the latest messages, which are held back until their effects are known
     return RunResult(
         seed=cluster.seed,
         trace=tuple(cluster.trace.lines),
@@ -186,7 +186,7 @@ def run(
 
     echo = not quiet and output == "text"
     if echo:
-        click.secho(HEADING, bold=True)
+        click.secho(TRACE_COLUMN_HEADINGS, bold=True)
     cluster = ScriptedCluster(seed, config, echo=echo, show_idle_heartbeats=show_idle_heartbeats)
     result = run_script(cluster, script)
     if echo:

@@ -13,7 +13,9 @@ from kvstore.sim.diagrams.recording import CAUSE_WINDOW_S, Arrow, FaultSpan, Ite
 
 _ROUTE_WIDTH: Final = 11  # characters
 _MESSAGE_WIDTH: Final = 45  # characters
-HEADING: Final = f"{'time (ms)':>11}  {'from → to':<{_ROUTE_WIDTH}}  {'message':<{_MESSAGE_WIDTH}}  effect"
+TRACE_COLUMN_HEADINGS: Final = (
+    f"{'time (ms)':>11}  {'from → to':<{_ROUTE_WIDTH}}  {'message':<{_MESSAGE_WIDTH}}  effect"
+)
 _COLORS: Final = {
     MessageKind.PREPARE: "blue",
     MessageKind.PROMISE: "cyan",

@@ -1,9 +1,11 @@
 """Conversion of a state database from file format 8, whether it is a node's own, a backup or a peer's snapshot.
 
-Format 8 stored bare values in `revisions`, where there are now *records* (encoded `KeyValue` messages). It had the
-tables `head` and `lease_keys` in place of the in-memory key index. The old file is verified first, so that corruption
-never gets a new checksum. The conversion is one SQLite transaction: after a crash or on a full disk, the file is still
-in the old format. The hash by which replicas compare their states does not change.
+Format 8 stored bare values in the `revisions` table, which now holds *records* (encoded `KeyValue` messages). It also
+had the tables `head` and `lease_keys`, which the in-memory key index has replaced.
+
+The old file is verified first, so that a corrupt row is never rewritten with a valid checksum. The conversion is one
+SQLite transaction: after a crash or on a full disk, the file is still in the old format.
+The hash by which replicas compare their states does not change.
 """
 
 import logging
@@ -49,10 +51,11 @@ def migrate(connection: sqlite3.Connection) -> None:
         while moved := _move_rows(connection, table):
             count += moved
         table.flush()
-        # Row ids run from 1 to `next_row_id` - 1, so the missing ones were garbage-collected.
+        # The `progress` table holds the database's counters. Every id from 1 to its `next_row_id` - 1 once had a row,
+        # so the rows that are missing were garbage-collected after a compaction.
         write_garbage_collected_count(connection, read_progress(connection).next_row_id - 1 - count)
         connection.execute("DROP TABLE old_revisions")
-        create_schema(connection)  # records the fingerprint of the final schema
+        create_schema(connection)  # called again to update the stored hash of the schema, now without the old table
     logger.info("converted state.db", extra={"rows": count})
 
 

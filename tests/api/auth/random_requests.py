@@ -1,4 +1,4 @@
-"""Random requests by random users. There are few keys, so that requests often touch the edge of a permission."""
+"""Random requests by random users. There are few keys, so requests often touch the ends of a permitted range."""
 
 from random import Random
 from typing import NamedTuple
@@ -9,6 +9,8 @@ KEYS = (b"\0", b"a", b"a\0", b"aa", b"b", b"c", b"d", b"\xff")
 LEASES = (1, 2, 3)
 LOCKS = (b"a", b"b", b"d")
 PASSWORD = "secret"
+_COMPARE_RESULTS = range(4)  # EQUAL, GREATER, LESS, NOT_EQUAL
+_PERMISSION_TYPES = range(3)  # READ, WRITE, READWRITE
 
 
 class Request(NamedTuple):
@@ -72,7 +74,7 @@ class RandomRequests(Random):
                 return "Put", {"key": key} | value | lease | self._flags(0.3, "prev_kv")
             case 6:
                 return "DeleteRange", self.key_range() | self._flags(0.4, "prev_kv")
-        compare = self.key_range() | {"target": "VERSION", "result": self.randrange(4), "version": 0}
+        compare = self.key_range() | {"target": "VERSION", "result": self.choice(_COMPARE_RESULTS), "version": 0}
         branches = {
             name: [self._operation(depth - 1) for _ in range(self.randrange(3))] for name in ("success", "failure")
         }
@@ -114,7 +116,7 @@ class RandomRequests(Random):
         user, (role, keys) = self.choice(USERS), self.choice(self._grants)
         login = {"name": user, "password": PASSWORD}
         weighted = [
-            (25, "RoleGrantPermission", {"name": role, "perm": keys | {"permType": self.randrange(3)}}),
+            (25, "RoleGrantPermission", {"name": role, "perm": keys | {"permType": self.choice(_PERMISSION_TYPES)}}),
             (20, "RoleRevokePermission", {"role": role} | keys),
             (10, "UserGrantRole", {"user": user, "role": role}),
             (5, "UserRevokeRole", {"name": user, "role": role}),

@@ -113,7 +113,7 @@ class Harness(ExitStack):
             {name: partial(workloads.run, workload, cluster, self.settings) for name, cluster in clusters.items()}
         )
 
-    def compare_generators(
+    def run_on_each_generator(
         self, generators: Mapping[str, LoadGenerator], workload: LibraryWorkload, *, rounds: int | None = None
     ) -> Rounds:
         """Run the same workload on each generator in alternating rounds."""

@@ -12,7 +12,7 @@ from kvstore import integrity
 from kvstore.integrity import consume_shutdown_marker, mark_clean_shutdown, verify_state
 from kvstore.state import Store, open_state
 from kvstore.state.errors import StateCorrupt
-from tests.storage.helpers import open_sqlite
+from tests.storage.helpers import open_sqlite_acceptor_log
 from tests.waiting import until
 
 
@@ -69,7 +69,7 @@ def test_shutdown_marker_is_valid_once_and_only_for_unchanged_file(tmp_path: Pat
 
 def test_missing_database_is_corruption(tmp_path: Path) -> None:
     """The background check (scrub) expects `state.db` in the directory of the acceptor log."""
-    acceptor_log = open_sqlite(tmp_path / "data")
+    acceptor_log = open_sqlite_acceptor_log(tmp_path / "data")
     with pytest.raises(StateCorrupt, match="unable to open"):
         asyncio.run(integrity.scrub(acceptor_log))
     acceptor_log.close()

@@ -31,14 +31,14 @@ from kvstore.state.errors import StateFailed
 from kvstore.storage import SqliteAcceptorLog
 from kvstore.storage.errors import UnrecoverableLog
 from kvstore.storage.types import ClusterInfo
-from tests.storage.helpers import accept, open_sqlite, write
+from tests.storage.helpers import accept, open_sqlite_acceptor_log, write
 
 GARBAGE = b"this is no database" * 100
 
 
 @pytest.fixture
 def log(tmp_path: Path) -> Iterator[SqliteAcceptorLog]:
-    with closing(open_sqlite(tmp_path)) as log:
+    with closing(open_sqlite_acceptor_log(tmp_path)) as log:
         yield log
 
 
@@ -108,7 +108,7 @@ def test_state_marked_corrupt_is_not_reused(log: SqliteAcceptorLog) -> None:
 
 def test_rolled_back_log_is_reset_once(tmp_path: Path) -> None:
     """A log is rolled back if it is an outdated copy, which lacks records that a peer knows it once had."""
-    open_sqlite(tmp_path).close()
+    open_sqlite_acceptor_log(tmp_path).close()
     mark_log_rolled_back(tmp_path, "node 2 saw a higher sequence")
     storage_ids = []
     for _ in range(2):
@@ -121,7 +121,7 @@ def test_rolled_back_log_is_reset_once(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(("size", "remedy"), [(1, "restore a backup"), (2, "force-new-cluster")])
 def test_log_is_kept_if_the_others_cannot_admit_a_replacement(tmp_path: Path, size: int, remedy: str) -> None:
-    with closing(open_sqlite(tmp_path)) as log:
+    with closing(open_sqlite_acceptor_log(tmp_path)) as log:
         store_initial_members(log, size)
     (tmp_path / "high-water").unlink()
     with pytest.raises(UnrecoverableLog, match=remedy):
@@ -129,7 +129,7 @@ def test_log_is_kept_if_the_others_cannot_admit_a_replacement(tmp_path: Path, si
 
 
 def test_initial_member_of_a_grown_cluster_knows_that_it_has_peers(tmp_path: Path) -> None:
-    with closing(open_sqlite(tmp_path)) as log:
+    with closing(open_sqlite_acceptor_log(tmp_path)) as log:
         store_initial_members(log, size=1)
         grown = log.cluster_info.configuration
         for node_id in (2, 3):
@@ -139,7 +139,7 @@ def test_initial_member_of_a_grown_cluster_knows_that_it_has_peers(tmp_path: Pat
         log.store_configuration(log.cluster_info.initial_configuration)  # ignored, because it is older
         log.truncate(first_slot=Slot(1))
         log.directory.state.write_bytes(GARBAGE)
-    with closing(open_sqlite(tmp_path)) as log, opened_store(log):
+    with closing(open_sqlite_acceptor_log(tmp_path)) as log, opened_store(log):
         assert log.cluster_info.configuration == grown
     (tmp_path / "high-water").unlink()
     # `has_peers` only says whether the command line names other nodes. The stored member list takes precedence.

@@ -17,7 +17,7 @@ _OVERLOAD_IN_FLIGHT_PER_CLIENT: Final = 32
 
 def _measure_nodes(harness: Harness) -> Json:
     generators = {str(nodes): harness.start_load_generator(harness.start_cluster(nodes=nodes)) for nodes in (3, 5)}
-    return harness.compare_generators(generators, harness.settings.client_library_workload("put"))
+    return harness.run_on_each_generator(generators, harness.settings.client_library_workload("put"))
 
 
 def _summarize_nodes(data: Json) -> Iterator[Row]:
@@ -34,6 +34,7 @@ def _measure_overload(harness: Harness) -> Json:
         harness.show_progress(f"{in_flight} puts in flight")
         return generator.run(replace(workload, clients=max(1, in_flight // workload.in_flight)))
 
+    # Measure the throughput at each of the configured, increasing numbers of puts in flight.
     ramp = [{"in_flight": level, "per_second": run(level)["per_second"]} for level in settings.overload_in_flight]
     saturation = find_saturation(ramp)
     data: Json = {"ramp": ramp, "in_flight": saturation, "factor": settings.overload_factor}
@@ -84,7 +85,7 @@ def _summarize_commits(data: Json) -> Iterator[Row]:
 
 def sample_idle_cpu(cluster: Cluster, settings: Settings) -> dict[str, float]:
     """Return each node's CPU usage without client requests, in percent of one core."""
-    time.sleep(2 * settings.settle_s)
+    time.sleep(2 * settings.settle_s)  # let the cluster become idle
     before, start = cluster.cpu_seconds(), time.monotonic()
     time.sleep(settings.idle_s)
     elapsed_s = time.monotonic() - start

@@ -154,7 +154,7 @@ def _measure_high_water(harness: Harness) -> Json:
         "without": harness.start_load_generator(harness.start_cluster(module="benchmarks.no_high_water")),
     }
     # Run the same puts on both clusters in turn. Use extra rounds, because the difference is smaller than the noise.
-    return harness.compare_generators(
+    return harness.run_on_each_generator(
         generators, harness.settings.client_library_workload("put"), rounds=3 * harness.settings.rounds
     )
 

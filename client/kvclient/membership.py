@@ -38,6 +38,7 @@ class AsyncMembership:
         url = _to_url(peer_address, self._connections)
         request = rpc.MemberAddRequest(peerURLs=[url], isLearner=learner, ID=member_id)
         method = f"{_SERVICE}/MemberAdd"
+        # `wants_error_details` asks the server to append the specific cause to etcd's fixed error messages.
         call = Call(method, request, rpc.MemberAddResponse, _parse_added, is_read=False, wants_error_details=True)
         return await self._connections.run_unary(call, timeout)
 

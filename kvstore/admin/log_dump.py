@@ -38,7 +38,7 @@ _KINDS: Final = {PROMISE: "promise", ACCEPT: "accept", LEARN: "learn", RECOVERY_
 _SELECT: Final = "SELECT sequence, kind, slot, round, node, value, checksum, chain FROM records WHERE sequence"
 _NEXT: Final = f"{_SELECT} > ? ORDER BY sequence LIMIT 1"
 _PREVIOUS: Final = f"{_SELECT} < ? ORDER BY sequence DESC LIMIT 1"
-# Output keys stay the same when a protobuf field is renamed.
+# Maps a protobuf field that was renamed to its former name, which the JSON output keeps for compatibility.
 _OUTPUT_KEYS: Final = {"acceptor_id": "node_id"}
 _SEQUENCE_MAX: Final = (1 << 63) - 1
 

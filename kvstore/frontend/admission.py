@@ -150,7 +150,7 @@ class Dispatcher:
         return self.methods.get(path) or (self.fallback(path) if self.fallback else None)
 
     def record_failure(self, error: Exception, method: Method, measurement: Measurement) -> ApiError:
-        """Count the pending calls of `measurement` as failed, and return the error to send to their clients."""
+        """Count the unfinished calls that `measurement` is timing as failed, and return the error for their clients."""
         api_error = self.to_api_error(error, method.path)
         measurement.end(measurement.pending, api_error.code)
         return api_error
@@ -167,7 +167,7 @@ class Dispatcher:
 
 
 def identify_caller(transport: asyncio.BaseTransport) -> Caller:
-    """Return a client's address, its certificate's common name, and whether a server could use that certificate."""
+    """Return a client's address, its certificate's common name, and whether that is also a server certificate."""
     host, port, *_ = transport.get_extra_info("peername") or ("", 0)
     return Caller(
         f"{host}:{port}", client_common_name(transport) or "", bool(transport.get_extra_info("has_server_certificate"))

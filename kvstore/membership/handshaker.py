@@ -57,7 +57,7 @@ class LogHandshaker:
         )
         return verify_handshake(handshake, context)
 
-    def record_accepted(self, handshake: Handshake) -> None:
+    def record_accepted_handshake(self, handshake: Handshake) -> None:
         """Remember a peer's incarnation and log sequence, so that `verify` rejects lower ones from now on."""
         peer = handshake.acceptor_id
         self._incarnations_seen[peer] = max(self._incarnations_seen.get(peer, 0), handshake.incarnation)

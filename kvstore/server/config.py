@@ -193,9 +193,9 @@ class ServerConfig:
     disk_free_min_bytes: int = DISK_FREE_MIN_MIB << 20
     auth_token_ttl_s: int = TOKEN_TTL_S
     audit_log: Path | None = None  # by default in the data directory; "-" means standard error
-    watch_progress_s: float = PROGRESS_INTERVAL_S
-    slow_apply_s: float = math.inf  # thresholds for warnings in the log
-    slow_request_s: float = math.inf
+    watch_progress_s: float = PROGRESS_INTERVAL_S  # time between a watch's progress notifications
+    slow_apply_s: float = math.inf  # a warning is logged if applying writes takes longer
+    slow_request_s: float = math.inf  # a warning is logged if a unary request takes longer
     listen_metrics: tuple[Address, ...] = ()
     host_whitelist: str = ""  # comma-separated
     request_bytes_max: int = REQUEST_BYTES_MAX

@@ -186,7 +186,7 @@ class Nemesis:
         return lambda: self._world.network.clear_fault(fault.id)
 
     def _cut_links(self, fault: Fault, node: MachineId) -> _Undo | None:
-        """Drop all messages on the links. Unless `fault.detected_after_s` is set, their connections seem open."""
+        """Drop all messages on the links. The nodes see a disconnection only if `fault.detected_after_s` is set."""
         undo = self._degrade_links(fault, node, LinkFault(cut=True))
         if undo is not None and fault.detected_after_s is not None:
             for one, other in dict.fromkeys((min(link), max(link)) for link in self._links(fault, node)):
@@ -230,7 +230,7 @@ class Nemesis:
                 network.half_close(connection, detected_after_s=detected_after_s)
             elif fault.kind is FaultKind.STREAM_STALL:
                 network.stall(connection, detected_after_s=detected_after_s, duration_s=fault.until - fault.at)
-            else:
+            else:  # BLACK_HOLE: the connection stays open but never delivers again
                 network.stall(connection, detected_after_s=detected_after_s)
         return _no_undo
 
@@ -249,7 +249,7 @@ class Nemesis:
         others = [other for other in self._world.machines.values() if other is not machine and other.is_in_service]
         lost = self._world.consensus_checker.acceptor_log_checker.acceptors_with_lost_log
         # Each peer stores the number of the last record that it knows this node's log to have. A directory rollback
-        # must go back beyond all of those numbers, so that every peer can detect it.
+        # must restore a log that ends before all of those records, so that every peer can detect it.
         peer_log_sequence = min(
             0 if other.acceptor_id in lost else other.disk.peer_log_sequence(machine.acceptor_id) for other in others
         )

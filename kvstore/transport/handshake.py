@@ -101,7 +101,7 @@ class Handshaker(Protocol):
     def verify(self, handshake: Handshake, configuration: Configuration) -> HandshakeRejection | None:
         """Return the rejection of a peer's handshake, or None. This has no side effects."""
 
-    def record_accepted(self, handshake: Handshake) -> None:
+    def record_accepted_handshake(self, handshake: Handshake) -> None:
         """Remember a peer's incarnation and log sequence."""
 
 

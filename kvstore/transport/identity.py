@@ -9,7 +9,7 @@ Only with such proof may a caller claim an id that is not in the member list, or
 Without it, an administrator must add the member first. A node that has missed the addition refuses the new member until
 another member sends it the updated list.
 
-Because nodes serve each other, `Certificate.check_node` rejects any certificate that is not a server certificate.
+Every node is a TLS server for its peers, so `Certificate.node_mismatch_reason` accepts only server certificates.
 
 Peers make four calls: `Link` streams messages, `Snapshot` downloads the database, `Hello` asks for a node's identity,
 and `Join` asks to become a member. A node's *storage id* identifies its data directory.
@@ -61,7 +61,7 @@ class PeerCertificateChecker:
     def check_member(self, certificate: Certificate, node_id: int, *, claimed_address: str = "") -> str | None:
         """Check that `certificate` belongs to the node `node_id`."""
         known = [addresses[node_id] for addresses in (self._listed_addresses, self._overrides) if node_id in addresses]
-        if certificate.is_server_certificate and not self._proves_node(certificate):
+        if certificate.is_server_certificate and not self._proves_holder_is_node(certificate):
             if self._is_unprivileged_user(certificate.common_name):  # a client may run on a member's host
                 return f"{certificate} belongs to a user; if it is a node's, list all nodes in --peer-cert-allowed-cn"
             if not known:
@@ -93,7 +93,7 @@ class PeerCertificateChecker:
         if problem := certificate.node_mismatch_reason(join.node_id, [join.address]):
             return problem
         assert self._configuration is not None, "only members serve Join"
-        if not self._proves_node(certificate):
+        if not self._proves_holder_is_node(certificate):
             if join.node_id not in self._listed_addresses:
                 return (
                     f"{certificate} is valid only for known members, and node {join.node_id} is not one; "
@@ -103,5 +103,5 @@ class PeerCertificateChecker:
             return None  # a replacement may run on another host; the leader admits it only if the old node is down
         return self.check_member(certificate, join.node_id, claimed_address=join.address)
 
-    def _proves_node(self, certificate: Certificate) -> bool:
+    def _proves_holder_is_node(self, certificate: Certificate) -> bool:
         return bool(certificate.node_ids) or self._has_name_allowlist

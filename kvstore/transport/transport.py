@@ -5,7 +5,8 @@ handshake. Links try both, so a peer stays reachable if it has moved or its conf
 that is dialed never matters for safety: the certificate and the handshake verify who is at the other end.
 
 One channel carries consensus messages and the other bulk data. A node's *incarnation* counts its starts, and its *log
-sequence* is the number of its last durable log record.
+sequence* is the number of its last durable log record. A *node id* is etcd's member ID. An *acceptor id* combines it
+with a count of the replacements of the node's disk.
 """
 
 import asyncio
@@ -60,6 +61,7 @@ class PeerTransport:
         on_wrong_cluster: Called with the reason when so many peers belong to another cluster that no quorum is left.
             A peer that once completed a handshake with this process is not counted, since it is then that peer
             which has switched clusters.
+        open_snapshot: Provides a snapshot of this node's state when a peer asks to download one.
         message_filter: Drops inbound and outbound messages without closing connections.
     """
 
@@ -131,7 +133,7 @@ class PeerTransport:
         """Start dialing the other members and accepting their streams."""
         assert self._cluster_id is None, "already connected to a cluster"
         self._cluster_id = cluster_id
-        self._listener.accept_cluster_calls()
+        self._listener.accept_cluster_calls()  # the RPCs other than `Hello`
         self.set_members(configuration)
 
     def set_members(self, configuration: Configuration) -> None:
@@ -284,7 +286,7 @@ class PeerTransport:
             self._on_messages(sender, messages)
 
     def _on_handshake(self, handshake: Handshake) -> None:
-        self._handshaker.record_accepted(handshake)
+        self._handshaker.record_accepted_handshake(handshake)
         if handshake.configuration is not None:
             self._on_configuration(handshake.configuration)
         self._address_overrides.pop(node_id_of(handshake.acceptor_id), None)

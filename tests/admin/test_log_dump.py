@@ -15,7 +15,15 @@ from kvproto.etcd.rpc_pb2 import PutRequest
 
 from kvstore.cli.admin import cli
 from kvstore.storage.schema import PAGE_BYTES
-from tests.storage.helpers import accept, edit_log_row, flip_bit, open_sqlite, promise, random_used_offset, write
+from tests.storage.helpers import (
+    accept,
+    edit_log_row,
+    flip_bit,
+    open_sqlite_acceptor_log,
+    promise,
+    random_used_offset,
+    write,
+)
 
 RECORDS = 40
 
@@ -23,7 +31,7 @@ RECORDS = 40
 @pytest.fixture
 def directory(tmp_path: Path) -> Path:
     """Create a log with one promise followed by accepts for slots 0 to 38. Slot n is in record number n + 2."""
-    log = open_sqlite(tmp_path / "node")
+    log = open_sqlite_acceptor_log(tmp_path / "node")
     log.append(write(promise(round_=1)))
     for slot in range(RECORDS - 1):
         put = Entry(put=PutRequest(key=b"key/%02d" % slot, value=b"v" * (PAGE_BYTES // 4)))  # three fit in a page
@@ -105,7 +113,7 @@ def test_text_output_marks_corruption_outside_slot_range(directory: Path) -> Non
 def test_renamed_protobuf_fields_keep_their_output_keys(tmp_path: Path) -> None:
     """The field `acceptor_id` of the `open_session` command used to be called `node_id`."""
     batch = CommandBatch(entries=[Entry(open_session={"acceptor_id": 2})])
-    with closing(open_sqlite(tmp_path)) as log:
+    with closing(open_sqlite_acceptor_log(tmp_path)) as log:
         log.append(write(accept(slot=0, round_=1, data=batch.SerializeToString())))
     _, (record,) = dump_log(tmp_path)
     assert record["commands"] == [{"open_session": {"node_id": 2}}]

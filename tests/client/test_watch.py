@@ -1,4 +1,8 @@
-"""Watches against kvstore and etcd, and unit tests of the resume cursor and event buffer."""
+"""Watches against kvstore and etcd, and unit tests of the resume cursor and event buffer.
+
+The `revision` of a watch or buffer is the one up to which all events have been consumed. A revision is *complete* once
+all events up to it have been received from the server.
+"""
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
@@ -207,7 +211,7 @@ def test_rejection_on_resume_is_retryable():
 
 
 def test_buffer_advances_to_a_revision_once_all_its_events_are_taken():
-    buffer = EventBuffer(1)
+    buffer = EventBuffer(revision=1)
     assert (buffer.take(), buffer.revision) == (None, 1)
     buffer.add([Event(b"a", 3, None), Event(b"b", 3, None), Event(b"c", 5, None)], complete_revision=5)
     positions = []
@@ -217,7 +221,7 @@ def test_buffer_advances_to_a_revision_once_all_its_events_are_taken():
 
 
 def test_buffer_applies_progress_after_earlier_events():
-    buffer = EventBuffer(1)
+    buffer = EventBuffer(revision=1)
     buffer.add((), complete_revision=4)
     assert buffer.revision == 4
     buffer.add([Event(b"a", 5, None)], complete_revision=5)

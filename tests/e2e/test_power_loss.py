@@ -82,5 +82,6 @@ def test_acknowledged_writes_survive_power_loss(tmp_path: Path, outages: int, se
             for number in range(outages):
                 node_ids = cluster.node_ids if number % 4 == 3 else (rng.choice(cluster.node_ids),)
                 blocks_lost += power_cycle(cluster, node_ids, load, shadow_dir, rng)
+        # The acknowledged writes must be readable, and the nodes' data directories must agree with each other.
         check_writes_and_disks(cluster, load.writes)
     assert blocks_lost >= outages, "too few blocks were lost for the test to be meaningful"

@@ -1,7 +1,8 @@
 """The cluster bootstrap state machine, with scripted `Hello` exchanges.
 
 The initial members exchange their *storage ids*, which identify their data directories, until all hold the same set.
-A peer *confirms* a set by replying with the same one. The cluster id is a hash of that set.
+A peer *confirms* a set by replying with the same one. The cluster id is a hash of that set. A node's `outcome` is
+None until its bootstrap has either failed or produced a `ClusterIdentity`.
 
 `new_node` derives the storage id from its `disk` argument, an arbitrary label that defaults to the node id.
 """
@@ -45,6 +46,7 @@ def bootstrapped_nodes(addresses: dict[NodeId, str]) -> list[ClusterBootstrap]:
 
 
 def test_different_restore_options_are_named_in_the_error() -> None:
+    # `settings` describes the options that all members must share, here one for restoring from a backup.
     caller, callee = (
         ClusterBootstrap(node_id=n, storage_id=make_storage_id(n), peers=peers(1, 2), settings=f"--bump-revision {n}")
         for n in peers(1, 2)

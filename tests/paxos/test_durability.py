@@ -10,7 +10,7 @@ from kvstore.paxos.messages import Accepted, Envelope, Message, Prepare
 from kvstore.paxos.types import ZERO_BALLOT, Ballot, WriteId
 from tests.paxos.harness import ballot, node, payload, slot
 
-BALLOT = ballot(1, by=1)
+BALLOT = ballot(1, by=1)  # round 1, proposed by node 1
 
 
 @pytest.fixture
@@ -31,6 +31,7 @@ def record(barrier: DurabilityBarrier, number: int = 0) -> None:
 
 
 def take(barrier: DurabilityBarrier) -> LogWrite:
+    """Collect the pending records as one log write, which is not durable until `on_persisted` is called."""
     write = barrier.take_write()
     assert write is not None
     return write

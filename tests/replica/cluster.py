@@ -91,6 +91,7 @@ class Member(Machine):
     def __init__(self, node_id: NodeId, cluster: "Cluster") -> None:
         rng, trace = Random(cluster.rng.random()), Trace()
         self._disk_events = Scheduler()
+        # The node's key-value database, with the simulator's random SQLite WAL checkpoints turned off.
         self.state_file = StateFile(rng, checkpoint_chance=0.0)
         super().__init__(
             node_id,
@@ -112,7 +113,7 @@ class Member(Machine):
             state_checker=cluster.state_checker,
             trace=trace,
             rng=rng,
-            watch_rng=rng,
+            watch_rng=rng,  # for the random choices in serving watch streams
             fetch_snapshot=lambda _to, source: self.receive_snapshot(source, cluster[source].take_snapshot()),
         )
         self.node_id = node_id
@@ -243,6 +244,7 @@ class Cluster:
         """Every message sent so far."""
         nodes = tuple(NodeId(n) for n in range(1, size + 1))
         paxos_config = PaxosConfig(acceptor_id=nodes[0], **{"clock_drift_max": 0.0} | (paxos or {}))  # type: ignore[arg-type]
+        # `reconfig_delay_slots` is the number of slots after which a decided membership change takes effect.
         self.info = bootstrapped_cluster(
             dict.fromkeys(nodes, Random(seed)), reconfig_delay_slots=paxos_config.reconfig_delay_slots
         )
@@ -428,7 +430,7 @@ class Cluster:
         return [packet for packet in self.sent if isinstance(packet.message, kind)]
 
     def converged(self) -> bool:
-        """Return whether all running replicas have the same applied index and state hash."""
+        """Return whether all running replicas have applied equally many slots and have the same state hash."""
         ends = {member.store.applied_end for member in self.up}
         hashes = {member.store.state_hash for member in self.up}
         return len(ends) == 1 and len(hashes) == 1

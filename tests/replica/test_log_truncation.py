@@ -1,6 +1,7 @@
 """Log retention limits and truncation.
 
 The log is truncated one *segment* at a time: a run of slots that reaches 1/32 of the limit on slots or on bytes.
+`first_slot` is the oldest slot to retain, and `applied_end` is the slot after the last applied one.
 """
 
 from collections.abc import Callable
@@ -31,7 +32,8 @@ def test_newest_slots_are_retained(size_of: Callable[[int], int], retained_min: 
         assert slot + 1 - retention.first_slot <= retained_max
         if slot > 400:
             assert slot + 1 - retention.first_slot >= retained_min
-    # At 200 bytes per slot, the 1,000 slots form segments of 5. `LogRetention` also creates 32 segments at startup.
+    # At 200 bytes per slot, the 1,000 slots form segments of 5.
+    # `LogRetention` also divides the log that it finds at startup into 32 segments, even if that log is empty.
     assert len(first_slots) <= 1000 // 5 + 32, "truncation advances by segments"
 
 

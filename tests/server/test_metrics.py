@@ -100,8 +100,10 @@ async def test_slow_write_is_logged_with_its_stage(
         metric = await asyncio.to_thread(scrape, endpoint)
     lines = [vars(record) for record in caplog.records]
     (line,) = (line for line in lines if line["msg"] == "slow request" and line["method"] == "Put")
+    # `consensus_s` is the wait for the write to be replicated and applied, so it includes the delayed stage.
     assert line["duration_s"] >= line["consensus_s"] >= line[stage] >= delay_s
     assert "secret" not in repr(lines)
+    # A slow apply also logs a warning of its own.
     assert stage != "apply_s" or any(line.get("stage") == "apply" for line in lines)
     assert metric(f"{histogram}_sum") >= delay_s
     assert metric("grpc_server_handling_seconds_bucket", grpc_method="Put", le="0.025") == 0

@@ -34,7 +34,7 @@ def write(*records: Record) -> LogWrite:
     return LogWrite(WriteId(1), records)
 
 
-def open_sqlite(directory: Path, node_id: int = NODE_ID) -> SqliteAcceptorLog:
+def open_sqlite_acceptor_log(directory: Path, node_id: int = NODE_ID) -> SqliteAcceptorLog:
     return SqliteAcceptorLog.open(directory, node_id=NodeId(node_id))
 
 

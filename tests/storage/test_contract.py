@@ -21,7 +21,7 @@ from kvstore.storage.log import AcceptorLog
 from kvstore.storage.memory_log import MemoryAcceptorLog, MemoryDisk
 from kvstore.storage.sqlite_log import SqliteAcceptorLog
 from kvstore.storage.types import ClusterInfo, RecoveredLog
-from tests.storage.helpers import NODE_ID, accept, ballot, learn, open_sqlite, promise, write
+from tests.storage.helpers import NODE_ID, accept, ballot, learn, open_sqlite_acceptor_log, promise, write
 
 
 class Disk:
@@ -36,7 +36,7 @@ class Disk:
         if isinstance(self.storage, MemoryDisk):
             self.log = MemoryAcceptorLog.open(self.storage, node_id=NodeId(node_id), rng=Random(7))
         else:
-            self.log = open_sqlite(self.storage, node_id)
+            self.log = open_sqlite_acceptor_log(self.storage, node_id)
         return self.log
 
     def close(self) -> None:

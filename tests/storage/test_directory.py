@@ -12,7 +12,7 @@ import pytest
 
 from kvstore.paxos.types import Slot
 from kvstore.storage.errors import DirectoryLocked, DirectoryUnusable
-from tests.storage.helpers import open_sqlite
+from tests.storage.helpers import open_sqlite_acceptor_log
 
 PROJECT = Path(__file__).parents[2]
 
@@ -20,8 +20,8 @@ PROJECT = Path(__file__).parents[2]
 APPENDER = """
 import sys
 from pathlib import Path
-from tests.storage.helpers import accept, open_sqlite, write
-log = open_sqlite(Path(sys.argv[1]))
+from tests.storage.helpers import accept, open_sqlite_acceptor_log, write
+log = open_sqlite_acceptor_log(Path(sys.argv[1]))
 slot = 0
 while True:
     log.append(write(accept(slot, round_=1, data=b"value")))
@@ -33,18 +33,18 @@ while True:
 def test_new_directory_has_mode_0700(tmp_path: Path) -> None:
     before = os.umask(0)
     try:
-        open_sqlite(tmp_path / "deep" / "data").close()
+        open_sqlite_acceptor_log(tmp_path / "deep" / "data").close()
     finally:
         os.umask(before)
     assert stat.S_IMODE((tmp_path / "deep" / "data").stat().st_mode) == 0o700
 
 
 def test_own_files_become_private_and_others_are_left_alone(tmp_path: Path) -> None:
-    open_sqlite(tmp_path).close()
+    open_sqlite_acceptor_log(tmp_path).close()
     (tmp_path / "notes").touch()
     for path in (tmp_path, *tmp_path.iterdir()):
         path.chmod(0o775)
-    open_sqlite(tmp_path).close()
+    open_sqlite_acceptor_log(tmp_path).close()
     shared = [path for path in (tmp_path, *tmp_path.iterdir()) if path.stat().st_mode & 0o077]
     assert shared == [tmp_path, tmp_path / "notes"]
 
@@ -52,17 +52,17 @@ def test_own_files_become_private_and_others_are_left_alone(tmp_path: Path) -> N
 def test_regular_file_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "data").write_text("a file")
     with pytest.raises(DirectoryUnusable, match="it is not a directory"):
-        open_sqlite(tmp_path / "data")
+        open_sqlite_acceptor_log(tmp_path / "data")
     with pytest.raises(DirectoryUnusable, match=r"cannot use .*below"):
-        open_sqlite(tmp_path / "data" / "below")
+        open_sqlite_acceptor_log(tmp_path / "data" / "below")
 
 
 def test_second_open_in_same_process_is_rejected(tmp_path: Path) -> None:
-    log = open_sqlite(tmp_path / "data")
+    log = open_sqlite_acceptor_log(tmp_path / "data")
     with pytest.raises(DirectoryLocked, match=f"is in use by process {os.getpid()};"):
-        open_sqlite(tmp_path / "data")
+        open_sqlite_acceptor_log(tmp_path / "data")
     log.close()
-    open_sqlite(tmp_path / "data").close()
+    open_sqlite_acceptor_log(tmp_path / "data").close()
 
 
 def test_sigkill_releases_lock_and_keeps_acknowledged_records(tmp_path: Path) -> None:
@@ -72,13 +72,13 @@ def test_sigkill_releases_lock_and_keeps_acknowledged_records(tmp_path: Path) ->
         assert process.stdout is not None
         assert process.stdout.readline() == "1\n"
         with pytest.raises(DirectoryLocked, match=re.escape(f"{tmp_path}/data is in use by process {process.pid};")):
-            open_sqlite(tmp_path / "data")
+            open_sqlite_acceptor_log(tmp_path / "data")
         output = [process.stdout.readline() for _ in range(40)]
         process.send_signal(signal.SIGKILL)
         output += [line for line in process.stdout if line.endswith("\n")]
         last_acknowledged = int(output[-1])
 
-    log = open_sqlite(tmp_path / "data")
+    log = open_sqlite_acceptor_log(tmp_path / "data")
 
     assert log.sequence >= last_acknowledged >= 41
     assert log.recover(from_slot=Slot(0)).log_end == log.sequence  # `log_end` is one past the highest slot

@@ -18,7 +18,7 @@ from kvstore.storage.errors import UnknownFormat
 from kvstore.storage.log import AcceptorLog
 from kvstore.storage.memory_log import MemoryAcceptorLog, MemoryDisk
 from kvstore.storage.records import decode_value, encode_value
-from tests.storage.helpers import NODE_ID, open_sqlite, write
+from tests.storage.helpers import NODE_ID, open_sqlite_acceptor_log, write
 
 ballots = st.builds(Ballot, st.integers(1, 2**40), st.integers(1, 9).map(NodeId))
 # Log positions that collide, that straddle a block of the log's index (1,024 slots), and that lie far beyond the rest.
@@ -56,7 +56,9 @@ def test_random_appends_and_restarts_match_model(history: list[list[Record] | No
     with tempfile.TemporaryDirectory() as directory:
 
         def start() -> tuple[AcceptorLog, AcceptorLog]:
-            return open_sqlite(Path(directory)), MemoryAcceptorLog.open(disk, node_id=NODE_ID, rng=Random(1))
+            return open_sqlite_acceptor_log(Path(directory)), MemoryAcceptorLog.open(
+                disk, node_id=NODE_ID, rng=Random(1)
+            )
 
         logs = start()
         promised, newest, record_count = ZERO_BALLOT, dict[Slot, AcceptedValue](), 0

@@ -17,14 +17,23 @@ from kvstore.storage import ClusterInfo, records
 from kvstore.storage.errors import DirectoryUnusable, StorageError
 from kvstore.storage.meta import read_meta, write_truncated_prefix
 from kvstore.storage.recovery import reset_log
-from tests.storage.helpers import NODE_ID, accept, ballot, contents, edit_log_row, open_sqlite, promise, write
+from tests.storage.helpers import (
+    NODE_ID,
+    accept,
+    ballot,
+    contents,
+    edit_log_row,
+    open_sqlite_acceptor_log,
+    promise,
+    write,
+)
 
 
 @pytest.fixture
 def directory(tmp_path: Path) -> Path:
     """The data directory of a stopped cluster member that has promised and voted."""
     directory = tmp_path / "node"
-    log = open_sqlite(directory)
+    log = open_sqlite_acceptor_log(directory)
     storage_ids = {NODE_ID: log.identity.storage_id}
     log.store_cluster_info(
         ClusterInfo(cluster_id=b"cluster!", storage_ids=storage_ids, peers={NODE_ID: "a:1"}, reconfig_delay_slots=64)
@@ -48,7 +57,7 @@ def delete_high_water(directory: Path) -> None:
 
 def roll_back_database(directory: Path) -> None:
     older = (directory / "acceptor.db").read_bytes()
-    log = open_sqlite(directory)
+    log = open_sqlite_acceptor_log(directory)
     log.append(write(accept(slot=2, round_=1, data=b"c")))
     log.close()
     (directory / "acceptor.db").write_bytes(older)
@@ -75,7 +84,7 @@ CORRUPTIONS = (
 
 def assert_corrupt(directory: Path) -> None:
     with pytest.raises(StorageError) as caught:
-        open_sqlite(directory)
+        open_sqlite_acceptor_log(directory)
     assert caught.value.is_corruption
 
 
@@ -83,13 +92,13 @@ def assert_corrupt(directory: Path) -> None:
 def test_reset_gives_a_new_storage_id_and_remembers_the_old_one(
     directory: Path, corrupt: Callable[[Path], None]
 ) -> None:
-    log = open_sqlite(directory)
+    log = open_sqlite_acceptor_log(directory)
     before = log.identity
     log.close()
     corrupt(directory)
     assert_corrupt(directory)
     assert reset_log(directory, node_id=NODE_ID)
-    log = open_sqlite(directory)
+    log = open_sqlite_acceptor_log(directory)
     recovered = log.recover(from_slot=Slot(0))
     assert log.identity.storage_id != before.storage_id
     assert (log.replaced_log.storage_ids, log.replaced_log.cluster_id) == ((before.storage_id,), b"cluster!")
@@ -106,7 +115,7 @@ def test_log_reset_by_format_1_is_usable_only_if_it_had_recovered(
     They wrote a RECOVERY_DONE record once peers had supplied the lost votes.
     """
     if has_recovered:
-        with closing(open_sqlite(directory)) as log, monkeypatch.context() as patch:
+        with closing(open_sqlite_acceptor_log(directory)) as log, monkeypatch.context() as patch:
             patch.setattr(records, "PROMISE", records.RECOVERY_DONE)  # writes the promise below as that record type
             log.append(write(promise(round_=2)))
     with closing(sqlite3.connect(directory / "acceptor.db", isolation_level=None)) as connection:
@@ -116,7 +125,7 @@ def test_log_reset_by_format_1_is_usable_only_if_it_had_recovered(
         assert_corrupt(directory)
         assert reset_log(directory, node_id=NODE_ID)
     for _ in range(2):  # the second pass checks that the log still opens after the truncation
-        with closing(open_sqlite(directory)) as log:
+        with closing(open_sqlite_acceptor_log(directory)) as log:
             assert (log.replaced_log is None) == has_recovered
             log.truncate(first_slot=Slot(2))
 
@@ -125,9 +134,9 @@ def test_reset_keeps_readable_metadata(directory: Path) -> None:
     """Startup resets the log while the error is still referenced, which must not keep the database locked."""
     corrupt_record(directory)
     with pytest.raises(StorageError) as caught:
-        open_sqlite(directory)
+        open_sqlite_acceptor_log(directory)
     assert reset_log(directory, node_id=NODE_ID), caught.value
-    log = open_sqlite(directory)
+    log = open_sqlite_acceptor_log(directory)
     assert log.replaced_log.addresses == ("a:1",)
     log.close()
 
@@ -142,7 +151,7 @@ def test_reset_keeps_old_database(directory: Path) -> None:
 def test_identity_survives_failure_of_each_rename(
     directory: Path, corrupt: Callable[[Path], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    log = open_sqlite(directory)
+    log = open_sqlite_acceptor_log(directory)
     before = log.identity
     log.abandon()  # closes the log as a crash would, leaving its WAL file behind
     corrupt(directory)
@@ -166,7 +175,7 @@ def test_identity_survives_failure_of_each_rename(
         assert_corrupt(directory)
     assert failures >= 2
     monkeypatch.undo()
-    log = open_sqlite(directory)
+    log = open_sqlite_acceptor_log(directory)
     assert log.replaced_log.storage_ids == (before.storage_id,)
     log.close()
 

@@ -21,7 +21,8 @@ from kvclient._retry import Failure, to_error
 from kvclient.errors import Code, KvError
 
 OVERHEAD_BYTES: Final = 64  # upper bound on the encoding overhead per request
-PIPELINED_BYTES_MAX: Final = 3 * 512 * 1024 - OVERHEAD_BYTES  # larger requests are sent as unary RPCs
+# The largest request for the session stream, from the server's default limit of 1.5 MiB. Larger ones use unary RPCs.
+PIPELINED_BYTES_MAX: Final = 3 * 512 * 1024 - OVERHEAD_BYTES
 PUT_BATCH_MAX: Final = 512  # the server's limit
 
 
@@ -31,7 +32,7 @@ class Kind(enum.Enum):
     PUT = "put"
     GET = "get"
     WRITE = "write"  # any other request that may write
-    READ = "read"
+    READ = "read"  # any read other than a plain get
 
 
 # The name of the protobuf oneof field that holds each type of request, and likewise its response.

@@ -245,7 +245,7 @@ class SimulatedProcess:
         """Verify a peer's handshake, and if it is accepted, learn the configuration (member list) in it."""
         rejection = self.handshaker.verify(handshake, self.handshaker.cluster.configuration)
         if rejection is None:
-            self.handshaker.record_accepted(handshake)
+            self.handshaker.record_accepted_handshake(handshake)
             self.learn_configuration(handshake.configuration)
         return rejection
 

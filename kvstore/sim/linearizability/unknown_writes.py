@@ -94,7 +94,7 @@ def check_without_logs(history: History, requests: list[Request]) -> Verdict:
 
 def _find_deadlines(successes: list[Request], gaps: list[int]) -> dict[int, float]:
     """Return each gap's deadline: the time when the first response with its revision or a higher one arrived."""
-    stack = sorted(successes, key=lambda request: request.linearization_position)
+    stack = sorted(successes, key=lambda request: request.linearization_position)  # Highest revision last.
     deadlines = {}
     earliest = math.inf
     for revision in reversed(gaps):
@@ -153,6 +153,7 @@ class _Observations:
             use_counts[pair] += 1
             _, reader = self._first_reads[entry.key, revision]
             if index >= len(candidates[pair]):
+                # No unknown write is left to explain the entry: it was never sent, reported failed, or applied twice.
                 writers = [request for request in self._requests if _written_pair(request.action) == pair]
                 self._report(classify_extra_write(writers), [*writers[:2], reader], "one write per entry", entry)
             elif candidates[pair][index].invoked_at > deadlines[revision]:
@@ -270,7 +271,7 @@ class _Search:
             if self._is_unavoidable(conflict):
                 return Verdict((conflict,))
             if steps_left < 0:
-                return Verdict(inconclusive=deepest_conflict)
+                return Verdict(inconclusive=deepest_conflict)  # An untried assignment might avoid this conflict.
             if not self._backtrack():
                 return Verdict((deepest_conflict,))
             revision = self._choice_points[-1].revision

@@ -1,8 +1,8 @@
 """Simulated clients and the random key-value workload.
 
-A client runs a script: a generator that yields a `Sleep` or an `Attempt` and is sent the reply. Operations are recorded
-in a history for the linearizability checker. A `Reply` is whatever ends an attempt, including a failure or a timeout;
-a `Response` is a successful result in the checker's model.
+A client runs a script: a generator that yields a `Sleep` or an `Attempt` (one request to one node) and is sent the
+reply. Operations are recorded in a history for the linearizability checker. A `Reply` is whatever ends an attempt,
+including a failure or a timeout; a `Response` is a successful result in the checker's model.
 
 A session is unrelated to etcd's lease-based one: it numbers a client's writes with a *sequence*, and the store caches
 their responses, so that a retry is not applied twice.
@@ -81,6 +81,7 @@ class Client:
     link: ClientLink
     next_call_id: Callable[[], int]
     deliver: Callable[[Call], None]
+    """Hands a `Call`, which holds an attempt's request and the callback for its reply, to the node."""
     cancel: Callable[[Call], None]
     serializable_reads: list[SerializableRead]
     stopping: bool = False
@@ -226,11 +227,11 @@ class Worker:
         """Compare with the last read of the key, so that the comparison often succeeds."""
         value = None if self._rng.random() < 0.1 else self._unique_value()
         last_read = self._last_reads.get(key)
-        entry = last_read.entries[0] if last_read is not None and last_read.entries else None
+        kv = last_read.entries[0] if last_read is not None and last_read.entries else None
         compare = self._rng.choice(("mod_revision", "version", "value"))
-        if entry is None:
+        if kv is None:
             return CompareAndSwap(key, "create_revision", 0, value)
-        return CompareAndSwap(key, compare, getattr(entry, compare), value)  # type: ignore[arg-type]
+        return CompareAndSwap(key, compare, getattr(kv, compare), value)  # type: ignore[arg-type]
 
     def _unique_value(self) -> bytes:
         self._values_written += 1

@@ -122,6 +122,7 @@ def test_compacted_revision_is_the_oldest_readable(store):
     assert keys(store.range(get(b"\0", b"\0", revision=5))) == "ab"
     with pytest.raises(Compacted) as caught:
         store.range(get(b"a", revision=4))
+    # The error reports the requested revision and the oldest readable one.
     assert (caught.value.required, caught.value.first_revision) == (4, 5)
     with pytest.raises(Compacted):
         read_txn(store, txn(success=[get(b"a", revision=4)]))

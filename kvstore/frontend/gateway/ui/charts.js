@@ -4,14 +4,15 @@ import { element, muted, render } from "./view.js";
 
 const WINDOW_S = { min: 30, max: 300 };
 const PLOT = { left: 42, right: 352, top: 8, bottom: 118 }; // the plot area, in SVG units
-// Status and MemberList are the console's own polls. Lock and Campaign wait for other clients.
+// Status and MemberList are the console's own polls. Lock and Campaign wait for other clients, which would distort
+// the latency.
 const IGNORED_METHODS = /grpc_method="(Status|MemberList|Lock|Campaign)"/;
 const NUMBER = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 });
 
 let lastReading;
 let points = [];
 
-/** Add a point to each chart. `revision` is the store's revision at `revisionAt`, in milliseconds. */
+/** Add a point to each chart. `revision` is the store's revision at the time `revisionAt` (in milliseconds). */
 export async function updateCharts(revision, revisionAt) {
   const text = await fetch("../metrics", { signal: AbortSignal.timeout(5000) })
     .then(response => (response.ok ? response.text() : null))
@@ -29,7 +30,7 @@ export async function updateCharts(revision, revisionAt) {
     ]));
 }
 
-/** Sum the request counter and the latency histogram over all unary methods. `text` is null if it is unavailable. */
+/** Sum the request counter and the latency histogram over all unary methods. `text` is null if /metrics failed. */
 function parseMetrics(text) {
   let requests = text === null ? NaN : 0;
   const buckets = new Map();

@@ -9,7 +9,8 @@ from kvstore.storage.high_water import HighWaterFile, HighWaterMark
 
 
 def _skip_write(file: HighWaterFile, mark: HighWaterMark) -> None:
-    file.durable_sequence = mark.sequence  # Log truncation waits for this to advance.
+    # Pretend that the number of the log's last record was synced to the file. Otherwise the log is never truncated.
+    file.durable_sequence = mark.sequence
 
 
 if __name__ == "__main__":

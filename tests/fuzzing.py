@@ -17,7 +17,7 @@ def randomize(message: Message, rng: Random, depth: int = 4) -> None:
     """Set random fields to boundary values, and sometimes add deeply nested unknown fields."""
     message.SetInParent()
     for field in message.DESCRIPTOR.fields:
-        if field.name != "key" and rng.random() < 0.6:
+        if field.name != "key" and rng.random() < 0.6:  # always set the key, since most requests need one
             continue
         current = getattr(message, field.name)
         repeated = hasattr(current, "append")

@@ -9,7 +9,8 @@ Use `Client` in blocking code and `AsyncClient` with asyncio:
         print(client.get("greeting").value)
 
 Retries never apply a write twice. If the client cannot determine whether a write was applied, it raises
-`UnknownOutcome`; any other error means that the write was not applied.
+`UnknownOutcome`; any other error means that the write was not applied. The `ClusterChanged` errors mean that the
+cluster was replaced or restored from a backup. A `Mirror` is a local, self-updating copy of the keys under a prefix.
 """
 
 from kvclient._calls import RangeOptions

@@ -28,7 +28,11 @@ WRONG_PASSWORD_PAUSE_S: Final = 1.0  # checking a password is expensive for the 
 
 
 class Channel:
-    """The connections to one endpoint: usually one, and more while others are draining or at their limit of streams."""
+    """The connections to one endpoint.
+
+    There is usually one. Another is opened if the existing ones are at their limit of streams or are *draining*, which
+    means that they take no new calls and close once their current calls have ended.
+    """
 
     def __init__(self, endpoint: str, tls: Credentials | None) -> None:
         self.connections: list[Connection] = []
@@ -142,8 +146,8 @@ class ConnectionPool:
     ) -> Stream | Failure:
         """Start an RPC, allowing `connect_timeout_s` to log in and connect.
 
-        `is_safe_to_retry` says whether the caller may start the RPC again. `on_message` receives each response as
-        it arrives, in place of `Stream.read`.
+        `is_safe_to_retry` says whether the caller may start the RPC again. If `on_message` is given, it is called with
+        each response, and the caller does not read the responses from the stream.
 
         Returns:
             The stream, or a failure before anything was sent.
@@ -177,9 +181,11 @@ class ConnectionPool:
             # The server did not act on the request, so a retry is as safe as if it had never been sent.
             return replace(failure, code=Code.UNAVAILABLE, maybe_processed=False)
         if failure.code is Code.UNAVAILABLE and is_host_name(failure.endpoint):
+            # The host name may also resolve to a healthier node, so make the next call dial again. A connection that
+            # was only just opened is kept, which limits how often that happens.
             for connection in self.channels[failure.endpoint].connections:
                 if connection.is_usable and self.loop.time() - connection.started_at > NEXT_ADDRESS_AFTER_S:
-                    connection.drain()  # the host name may also resolve to a healthier node
+                    connection.drain()
         return failure
 
     async def close(self) -> None:
@@ -217,5 +223,5 @@ class ConnectionPool:
 
 
 def timeout_header(timeout_s: float) -> tuple[str, str]:
-    """Return the header that tells the server when to give up, in whole seconds so that HPACK can reuse it."""
+    """Return the header that tells the server when to give up, in whole seconds because repeats compress well."""
     return ("grpc-timeout", f"{math.ceil(timeout_s)}S")

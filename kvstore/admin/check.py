@@ -4,7 +4,8 @@ A running node locks its acceptor log exclusively, so the log is verified on a c
 checkpoint can be inconsistent, so a failed verification is retried while the node is running.
 
 The acceptor log holds a node's Paxos promises and votes, like etcd's WAL. The *high-water mark* records the log's end
-in a separate file, to detect lost records.
+in a separate file, to detect lost records. Records are numbered by `sequence`, and `truncated_prefix` summarizes the
+oldest ones, which have been deleted. A log's *identity* says which node and cluster it belongs to.
 """
 
 import itertools
@@ -128,7 +129,7 @@ def check_state(
                 progress(step, max(step, steps))  # a running node may have added rows since they were counted
                 if is_done:
                     break
-            counters = read_progress(connection)
+            counters = read_progress(connection)  # how far the state machine has applied the log
     except (sqlite3.Error, UnicodeDecodeError, StateUnusable) as error:
         cause = error if isinstance(error, StateUnusable) else translate_open_error(error)
         # A database that merely cannot be opened, for example on a read-only disk, may be intact.
@@ -152,6 +153,7 @@ def _verify_copy(copy: Path, data_dir: Path) -> LogMetadata | AdminError | Stora
             if mark is None:
                 return AdminError(f"{data_dir} has no high-water file, so its acceptor log cannot be verified")
             check_files_belong_to_same_log(data_dir, mark, meta.identity)
+            # Also detect a database that is an old copy or has another cluster id.
             verify_identity_against_mark(meta.identity, mark)
             rows = read_rows(connection, truncated_prefix=meta.truncated_prefix, path=data_dir / "acceptor.db")
             verify_log(rows, truncated_prefix=meta.truncated_prefix, mark=mark)

@@ -1,7 +1,7 @@
 """Recovery from quorum loss: turns a surviving node's data directory into a backup, or into a one-node cluster.
 
 The new cluster is a restore of the survivor's own data. It has a new cluster id, so it never talks to old members, and
-a revision bump, so clients notice that writes may be gone.
+its revision jumps ahead, so clients notice that writes may be gone.
 
 A data directory can be a mount point, so its files are swapped one by one. The new files are built in a scratch
 directory. Renaming that directory to `DataDirectory.staged_new_cluster` is the point of no return: from then on, the
@@ -114,13 +114,14 @@ def _replay_log(log: sqlite3.Connection, store: Store) -> int:
     Returns:
         The number of slots applied.
     """
-    first = store.applied_end
+    first = store.applied_end  # the first unapplied slot
     values = dict(log.execute("SELECT slot, value FROM records WHERE slot >= ? ORDER BY sequence", (first,)))
     # A configuration whose epoch (sequence number) is not above the current one is a no-op.
     epoch = max((entry.configuration.epoch for entry in load_configurations(store)), default=0)
     store.begin_applying()
     while (encoded := values.get(store.applied_end)) is not None:
         value = decode_value(encoded)
+        # The second argument of `apply` is the slot's batch of commands, or None if it has none.
         if isinstance(value, Configuration) and value.epoch > epoch:
             epoch = value.epoch
             store.apply(store.applied_end, None, configuration=encode_value(value), members=member_set(value))
@@ -171,6 +172,7 @@ def force_new_cluster(data_dir: Path, *, confirm: Callable[[NodeId, SalvageSumma
 
 def _create_log(directory: Path, node_id: NodeId, configurations: tuple[Configuration, ...]) -> None:
     """Create the log of an already bootstrapped cluster, so that the node ignores its `--peers` flag."""
+    # A configuration lists each member by its acceptor id: the node id plus a count of the node's disk replacements.
     memberships = [(old, member) for old in configurations if (member := old.acceptor_id_of(node_id)) is not None]
     if not memberships:
         raise AdminError(f"node {node_id} never finished joining a cluster; use another node's directory")
@@ -180,7 +182,7 @@ def _create_log(directory: Path, node_id: NodeId, configurations: tuple[Configur
             cluster_id=os.urandom(_CLUSTER_ID_BYTES),
             storage_ids={node_id: log.identity.storage_id},  # the random id of this data directory
             peers={node_id: old.addresses[member]},
-            reconfig_delay_slots=DEFAULT_RECONFIG_DELAY_SLOTS,
+            reconfig_delay_slots=DEFAULT_RECONFIG_DELAY_SLOTS,  # slots until a decided membership change takes effect
             read_lease_ms=old.read_lease_ms,
         )
         log.store_cluster_info(cluster)

@@ -70,7 +70,7 @@ class Context:
 
     @property
     def requires_leader(self) -> bool:
-        """Whether the client wants an error if no leader gets elected. As in etcd, only the first header counts."""
+        """Whether the client wants an error if no leader gets elected. As in etcd, only the first value counts."""
         for key, value in self.metadata:
             if key == "hasleader":
                 return value == "true"
@@ -100,7 +100,7 @@ BatchResponses = Iterator[bytes | ApiError]
 
 @dataclass(frozen=True, slots=True)
 class BatchHandler:
-    """Serves one or more calls of a method that have equal contexts. The frontend has checked their sizes.
+    """Serves one or more calls of a method, all with equal contexts. The frontend has checked the request sizes.
 
     Attributes:
         accepts: Selects the eligible requests. Invalid and possibly expensive ones go to the ordinary handler.

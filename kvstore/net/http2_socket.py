@@ -70,8 +70,8 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
         self._is_write_buffer_full = False
         self._flush_scheduled = False
         self._has_backlog = False  # the last flush left unsent output in `_connection`
-        self._lingering = False
-        self._bytes_sent = 0  # since a subclass last reset it
+        self._lingering = False  # the last output is written, and the client has `_LINGER_S` to disconnect
+        self._bytes_sent = 0  # a counter for subclasses to read and reset
         self._close_waiter: asyncio.Future[None] = self._loop.create_future()
 
     def close(self) -> None:
@@ -148,6 +148,7 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
             for stream in self._streams.values():
                 stream.pause()
             return
+        # Large output is written one piece per flush, but a closed connection writes all that remains.
         output = self._connection.take_output(limit_size=is_open)
         if output and not self._transport.is_closing():  # uvloop raises on writes to a closed transport
             self._bytes_sent += len(output)

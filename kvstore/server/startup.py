@@ -9,6 +9,7 @@ A member that has discarded its corrupt log never bootstraps: it must *rejoin* i
 
 A *storage id* is the random id of a member's data directory, which the cluster records when the member first starts.
 An *acceptor id* combines a node's `--id` with the number of times that its disk was replaced.
+A `Configuration` is one version of the cluster's membership, numbered by its `epoch`.
 """
 
 import asyncio
@@ -40,7 +41,7 @@ from kvstore.server.config import Address, ServerConfig
 from kvstore.server.tls import NodeTls
 from kvstore.snapshot.install import SnapshotFetcher
 from kvstore.state import Store
-from kvstore.state.auth import DENIAL_MESSAGES
+from kvstore.state.auth import ACCESS_DENIED_MESSAGES
 from kvstore.storage import SqliteAcceptorLog
 from kvstore.storage.types import ClusterInfo
 from kvstore.transport.codec import configuration_from_wire
@@ -121,7 +122,7 @@ class Startup:
                 raise kind(str(error)) from error
 
     async def bootstrap(self, bootstrap: ClusterBootstrap, rng: Random) -> ClusterInfo:
-        """Form a new cluster with the initial peers. The caller must meanwhile answer their identity queries."""
+        """Form a new cluster with the initial peers. The caller must meanwhile serve their bootstrap RPCs."""
         outcome = await bootstrap_cluster(bootstrap, self._connector, rng=rng, report=self._report)
         if isinstance(outcome, BootstrapFailure):
             if outcome.cluster_exists and self._config.auto_join:
@@ -136,11 +137,11 @@ class Startup:
             cluster_id=outcome.cluster_id,
             storage_ids=outcome.storage_ids,
             peers=bootstrap.peers,
-            reconfig_delay_slots=DEFAULT_RECONFIG_DELAY_SLOTS,
+            reconfig_delay_slots=DEFAULT_RECONFIG_DELAY_SLOTS,  # slots until a decided membership change takes effect
             read_lease_ms=self._config.read_lease_ms,
         )
         self._log.store_cluster_info(cluster)
-        bootstrap.on_persisted(outcome)
+        bootstrap.on_persisted(outcome)  # the cluster id is durable, so it may now be announced to the peers
         logger.info("cluster bootstrapped", extra={"cluster_id": outcome.cluster_id.hex(), "nodes": [*bootstrap.peers]})
         return self._cluster
 
@@ -198,7 +199,7 @@ class Startup:
             stored_configurations=load_configurations(self._store),
             has_applied_entries=self._store.applied_end > 0,
             is_learner=config.learner,
-            replace=config.replace,
+            replace=config.replace,  # whether to take over from the member with the same node id
             auto_join=config.auto_join,
         )
         timeout_s = _QUERY_TIMEOUT_S + _ELECTION_TIMEOUTS_PER_JOIN_CALL * config.election_timeout_ms / 1000
@@ -217,7 +218,11 @@ class Startup:
         logger.info("joined the cluster as a learner", extra={"cluster_id": self._cluster.cluster_id.hex()})
 
     def _own_address(self) -> str:
-        """Return the peer address to register. A rejoining member keeps its stored one: `--peers` may be stale."""
+        """Return the peer address to register.
+
+        A rejoining member keeps its stored address, because `--peers` may be stale. Only an entry for this node in
+        `--peer-addresses`, or the flag `--advertise-peer`, overrides the stored address.
+        """
         config, stored = self._config, load_configurations(self._store)
         if stored and config.node_id not in config.peer_addresses:
             newest = stored[-1].configuration
@@ -250,10 +255,10 @@ class Startup:
 
     def _report_unusable_endpoints(self) -> None:
         """Explain why no `--join` endpoint has listed the members. Raise `ClusterMismatch` if waiting cannot help."""
-        refusals = self._client_connector.access_errors
+        refusals = self._client_connector.access_errors  # the last TLS or permission error of each endpoint
         remedy = "add --peer-addresses ID=HOST:PORT with the id and peer address of a running member"
         for endpoint, refusal in refusals.items():
-            if refusal in DENIAL_MESSAGES:
+            if refusal in ACCESS_DENIED_MESSAGES:
                 raise ClusterMismatch(
                     f"--join cannot list the members, because {endpoint} has authentication enabled ({refusal}); "
                     f"{remedy}, as shown by 'kv-client member list'"

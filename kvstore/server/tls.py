@@ -20,7 +20,8 @@ class NodeTls(Collector):
         peer: Credentials of incoming and outgoing peer connections, or None for plaintext.
 
     Raises:
-        TlsConfigError: If a file is unusable, or the peer certificate is client-only or names another node id.
+        TlsConfigError: If a file is unusable, or the peer certificate is not valid for a server or names another
+            node id.
     """
 
     def __init__(self, config: ServerConfig) -> None:
@@ -34,7 +35,8 @@ class NodeTls(Collector):
             Certificate.node_mismatch_reason, node_id=config.node_id, addresses=[str(config.advertise_peer)]
         )
         self.peer = TlsCredentials(config.peer_tls, check_own_names=check_peer) if config.peer_tls else None
-        # A certificate for another node id is an error. One for another host only gets a warning.
+        # A failure of `check_own_names` only logs a warning, which is enough for a wrong host. A wrong node id must be
+        # an error, so the check is repeated here with no addresses, which skips the comparison of hosts.
         if self.peer and (problem := self.peer.current.certificate.node_mismatch_reason(config.node_id, addresses=())):
             raise TlsConfigError(f"{self.peer.config.cert_file}: {problem}")
         self._by_port = {port: tls for port, tls in (("client", self.client), ("peer", self.peer)) if tls}

@@ -80,7 +80,7 @@ class PermissionDenied(AccessDenied):
     message = "etcdserver: permission denied"
 
 
-DENIAL_MESSAGES: Final = frozenset({NotAuthenticated.message, InvalidToken.message, PermissionDenied.message})
+ACCESS_DENIED_MESSAGES: Final = frozenset({NotAuthenticated.message, InvalidToken.message, PermissionDenied.message})
 
 
 class User(NamedTuple):

@@ -1,8 +1,9 @@
 """The replicated part of leases: their ids and TTLs.
 
-The key index tracks which keys are attached to a lease. Leases are stored on disk behind a small cache, so the database
+Which keys are attached to a lease is tracked elsewhere. Leases are stored on disk behind a small cache, so the database
 size quota bounds their number. This module reads no clock, because all replicas must reach the same state: the leader
-runs the timers and proposes expiry through the log.
+runs the timers and proposes expiry through the log. Every change is also added to a `StateHash`, a running hash that
+replicas compare to detect divergence.
 """
 
 import sqlite3

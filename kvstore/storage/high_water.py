@@ -37,10 +37,11 @@ _SYNC_DELAY_S = 0.007  # leaves 3 of the 10 ms for acquiring the GIL and for the
 _MAGIC = b"KVHIGHWM"
 _VERSION = 1
 _PREFIX = struct.Struct("<8sI")  # magic, version
+# `_encode` lists the fields in order.
 _BODY = struct.Struct(f"<QQ{STORAGE_ID_BYTES}sQB{CLUSTER_ID_BYTES_MAX}sQ{CHAIN_HASH_BYTES}sQQqQ")
 _CHECKSUM_BYTES = 16
 _MARK_BYTES = _PREFIX.size + _BODY.size + _CHECKSUM_BYTES
-_PREFIX_BYTES = _PREFIX.pack(_MAGIC, _VERSION)
+_ENCODED_PREFIX = _PREFIX.pack(_MAGIC, _VERSION)
 
 
 @dataclass(slots=True, kw_only=True)
@@ -212,6 +213,7 @@ def read_mark(path: Path) -> HighWaterMark | None:
         magic, version = _PREFIX.unpack_from(content)
         if magic == _MAGIC and version != _VERSION:
             raise UnknownFormat(f"the high-water file {path}", found=version, supported=_VERSION)
+    # The error reports what was found in this file and in the log's database.
     raise LogIntegrityError(f"no block of {path} is intact", in_mark="unreadable", in_database="not checked")
 
 
@@ -221,9 +223,9 @@ def _decode_blocks(content: bytes) -> dict[int, tuple[int, HighWaterMark]]:
     return {block: decoded for block, data in blocks if (decoded := _decode(data)) is not None}
 
 
-def _spare_block(active: int, synced: int) -> int:
-    assert active != synced, f"block {active} is both the active and the durable block"
-    return BLOCKS - active - synced  # The block numbers 0, 1 and 2 add up to 3.
+def _spare_block(active: int, durable: int) -> int:
+    assert active != durable, f"block {active} is both the active and the durable block"
+    return BLOCKS - active - durable  # The block numbers 0, 1 and 2 add up to 3.
 
 
 def _encode(mark: HighWaterMark, *, write_number: int) -> bytes:
@@ -231,7 +233,7 @@ def _encode(mark: HighWaterMark, *, write_number: int) -> bytes:
     assert len(mark.storage_id) == STORAGE_ID_BYTES, f"a storage id of {len(mark.storage_id)} bytes"
     assert len(mark.chain_hash) == CHAIN_HASH_BYTES, f"a chain hash of {len(mark.chain_hash)} bytes"
     assert len(cluster_id) <= CLUSTER_ID_BYTES_MAX, f"a cluster id of {len(cluster_id)} bytes"
-    content = _PREFIX_BYTES + _BODY.pack(
+    content = _ENCODED_PREFIX + _BODY.pack(
         write_number,
         mark.node_id,
         mark.storage_id,
@@ -250,7 +252,7 @@ def _encode(mark: HighWaterMark, *, write_number: int) -> bytes:
 
 def _decode(data: bytes) -> tuple[int, HighWaterMark] | None:
     content, checksum = data[:-_CHECKSUM_BYTES], data[-_CHECKSUM_BYTES:]
-    if len(data) != _MARK_BYTES or not content.startswith(_PREFIX_BYTES):
+    if len(data) != _MARK_BYTES or not content.startswith(_ENCODED_PREFIX):
         return None
     if hashlib.blake2b(content, digest_size=_CHECKSUM_BYTES).digest() != checksum:
         return None

@@ -129,8 +129,8 @@ def test_proclaim_fails_after_losing_leadership(client):
             leadership.proclaim("still here")
 
 
-@pytest.mark.parametrize("entry", ["acquire", "__aenter__"])
-async def test_lock_cancelled_while_enqueuing_leaves_no_key(endpoint, monkeypatch, entry):
+@pytest.mark.parametrize("acquire_method", ["acquire", "__aenter__"])
+async def test_lock_cancelled_while_enqueuing_leaves_no_key(endpoint, monkeypatch, acquire_method):
     send = ConnectionManager.run_unary
     enqueued = asyncio.Event()
 
@@ -143,7 +143,7 @@ async def test_lock_cancelled_while_enqueuing_leaves_no_key(endpoint, monkeypatc
 
     async with AsyncClient(endpoint) as client:
         monkeypatch.setattr(ConnectionManager, "run_unary", withhold_response)
-        task = asyncio.create_task(getattr(client.lock("job", ttl=600), entry)())
+        task = asyncio.create_task(getattr(client.lock("job", ttl=600), acquire_method)())
         await enqueued.wait()
         while not task.done():  # cancels the cleanup too
             task.cancel()
@@ -162,9 +162,9 @@ def test_acquire_and_release_behave_like_threading_lock(client):
         assert lock.acquire(timeout=0) is False
     assert held.acquire(timeout=0.01) is False
     assert (held.locked(), held.is_held, other.locked(), queue_length(client, "job")) == (True, True, False, 1)
-    for arguments in ((False, 1), (True, -2), (True, float("nan"))):
+    for blocking, timeout in ((False, 1), (True, -2), (True, float("nan"))):
         with pytest.raises(ValueError, match="timeout"):
-            other.acquire(*arguments)
+            other.acquire(blocking, timeout)
     with ThreadPoolExecutor() as pool:
         waiter = pool.submit(other.acquire, timeout=60)
         block_until(lambda: queue_length(client, "job") == 2)

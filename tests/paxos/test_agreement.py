@@ -2,6 +2,8 @@
 
 A `SingleNode` is one Paxos node for which the test simulates the peers, disk and clock. Its methods return what the
 node outputs in response. A node knows that all slots below its `decided_end` are decided.
+`decided_reply` builds a peer's answer to `CatchUp`, which reports the given values as decided, from slot 0 on. The
+receiver stores such a value in a `LearnRecord`, without voting for it.
 """
 
 import pytest
@@ -110,19 +112,19 @@ def test_log_serves_chosen_value_after_crash_right_after_apply() -> None:
     cluster.isolate(3)
     cluster.propose(3, b"old")
     cluster.complete_log_write(node(3))
-    cluster.network.clear()
+    cluster.network.clear()  # drop the messages in flight
     cluster.run_until(lambda: any(n != 3 for n in cluster.leaders()), within_s=5.0)
     cluster.propose(cluster.leader(), b"new")
     cluster.run(0.1)
     cluster.heal()
-    while cluster.nodes[node(3)].applied_end == 0:
-        if not cluster.step():
+    while cluster.nodes[node(3)].applied_end == 0:  # until it has applied slot 0
+        if not cluster.step():  # no message or log write is pending
             cluster.pass_time(0.1)
     cluster.persist_applied_state(node(3))
     cluster.crash(node(3))
     cluster.network.clear()
     cluster.restart(node(3))
-    served = cluster.nodes[node(3)].log.read_decided(slot(0), slot(1), bytes_max=1)
+    served = cluster.nodes[node(3)].log.read_decided(slot(0), slot(1), bytes_max=1)  # one entry always fits
     assert [e.value for e in served] == [payload("new")]
 
 

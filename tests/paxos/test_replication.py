@@ -2,7 +2,8 @@
 
 A `SingleNode` is one Paxos node whose peers, disk and clock are simulated by the test. Its methods return what the node
 outputs in response. `decided_end` is the first slot that a node does not know to be decided.
-`receive_vote(sender, ballot, start=n)` delivers an `Accepted` message for slot n.
+`receive_vote(sender, ballot, start=n)` delivers an `Accepted` message for slot n. A proposal is reported as *lost* if
+another value wins its slot, or if the node skips that slot by installing a snapshot.
 """
 
 import pytest
@@ -60,7 +61,7 @@ def test_leaders_own_vote_counts_only_when_durable() -> None:
     assert effects.log_write is not None
     assert effects.log_write.records == (AcceptRecord(slot(0), own_ballot, payload("v")),)
     assert effects.messages == envelopes_to(leader.peers, make_accept(own_ballot, slot(0), payload("v"))), (
-        "Accept needs no fsync"
+        "the leader sends Accept without waiting for its own log write"
     )
     assert leader.receive_vote(2, own_ballot, start=0).decided == ()
     assert [d.slot for d in leader.complete_log_writes().decided] == [0]
@@ -72,6 +73,7 @@ def test_late_vote_has_no_effect() -> None:
     leader.propose("a")
     leader.propose("b")
     vote, both = Accepted(own_ballot, start=slot(0), end=slot(1)), Accepted(own_ballot, start=slot(0), end=slot(2))
+    # A vote is redundant once all the slots that it covers are decided.
     assert not leader.paxos.is_redundant_vote(vote)
     leader.receive(2, vote)
     leader.complete_log_writes()
@@ -154,7 +156,7 @@ def test_decision_is_announced_after_short_delay() -> None:
     leader.receive_vote(3, own_ballot, start=0)
     deadline = leader.paxos.next_deadline()
     assert deadline == leader.now + PaxosConfig(acceptor_id=node(1)).announce_delay_s
-    (heartbeat, _) = tick_and_collect_heartbeats(leader)
+    (heartbeat, _) = tick_and_collect_heartbeats(leader)  # one for each follower
     assert heartbeat.decided_end == 1
 
 
@@ -194,7 +196,7 @@ def test_proposal_is_lost_if_other_value_wins_slot() -> None:
     effects = old_leader.receive(2, Decided((DecidedEntry(slot(0), ballot(9, by=2), Noop()),), decided_end=slot(1)))
     assert effects.proposals_lost == effects.decided == (), "its own vote is not yet overwritten on disk"
     effects = old_leader.complete_log_writes()
-    assert effects.decided == (DecidedValue(slot(0), Noop(), None),)
+    assert effects.decided == (DecidedValue(slot(0), Noop(), proposal_id=None),)
     assert effects.proposals_lost == (proposal_id,)
 
 

@@ -25,7 +25,7 @@ _ENTRY_FIELDS = {field.message_type: field.name for field in Entry.DESCRIPTOR.fi
 _OPERATION_FIELDS = {field.message_type: field.name for field in RequestOp.DESCRIPTOR.fields}
 
 
-def new_store(limits: StateLimits = StateLimits()) -> Store:  # noqa: B008 - frozen
+def new_store(limits: StateLimits = StateLimits()) -> Store:  # noqa: B008 - the default is immutable
     return Store(sqlite3.connect(":memory:"), limits)
 
 
@@ -66,6 +66,7 @@ def run_in_one_slot(store: Store, *commands):
 
 
 def read_txn(store: Store, request: TxnRequest):
+    """Run a read-only transaction. The store returns a generator, which `finish` runs to its end."""
     return finish(store.read_txn_in_steps(request))
 
 
@@ -86,7 +87,7 @@ def interleave(store: Store, work, commands):
 
 
 def to_model_format(result):
-    """Convert a rejection to (status name, message) and an expiry to its lease count, like `tests.state.model`."""
+    """Convert a command's result to the form that the tests' reference model of the store returns."""
     match result:
         case Rejection(code, text):
             return code.name, text

@@ -1,6 +1,8 @@
 """SQLite commits, crash recovery, the hash by which replicas compare their states, and the database file.
 
 `applied_end` is the first slot that a store has not applied. Applying None in place of a batch runs no commands.
+`sqlite_committed_end` is the value of `applied_end` at the last SQLite commit. `OpenSession` registers a client, whose
+writes then carry a session id and a sequence number. `PublishMember` records a node's name and URLs.
 """
 
 import hashlib
@@ -46,7 +48,7 @@ def test_exception_during_apply_leaves_database_unchanged(store, monkeypatch):
     store.begin_applying()
     store.apply(2, batch(entry(put(b"a", b"2"), session=session, sequence=2), entry(OpenSession())))
     store.apply(3, batch(entry(PublishMember(node_id=1, name="one")), entry(put(b"b"))))
-    store.set_configurations([(4, CONFIGURATION)])
+    store.set_configurations([(4, CONFIGURATION)])  # (first slot, encoded membership)
     assert store.range(get(b"\0", b"\0")).count == 2
     with monkeypatch.context() as patch:
         patch.setattr(store._members, "publish", lambda _member: 1 / 0)
@@ -82,12 +84,10 @@ def test_apply_enforces_slot_and_call_order(store):
 def test_committed_state_survives_reopening(tmp_path):
     connection = open_state(tmp_path / "state.db")
     store = Store(connection)
-    one = PublishMember(node_id=2, name="two", client_urls=["http://a:1", "http://a:2"], peer_urls=["http://a:3"])
-    other = PublishMember(node_id=1, name="one")
-    assert run(store, one) == MemberPublished(2)
-    apply_batches(
-        store, batch(entry(other), entry(put(b"a", b"1"))), batch(entry(delete(b"a")), entry(put(b"b", b"2")))
-    )
+    two = PublishMember(node_id=2, name="two", client_urls=["http://a:1", "http://a:2"], peer_urls=["http://a:3"])
+    one = PublishMember(node_id=1, name="one")
+    assert run(store, two) == MemberPublished(node_id=2)
+    apply_batches(store, batch(entry(one), entry(put(b"a", b"1"))), batch(entry(delete(b"a")), entry(put(b"b", b"2"))))
     store.begin_applying()
     store.set_configurations([(40, b"later"), (8, b"now")])  # (first slot, encoded membership)
     store.commit_to_sqlite()
@@ -97,7 +97,7 @@ def test_committed_state_survives_reopening(tmp_path):
     connection = open_state(tmp_path / "state.db")
     reopened = Store(connection)
     assert observable_state(reopened) == before
-    assert reopened.members() == [other, one]
+    assert reopened.members() == [one, two]
     assert reopened.configurations() == [(8, b"now"), (40, b"later")]
     reopened.begin_applying()
     reopened.set_configurations([(40, b"later")])
@@ -160,10 +160,12 @@ def test_state_hashes_realign_after_rolling_upgrade():
     final_hashes = []
     for applied_end in (10, 20):
         store = new_store()
+        # Edit the stored counters, as if an older release had applied the slots below `applied_end`.
         old = read_progress(store._connection)
         write_progress(store._connection, old._replace(applied_end=applied_end, hash_version=HASH_VERSION - 1))
         store = crash_and_reopen(store)
         assert (store.state_hash, store.state_hash_start_slot) == (EMPTY_DIGEST, applied_end)
+        # Skip ahead to just before the slot at which every replica resets its hash.
         write_progress(
             store._connection, store._progress_to_persist()._replace(applied_end=HASH_RESTART_INTERVAL_SLOTS - 1)
         )
@@ -265,7 +267,7 @@ def test_applied_slots_share_one_sqlite_transaction_until_it_is_committed(tmp_pa
     store.close()
 
 
-def test_views_show_printable_bytes_as_text(tmp_path):
+def test_sql_views_show_printable_bytes_as_text(tmp_path):
     connection = open_state(tmp_path / "state.db")
     store = Store(connection)
     run_in_one_slot(store, put(b"k", b"a"), put(b"k", b"a\nb"), put(b"\xff\0", b"\x80"), put(b"x"), delete(b"x"))

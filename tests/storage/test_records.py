@@ -21,7 +21,8 @@ from kvstore.storage.records import decode_value, encode_value
 from tests.storage.helpers import NODE_ID, open_sqlite_acceptor_log, write
 
 ballots = st.builds(Ballot, st.integers(1, 2**40), st.integers(1, 9).map(NodeId))
-# Log positions that collide, that straddle a block of the log's index (1,024 slots), and that lie far beyond the rest.
+# Slots come from a small range, so that they repeat; from around 1,024, where the log's index starts a new block; or
+# from far beyond the rest.
 slots = st.one_of(st.integers(0, 12), st.integers(1020, 1030), st.just(2**40)).map(Slot)
 nodes = st.integers(1, 20).map(NodeId)
 configurations = st.builds(
@@ -89,7 +90,7 @@ def test_random_appends_and_restarts_match_model(history: list[list[Record] | No
             assert list(recovered.accepted) == sorted(newest)
             assert recovered.log_end == max(newest, default=-1) + 1
             for slot, stored in newest.items():
-                (entry,) = log.read_decided(slot, Slot(slot + 1), bytes_max=1)
+                (entry,) = log.read_decided(slot, Slot(slot + 1), bytes_max=1)  # one entry always fits
                 assert (entry.slot, entry.ballot, entry.value) == (slot, stored.ballot, stored.value)
             log.close()
 
@@ -103,6 +104,7 @@ def test_random_appends_and_restarts_match_model(history: list[list[Record] | No
         (
             CONFIGURATION,
             (
+                # The empty fields and "version" are fields of `Configuration` that were left at their defaults.
                 b'\x01\x02{"addresses":{"1":"a:1","12":"b:2"},"change_ids":[],"epoch":7,"learners":[3],"lease_ms":500,'
                 b'"leaving":[],"promoting":[],"removed":[],"storage_ids":{},"version":3,"voters":[1,12]}'
             ),

@@ -65,7 +65,7 @@ def import_(settings: Settings, file: str) -> None:
     Examples:
       kv-client import users.jsonl
       kv-client --endpoints old:2379 export user/ | kv-client --endpoints new:2379 import
-    """  # noqa: DOC501 - help text
+    """  # noqa: DOC501 - this is the --help text, so it has no Raises section
     count = 0
     client = settings.connect()
     with _open_input(file) as lines, progress_bars() as progress:

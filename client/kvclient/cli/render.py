@@ -45,7 +45,7 @@ MEMBER_COLUMNS = ("id", "name", "role", "reachable", "lag", "peers", "clients")
 
 @contextmanager
 def progress_bars() -> "Iterator[Progress]":
-    """Show progress bars on stderr if it is a terminal. Each task needs a `note` field."""
+    """Show progress bars on stderr if it is a terminal. Give each task a `note`, the text shown after its bar."""
     # Importing rich lazily cuts the start-up time of other commands by a fifth.
     from rich.console import Console  # noqa: PLC0415
     from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn  # noqa: PLC0415
@@ -93,7 +93,7 @@ def print_cas(result: TxnResult, output: str | None) -> None:
 
 
 def print_range(result: RangeResult, output: str | None, *, keys: bool, values: bool) -> None:
-    """Print a range. `keys` and `values` select the lines of plain output."""
+    """Print a range. `keys` and `values` say whether plain output includes the keys and the values."""
     if output == "json":
         _print_json(_result_json(result))
     elif output == "table":

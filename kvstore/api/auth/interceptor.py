@@ -21,8 +21,8 @@ from kvstore.api.base import Service
 from kvstore.api.errors import ApiError
 from kvstore.api.method import BatchResponses, Context, Method, Policy
 from kvstore.state.auth import (
+    ACCESS_DENIED_MESSAGES,
     ANONYMOUS,
-    DENIAL_MESSAGES,
     INTERNAL_CREDENTIAL,
     AccessDenied,
     InvalidToken,
@@ -162,7 +162,7 @@ class AuthInterceptor(Service):
             raise PermissionDenied
 
     def _record(self, method: Method, context: Context, outcome: str, request: Message | None = None) -> None:
-        event: Event = "denied" if outcome in DENIAL_MESSAGES else "admin"
+        event: Event = "denied" if outcome in ACCESS_DENIED_MESSAGES else "admin"
         user = context.user
         if isinstance(request, rpc.AuthenticateRequest):
             auth = self._backend.store.auth
@@ -177,7 +177,7 @@ class AuthInterceptor(Service):
 
 
 def _is_denial(error: object) -> bool:
-    return _outcome(error) in DENIAL_MESSAGES
+    return _outcome(error) in ACCESS_DENIED_MESSAGES
 
 
 def _outcome(error: object) -> str:

@@ -13,7 +13,7 @@ from kvproto.etcd.rpc_pb2 import DeleteRangeResponse, PutResponse, TxnResponse
 from kvproto.session_pb2 import Error, ReadResponse, ServerBatch
 
 from kvstore.state import PutBatchResult, Rejection, Result
-from kvstore.state.auth import DENIAL_MESSAGES
+from kvstore.state.auth import ACCESS_DENIED_MESSAGES
 from kvstore.state.errors import ResponseDropped
 from kvstore.state.limits import ITEM_OVERHEAD_BYTES, SMALL_COMMAND_BYTES
 from kvstore.state.mvcc.encoding import varint
@@ -129,7 +129,7 @@ class ResponseBuffer:
                 raise AssertionError(f"unexpected result of a client write: {result}")
 
     def _fill_error(self, error: Error, rejection: Rejection) -> None:
-        if rejection.message in DENIAL_MESSAGES:
+        if rejection.message in ACCESS_DENIED_MESSAGES:
             self._audit_denial(rejection.message)
         error.code = rejection.code
         error.message = rejection.message

@@ -25,8 +25,8 @@ _COLORS: Final = {
     MessageKind.PRE_VOTE: "magenta",
     MessageKind.HEARTBEAT: "bright_black",
     MessageKind.CATCH_UP: "bright_cyan",
-    MessageKind.FORWARD: "bright_magenta",
-    MessageKind.TRANSFER: "bright_blue",
+    MessageKind.FORWARD: "bright_magenta",  # requests that a follower passes on to the leader
+    MessageKind.TRANSFER: "bright_blue",  # leadership transfer
     MessageKind.CLIENT: "white",
 }
 
@@ -70,7 +70,7 @@ def _format_item(item: Item) -> str:
         case Arrow():
             effects = ", ".join(dict.fromkeys(mark.text for mark in item.effects))
             return _format_line(item, f"{item.sender} → {item.to}", item.text, effects and f"{item.to} {effects}")
-        case Mark(kind=MarkKind.NOTE):
+        case Mark(kind=MarkKind.NOTE):  # commentary that belongs to no node
             return click.style(f"\n{item.text}\n", bold=True)
         case Mark():
             return _format_line(item, item.node, item.text)
@@ -86,6 +86,7 @@ def _format_line(item: Item, route: str, text: str, effect: str = "") -> str:
 
 
 def _timestamp(item: Item) -> float:
+    """Return when a message was delivered or dropped, a state changed, or a fault began."""
     if isinstance(item, Arrow):
         assert item.ended_at is not None
         return item.ended_at

@@ -77,7 +77,7 @@ class Operation:
 
 @dataclass(slots=True)
 class History:
-    """Operations in any order, with the revision and entries that the store had before the first of them."""
+    """Operations in any order, with the revision and key-value pairs that the store had before the first of them."""
 
     operations: list[Operation] = field(default_factory=list)
     revision: int = 1
@@ -283,6 +283,7 @@ def _check_retries(attempts: list[Operation]) -> Iterable[Violation]:
 
 
 def _fill_missing_fields(response: Response, other: Response) -> Response:
+    """Return `response`, taking from `other` the fields that are None because the client did not record them."""
     return Response(
         response.revision,
         other.entries if response.entries is None else response.entries,

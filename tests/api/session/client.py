@@ -25,6 +25,7 @@ class SessionClient:
         self._requests.put_nowait(ClientBatch(open=resume or Open()))
         self._responses = stream(self._incoming(), Context())
         self.session = 0
+        # Once `open` has run, pass this as `resume` to continue the same session on a new stream.
         self.resume_request = Open()
 
     async def open(self) -> ServerBatch:
@@ -37,6 +38,7 @@ class SessionClient:
         self._requests.put_nowait(ClientBatch(entries=entries, reads=reads, **fields))
 
     def send_gets(self, read_ids: Sequence[int], keys: Sequence[bytes]) -> None:
+        """Send one single-key read for each of `keys`."""
         self._requests.put_nowait(ClientBatch(gets=Gets(read_ids=read_ids, keys=keys)))
 
     def entry(self, sequence: int, **command) -> Entry:

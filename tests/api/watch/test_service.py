@@ -29,7 +29,7 @@ from tests.api.watch.harness import format_event
 from tests.state.helpers import put
 from tests.waiting import until
 
-LEADER_METADATA = (("hasleader", "true"),)
+REQUIRE_LEADER_METADATA = (("hasleader", "true"),)
 
 
 class Call:
@@ -99,8 +99,8 @@ async def test_create_event_progress_and_cancel():
 
 async def test_fan_out_pauses_during_writes():
     """Events go out in bounded steps. During writes, each step is followed by a pause as long as its CPU time."""
-    readings, step_cpu_s = itertools.count(), 0.05
-    node = Node(cpu_clock=lambda: next(readings) * step_cpu_s)
+    clock_readings, step_cpu_s = itertools.count(), 0.05
+    node = Node(cpu_clock=lambda: next(clock_readings) * step_cpu_s)
     call = node.call()
     watches = 4 * WatchLimits().step_responses_max
     for _ in range(watches):
@@ -160,7 +160,7 @@ async def test_shutdown_ends_stream_with_unavailable():
     assert (await call.receive()).created
 
     node.stopping.set_result(None)
-    call.half_close()  # as the frontend does on shutdown
+    call.half_close()  # as the gRPC server does on shutdown
 
     error = await api_error(call.receive())
     assert error == (Code.UNAVAILABLE, "etcdserver: server stopped")
@@ -168,14 +168,14 @@ async def test_shutdown_ends_stream_with_unavailable():
 
 async def test_leader_loss_ends_only_require_leader_streams():
     node = Node()
-    strict, lenient = node.call(metadata=LEADER_METADATA), node.call()
+    strict, lenient = node.call(metadata=REQUIRE_LEADER_METADATA), node.call()
     for call in (strict, lenient):
         call.create(b"a")
         assert (await call.receive()).created
 
     node.replica.change_leadership(has_leader=False)
 
-    for call in (strict, node.call(metadata=LEADER_METADATA)):
+    for call in (strict, node.call(metadata=REQUIRE_LEADER_METADATA)):
         with pytest.raises(ApiError) as caught:
             await call.receive()
         assert caught.value.message == "etcdserver: no leader"
@@ -206,6 +206,7 @@ async def test_unread_responses_block_further_requests():
     await until(lambda: call.unread_requests <= 5000 - control_responses_max)
     for _ in range(1000):
         await asyncio.sleep(0)
+    # The first `receive` took one batch of responses, which made room for more, so the bound allows some slack.
     assert call.unread_requests > 5000 - 3 * control_responses_max
 
     for _ in range(4999):
@@ -222,6 +223,7 @@ async def test_corruption_ends_all_streams():
     node.put(b"a", b"1")
     for call in calls:
         assert (await call.receive()).events
+    # Corrupt the stored history of key changes.
     node.replica.store._connection.execute("UPDATE revisions SET record = 'other'")
     calls[0].create(b"forces a history read", start_revision=2)
 

@@ -5,7 +5,7 @@ const SVG_TAGS = new Set(["svg", "line", "path", "text"]);
 const UTF8 = new TextDecoder("utf-8", { ignoreBOM: true });
 /** One multi-byte UTF-8 sequence, or else any single byte. */
 const CHARACTER = /[\xc2-\xdf][\x80-\xbf]|[\xe0-\xef][\x80-\xbf]{2}|[\xf0-\xf4][\x80-\xbf]{3}|[^]/g;
-const UNPRINTABLE = /[\p{C}\p{Zl}\p{Zp}\ufffd]/u; // includes the controls that reverse the direction of text
+const UNPRINTABLE = /[\p{C}\p{Zl}\p{Zp}\ufffd]/u; // includes the control characters that reverse the direction of text
 
 export const byId = id => document.getElementById(id);
 
@@ -27,7 +27,7 @@ const isPresent = value => value !== false && value !== undefined;
 export function render(id, ...children) {
   const parent = byId(id), focused = document.activeElement;
   patchChildren(parent, element("div", {}, children));
-  if (focused?.isConnected === false) { // a keyboard user's link has moved or changed
+  if (focused?.isConnected === false) { // the focused element was replaced, so focus a link with the same text
     [...parent.querySelectorAll("a")].find(a => a.textContent === focused.textContent)?.focus({ preventScroll: true });
   }
 }
@@ -59,7 +59,7 @@ export function table(headings, rows) {
     element("tbody", {}, rows.map(cells => element("tr", {}, cells.map(cell => element("td", {}, cell))))));
 }
 
-/** Return the URL fragment of one of the console's pages. */
+/** Return the URL fragment of one of the web UI's pages. */
 export function pageFragment(page, parameters) {
   return `#${page}?${new URLSearchParams(Object.entries(parameters).filter(([, value]) => value))}`;
 }

@@ -169,7 +169,7 @@ def more_informative_failure(earlier: Failure | None, later: Failure) -> Failure
     def rank(failure: Failure) -> int:
         if failure.code is Code.DEADLINE_EXCEEDED:
             return 0
-        if failure.message.startswith("timed out"):
+        if failure.message.startswith("timed out"):  # the client's own message for a preparatory step
             return 1
         return 3 if failure.maybe_processed or failure.message.startswith(TLS_FAILED) else 2
 
@@ -227,7 +227,8 @@ class RetryState:
     """Schedules the attempts of one call, starting with the endpoint at `first_index`.
 
     A write attempt gets all the remaining time, because timing out early would make its outcome unknown. An attempt
-    of a read or an idempotent write gets a share, so that an unresponsive endpoint leaves time for the others.
+    of a read or an idempotent write gets only a share of that time, so that an unresponsive endpoint leaves time for
+    the others.
     """
 
     def __init__(

@@ -93,8 +93,8 @@ def build_config(
 ) -> ServerConfig:
     """Translate etcd's flags to a `ServerConfig`. `shared_flags` are those that `kv-server` has too.
 
-    The initial members are numbered in the order of their names. A later member asks its peers for the id that
-    MemberAdd assigned. After the first start, the id comes from the data directory.
+    The initial members are numbered in the order of their names. A member that joins later asks its peers for the id
+    that MemberAdd assigned. After the first start, the id comes from the data directory.
 
     Returns:
         The validated configuration.
@@ -114,6 +114,7 @@ def build_config(
     client_tls = tls.client()
     peer_tls = _peer_tls(tls, listen_peer_urls, f"{initial_advertise_peer_urls},{initial_cluster}")
     directory = Path(data_dir or f"{name}.etcd")
+    # etcd keeps its data under "member", and kvstore in "state.db".
     if (directory / "member").is_dir() and not (directory / "state.db").exists():
         raise ConfigError(
             f"{directory} holds etcd's data, which kvstore cannot read; copy it from the running etcd with "
@@ -129,7 +130,7 @@ def build_config(
     if node_id is None:
         connector = Connector(None if peer_tls is None else TlsCredentials(peer_tls))
         node_id = 1 + position if is_new else asyncio.run(find_own_node_id(connector, members[name], addresses))
-    # The other members' ids matter only for bootstrap.
+    # Number the other members from 1, skipping this node's id. These ids matter only when a new cluster is formed.
     peers = dict(zip((n for n in itertools.count(1) if n != node_id), addresses, strict=False))
     peers[node_id] = members[name]
     if listen_client_http_urls:
@@ -277,7 +278,7 @@ def command(context: click.Context, /, **settings: Any) -> None:
             flags = [flag for flag in ignored if ignored[flag] == reason]
             logger.warning("ignoring flags", extra={"flags": flags, "reason": reason})
         run_node(serve(config))
-    except ReplacementNeeded as error:
+    except ReplacementNeeded as error:  # the cluster knows this node id, but with another data directory
         raise ClusterMismatch(
             f"member {settings['name']} has already been bootstrapped with another data directory. To replace it, run "
             "'etcdctl member remove' and 'etcdctl member add', then start it with an empty directory and "
@@ -316,7 +317,7 @@ def _parameter_name(variable: str) -> str:
 
 
 def main() -> None:
-    """Run `kvstore-etcd`. Like etcd, accept `-name` for `--name`, and the `experimental-` prefix that 3.6 dropped."""
+    """Run `kvstore-etcd`. Like etcd, accept `-name` for `--name`, and the `experimental-` prefix of etcd 3.5."""
     arguments = [re.sub(r"^--?(experimental-)?(?=[a-z]\w)", "--", argument) for argument in sys.argv[1:]]
     for variable in [name for name in os.environ if name.startswith("ETCD_EXPERIMENTAL_")]:
         os.environ.setdefault(variable.replace("EXPERIMENTAL_", ""), os.environ[variable])

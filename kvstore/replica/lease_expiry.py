@@ -38,14 +38,16 @@ class LeaseTimers:
     """The deadlines of all leases. Empty unless this node is the leader."""
 
     def __init__(self, *, clock_drift_max: float) -> None:
+        # A client's clock may run slower than the leader's by the fraction `clock_drift_max`. This is the extra time
+        # that the leader must then wait per second of TTL.
         self._drift_ratio = clock_drift_max / (1 - clock_drift_max)
         self._ballot: Ballot | None = None
         self._ttls: dict[int, int] = {}
         self._deadlines: dict[int, float] = {}  # as promised to clients, without the drift margin
         # (due time, lease id). A renewal does not update it: an entry that is popped too early is pushed again.
         self._heap: list[tuple[float, int]] = []
-        self._own_batch_decided = False
-        self._own_batch_proposed = False
+        self._own_batch_decided = False  # whether any batch of this leader's ballot is decided
+        self._own_batch_proposed = False  # whether an empty `ExpireLeases` is in flight as the first such batch
         self._expiring: dict[int, None] = {}  # leases in the expiry that is in flight
 
     def on_elected(self, ballot: Ballot, leases: Iterable[Lease], now: float) -> None:
@@ -63,7 +65,10 @@ class LeaseTimers:
         self._own_batch_decided = self._own_batch_proposed = False
 
     def on_applied(self, changes: Iterable[Lease], *, highest_ballot: Ballot, now: float) -> None:
-        """Track granted and ended (TTL 0) leases. `highest_ballot` is the highest ballot of any decided batch."""
+        """Start the timers of granted leases, and drop those of removed leases, which `changes` lists with a TTL of 0.
+
+        `highest_ballot` is the highest ballot of any decided batch.
+        """
         if self._ballot is None:
             return
         if highest_ballot == self._ballot:

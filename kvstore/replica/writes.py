@@ -55,7 +55,7 @@ def _mark_if_expired(rejection: Rejection) -> Rejection:
 class _AttachedSession:
     """A session whose client is connected to this node."""
 
-    pending: dict[int, Submission] = field(default_factory=dict)  # by first sequence number
+    pending: dict[int, Submission] = field(default_factory=dict)  # by the sequence number of their first request
     highest_sent: int = 0  # sequences up to and including this one may have been proposed
     resent: set[int] = field(default_factory=set)  # sequences that may have been proposed more than once
     results: list[tuple[int, Result]] = field(default_factory=list)  # with their sequence numbers
@@ -140,7 +140,7 @@ class WritePipeline:
         self._local_queue.add([Submission.of(entry)])
 
     def submit(self, session: int, entries: Sequence[Entry]) -> None:
-        """Queue an attached session's entries, given in sequence order. Raises `Overloaded` beyond `capacity`."""
+        """Queue an attached session's entries, given in sequence order. Raises `Overloaded` if they do not fit."""
         submissions = list(map(Submission.of, entries))
         if total_requests(submissions) > self.capacity:
             raise Overloaded
@@ -231,7 +231,7 @@ class WritePipeline:
         return self._stamp_origin(proposal)
 
     def single_entry_batch(self, entry: Entry) -> ProposedBatch:
-        """Wrap a leader's entry in a proposal of its own, which is not resent if it is lost."""
+        """Wrap an entry that the leader itself created in a separate batch, which is not resent if it is lost."""
         return self._stamp_origin(ProposedBatch(CommandBatch(entries=[entry]), request_count=1))
 
     def take_forwards(self, now: float) -> Iterator[tuple[int, CommandBatch]]:
@@ -349,7 +349,7 @@ class WritePipeline:
             self._local_queue.purge_cancelled()
 
     def _is_pending(self, submission: Submission) -> bool:
-        """Return whether a client is waiting for this copy of the entry, as opposed to a resubmitted one."""
+        """Return whether a client still waits for this submission, and has not replaced it by submitting it again."""
         if not submission.session:
             return submission.entry.open_session.number in self._open_session_requests
         attached = self._attached.get(submission.session)
@@ -406,7 +406,7 @@ class Proposals:
             self.propose(proposal, now)
 
     def propose(self, proposal: ProposedBatch, now: float) -> None:
-        """Propose a batch in the next slot. `Paxos.proposal_capacity` must be positive."""
+        """Propose a batch in the next slot. Paxos must have room for another proposal in flight."""
         proposal.batch.origin.round = self._paxos.ballot.round
         self.in_flight[self._paxos.propose(proposal.batch.SerializeToString(), now)] = proposal
 
@@ -415,7 +415,7 @@ class Proposals:
         return self.in_flight.pop(proposal_id)
 
     def discard_decided(self, decided: Iterable[DecidedValue]) -> None:
-        """Remove decided proposals that this node will not apply, because its state is corrupt."""
+        """Remove decided proposals that this node will not apply, because its database is corrupt."""
         for item in decided:
             if item.proposal_id is not None:
                 self.in_flight.pop(item.proposal_id, None)  # membership changes are never in `in_flight`
@@ -427,5 +427,8 @@ class Proposals:
         lost.clear()
 
     def requeue_all(self) -> None:
-        """Requeue all entries in flight after a leader change. Proposals stay until they are decided or lost."""
+        """Requeue all local entries in flight after a leader change.
+
+        The proposals themselves stay in `in_flight` until they are decided or Paxos gives up on them.
+        """
         self._writes.resend(self.in_flight.values())

@@ -1,4 +1,4 @@
-"""Fault kinds, failpoints and the random generation of fault plans, which the `nemesis` module executes.
+"""Fault kinds, failpoints and the random generation of fault plans, which the simulator then executes.
 
 A plan is plain data and its faults share no random generator. A failing run can therefore be repeated with a subset of
 the plan to find the faults that matter.
@@ -45,7 +45,7 @@ class FaultKind(enum.Enum):
     PARTIAL_PARTITION = "partial partition"  # random pairs of nodes are disconnected
     QUORUM_LOSS = "quorum loss"  # a star: only the links of one central node work
     CHAIN_PARTITION = "chain partition"  # the nodes form a line, and each reaches only its neighbors
-    FLAPPING = "flapping"
+    FLAPPING = "flapping"  # links are cut and restored in turn
     # Connections, also called streams; two nodes share several
     RESET = "reset"  # all connections between two nodes break
     STREAM_RESET = "stream reset"  # only some of them break
@@ -126,7 +126,8 @@ class Fault:
         at: Start time in simulated seconds; `until` is the end time.
         node: The target, unless `targets_leader` is set and there is a leader.
         links: The affected (sender, receiver) pairs. Empty means all links of the target.
-        amount: A probability, factor, duration or hit count, depending on `kind`.
+        amount: Depending on `kind`, the probability that a message is affected, a disk's slowdown factor, a clock's
+            rate, a duration in seconds, or how often the failpoint must be reached to cause the crash.
         failpoint: The failpoint to arm.
         detected_after_s: Time until a broken connection is detected, or None if it is not.
     """
@@ -306,8 +307,8 @@ def _draw_amount(rng: Random, kind: FaultKind, election_timeout_s: float) -> flo
 
 def _draw_links(rng: Random, kind: FaultKind, nodes: tuple[MachineId, ...]) -> Links:
     pairs = [(a, b) for a in nodes for b in nodes if a != b]
-    links = [(a, b) for a, b in pairs if a < b]
-    if not links:
+    undirected = [(a, b) for a, b in pairs if a < b]
+    if not undirected:
         return ()
     order = rng.sample(nodes, len(nodes))
     if kind in _LINK_FAULTS:
@@ -322,14 +323,14 @@ def _draw_links(rng: Random, kind: FaultKind, nodes: tuple[MachineId, ...]) -> L
             left = order[: rng.randint(1, len(order) - 1)]
             return tuple((a, b) for a, b in pairs if (a in left) != (b in left))
         case FaultKind.PARTIAL_PARTITION:
-            return _both_ways(rng.sample(links, rng.randint(1, len(links))))
+            return _both_ways(rng.sample(undirected, rng.randint(1, len(undirected))))
         case FaultKind.QUORUM_LOSS:  # order[0] is the center of the star.
-            return _both_ways([link for link in links if order[0] not in link])
+            return _both_ways([link for link in undirected if order[0] not in link])
         case FaultKind.CHAIN_PARTITION:
             neighbours = {frozenset(pair) for pair in itertools.pairwise(order)}
-            return _both_ways([link for link in links if frozenset(link) not in neighbours])
+            return _both_ways([link for link in undirected if frozenset(link) not in neighbours])
         case FaultKind.RESET:
-            return tuple(sorted(rng.sample(links, rng.randint(1, len(links)))))
+            return tuple(sorted(rng.sample(undirected, rng.randint(1, len(undirected)))))
         case _:
             return ()
 

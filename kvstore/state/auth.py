@@ -1,8 +1,8 @@
 """The replicated users, roles and tokens, and the authorization of log entries.
 
-A *credential* is a number that says who sent a request and how they proved it. Each user has two: one for client
-certificates, which is also the user's id, and one for the current password. Numbers are never reused, so changing a
-password or deleting a user invalidates every token, open stream and unapplied log entry that carries the old one.
+A *credential* is a number that says who sent a request and how they proved it. Each user has two: the user's id stands
+for a client certificate, and a second number for the current password. Numbers are never reused, so changing a
+password or deleting a user invalidates every token, open stream and unapplied log entry that carries the old number.
 
 Writes are authorized when they are applied. A node that has not heard of a revocation therefore cannot let one through.
 
@@ -223,7 +223,8 @@ class Auth:
             yield from self.authorize_leases(entry.credential, leases)
 
     def authorize_leases(self, credential: int, leases: set[int]) -> Resumable[None]:
-        """Raise `AccessDenied` unless the credential may use the leases. Required before attaching keys to them."""
+        """Raise `AccessDenied` unless the credential may write all keys of the leases."""
+        # This must run before any key is attached to a lease, so that `_lease_writers` stays correct.
         permissions = self.permissions(credential)
         for lease_id in sorted(leases):
             yield from self.check_lease(credential, lease_id)
@@ -292,7 +293,7 @@ class Auth:
                     raise AuthRejected("user name is empty", Code.INVALID_ARGUMENT)
                 if name in self.users:
                     raise AuthRejected("user name already exists")
-                self._check_account_quota()
+                self._check_users_and_roles_size()
                 self._last_credential += 1
                 user = User(name, id=self._last_credential, password_id=0, password_hash=None, roles=[])
                 self._set_password(user, None if request.options.no_password else request.hashedPassword)
@@ -307,7 +308,7 @@ class Auth:
                 user = self.user(name)
                 if role != ROOT:  # the root role can be granted without having been added
                     self.role(role)  # raises if the role does not exist
-                self._check_account_quota()
+                self._check_users_and_roles_size()
                 self._put_user(user._replace(roles=sorted([*user.roles, role])))
             case rpc.AuthUserRevokeRoleRequest(name=name, role=role):
                 self._protect_root(name, role)
@@ -320,7 +321,7 @@ class Auth:
                     raise AuthRejected("role name is empty", Code.INVALID_ARGUMENT)
                 if name in self.roles:
                     raise AuthRejected("role name already exists")
-                self._check_account_quota()
+                self._check_users_and_roles_size()
                 self._put_role(name, [])
             case rpc.AuthRoleDeleteRequest(role=name):
                 self._protect_root(name)
@@ -332,7 +333,7 @@ class Auth:
             case rpc.AuthRoleGrantPermissionRequest(name=name):
                 grant = _parse_grant(request)
                 others = _without_range(self.role(name), grant.key, grant.range_end)
-                self._check_account_quota()
+                self._check_users_and_roles_size()
                 self._put_role(name, sorted([*others, grant], key=lambda other: other.key))
             case rpc.AuthRoleRevokePermissionRequest(role=name):
                 others = _without_range(self.role(name), request.key, request.range_end)
@@ -345,7 +346,7 @@ class Auth:
         if self.is_enabled and all(name == ROOT for name in names):
             raise AuthRejected("invalid auth management", Code.INVALID_ARGUMENT)
 
-    def _check_account_quota(self) -> None:
+    def _check_users_and_roles_size(self) -> None:
         query = "SELECT total(length(name) + length(value)) FROM meta WHERE name GLOB ? OR name GLOB ?"
         if self._connection.execute(query, ("auth/user/*", "auth/role/*")).fetchone()[0] >= USERS_AND_ROLES_BYTES_MAX:
             raise LimitExceeded(
@@ -424,10 +425,11 @@ def read_auth_rows(connection: sqlite3.Connection) -> dict[str, dict[str, Any]]:
     """Read and verify the auth rows.
 
     Returns:
-        Their values, by kind and name.
+        Their values, by kind and name. The single "status" row has an empty name. It holds the counters and says
+        whether authentication is enabled.
 
     Raises:
-        StateCorrupt: If a row is damaged or missing. A lost status row must not pass for disabled authentication.
+        StateCorrupt: If a row is damaged or missing. A lost status row must not silently disable authentication.
     """
     rows: dict[str, dict[str, Any]] = {"status": {}, "user": {}, "role": {}, "token": {}}
     for path, value in META.read(connection, "NOT INDEXED"):  # a damaged index could hide all auth rows

@@ -28,7 +28,10 @@ class MemberSet(NamedTuple):
 
 
 class Members:
-    """The names and URLs that members have published."""
+    """The names and URLs that members have published.
+
+    Each publication is also added to `state_hash`, the running hash by which replicas compare their states.
+    """
 
     def __init__(self, connection: sqlite3.Connection, state_hash: StateHash) -> None:
         self._connection = connection
@@ -54,7 +57,7 @@ class Members:
         return MemberPublished(member.node_id)
 
     def voters(self) -> Sequence[int]:
-        """Return the node ids of the voters."""
+        """Return the node ids of the voters. Until the membership first changes, these are all published members."""
         current = self._member_set()
         return [member.node_id for member in self.all()] if current is None else current.voters
 

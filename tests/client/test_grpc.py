@@ -1,4 +1,7 @@
-"""The client reassembles gRPC messages, each with its five-byte length prefix, from HTTP/2 DATA frames."""
+"""The client reassembles gRPC messages, each with its five-byte length prefix, from HTTP/2 DATA frames.
+
+The arguments of `frame` are the frame type, the flags, the stream id and the payload.
+"""
 
 import asyncio
 import socket
@@ -33,7 +36,7 @@ async def receive(frames: bytes) -> tuple[list[bytes], str | None, bytes]:
     """
     accepted = asyncio.Queue()
     async with await asyncio.start_server(lambda *ends: accepted.put_nowait(ends), "127.0.0.1", 0) as server:
-        connection = Connection("test:1", socket.AF_INET, server.sockets[0].getsockname(), tls=None)
+        connection = Connection("unused-host:1", socket.AF_INET, server.sockets[0].getsockname(), tls=None)
         reader, writer = await accepted.get()
         writer.write(frame(SETTINGS, 0, 0))
         await connection.handshake
@@ -43,10 +46,11 @@ async def receive(frames: bytes) -> tuple[list[bytes], str | None, bytes]:
         writer.write_eof()
         sent = await reader.read()
         writer.close()
-        await connection.task
+        await connection.task  # ends when the connection has closed
     messages = []
     while isinstance(result := await stream.read(), bytes):
         messages.append(result)
+    # The last `read` returned None if the call succeeded, and otherwise the failure.
     return messages, result and result.message, sent
 
 
@@ -66,7 +70,7 @@ async def test_padding_and_data_of_other_streams_are_skipped_but_acknowledged(mo
     padded = frame(DATA, PADDED, 1, b"\3" + grpc_message(b"a") + bytes(3))
     messages, error, sent = await receive(frame(DATA, 0, 3, bytes(90)) + padded + OK_TRAILERS)
     assert (messages, error) == ([b"a"], None)
-    assert frame(WINDOW_UPDATE, 0, 0, (100).to_bytes(4)) in sent
+    assert frame(WINDOW_UPDATE, 0, 0, (100).to_bytes(4)) in sent  # 90 bytes on stream 3 and 10 in the padded frame
 
 
 @pytest.mark.parametrize(

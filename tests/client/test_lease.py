@@ -118,7 +118,7 @@ def test_put_with_ttl_expires(client):
     with client.watch("session", start_revision=3) as watch:  # the put was revision 2
         (lease,) = client.leases.all()
         assert client.get("session").lease == lease
-        assert next(watch) == Event(b"session", 3, kv=None)
+        assert next(watch) == Event(b"session", revision=3, kv=None)  # a deletion
     assert client.leases.all() == ()
 
 
@@ -156,7 +156,7 @@ async def run_in_scope(block, *, cancels: bool) -> bool:
     try:
         await block()
     except asyncio.CancelledError as error:
-        if not await scope.exit(type(error)):
+        if not await scope.exit(type(error)):  # the cancellation came from outside the scope
             raise
         return True
     except ValueError as error:
@@ -216,6 +216,7 @@ async def test_slow_renewal_still_counts_after_the_next_endpoint_is_tried():
             silent.replica.lose_quorum()
             await silent.replica.has_blocked_calls.wait()
             slow.replica.regain_quorum()
+            # Once it has the first server's answer, the client cancels its call to the second.
             await until(lambda: slow.replica.renewed_lease_ids and not silent.replica.blocked_calls)
             assert lease.is_held
             silent.replica.regain_quorum()

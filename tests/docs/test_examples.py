@@ -60,6 +60,7 @@ class Shell:
             self._start(command)
         elif command == "kv-cluster up":
             self._start(f"{command} --base-port {self._base_port}")
+            # The command prints the value for KV_ENDPOINTS once the cluster is ready.
             block_until(lambda: "KV_ENDPOINTS" in (self._directory / "servers.out").read_text())
         else:
             output = subprocess.check_output(
@@ -68,7 +69,7 @@ class Shell:
             assert not expected or output == expected, command
 
     def port(self, node_id: int) -> int:
-        """Return a node's client port."""
+        """Return a node's client port. The ports of consecutive nodes are 10 apart."""
         return self._base_port + 10 * (node_id - 1)
 
     def _start(self, command: str) -> None:
@@ -105,7 +106,7 @@ def test_guide(shell, page):
     shell.run_page(page)
 
 
-def test_security_guide_then_other_clients_survive_rotation_and_leader_kill(shell, tmp_path):
+def test_security_guide_then_third_party_clients_survive_rotation_and_leader_kill(shell, tmp_path):
     shell.run_page(Page(ROOT / "docs/guides/security.md"))
     ca, cert, key = (tmp_path / "certs" / name for name in ("ca.crt", "client.billing.crt", "client.billing.key"))
     flags, urls = (
@@ -136,10 +137,12 @@ def test_security_guide_then_other_clients_survive_rotation_and_leader_kill(shel
 
     with Client(list(urls.values()), ca_cert=ca, cert=cert, key=key, timeout=WAIT_S) as client:
         use_clients(1, "before")
+        # Issue new certificates, which the running nodes must pick up.
         shell.run("kv-admin certs node 1 2 3 && kv-admin certs client billing")
         block_until(lambda: all(map(serves_newest_certificate, urls)))
         leader = next(member.member_id for member in client.members() if member.role == "leader")
         shell.servers[leader - 1].kill()
         shell.servers[leader - 1].wait()
         client.put("invoices/1", "a new leader is elected")
-        use_clients(leader % 3 + 1, "after")
+        survivor = leader % 3 + 1
+        use_clients(survivor, "after")

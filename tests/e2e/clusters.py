@@ -150,7 +150,7 @@ def crash_at_failpoint(name: str, *, hit: int = 1) -> dict[str, str]:
     return {failpoints.FAILPOINTS_ENV_VAR: f"{name}={hit}"}
 
 
-def kill_at_once(cluster: LocalCluster, node_ids: Sequence[int]) -> None:
+def kill_simultaneously(cluster: LocalCluster, node_ids: Sequence[int]) -> None:
     """Send SIGKILL to all of the nodes before waiting for any of them."""
     for process in [cluster.process(node_id) for node_id in node_ids]:
         send_signal(process, signal.SIGKILL)

@@ -26,7 +26,7 @@ from random import Random
 from kvstore.devcluster.cluster import Health, LocalCluster
 from kvstore.devcluster.processes import wait_until
 from kvstore.failpoints import FAILPOINT_NAMES
-from tests.e2e.clusters import crash_at_failpoint, kill_at_once, leader_of, peers_of, run_cluster
+from tests.e2e.clusters import crash_at_failpoint, kill_simultaneously, leader_of, peers_of, run_cluster
 from tests.e2e.load import WriteLoad
 from tests.e2e.verify import check_writes_and_disks
 from tests.waiting import WAIT_S
@@ -103,7 +103,7 @@ class _KillLoop:
         self._wait_for_failpoints()
 
     def _kill_all(self) -> None:
-        kill_at_once(self._cluster, self._cluster.node_ids)
+        kill_simultaneously(self._cluster, self._cluster.node_ids)
         self.report.whole_cluster_kills += 1
         self._record_kill("the whole cluster", was_leader=True)
         armed = self._rng.choice(self._cluster.node_ids)

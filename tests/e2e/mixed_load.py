@@ -115,7 +115,7 @@ async def _send(client: AsyncClient, action: Action, lease: int) -> Response:
     raise AssertionError(f"unexpected action: {action}")
 
 
-def to_checker_log(decided: list[Value]) -> list[linearizability.LoggedSlot]:
+def to_linearizability_log(decided: list[Value]) -> list[linearizability.LoggedSlot]:
     """Convert a node's decided log entries to the checker's log format.
 
     A retried request can appear in the log more than once. Nodes recognize the copies by the client's session id and

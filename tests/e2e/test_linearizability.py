@@ -10,7 +10,7 @@ from kvclient import AsyncClient, KeyValue, KvError
 from kvstore.devcluster.cluster import LocalCluster
 from kvstore.sim.linearizability import check
 from tests.e2e.clusters import connect, followers_of, leader_of, peers_of, retry
-from tests.e2e.mixed_load import MixedLoad, to_checker_log
+from tests.e2e.mixed_load import MixedLoad, to_linearizability_log
 from tests.e2e.verify import check_disks_agree, kill_and_read_disks
 from tests.waiting import WAIT_S
 
@@ -45,7 +45,7 @@ def test_history_is_linearizable_under_kills_and_pauses(cluster: LocalCluster, t
     disks = kill_and_read_disks(cluster)
     check_disks_agree(disks)
 
-    verdict = check(history, {disk.node_id: to_checker_log(disk.decided) for disk in disks})
+    verdict = check(history, {disk.node_id: to_linearizability_log(disk.decided) for disk in disks})
 
     assert verdict.ok, f"{tmp_path}/history.txt:\n{verdict}"
     assert len(history.operations) > 1000

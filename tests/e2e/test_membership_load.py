@@ -18,7 +18,7 @@ from kvstore.sim.linearizability import Put, Response, check
 from tests.e2e.clusters import (
     connect,
     crash_at_failpoint,
-    kill_at_once,
+    kill_simultaneously,
     leader_of,
     peers_of,
     read_output,
@@ -33,9 +33,9 @@ pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 FAST_FAILOVER = ("--heartbeat-ms", "50", "--election-timeout-ms", "400")
 # The new node crashes when it reaches a failpoint for the nth time, where n is random and at most the number given.
 FAILPOINTS = {
-    "join.replied": 1,
+    "join.replied": 1,  # after the request to join returns
     "snapshot.fetched": 1,
-    "install.before": 1,
+    "install.before": 1,  # before the fetched snapshot is installed
     "install.after": 1,
     "log_write.before": 20,
     "log_write.after": 20,
@@ -49,7 +49,7 @@ VICTIMS = ("failpoint", "leader", "joiner", "peer", "failpoint", "all")
 
 
 class MembershipAwareLoad(MixedLoad):
-    """A load whose clients start on a random current node and follow the member list."""
+    """A load whose clients start on a random current node and update their endpoints every 0.5 s."""
 
     def _connect(self, node_id: int) -> AsyncClient:
         endpoints = self._cluster.endpoints
@@ -73,6 +73,7 @@ def check_history(cluster: LocalCluster, load: MixedLoad) -> None:
             connect(cluster, node_id, pipelined=False) as client,
             client.watch("", prefix=True, start_revision=2) as watch,
         ):
+            # The first write has revision 2, and each revision has one event.
             events = [next(watch) for _ in range(client.get_prefix("").revision - 1)]
         assert not puts - {(event.revision, event.key, event.value) for event in events}
     with connect(cluster) as client:
@@ -90,8 +91,9 @@ def test_cluster_grows_and_shrinks_until_no_original_node_is_left(tmp_path: Path
         client.lock("lock", ttl=6) as lock,
         client.watch("mixed/", prefix=True) as watch,  # the prefix of the keys that the load writes
     ):
-        load = MembershipAwareLoad(cluster, pause_s=0.01)
-        (holder,) = client.get_prefix("lock/")  # the checker must know the write behind every revision
+        load = MembershipAwareLoad(cluster, pause_s=0.01)  # the mean pause between a client's operations
+        # Record the put of the lock's key, because the linearizability check must know the write behind every revision.
+        (holder,) = client.get_prefix("lock/")
         operation = load.recorder.record_invocation("lock", Put(holder.key, holder.value), at=time.monotonic())
         load.recorder.record_return(operation, Response(holder.mod_revision), at=time.monotonic())
         revisions = [holder.mod_revision]
@@ -118,6 +120,7 @@ def test_cluster_grows_and_shrinks_until_no_original_node_is_left(tmp_path: Path
 
         assert len(cluster.node_ids) == 3
         assert revisions == list(range(revisions[0], revisions[-1] + 1))
+        # The history has one operation that the load did not send: the put of the lock's key.
         assert load.acknowledged == len(load.recorder.history().operations) - 1, "a client saw an error"
         check_history(cluster, load)
 
@@ -138,7 +141,7 @@ def replace_with_kill(cluster: LocalCluster, node_id: int, victim: str, rng: Ran
         milestone = rng.choice(MILESTONES)
         block_until(lambda: milestone in read_output(cluster, node_id)[offset:])
         time.sleep(rng.uniform(0, 0.15))  # varies the moment of the kill
-        kill_at_once(cluster, killed)
+        kill_simultaneously(cluster, killed)
         point = f"{victim} after {milestone or 'start'}"
     assert wait_until(lambda: not any(map(cluster.is_alive, killed)), timeout_s=WAIT_S), f"{point} was not reached"
     for i in killed:

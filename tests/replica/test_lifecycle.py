@@ -2,7 +2,7 @@
 
 A configuration is a member list, numbered by its `epoch`. A node's *state* is its key-value database, and `applied_end`
 is the first slot not yet applied to it. `put` writes an empty value by default. `cluster.elect` returns the running
-nodes, with the leader first.
+nodes, with the leader first. A configuration takes effect `reconfig_delay_slots` slots after the slot that decides it.
 """
 
 from dataclasses import replace
@@ -163,6 +163,7 @@ def test_restart_with_state_behind_log(size: int) -> None:
     cluster.run_until(lambda: all(member.store.applied_end >= end_before for member in cluster.up))
     cluster.run_until(cluster.converged)
     assert all(member.value("k") == "4" for member in cluster.up)
+    # The hashes are comparable only if no further slot has been applied.
     assert leader.store.applied_end > end_before or leader.store.state_hash == hash_before
 
 
@@ -188,7 +189,7 @@ def test_restart_with_state_ahead_of_log(cluster: Cluster) -> None:
     cluster.write(leader, put("l"))
     assert leader.value("k") == "v"
     accepted = leader.log.recover(from_slot=Slot(0)).accepted
-    assert lost_slot not in accepted, "the gap remains, because the state covers it"
+    assert lost_slot not in accepted, "the log keeps its gap, because the slot is already applied"
     assert max(accepted) > lost_slot
 
 
@@ -217,7 +218,7 @@ def test_catch_up_reply_tells_how_many_slots_are_decided() -> None:
         cluster.run_until_idle()
     end = Slot(node.store.applied_end)
     entries = node.log.read_decided(Slot(0), end, bytes_max=1)
-    outgoing = node.replica.catch_up_reply(LogRead(NodeId(2), start=Slot(0), end=end), entries)
+    outgoing = node.replica.catch_up_reply(LogRead(requester=NodeId(2), start=Slot(0), end=end), entries)
     assert outgoing.to == 2
     assert outgoing.message == Decided(entries, end)
     assert len(entries) == 1

@@ -60,7 +60,8 @@ def test_violation_reports_seed_and_recent_events() -> None:
     simulation = Simulation(7)
     for _ in range(3000):
         simulation.step()
-    simulation.world.consensus_checker.chosen_end = Slot(0)  # The checker forgets which slots a quorum accepted.
+    # The checker takes the slots below `chosen_end` as chosen. After this reset, nodes seem to decide unchosen slots.
+    simulation.world.consensus_checker.chosen_end = Slot(0)
     with pytest.raises(InvariantViolation) as caught:
         simulation.run()
     violation = caught.value

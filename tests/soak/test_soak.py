@@ -85,7 +85,7 @@ async def soak(directory: Path, *, duration_s: float, fault_s: float, operations
     growing = find_growth(samples) if duration_s else []
     assert verdict.ok
     assert not growing
-    assert load.counts["ended leases"]
+    assert load.counts["ended leases"], "the load never saw a key deleted with its lease"
     assert load.counts["ok"] > load.counts["failed"] + load.counts["unknown"]
     assert not [host.log for host in cluster.hosts.values() if "Traceback" in host.log.read_text()]
 
@@ -100,7 +100,7 @@ async def wait_for_operations(load: SoakLoad, count: int) -> None:
 
 
 async def inject(cluster: SoakCluster, fault: str, rng: Random, *, duration_s: float) -> None:
-    """Inject one of `FAULTS`, more often than not into the leader. Then repair it and wait for all nodes to vote."""
+    """Inject one of `FAULTS`, more often than not into the leader. Then repair it and let all nodes catch up."""
     node_id = rng.choice(NODE_IDS[1:] if fault.startswith(("kill", "replace")) else NODE_IDS)
     leader = rng.choice([node_id, 1])
     await cluster.move_leader(leader)
@@ -124,7 +124,7 @@ async def inject(cluster: SoakCluster, fault: str, rng: Random, *, duration_s: f
         cluster.wipe(node_id)
     await asyncio.sleep(duration_s)
     if fault == "isolate":  # shows that the partition is real
-        # With `pipelined=False`, the client sends each call as a separate RPC.
+        # A read through the isolated node must fail. `pipelined=False` sends it as a plain unary RPC.
         async with cluster.connect("app", [node_id], pipelined=False, timeout=0.5) as client:
             with pytest.raises(KvError):
                 await client.get("mixed/0")  # any key that the user "app" may read
@@ -167,8 +167,9 @@ def find_growth(samples: list[Sample]) -> list[str]:
     growing = []
     for resource, growth_max in GROWTH_MAX.items():
         medians = {i: [round(median(s[i][resource] for s in q if i in s)) for q in quarters] for i in NODE_IDS}
+        second_quarter = {i: medians[i][1] for i in NODE_IDS}
         for node_id, values in medians.items():
-            limit = max(values[1], medians[1][1]) + growth_max
+            limit = max(second_quarter[node_id], second_quarter[1]) + growth_max
             line = f"node {node_id} {resource} by quarter: {values}, limit {limit}"
             print(line)
             if values[-1] > limit:

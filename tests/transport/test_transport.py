@@ -1,7 +1,8 @@
 """How `PeerTransport` interprets handshake rejections.
 
 A handshake reports the node's log sequence (number of its last log record) and incarnation (number of starts). A peer
-that has seen higher values rejects it. Each peer is dialed twice, once per channel (consensus and bulk).
+that has seen higher values rejects it, because the node's data must have been rolled back to an old copy. A node opens
+two connections, called channels, to each peer: one for consensus messages and one for bulk data.
 """
 
 from random import Random
@@ -50,11 +51,13 @@ async def dial_fake_peer(reply: pb.HandshakeReply, *, nodes: int = 2, accepted_f
     async with fake_peer(script) as address:
         transport = PeerTransport(
             connector=Connector(tls=None),
+            # The checker takes the peers' addresses to match certificates against. Without TLS, it needs none.
             certificate_checker=PeerCertificateChecker(initial={}, overrides={}),
             handshaker=handshaker,
             listen_addresses=["127.0.0.1:0"],
             address_overrides={},
             rng=Random(7),
+            # These two answer requests for the node's identity and to join the cluster. The tests send neither.
             handle_hello=lambda _request: pb.HelloReply(),
             handle_join=AsyncMock(),
             on_configuration=lambda _configuration: events.append("configuration"),
@@ -80,7 +83,7 @@ async def dial_fake_peer(reply: pb.HandshakeReply, *, nodes: int = 2, accepted_f
     ("fields", "expected"),
     [
         ({"log_sequence_seen": 8}, {"rollback"}),
-        ({"log_sequence_seen": 7}, set()),  # this process may have reported 7 on its other channel
+        ({"log_sequence_seen": 7}, set()),  # no rollback: the node itself has reported 7
         ({"incarnation_seen": 2}, {"stale incarnation"}),
         ({}, set()),
     ],
@@ -92,9 +95,9 @@ async def test_rollback_and_stale_incarnation_are_reported(fields: dict[str, int
 @pytest.mark.parametrize(
     ("nodes", "accepted_first", "is_wrong"),
     [(2, False, True), (3, False, False), (2, True, False)],
-    ids=["no quorum left", "a minority is foreign", "the peer accepted this node earlier"],
+    ids=["no quorum left", "a minority is in another cluster", "the peer accepted this node earlier"],
 )
-async def test_wrong_cluster_is_reported_when_foreign_peers_leave_no_quorum(
+async def test_wrong_cluster_is_reported_when_peers_of_another_cluster_leave_no_quorum(
     nodes: int, accepted_first: bool, is_wrong: bool
 ) -> None:
     reply = pb.HandshakeReply(reason="another cluster", cluster_id=b"foreign!")

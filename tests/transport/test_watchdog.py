@@ -46,7 +46,7 @@ async def test_black_holed_link_is_replaced(size_bytes: int, caplog: pytest.LogC
             dialer.link.send(encode(message_with_value(bytes(size_bytes))))
             dialer.link.flush()
         await until(lambda: dialer.events == [("up", LISTENER_ID), ("lost", LISTENER_ID), ("up", LISTENER_ID)])
-        dialer.send_numbered_messages(1)
+        dialer.send_numbered_messages(1)  # one message, which carries the number 1
         await until(lambda: receiver.received_numbers() == [1])
     assert _STALL_REASON in logged_reasons(caplog)
 
@@ -54,8 +54,8 @@ async def test_black_holed_link_is_replaced(size_bytes: int, caplog: pytest.LogC
 async def test_link_is_closed_eventually_when_probes_fail_too(monkeypatch: pytest.MonkeyPatch) -> None:
     async with proxied_listener() as (_, proxy, address), running_link(address) as dialer:
         await until(lambda: dialer.link.is_up)
-        monkeypatch.setattr(watchdog, "IDLE_TIMEOUT_S", 1)
-        proxy.new_connections_to_black_hole = 1000
+        monkeypatch.setattr(watchdog, "IDLE_TIMEOUT_S", 1)  # after this much silence, it gives up regardless of probes
+        proxy.new_connections_to_black_hole = 1000  # counts down with each new connection
         proxy.connections[0].black_hole()
         await until(lambda: ("lost", LISTENER_ID) in dialer.events)
 

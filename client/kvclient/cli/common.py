@@ -49,7 +49,8 @@ class Settings:
     credentials: CredentialOptions
 
     def connect(self) -> Client:
-        """Create a client that is closed when the command ends. A command makes too few calls to gain from batching."""
+        """Create a client that is closed when the command ends."""
+        # `pipelined=False` sends each call as its own RPC, because a command makes too few calls to gain from batching.
         client = self.credentials.connect(Client, self.endpoints, timeout=self.timeout_s, pipelined=False)
         return click.get_current_context().with_resource(client)
 
@@ -201,7 +202,7 @@ def run_command(
     stdin: bytes | None = None,
     lock: LeaseHolder | None = None,
 ) -> int:
-    """Run a child process. It gets SIGTERM on `Terminated` or loss of `lock`.
+    """Run a child process. Send it SIGTERM if this process gets SIGTERM or loses `lock`.
 
     Returns:
         Its exit code, as a shell would report it.

@@ -32,7 +32,7 @@ function stateAt(node, step) {
   return state;
 }
 
-/** Return the table cells of each slot from the first to the last in the log, including the gaps. */
+/** Return the table cells of each slot from the first to the last in the log, including gaps. ✓ marks applied slots. */
 function logRows({ log, applied_end }) {
   const rows = [];
   for (let slot = Math.min(...log.keys()), last = Math.max(...log.keys()); slot <= last; slot++) {
@@ -68,6 +68,7 @@ function show(requested) {
   }
   byId("cursor").setAttribute("transform", `translate(0 ${y})`);
   const main = document.querySelector("main");
+  // Center the current step if it is out of view or near the top or bottom edge. The margins are in pixels.
   if (y < main.scrollTop + 100 || y > main.scrollTop + main.clientHeight - 60) {
     main.scrollTop = y - main.clientHeight / 2;
   }

@@ -1,7 +1,7 @@
 """The file format of `state.db`, and the code that creates and validates it.
 
 - `revisions`: every change of a key, in the order of application. `previous` is the id of the key's preceding row.
-- `leases`: the leases. Listing the keys of a lease, or any keys in sorted order, needs the in-memory key index.
+- `leases`: the leases, without their keys. Only an index in memory lists keys by lease or in sorted order.
 - `sessions`, `answers`: the clients' sequence numbers and cached responses, which deduplicate retried writes.
 - `members`, `configurations`, `alarms`: cluster metadata.
 - `progress`: one row of counters, updated in the same transaction as the data, so that the two agree after a crash.
@@ -36,7 +36,7 @@ FORMAT_VERSION: Final = 9
 _READABLE_FORMATS = ("8", str(FORMAT_VERSION))  # `kvstore.state.database.migration` converts format 8
 
 _PROGRESS_ID = 0
-_INSTALLED_END = "installed_end"
+_INSTALLED_END = "installed_end"  # the `meta` row that holds the `applied_end` of the last snapshot from a peer
 _STORED_LIMIT_NAMES = {  # fields of `StateLimits` that have another name in the file format
     "responses_per_session_max": "answers_per_session_max",
     "response_bytes_per_session_max": "answer_bytes_per_session_max",
@@ -52,10 +52,11 @@ class Progress(NamedTuple):
     gc_revision: int = 0  # revision of the last completed garbage collection
     next_row_id: int = 1  # in the `revisions` table; starts at 1 so that 0 can mean "none"
     sessions_opened: int = 0
-    highest_ballot_round: int = 0  # of all the ballots in which the applied batches were proposed
+    # The two parts, round and proposer id, of the highest ballot in which any applied commands were first proposed.
+    highest_ballot_round: int = 0
     highest_ballot_acceptor: int = 0
     state_hash: str = EMPTY_DIGEST.hex()  # running digest of all changes since `state_hash_start_slot`
-    hash_version: int = HASH_VERSION
+    hash_version: int = HASH_VERSION  # identifies the algorithm that computes `state_hash`
     state_hash_start_slot: int = 0
 
 
@@ -186,8 +187,8 @@ def mark_as_installed_snapshot(connection: sqlite3.Connection) -> None:
     """Mark a validated database as a snapshot received from a peer.
 
     Values that this node accepted in the snapshot's slots may differ from the decided ones. Log truncation removes
-    them, but a crash may come first. The mark is installed atomically with the file, so the next start can finish the
-    truncation.
+    them, but a crash may come first. The mark is part of the snapshot's file, so the next start finds it and can finish
+    the truncation.
     """
     META.write(connection, [(_INSTALLED_END, str(read_progress(connection).applied_end))])
 

@@ -4,8 +4,8 @@ A *row* is one change of one key. It holds the key, a few integers (its `RowHead
 `KeyValue` that responses are made of. Row ids increase with revisions. Rows never change, so the caches need no
 invalidation.
 
-Each row has two checksums, so that the key index can be loaded without reading any value. Both are CRC-32s that start
-from the row id. `record_checksum` covers the record. `head_checksum` covers the packed header and the key.
+Each row has two checksums, so that the key index can be loaded without reading any value. Both are CRC-32s seeded
+with the row id. `record_checksum` covers the record. `head_checksum` covers the packed header and the key.
 Keys, headers and records are verified whenever they are read: a wrong or missing row raises `StateCorrupt`.
 """
 
@@ -73,7 +73,7 @@ HISTORY_COLUMNS: Final[dict[str, type]] = {
     **dict.fromkeys(("id", *_SQL_FIELDS, "head_checksum", "record_checksum"), int),
     **dict.fromkeys(("head", "key", "record"), bytes),
 }
-_WIDTH: Final = len(HISTORY_COLUMNS)
+_WIDTH: Final = len(HISTORY_COLUMNS)  # the number of list items per row in the write buffer
 
 # Under this key, the `meta` table holds the number of rows that garbage collection has deleted.
 _GARBAGE_COLLECTED_COUNT_KEY: Final = "rows_collected"
@@ -86,7 +86,7 @@ _ROWS_PER_INSERT = 64
 _COPIED_BYTES_MAX = 256 << 10
 _RECORD_CACHE_BYTES = 48 << 20
 _HEADER_CACHE_BYTES = 8 << 20
-_CACHE_ENTRY_BYTES = 130  # an integer, the header of a bytes object and a dict slot
+_CACHE_ENTRY_BYTES = 130  # Python's memory overhead per entry: the integer key, the bytes object and the dict slot
 _ROWS_PER_FETCH = 128
 
 _HEADERS = "SELECT t.id, head_checksum, head, t.key"
@@ -96,7 +96,8 @@ _BY_ID = "FROM revisions t WHERE id = ?"
 _BY_IDS = "FROM json_each(?) j CROSS JOIN revisions t ON t.id = j.value"
 _BETWEEN = "FROM revisions t WHERE id >= ? AND id < ? ORDER BY id"
 _VALUES = f"({', '.join('?' * _WIDTH)})"
-_INSERT = f"INSERT OR FAIL INTO revisions VALUES {_VALUES}"  # noqa: S608 - constants; FAIL needs no statement journal
+# With OR FAIL, SQLite need not keep a journal for undoing a partly executed statement.
+_INSERT = f"INSERT OR FAIL INTO revisions VALUES {_VALUES}"  # noqa: S608 - constants
 _INSERT_MANY = _INSERT + f", {_VALUES}" * (_ROWS_PER_INSERT - 1)
 
 
@@ -143,7 +144,13 @@ class HistoryTable:
         return packed
 
     def extend(self, keys: Sequence[bytes], fields: Sequence[Sequence[int]], records: Sequence[bytes]) -> list[bytes]:
-        """Append a page of rows without a Python loop. `fields` has one column per field of `RowHeader`."""
+        """Buffer many rows without a Python loop.
+
+        `fields` has one sequence for each field of `RowHeader`, with that field's value for every row.
+
+        Returns:
+            The packed headers of the rows.
+        """
         rows, packed = fields[0], list(map(_pack, *fields))
         checksums = map(crc32, keys, map(crc32, packed, rows)), map(crc32, records, rows)
         self._pending += chain.from_iterable(zip(*fields[:7], *checksums, packed, keys, records, strict=True))
@@ -224,7 +231,7 @@ class HistoryTable:
         return [hit or loaded[row] for row, hit in zip(rows, cached, strict=True)]
 
     def value_lengths(self, rows: list[int]) -> dict[int, int]:
-        """Return which of the rows still exist, with unverified value lengths for estimating work."""
+        """Return the value length of each given row that still exists. No checksums are verified."""
         self.flush()
         # The SQL expression yields a number even if corruption has changed the column's type.
         return dict(self._select("SELECT t.id, ifnull(value_length + 0, 0)", rows))

@@ -133,18 +133,18 @@ class StreamServer:
     """One scripted node.
 
     Attributes:
-        on_first_batches: One handler for each of the first batches.
+        first_batch_handlers: One handler for each of the first batches.
         on_batch: The handler for all later batches.
-        open_reply: Merged into the response to a stream's first message, which opens the session. An `AbortStream`
-            replaces that response, and None withholds it.
+        open_session_reply: Merged into the response to a stream's first message, which opens the session. An
+            `AbortStream` replaces that response, and None withholds it.
         requested_sessions: The session id requested by each stream.
         requests_max: The limit on requests that the server announces when it opens the session.
     """
 
     store: FakeStore = field(default_factory=FakeStore)
-    on_first_batches: list[Handler] = field(default_factory=list)
+    first_batch_handlers: list[Handler] = field(default_factory=list)
     on_batch: Handler = answer_batch
-    open_reply: ServerBatch | AbortStream | None = field(default_factory=ServerBatch)
+    open_session_reply: ServerBatch | AbortStream | None = field(default_factory=ServerBatch)
     requests_max: int = 4096
     port: int = 0
     requested_sessions: list[int] = field(default_factory=list)
@@ -182,16 +182,16 @@ class StreamServer:
             async for payload in requests:
                 batch = expand_batch(ClientBatch.FromString(payload))  # unpacks grouped puts and gets
                 self.batches.append(batch)
-                handler = self.on_first_batches.pop(0) if self.on_first_batches else self.on_batch
+                handler = self.first_batch_handlers.pop(0) if self.first_batch_handlers else self.on_batch
                 await self._send(handler(self, batch), context)
         finally:
             push_task.cancel()
 
     def _open_response(self, open_request: ClientBatch) -> Reply:
-        if not isinstance(self.open_reply, ServerBatch):
-            return self.open_reply
+        if not isinstance(self.open_session_reply, ServerBatch):
+            return self.open_session_reply
         opened = ServerBatch()
-        opened.CopyFrom(self.open_reply)
+        opened.CopyFrom(self.open_session_reply)
         opened.opened.session = self.store.open(open_request.open.session)
         opened.opened.requests_max = self.requests_max
         opened.opened.bytes_max = 1 << 24

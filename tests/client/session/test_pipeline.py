@@ -63,7 +63,7 @@ def abort_without_applying(server, batch):
 def test_all_key_value_calls_use_the_stream(connect):
     with stream_server() as server:
         client = connect(server.endpoint, timeout=WAIT_S)
-        assert client.put("a", "1") == PutResult(2)
+        assert client.put("a", "1") == PutResult(revision=2)
         assert client.get("a").value == b"1"
         assert client.get("b") is None
         assert client.compare_and_swap("a", "1", "2") is True
@@ -111,9 +111,9 @@ def test_threads_share_batches_and_get_their_own_results():
 @pytest.mark.parametrize("fault", [apply_then_abort, abort_without_applying])
 def test_write_is_applied_once_after_stream_loss(connect, fault):
     store = FakeStore()
-    with stream_server(store, on_first_batches=[fault]) as first, stream_server(store) as second:
+    with stream_server(store, first_batch_handlers=[fault]) as first, stream_server(store) as second:
         client = connect([first.endpoint, second.endpoint], timeout=WAIT_S)
-        assert client.put("a", "1") == PutResult(2)
+        assert client.put("a", "1") == PutResult(revision=2)
         assert client.get("a").value == b"1"
         assert (store.applied_writes, first.requested_sessions, second.requested_sessions) == (1, [0], [1])
         assert first.write_ids == second.write_ids == [(1, 1)]
@@ -154,7 +154,7 @@ def test_session_resumes_after_idle_server_stops(connect):
 
 def test_rejection_raises_its_error(connect):
     with stream_server(
-        on_first_batches=[reject_all(Code.INVALID_ARGUMENT, "etcdserver: key is not provided")]
+        first_batch_handlers=[reject_all(Code.INVALID_ARGUMENT, "etcdserver: key is not provided")]
     ) as server:
         client = connect(server.endpoint, timeout=WAIT_S)
         with pytest.raises(InvalidArgument) as error:
@@ -165,7 +165,7 @@ def test_rejection_raises_its_error(connect):
 
 def test_retries_until_there_is_a_leader(connect):
     no_leader = reject_all(Code.UNAVAILABLE, "etcdserver: no leader")
-    with stream_server(on_first_batches=[no_leader, no_leader, no_leader]) as server:
+    with stream_server(first_batch_handlers=[no_leader, no_leader, no_leader]) as server:
         client = connect(server.endpoint, timeout=WAIT_S)
         client.put("a", "1")
         assert server.write_ids == [(1, 1)] * 4
@@ -183,21 +183,21 @@ def test_fails_over_after_persistent_rejections(connect):
         assert (good.write_ids, store.applied_writes) == ([(1, 1)], 1)
 
 
-def test_fails_over_when_open_fails(connect):
+def test_fails_over_when_opening_a_session_fails(connect):
     store = FakeStore()
     for first in (
         AbortStream(text="etcdserver: no leader"),
         AbortStream(grpc.StatusCode.INTERNAL, "internal error"),
         None,  # the server never answers the request to open a session
     ):
-        with stream_server(store, open_reply=first) as bad, stream_server(store) as good:
+        with stream_server(store, open_session_reply=first) as bad, stream_server(store) as good:
             client = connect([bad.endpoint, good.endpoint], timeout=6.0)  # makes the stall timeout 2 s
             client.put("a", "1")
             assert (len(bad.requested_sessions), bad.write_ids) == (1, [])
 
 
 def test_unavailable_when_no_session_opens(connect):
-    with stream_server(open_reply=AbortStream(text="etcdserver: no leader")) as server:
+    with stream_server(open_session_reply=AbortStream(text="etcdserver: no leader")) as server:
         client = connect(server.endpoint)
         expect_error_at_deadline(lambda timeout_s: client.put("a", "1", timeout=timeout_s), NoLeader)
     with unused_endpoint() as unreachable:
@@ -217,7 +217,7 @@ def test_expired_session_is_replaced(connect):
         assert (server.requested_sessions, server.write_ids) == ([0, 0], [(1, 1), (1, 2), (2, 1)])
 
 
-def test_in_doubt_write_fails_when_session_expires(connect):
+def test_possibly_applied_write_fails_when_session_expires(connect):
     store = FakeStore()
 
     def apply_expire_and_abort(server, batch):
@@ -225,7 +225,7 @@ def test_in_doubt_write_fails_when_session_expires(connect):
         store.sessions.clear()
         return AbortStream()
 
-    with stream_server(store, on_first_batches=[apply_expire_and_abort]) as server:
+    with stream_server(store, first_batch_handlers=[apply_expire_and_abort]) as server:
         client = connect(server.endpoint, timeout=WAIT_S)
         with pytest.raises(SessionExpired):
             client.put("a", "1")
@@ -249,7 +249,7 @@ def test_fails_over_from_stalled_server(connect):
     store = FakeStore()
     with stream_server(store, on_batch=ignore_batch) as stalled, stream_server(store) as healthy:
         client = connect([stalled.endpoint, healthy.endpoint], timeout=2.0)
-        assert client.put("a", "1") == PutResult(2)
+        assert client.put("a", "1") == PutResult(revision=2)
         assert client.get("a").value == b"1"
         assert (stalled.write_ids, healthy.write_ids) == ([(1, 1)], [(1, 1)])
 
@@ -278,9 +278,8 @@ def test_cancellation_does_not_affect_other_calls(loop):
             other = await start_task(client.put("other", ""))
             sent.cancel()
             queued_call.cancel()
-            server.unsolicited_batches.put_nowait(
-                add_put_results(ServerBatch(), sequence=1, revision=2)
-            )  # frees the window
+            # Make the server answer the first put after all, which frees the window.
+            server.unsolicited_batches.put_nowait(add_put_results(ServerBatch(), sequence=1, revision=2))
             await other
             with pytest.raises(asyncio.CancelledError):
                 await sent
@@ -291,7 +290,7 @@ def test_cancellation_does_not_affect_other_calls(loop):
                     await client.get("a")
             await client.put("last", "")
 
-    with stream_server(on_first_batches=[ignore_batch], requests_max=1) as server:
+    with stream_server(first_batch_handlers=[ignore_batch], requests_max=1) as server:
         loop.run(scenario(server))
         assert sorted(server.store.values) == [b"last", b"other"]
         writes = [batch for batch in server.batches if batch.entries]
@@ -333,7 +332,7 @@ def test_async_close_fails_pending_calls(loop):
 def test_no_unary_fallback_once_a_session_exists(connect):
     store = FakeStore()
     with (
-        stream_server(store, on_first_batches=[apply_then_abort]) as first,
+        stream_server(store, first_batch_handlers=[apply_then_abort]) as first,
         api_server() as unary_only,
         stream_server(store) as last,
     ):
@@ -353,6 +352,7 @@ def test_oversized_request_bypasses_the_stream(connect):
 
 
 def leader_at(endpoint: str) -> ServerBatch:
+    """Return the message with which a server tells the client where the leader is."""
     return ServerBatch(leader={"node_id": 2, "client_urls": [f"http://{endpoint}"]})
 
 
@@ -363,8 +363,8 @@ def leader_here() -> ServerBatch:
 def test_client_switches_to_the_leader(connect):
     store, here = FakeStore(), leader_here()
     with (
-        stream_server(store, open_reply=here) as leader,
-        stream_server(store, open_reply=leader_at(leader.endpoint)) as follower,
+        stream_server(store, open_session_reply=here) as leader,
+        stream_server(store, open_session_reply=leader_at(leader.endpoint)) as follower,
     ):
         client = connect(follower.endpoint, timeout=WAIT_S)
         client.put("a", "1")
@@ -379,8 +379,8 @@ def test_client_switches_to_the_leader(connect):
 def test_client_follows_leader_change(connect):
     store = FakeStore()
     with (
-        stream_server(store, open_reply=leader_here()) as first,
-        stream_server(store, open_reply=leader_here()) as other,
+        stream_server(store, open_session_reply=leader_here()) as first,
+        stream_server(store, open_session_reply=leader_here()) as other,
     ):
         client = connect(first.endpoint, timeout=WAIT_S)
         client.put("a", "1")
@@ -391,7 +391,7 @@ def test_client_follows_leader_change(connect):
 
 
 def test_client_stays_when_leader_is_unreachable(connect):
-    with unused_endpoint() as unreachable, stream_server(open_reply=leader_at(unreachable)) as follower:
+    with unused_endpoint() as unreachable, stream_server(open_session_reply=leader_at(unreachable)) as follower:
         client = connect(follower.endpoint, timeout=WAIT_S)
         for _ in range(5):
             client.put("a", "1")
@@ -401,7 +401,7 @@ def test_client_stays_when_leader_is_unreachable(connect):
 
 def test_wrong_leader_hint_is_tried_once(connect):
     store = FakeStore()
-    with stream_server(store) as other, stream_server(store, open_reply=leader_at(other.endpoint)) as follower:
+    with stream_server(store) as other, stream_server(store, open_session_reply=leader_at(other.endpoint)) as follower:
         client = connect(follower.endpoint, timeout=WAIT_S)
         client.put("a", "1")
         block_until(lambda: bool(other.requested_sessions))

@@ -33,6 +33,7 @@ def write_crl(certs: CertsDirectory, *revoked: Path, encoding: Encoding = Encodi
 
 def tls_credentials(certs: CertsDirectory, files: KeyPair, **settings) -> TlsCredentials:
     """Return credentials that trust `certs` and present `files`, even if a node would refuse to start with them."""
+    # The constructor validates its files, so give it those of node 1 and load `files` afterwards.
     cert, key = certs.node(1)
     tls = TlsCredentials(TlsConfig(cert_file=cert, key_file=key, trusted_ca_file=certs.ca.cert, **settings))
     for context in (tls.current.client_context, tls.current.server_context):

@@ -80,7 +80,7 @@ class Harness(ExitStack):
         return cluster
 
     def start_load_generator(self, cluster: Cluster, client: str | None = None) -> LoadGenerator:
-        """Start a load generator, by default with the asyncio client library for the cluster (kvstore or etcd)."""
+        """Start a load generator with the library named `client`, by default the asyncio one for the cluster's type."""
         log_path = Path(tempfile.mkdtemp(dir=self.scratch)) / "generator.log"
         generator = LoadGenerator(client or cluster.async_library, cluster.endpoints_leader_first(), log_path=log_path)
         self.callback(generator.close)

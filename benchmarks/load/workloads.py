@@ -120,7 +120,7 @@ class Runner(ExitStack):
         await asyncio.gather(*map(write_batches, self.channels * 2))
         return len(indexes)
 
-    async def write_missing(self, data: Dataset) -> Dataset:
+    async def write_missing_keys(self, data: Dataset) -> Dataset:
         """Write those keys of a dataset that no earlier round has written, and return the dataset."""
         if (existing := self.cluster.key_counts[data.prefix]) < data.count:
             await self.write(data, range(existing, data.count))
@@ -221,7 +221,7 @@ async def _prepare_updates(runner: Runner, data: Dataset) -> Callable[[Channel],
 
 async def puts(runner: Runner, *, in_flight: int = 256, keys: int | None = None) -> Json:
     """Overwrite random keys."""
-    data = await runner.write_missing(default_dataset(runner.settings, keys))
+    data = await runner.write_missing_keys(default_dataset(runner.settings, keys))
     return await runner.repeat(lambda channel: _put(channel, data), in_flight=in_flight)
 
 
@@ -233,7 +233,7 @@ async def large_puts(runner: Runner) -> Json:
 
 async def transactions(runner: Runner) -> Json:
     """Run transactions that put a key if its revision is unchanged, and otherwise get it."""
-    data = await runner.write_missing(Dataset(b"txn/", runner.settings.keys, _OBJECT_BYTES))
+    data = await runner.write_missing_keys(Dataset(b"txn/", runner.settings.keys, _OBJECT_BYTES))
     return await runner.repeat(await _prepare_updates(runner, data), in_flight=64)
 
 
@@ -262,7 +262,7 @@ async def bulk_load(runner: Runner) -> Json:
 
 async def range_delete(runner: Runner) -> Json:
     """Delete a prefix with one request."""
-    data = await runner.write_missing(await _unused_keys(runner))
+    data = await runner.write_missing_keys(await _unused_keys(runner))
 
     async def delete() -> int:
         request = rpc.DeleteRangeRequest(key=data.key(0), range_end=data.key(data.count))
@@ -305,12 +305,12 @@ async def _page(channel: Channel, data: Dataset, revision: int = 0) -> None:
 
 async def _prepare_objects(runner: Runner) -> Dataset:
     """Return the dataset for range reads, writing it if needed. `settings.listed_keys` is its number of keys."""
-    return await runner.write_missing(Dataset(b"objects/", runner.settings.listed_keys, _OBJECT_BYTES))
+    return await runner.write_missing_keys(Dataset(b"objects/", runner.settings.listed_keys, _OBJECT_BYTES))
 
 
 async def gets(runner: Runner, *, in_flight: int = 256) -> Json:
     """Read random keys linearizably."""
-    data = await runner.write_missing(default_dataset(runner.settings))
+    data = await runner.write_missing_keys(default_dataset(runner.settings))
     return await runner.repeat(lambda channel: _get(channel, data), in_flight=in_flight)
 
 
@@ -328,7 +328,7 @@ async def uncached_pages(runner: Runner) -> Json:
 
     Each request's range is kept short, because etcd counts all keys in the range one by one, even beyond the limit.
     """
-    data = await runner.write_missing(default_dataset(runner.settings, runner.settings.large_key_count))
+    data = await runner.write_missing_keys(default_dataset(runner.settings, runner.settings.large_key_count))
 
     async def read(channel: Channel) -> None:
         length = random.randint(_PAGE_KEYS, runner.settings.listed_keys)
@@ -425,7 +425,7 @@ async def watch_replay(runner: Runner, *, prev_kv: bool = False) -> Json:
         start = await runner.wait_until_nodes_caught_up() + 1
         await runner.write(data)
     else:
-        data = await runner.write_missing(
+        data = await runner.write_missing_keys(
             Dataset(b"replay/", 4 * runner.settings.bulk_keys, runner.settings.value_bytes)
         )
         first = (await _range(runner.channels[0], rpc.RangeRequest(key=data.key(0)))).kvs[0]

@@ -16,8 +16,8 @@ def _measure_footprint(harness: Harness) -> Json:
     settings, stores = harness.settings, harness.shared_kvstore_and_etcd()
     data = workloads.default_dataset(settings, settings.large_key_count)
     for cluster in stores.values():
-        workloads.run(lambda runner: runner.write_missing(data), cluster, settings)
-    time.sleep(settings.settle_s)
+        workloads.run(lambda runner: runner.write_missing_keys(data), cluster, settings)
+    time.sleep(settings.settle_s)  # Let the clusters become idle.
     return {
         "keys": data.count,
         "rss_bytes": {name: max(cluster.rss_bytes().values()) for name, cluster in stores.items()},
@@ -45,7 +45,10 @@ def _summarize_footprint(data: Json) -> Iterator[Row]:
 
 
 def _compare_sizes(factor: float, target_ratio_min: float | None = None) -> Benchmark:
-    """Return a benchmark of puts over `factor * settings.large_key_count` keys against `settings.keys` keys."""
+    """Return a benchmark that compares put throughput in a large and a small key space.
+
+    The large one has `factor * settings.large_key_count` keys, and the small one has `settings.keys`.
+    """
 
     def measure(harness: Harness) -> Json:
         settings = harness.settings
@@ -70,6 +73,7 @@ SUITE: Final = Suite(
     "keys",
     "Measure key spaces of up to 5,000,000 keys.",
     {
+        # Paginated range reads that start at random keys.
         "uncached-page": compare_workload("Pages over 1,000,000 keys", workloads.uncached_pages, target_ratio_min=0.5),
         "footprint": Benchmark(_measure_footprint, _summarize_footprint, requires=("etcd",)),
         "keys-10k": _compare_sizes(factor=0.01),

@@ -62,7 +62,7 @@ from kvstore.state.auth import INTERNAL_CREDENTIAL
 
 WAITERS_MAX: Final = 1024
 _IMPLICIT_LEASE_TTL_S: Final = 60
-_RENEW_EVERY_S: Final = 20.0
+_LEASE_RENEWAL_INTERVAL_S: Final = 20.0
 _DEQUEUE_RETRY_S: Final = 0.1
 
 
@@ -181,7 +181,7 @@ class WaitQueues(Service):
 
     async def _keep_alive(self, lease: int) -> None:
         while True:
-            await asyncio.sleep(_RENEW_EVERY_S)
+            await asyncio.sleep(_LEASE_RENEWAL_INTERVAL_S)
             with suppress(ApiError):
                 await self._with_deadline(self._backend.keep_alive([lease]), Context())
 

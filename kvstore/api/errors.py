@@ -73,7 +73,7 @@ class TooManyRequests(ApiError):
 class TooManyLogins(TooManyRequests):
     """Too many passwords are waiting to be hashed. The connection is paused, so that retries cannot flood the node."""
 
-    THROTTLE_S = 1.0
+    THROTTLE_S = 1.0  # how long the connection is paused
 
 
 class NotProposed(ApiError):

@@ -46,7 +46,7 @@ def all_methods(
     backend: Backend,
     *,
     peer_scheme: str = "http",
-    watch_progress_s: float = PROGRESS_INTERVAL_S,
+    watch_progress_interval_s: float = PROGRESS_INTERVAL_S,
     token_ttl_s: int = TOKEN_TTL_S,
     audit: AuditLog | None = None,
     metrics: RequestMetrics | None = None,
@@ -56,7 +56,7 @@ def all_methods(
     Args:
         backend: The node that executes requests.
         peer_scheme: Scheme of the members' peer URLs, `https` if peers use TLS.
-        watch_progress_s: Interval between progress notifications to idle watches.
+        watch_progress_interval_s: Interval between progress notifications to idle watches.
         token_ttl_s: How long an unused auth token stays valid.
         audit: Receives logins, denials and administrative calls.
         metrics: Counts the requests inside session streams, which the gRPC server sees only as one call.
@@ -71,7 +71,7 @@ def all_methods(
     batch_handlers = BatchService(backend).handlers()  # these serve several unary calls of one method at once
     maintenance = MaintenanceService(backend)
     cluster = ClusterService(backend, peer_scheme=peer_scheme)
-    watches = WatchService(backend, progress_interval_s=watch_progress_s)
+    watches = WatchService(backend, progress_interval_s=watch_progress_interval_s)
     leases = LeaseService(backend)
     queues = WaitQueues(backend, kv, leases, watches)  # where clients wait their turn for a lock or an election
     locks = LockService(kv, queues)

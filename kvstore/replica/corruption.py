@@ -5,7 +5,8 @@ stop serving. If all voters report and no hash has a majority, each raises its C
 
 A check runs every `CHECK_INTERVAL_SLOTS` slots and at every slot that activates a CORRUPT alarm. A replica with an
 alarm can therefore trigger a check by activating it again, and clears it if its hash matches the majority's. This
-removes an alarm that was decided only after the state had been rebuilt, or whose cause an operator has repaired.
+removes an outdated alarm: one whose activation was committed only after the replica had replaced its corrupt state,
+or one whose cause an operator has repaired.
 
 A hash covers the slots from its `start_slot` up to, but excluding, its `end`. Hashes with different algorithm versions
 or start slots, as after a rolling upgrade, are not compared (`kvstore.state.state_hash`).
@@ -122,12 +123,12 @@ class CorruptionCheck:
         self._last_cleared_slot: Slot | None = None  # the last check that cleared the alarm
         self._check_started = False  # whether an activation has triggered a check since the last `recheck`
         self._backoff_s = _RECHECK_MIN_S
-        self.recheck_at = inf
+        self.recheck_at = inf  # when `recheck` is due: `inf` means never, and `-inf` immediately
         self.reload_alarms()
 
     def reload_alarms(self) -> None:
         """Read the alarm state after the store was opened or a snapshot was installed."""
-        self._activations_seen = self._store.corrupt_alarm_activations
+        self._activations_seen = self._store.corrupt_alarm_activation_count
         self.recheck_at = -inf if self._has_alarm else inf
 
     def on_applied(self, end: Slot, configurations: ConfigurationSchedule) -> None:
@@ -136,7 +137,7 @@ class CorruptionCheck:
         Raises:
             StateCorrupt: If the local hash differs from the majority's.
         """
-        activations = self._store.corrupt_alarm_activations
+        activations = self._store.corrupt_alarm_activation_count
         if activations == self._activations_seen and end % CHECK_INTERVAL_SLOTS:
             return
         if activations != self._activations_seen:
@@ -145,6 +146,7 @@ class CorruptionCheck:
                 self.recheck_at = -inf
         digest = StateDigest(end, self._store.state_hash, HASH_VERSION, Slot(self._store.state_hash_start_slot))
         self._digests.add_local(digest, configurations.at(end).voters)
+        # Send to the current members, including those of any configuration that is about to take effect.
         for member in configurations.members_of_undecided_slots(end):
             if member != self._acceptor_id:
                 self._send(member, digest)

@@ -193,7 +193,7 @@ class ServerConfig:
     disk_free_min_bytes: int = DISK_FREE_MIN_MIB << 20
     auth_token_ttl_s: int = TOKEN_TTL_S
     audit_log: Path | None = None  # by default in the data directory; "-" means standard error
-    watch_progress_s: float = PROGRESS_INTERVAL_S  # time between a watch's progress notifications
+    watch_progress_interval_s: float = PROGRESS_INTERVAL_S  # time between a watch's progress notifications
     slow_apply_s: float = math.inf  # a warning is logged if applying writes takes longer
     slow_request_s: float = math.inf  # a warning is logged if a unary request takes longer
     listen_metrics: tuple[Address, ...] = ()
@@ -319,8 +319,8 @@ class ServerConfig:
             )
         if audit_log is not None and audit_log != Path("-"):
             _check_audit_log(audit_log)
-        watch_progress_s = parse_duration(watch_progress_interval, flag="--watch-progress-interval")
-        if watch_progress_s < WATCH_PROGRESS_MIN_S:
+        watch_progress_interval_s = parse_duration(watch_progress_interval, flag="--watch-progress-interval")
+        if watch_progress_interval_s < WATCH_PROGRESS_MIN_S:
             raise ConfigError(f"--watch-progress-interval ({watch_progress_interval}) must be at least 100ms")
         metrics = parse_client_urls(listen_metrics_urls or "", flag="--listen-metrics-urls", tls=client_tls)
         client_url = f"{'http' if client_tls is None else 'https'}://{client}"
@@ -358,7 +358,7 @@ class ServerConfig:
             ),
             auth_token_ttl_s=auth_token_ttl,
             audit_log=audit_log,
-            watch_progress_s=watch_progress_s,
+            watch_progress_interval_s=watch_progress_interval_s,
             slow_apply_s=parse_duration(warning_apply_duration, flag="--warning-apply-duration") or math.inf,
             slow_request_s=parse_duration(warning_unary_request_duration, flag="--warning-unary-request-duration")
             or math.inf,

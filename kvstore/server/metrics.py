@@ -157,7 +157,9 @@ def _store_metrics(store: Store) -> Iterator[Metric]:
         ("kvstore_index_size_bytes", "Estimated memory of the key index.", store.key_index.memory_bytes),
         ("kvstore_leases", "Active leases.", store.lease_count()),
     )
-    yield CounterMetricFamily("kvstore_corruption_alarms", "CORRUPT alarms applied.", store.corrupt_alarm_activations)
+    yield CounterMetricFamily(
+        "kvstore_corruption_alarms", "CORRUPT alarms applied.", store.corrupt_alarm_activation_count
+    )
     active = {member.alarm for member in store.alarms()}
     alarms = {AlarmType.Name(alarm): alarm in active for alarm in (NOSPACE, CORRUPT)}
     yield _gauge_by("alarm", "kvstore_alarm_active", "1 while any member has this alarm.", alarms)

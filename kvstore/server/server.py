@@ -209,7 +209,7 @@ class Server:
         methods = all_methods(
             node,
             peer_scheme=config.peer_scheme,
-            watch_progress_s=config.watch_progress_s,
+            watch_progress_interval_s=config.watch_progress_interval_s,
             token_ttl_s=config.auth_token_ttl_s,
             audit=self._audit,
             metrics=self._request_metrics,

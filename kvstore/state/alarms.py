@@ -31,7 +31,7 @@ class Alarms:
         self._hash = state_hash  # a running hash of all changes, which is compared between replicas
         self._members = members
         self.active: list[tuple[int, int]] = list(ALARMS.read(connection, _IN_ORDER))  # (member id, alarm type)
-        self.corrupt_alarm_activations = 0
+        self.corrupt_alarm_activation_count = 0
         """Number of CORRUPT activations applied by this object, including repeated ones."""
 
     def all(self) -> list[AlarmMember]:
@@ -77,7 +77,7 @@ class Alarms:
                 needs_member = not (allows_member_zero and alarm_key == (0, NOSPACE))
                 if needs_member and request.memberID not in {member.node_id for member in self._members.all()}:
                     raise MemberNotFound
-                self.corrupt_alarm_activations += request.alarm == CORRUPT
+                self.corrupt_alarm_activation_count += request.alarm == CORRUPT
                 matching = [alarm_key]
                 if alarm_key not in self.active:
                     ALARMS.write(self._connection, matching)

@@ -202,9 +202,9 @@ class Store:
         return self._hash.start_slot
 
     @property
-    def corrupt_alarm_activations(self) -> int:
+    def corrupt_alarm_activation_count(self) -> int:
         """The number of CORRUPT alarm activations since the database was opened, including repeated ones."""
-        return self._alarms.corrupt_alarm_activations
+        return self._alarms.corrupt_alarm_activation_count
 
     @property
     def highest_ballot(self) -> tuple[int, int]:

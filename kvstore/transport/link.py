@@ -44,7 +44,7 @@ BACKOFF_MIN_S: Final = 0.02
 BACKOFF_MAX_S: Final = 0.5
 _HANDSHAKE_REPLY_TIMEOUT_S: Final = 3.0
 _FRAME_BATCH_BYTES: Final = 4 << 20  # bounds how long a heartbeat waits behind one frame
-_HANDSHAKE_REFRESH_S: Final = 1.0
+_HANDSHAKE_REFRESH_INTERVAL_S: Final = 1.0
 _PING_INTERVAL_S: Final = 1.0
 _OVERHEAD_BYTES: Final = 1 << 10  # room in a frame for a handshake and for one message's protobuf tag and length
 
@@ -399,7 +399,10 @@ class PeerLink:
 
     def _refresh_handshake(self, stream: _Stream) -> pb.Handshake | None:
         """Return the handshake to send if a refresh is due and the log sequence has grown, or else None."""
-        if self.channel is not Channel.CONSENSUS or time.monotonic() - stream.refreshed_at < _HANDSHAKE_REFRESH_S:
+        if (
+            self.channel is not Channel.CONSENSUS
+            or time.monotonic() - stream.refreshed_at < _HANDSHAKE_REFRESH_INTERVAL_S
+        ):
             return None
         # Report the sequence as of the previous refresh. The current one could overtake a slightly older handshake on
         # the bulk channel, which the peer would then mistake for a log restored from an old copy.

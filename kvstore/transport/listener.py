@@ -107,7 +107,7 @@ class PeerListener:
             self._accept,
             limit=connection_limits().peers,
             tcp_timeout_s=wire.IDLE_TIMEOUT_S,
-            # Any node's certificate is accepted.
+            # The caller has not yet said which node it is, so the certificate of any node is accepted here.
             check_certificate=lambda certificate: certificate.node_mismatch_reason(node_id=None, addresses=()),
         )
 
@@ -228,7 +228,7 @@ class PeerListener:
             reply.respond(response)
             return
         self._register(stream, handshake)
-        reply.connection.disable_flood_protection()
+        reply.connection.disable_flood_protection()  # an accepted peer is trusted
         reply.send_nowait(response.SerializeToString())
         reply.start_acknowledging()  # empty replies show the peer that its bytes are arriving
         self._on_handshake(handshake)

@@ -51,7 +51,7 @@ class MalformedMessage(Exception):
 
 
 def encode_frame(encoded: Iterable[bytes], *, handshake: pb.Handshake | None = None) -> bytes:
-    """Build a serialized `Frame` by concatenating results of `codec.encode`, so that a broadcast is encoded once."""
+    """Build a serialized `Frame` from serialized messages, so that one sent to many peers is encoded only once."""
     parts = [] if handshake is None else [pb.Frame(handshake=handshake).SerializeToString()]
     for message in encoded:
         parts += (_MESSAGES_TAG, _varint(len(message)), message)
@@ -67,7 +67,10 @@ def parse_frame(raw: bytes) -> pb.Frame:
 
 
 def field_prefix(path: Sequence[int], size: int) -> bytes:
-    """Encode what precedes `size` bytes in a nested protobuf field. `path` has the field numbers, outermost first."""
+    """Return the tags and lengths that precede a value of `size` bytes in a nested protobuf field.
+
+    `path` has the field numbers, outermost first.
+    """
     prefix = b""
     for number in reversed(path):
         prefix = _varint(number << 3 | 2) + _varint(len(prefix) + size) + prefix

@@ -44,7 +44,10 @@ class Node(FakeReplica):
         return (await self.call("/v3electionpb.Election/Campaign", request)).leader
 
     async def enqueue(self, call: Coroutine) -> asyncio.Task:
-        """Start a Lock or Campaign call, and wait until it has proposed its key and, given a quorum, begun a read."""
+        """Start a Lock or Campaign call, and wait until it has proposed the put of its key.
+
+        If there is a quorum, also wait until the call has begun the linearizable read that follows the put.
+        """
         proposed, reads = len(self.proposed), self.read_index_requests
         task = asyncio.create_task(call)
         await until(lambda: self.read_index_requests > reads if self.quorum.is_set() else len(self.proposed) > proposed)
@@ -126,7 +129,7 @@ async def test_lock_with_unknown_lease_is_rejected():
 
 async def test_implicit_lease_is_renewed_while_waiting(monkeypatch):
     """The server grants an implicit lease to a Lock call that names none."""
-    monkeypatch.setattr(concurrency, "_RENEW_EVERY_S", 0.001)
+    monkeypatch.setattr(concurrency, "_LEASE_RENEWAL_INTERVAL_S", 0.001)
     node = Node()
     await node.lock(0xA)
     waiter = await node.enqueue(node.lock())

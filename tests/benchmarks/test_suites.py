@@ -19,14 +19,14 @@ TINY = Settings(
     rounds=1,
     seconds=0.2,
     warmup_s=0.1,
-    settle_s=0.0,
-    idle_s=0.2,
+    settle_s=0.0,  # pause between the phases of a benchmark
+    idle_s=0.2,  # how long idle CPU usage is sampled
     keys=100,
-    listed_keys=600,
-    bulk_keys=150,
-    large_key_count=1_000,
-    overload_in_flight=(32, 64),
-    overload_factor=2,
+    listed_keys=600,  # keys under "objects/", which the range benchmarks read
+    bulk_keys=150,  # keys per bulk load or range delete
+    large_key_count=1_000,  # size of the large key space
+    overload_in_flight=(32, 64),  # concurrency levels tried in search of the one that saturates the cluster
+    overload_factor=2,  # the overload benchmark runs at this multiple of that level
 )
 # Only one cheap benchmark runs in CI.
 BENCHMARKS = [
@@ -57,7 +57,7 @@ def test_workloads_accept_right_and_reject_wrong_responses(tmp_path: Path) -> No
         for workload in (workloads.gets, workloads.mixed, workloads.watch_replay, workloads.large_puts):
             assert workloads.run(workload, cluster, TINY)["per_second"] > 0
         with Client(cluster.endpoint(1)) as client:
-            # Delete keys that the read workloads expect to find.
+            # Delete keys that the single-key, paginated and count-only reads below expect to find.
             client.delete_prefix("key-")
             client.delete("objects/000000599")
         for workload in (workloads.gets, workloads.pages, workloads.counts):
@@ -68,6 +68,7 @@ def test_workloads_accept_right_and_reject_wrong_responses(tmp_path: Path) -> No
 
 
 def test_saturation_is_the_lowest_concurrency_near_the_peak() -> None:
+    """A rate is near the peak if it is at least 95% of the highest rate."""
     rate_by_concurrency = {64: 50, 128: 96, 256: 80, 512: 100}
     assert (
         find_saturation([{"in_flight": level, "per_second": rate} for level, rate in rate_by_concurrency.items()])

@@ -38,7 +38,7 @@ def test_typical_cluster_member_flags(config_or_exit_status, monkeypatch, tmp_pa
     assert config.extra_listen_client == (Address("10.0.0.2", 2379),)
     assert config.listen_peer == Address("0.0.0.0", 2380)
     assert (config.heartbeat_ms, config.election_timeout_ms) == (50, 500)
-    assert (config.auto_compaction.seconds, config.watch_progress_s) == (7200, 5)
+    assert (config.auto_compaction.seconds, config.watch_progress_interval_s) == (7200, 5)
 
 
 @pytest.mark.parametrize(
@@ -96,7 +96,7 @@ def test_variables_take_effect_or_are_reported(config_or_exit_status, capfd):
         ETCD_MISSPELT="1",
         ETCD_VERSION="3.5.0",  # set by many container images
     )
-    assert (config.txn_operations_max, config.request_bytes_max, config.watch_progress_s) == (1000, 9000000, 5)
+    assert (config.txn_operations_max, config.request_bytes_max, config.watch_progress_interval_s) == (1000, 9000000, 5)
     assert (config.auto_compaction.seconds, config.auto_compaction.revisions) == (None, None)
     log = capfd.readouterr().err
     assert all(name in log for name in ("initial-corrupt-check", "snapshot-count", "ETCD_MISSPELT"))
@@ -117,7 +117,7 @@ def test_config_file_replaces_flags_and_variables(config_or_exit_status, tmp_pat
     """)
     config = config_or_exit_status(main, "--name=b", ETCD_CONFIG_FILE="etcd.yaml", ETCD_DATA_DIR="other")
     assert (config.name, str(config.data_dir), config.txn_operations_max) == ("a", "a.etcd", 500)
-    assert (config.auto_compaction.seconds, config.watch_progress_s) == (3600, 5)
+    assert (config.auto_compaction.seconds, config.watch_progress_interval_s) == (3600, 5)
     assert "flags=name,data-dir" in capfd.readouterr().err  # the log names the settings that were ignored
 
 

@@ -1,4 +1,7 @@
-"""Request building and response parsing: keys, transactions, scans and result types."""
+"""Request building and response parsing: keys, transactions, scans and result types.
+
+A *call* holds a request and decodes its response. A `Scan` reads a range of keys with one call per page.
+"""
 
 import dataclasses
 import pickle
@@ -153,7 +156,7 @@ def test_scan_continues_after_last_key_at_first_revision():
     ("value_bytes", "limit"), [(0, PAGE_KEYS_MAX), (1021, 1024), (1 << 20, 1), (1 << 24, 1)], ids="{} bytes".format
 )
 def test_scan_page_size_adapts_to_value_size(value_bytes, limit):
-    """A page aims at 1 MiB, which is 1024 pairs of a 3-byte key and a 1021-byte value."""
+    """The target size of a page is 1 MiB, which is 1024 pairs of a 3-byte key and a 1021-byte value."""
     scan = Scan(prefix_range("k"), revision=0, keys_only=False)
     scan.consume_page(
         page(

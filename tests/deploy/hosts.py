@@ -1,7 +1,7 @@
 """Runs commands much as a container engine would, using only Linux namespaces. Needs root.
 
-Each host has its own IP address and a root file system that it cannot write, with this machine's programs in place of
-an image. Host names come from a shared `/etc/hosts`.
+Each host has its own IP address and a root file system that it cannot write, in which this machine's programs are
+mounted instead of a container image. Host names come from a shared `/etc/hosts`.
 """
 
 import ctypes
@@ -63,11 +63,12 @@ class Host:
         """Leave the network, so that packets to this address go unanswered."""
         subprocess.run(["ip", "link", "set", self._directory.name, "down"], check=True)
 
-    def http(self, port: int, path: str) -> str:
+    def http_get(self, port: int, path: str) -> str:
         """Return the status code and body of a GET request, or an empty string if nothing answers."""
         return fetch_status_and_body(f"http://{self.address}:{port}{path}")
 
     def _inside(self, command: Sequence[str]) -> list[str]:
+        # KV_TIMEOUT is the request timeout of the command-line client.
         env = {"PATH": f"{sys.prefix}/bin:/usr/bin", "KV_TIMEOUT": str(WAIT_S)} | self.env
         return [*self._enter, str(self._directory), "/usr/bin/env", "-i", *map("=".join, env.items()), *command]
 

@@ -34,7 +34,7 @@ class Pod:
         (container,) = self.spec["containers"]
         request = container[f"{kind}Probe"]["httpGet"]
         ports = {port["name"]: port["containerPort"] for port in container["ports"]}
-        return self.host.http(ports[request["port"]], request["path"])
+        return self.host.http_get(ports[request["port"]], request["path"])
 
 
 class Kubelet:
@@ -85,10 +85,10 @@ class Kubelet:
         for manifest in wanted.values():
             name = manifest["metadata"]["name"]
             if name in self.pods:
-                self._report(self.pods[name], manifest["status"])
+                self._report_status(self.pods[name], manifest["status"])
             elif name not in self.unschedulable:
                 self.pods[name] = self._start(manifest["metadata"], manifest["spec"])
-        self._publish_names()
+        self._publish_dns_names()
 
     def _start(self, metadata: dict, spec: dict) -> Pod:
         user = "{runAsUser}:{runAsGroup}".format(**spec["securityContext"])
@@ -136,7 +136,7 @@ class Kubelet:
             env[variable["name"]] = value
         return env
 
-    def _report(self, pod: Pod, reported: dict) -> None:
+    def _report_status(self, pod: Pod, reported: dict) -> None:
         """Probe a pod, and update its status in the apiserver if that differs from `reported`."""
         name, exit_status = pod.metadata["name"], pod.host.process.poll()
         if pod.spec["restartPolicy"] == "Never":
@@ -146,7 +146,8 @@ class Kubelet:
             pod.has_started = pod.has_started or pod.probe("startup").startswith("200")
             pod.is_ready = pod.has_started and pod.probe("readiness").startswith("200")
             pod.has_been_ready |= pod.is_ready
-            # The probe may go unanswered, because a node reopens its port when it starts to join or has been removed.
+            # An empty result means no answer. That is allowed, because a kvstore server reopens its port when it starts
+            # to join its cluster or has been removed from it.
             assert pod.probe("liveness")[:3] in ("200", ""), f"{name} is not live"
         phase, ready = "Running" if exit_status is None else "Succeeded", str(pod.is_ready)
         if (reported["phase"], [each["status"] for each in reported.get("conditions", ())]) != (phase, [ready]):
@@ -155,7 +156,7 @@ class Kubelet:
             with suppress(KubernetesError):  # the pod may just have been deleted
                 self._plane.request("PATCH", f"{NAMESPACE_PATH}/pods/{name}/status", patch)
 
-    def _publish_names(self) -> None:
+    def _publish_dns_names(self) -> None:
         addresses = {}
         for service in self._get("services?labelSelector=app.kubernetes.io/name")["items"]:
             name, spec = service["metadata"]["name"], service["spec"]

@@ -29,7 +29,7 @@ def is_healthy(host: Host) -> bool:
 
 
 def wait_healthy(host: Host) -> None:
-    block_until(lambda: host.http(METRICS_PORT, "/readyz").startswith("200") and is_healthy(host))
+    block_until(lambda: host.http_get(METRICS_PORT, "/readyz").startswith("200") and is_healthy(host))
 
 
 def run_instruction(command: str, root: Path) -> None:
@@ -62,7 +62,7 @@ def test_compose_cluster_survives_a_lost_volume(tmp_path: Path) -> None:
 
         assert up("certs").process.wait() == 0
         first = up("kv1")
-        block_until(lambda: "waiting for initial members" in first.http(METRICS_PORT, "/readyz"))
+        block_until(lambda: "waiting for initial members" in first.http_get(METRICS_PORT, "/readyz"))
         assert not is_healthy(first)
         for host in (first, up("kv2"), up("kv3")):
             wait_healthy(host)

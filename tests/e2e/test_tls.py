@@ -104,11 +104,12 @@ def test_clients_work_through_ca_rotation_and_leader_kill(secure_cluster, tmp_pa
         leader = next(member.member_id for member in client.members() if member.role == "leader")
         cluster.kill(leader)
         client.put("after", "failover")
-    use_clients(cluster.endpoint(leader % 3 + 1))
+    use_clients(cluster.endpoint(leader % 3 + 1))  # a surviving node
+    # `kv-cluster replace` brings the killed node back with an empty data directory.
     secure_cluster.run("replace", str(leader))
     assert "failover" in run_with_exports(secure_cluster, script_path("kv-client"), "get", "after")
     metrics = run_with_exports(secure_cluster, *curl, f"https://{cluster.endpoint(leader)}/metrics")
-    # a certificate and a CA for each port
+    # The client port and the peer port each report their certificate and their CA.
     assert metrics.count("kvstore_tls_certificate_expiry_timestamp_seconds{") == 4
 
 

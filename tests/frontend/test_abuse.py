@@ -1,7 +1,8 @@
 """A misbehaving gRPC client may lose its connection, but must not affect other clients.
 
 Raw HTTP/2 is built with `frame(type, flags, stream id, payload)`. A connection is *sniffing* until its first bytes
-reveal the HTTP version.
+reveal the HTTP version. The test server comes with one well-behaved client connection, `server.channel`, which
+`server.call` and `assert_serving` use and which is included in the connection counts.
 """
 
 import asyncio
@@ -82,7 +83,7 @@ def test_disconnect_during_call_logs_no_error(caplog):
             server.replica.lose_quorum()
             async with connect(server) as (_, writer):
                 writer.write(HTTP2_HANDSHAKE + range_call(b"a"))
-                await server.replica.has_blocked_calls.wait()
+                await server.replica.has_blocked_calls.wait()  # the read is waiting for a quorum
                 writer.transport.abort()
             await server.replica.has_no_blocked_calls.wait()
             server.replica.regain_quorum()
@@ -116,6 +117,7 @@ async def test_reads_are_rejected_while_responses_are_unread(monkeypatch, call, 
         await server.call("KV/Put", put(b"large", bytes(1_000_000)))
         async with connect(server) as (_, writer):
             writer.write(PREFACE + max_windows + frame_size + requests)
+            # Only a few of the 200 responses fit into the buffers, so most calls must be rejected.
             await until(lambda: (metrics.get_sample_value("grpc_server_handled_total", labels) or 0) > 150)
             await assert_serving(server)
 

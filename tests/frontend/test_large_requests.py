@@ -111,7 +111,7 @@ async def test_retry_of_an_applied_write_is_not_rejected():
 
 async def test_expensive_write_of_a_session_is_not_proposed():
     replica = fill(FakeReplica())
-    methods = tuple(all_methods(replica, watch_progress_s=600).values())
+    methods = tuple(all_methods(replica, watch_progress_interval_s=600).values())
     async with serve(extra_methods=methods) as server, AsyncClient(f"127.0.0.1:{server.port}", timeout=60) as client:
         await client.put("a", "1")
         with pytest.raises(ResourceExhausted, match="too expensive"):

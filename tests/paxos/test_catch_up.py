@@ -1,7 +1,7 @@
 """Catch-up of a lagging node from a peer's cache, log or snapshot.
 
-A `SingleNode` is one Paxos instance whose peers, disk and clock the test plays. Its methods return what the node
-outputs in response. A `decided_end` of n means that every slot below n is decided.
+A `SingleNode` is one Paxos instance whose peers, disk and clock are simulated by the test. Its methods return the
+node's resulting output (its *effects*). A `decided_end` of n means that every slot below n is decided.
 """
 
 from kvstore.paxos.catch_up import CatchUpScheduler
@@ -50,7 +50,7 @@ def test_catch_up_from_snapshot() -> None:
         cluster.persist_applied_state(node(node_id))
         cluster.truncate_log(node(node_id))
     cluster.run(0.5)
-    assert cluster.paxos(3).status().first_slot == 40
+    assert cluster.paxos(3).status().first_slot == 40, "the log must start where the snapshot ends"
     cluster.propose(1, b"after")
     cluster.run(0.5)
     assert cluster.applied_values(3) == cluster.applied_values(1)
@@ -111,7 +111,8 @@ def test_unavailable_slots_cause_no_message_loop() -> None:
     cluster.propose(1, b"v")
     while not cluster.checker.decided:
         assert cluster.step()
-    cluster.network.clear()
+    cluster.network.clear()  # drops the messages in flight
+    # This unsolicited message from node 3 to node 2 serves only to carry `decided_end`.
     cluster.receive(3, 2, pre_vote_grant(pre_vote_id=99, decided_end=9))
     cluster.crash(node(1))
     cluster.run_until_idle(steps_max=50)  # fails unless the network becomes idle
@@ -207,8 +208,8 @@ def test_source_changes_only_for_higher_decided_end() -> None:
     assert request(scheduler, 0.0) == 3
 
 
-def test_probes_are_round_robin() -> None:
-    """A probe is a catch-up request sent although no slots are known to be missing."""
+def test_polling_is_round_robin() -> None:
+    """To poll a peer is to send it a catch-up request although no slots are known to be missing."""
     scheduler = lagging_scheduler(peers_decided_end=0)
     assert {scheduler.next_peer_to_poll(PEERS) for _ in range(3)} == set(PEERS)
     assert scheduler.next_peer_to_poll(()) is None

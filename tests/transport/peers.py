@@ -57,8 +57,8 @@ def numbered_message(number: int) -> CatchUp:
     return CatchUp(Slot(number))
 
 
-def message_with_value(value: bytes) -> Forward:
-    """Return a message whose size is set by `value`."""
+def forwarded_put(value: bytes) -> Forward:
+    """Return a message that forwards a put of `value`, which sets its size."""
     return Forward(message_id=1, batch=CommandBatch(entries=[Entry(put=PutRequest(value=value))]))
 
 

@@ -4,7 +4,8 @@ A link repeats its handshake to report the sequence number of the node's last lo
 log that was rolled back. On the wire, a `numbered_message` is a CatchUp whose `page_start` is the number.
 
 A node has one link to each peer per *channel*: the consensus channel carries votes and heartbeats, and the bulk channel
-carries catch-up data and forwarded writes. A `dialer` holds the link under test and records its callbacks.
+carries catch-up data and forwarded writes. A `dialer` holds the link under test and records its callbacks, and a
+`receiver` records what the listener at the other end receives.
 """
 
 import asyncio
@@ -30,9 +31,9 @@ from tests.transport.peers import (
     Dialer,
     PeerScript,
     fake_peer,
+    forwarded_put,
     handshake_accepted_reply,
     make_handshake,
-    message_with_value,
     numbered_message,
     port_of,
     running_link,
@@ -87,6 +88,7 @@ async def test_redial_now_skips_backoff(monkeypatch: pytest.MonkeyPatch) -> None
 
 
 async def test_redial_now_is_rate_limited() -> None:
+    """Calling `redial_now` during every connection must not disable the exponential backoff."""
     dialers: list[Dialer] = []
 
     async def hang_up(context: Any) -> None:
@@ -135,6 +137,7 @@ async def test_dialer_rejects_wrong_node_id() -> None:
 
     async def node_5(context: Any) -> None:
         await context.read()
+        # The generation, which counts replacements of the node's disk, does not matter here.
         await context.write(handshake_accepted_reply(make_acceptor_id(NodeId(5), generation=1)))
         frames.append(await context.read())
 
@@ -204,7 +207,7 @@ async def test_handshake_reply_times_out(monkeypatch: pytest.MonkeyPatch, caplog
 
 
 async def test_handshake_refresh_reports_log_growth(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(link_module, "_HANDSHAKE_REFRESH_S", 0.0)
+    monkeypatch.setattr(link_module, "_HANDSHAKE_REFRESH_INTERVAL_S", 0.0)
 
     async with running_listener() as (receiver, address), running_link(address, log_sequence=5) as dialer:
         for number in range(10):
@@ -219,7 +222,8 @@ async def test_handshake_refresh_reports_log_growth(monkeypatch: pytest.MonkeyPa
 
 
 async def test_delayed_bulk_handshake_is_not_mistaken_for_rollback(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(link_module, "_HANDSHAKE_REFRESH_S", 0.0)
+    """The log grows to record 7 while a handshake that reports record 6 is still in flight on the bulk channel."""
+    monkeypatch.setattr(link_module, "_HANDSHAKE_REFRESH_INTERVAL_S", 0.0)
 
     async with running_listener() as (receiver, address), running_link(address, log_sequence=5) as consensus:
         await until(lambda: consensus.link.is_up)
@@ -256,7 +260,7 @@ async def test_blocked_bulk_channel_does_not_delay_consensus_channel() -> None:
     ):
         await until(lambda: bulk.link.is_up and consensus.link.is_up)
         for _ in range(10):
-            bulk.link.send(encode(message_with_value(b"x" * 4_000_000)))
+            bulk.link.send(encode(forwarded_put(b"x" * 4_000_000)))
         bulk.link.flush()
         await until(lambda: len(bulk.link.queue) < 10)
         consensus.send_numbered_messages(1, 2, 3)
@@ -269,6 +273,7 @@ async def test_blocked_bulk_channel_does_not_delay_consensus_channel() -> None:
 async def test_link_survives_unexpected_exception(caplog: pytest.LogCaptureFixture) -> None:
     async with running_listener() as (receiver, address), running_link(address) as dialer:
         await until(lambda: dialer.link.is_up)
+        # Without a handshake to send, the next connection attempt raises an exception.
         good, dialer.handshake = dialer.handshake, None  # type: ignore[assignment]
         await receiver.listener.close(grace_s=0)
         async with running_listener(port=port_of(address)) as (restarted, _):
@@ -282,7 +287,7 @@ async def test_graceful_close_flushes_queue() -> None:
     async with running_listener() as (receiver, address), running_link(address) as dialer:
         await until(lambda: dialer.link.is_up)
         dialer.send_numbered_messages(*range(500))
-        large = message_with_value(b"x" * 1_000_000)
+        large = forwarded_put(b"x" * 1_000_000)
         for _ in range(12):
             dialer.link.send(encode(large))
         dialer.send_numbered_messages(500)
@@ -317,7 +322,7 @@ async def test_close_times_out_when_peer_does_not_read() -> None:
 
     async with fake_peer(never_read) as address, running_link(address) as dialer:
         await until(lambda: dialer.link.is_up)
-        dialer.link.send(encode(message_with_value(b"x" * 10_000_000)))
+        dialer.link.send(encode(forwarded_put(b"x" * 10_000_000)))
         async with asyncio.timeout(10):
             await dialer.link.close(grace_s=0.1)
         assert not dialer.link.is_up
@@ -364,7 +369,7 @@ async def test_slow_reader_keeps_queue_bounded() -> None:
     async with fake_peer(read_late) as address, running_link(address, bytes_max=1_000_000) as dialer:
         await until(lambda: dialer.link.is_up)
         for number in range(200):
-            dialer.link.send(encode(message_with_value(number.to_bytes(4, "big") * 25_000)))
+            dialer.link.send(encode(forwarded_put(number.to_bytes(4, "big") * 25_000)))
             if number == 0:
                 dialer.link.flush()
                 await until(lambda: not dialer.link.queue)  # sent, but not yet read

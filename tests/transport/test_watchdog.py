@@ -18,7 +18,7 @@ from kvstore.transport.connector import Connector
 from kvstore.transport.snapshots import SnapshotTransferError, fetch_snapshot
 from tests.net.tls.certificates import logged_reasons
 from tests.tcp_proxy import TcpProxy
-from tests.transport.peers import LISTENER_ID, make_handshake, message_with_value, running_link, running_listener
+from tests.transport.peers import LISTENER_ID, forwarded_put, make_handshake, running_link, running_listener
 from tests.transport.snapshot_fakes import SNAPSHOT_CONTENT, FakeSource, MemoryDestination
 from tests.waiting import until
 
@@ -43,7 +43,7 @@ async def test_black_holed_link_is_replaced(size_bytes: int, caplog: pytest.LogC
         await until(lambda: dialer.link.is_up)
         proxy.connections[0].black_hole()
         if size_bytes:
-            dialer.link.send(encode(message_with_value(bytes(size_bytes))))
+            dialer.link.send(encode(forwarded_put(bytes(size_bytes))))
             dialer.link.flush()
         await until(lambda: dialer.events == [("up", LISTENER_ID), ("lost", LISTENER_ID), ("up", LISTENER_ID)])
         dialer.send_numbered_messages(1)  # one message, which carries the number 1
@@ -73,7 +73,7 @@ async def test_link_survives_idleness_a_paused_peer_and_a_slow_message() -> None
         for connection in proxy.connections:
             connection.resume()
 
-        dialer.link.send(encode(message_with_value(bytes(150_000))))
+        dialer.link.send(encode(forwarded_put(bytes(150_000))))
         dialer.link.flush()
         await until(lambda: receiver.messages or len(dialer.events) > 1)
         assert dialer.events == [("up", LISTENER_ID)]

@@ -2,6 +2,9 @@
 
 The linearizable reads of a batch share one ReadIndex request. *Gets* are single-key reads in a compact encoding. The
 client gives each read a `read_id`, by which it recognizes the response.
+
+A `Measurement` records the metrics of a batch's requests of one kind: `add` counts them as started, and `end` as
+finished.
 """
 
 import asyncio
@@ -58,7 +61,7 @@ class SessionReads:
         self._leader_monitor = leader_monitor
         self._metrics = metrics
         self.in_flight = 0  # reads whose response is not in the buffer yet
-        self._tasks: dict[asyncio.Task[None], int] = {}  # with the size in bytes of the batch that each one holds
+        self._tasks: dict[asyncio.Task[None], int] = {}  # maps each task to its batch's size in bytes
         self._request_bytes = 0
         self.failure: BaseException | None = None
         """An unexpected exception of a read. The stream must end with it, or reads would stay unanswered."""
@@ -160,7 +163,7 @@ class SessionReads:
             size += len(value) + _GET_OVERHEAD_BYTES
             if size > UNSENT_READ_BYTES_MAX:
                 break
-        buffer.read_bytes += size
+        buffer.read_response_bytes += size
         self._complete(measurement, count)
 
     async def _serve_read(self, read: Read, measurement: Measurement) -> None:
@@ -172,7 +175,7 @@ class SessionReads:
                     parts, range_response = await self._read(
                         read.range, lambda: store.encoded_range_in_steps(read.range)
                     )
-                    if parts:  # the encoded key-value pairs of a large response
+                    if parts:  # A large response's key-value pairs are returned separately, already serialized.
                         buffer.add_encoded_range(read.read_id, [*parts, range_response.SerializeToString()])
                         self._complete(measurement)
                         return
@@ -192,14 +195,15 @@ class SessionReads:
             self._reject(measurement, [read.read_id], Rejection.from_error(error))
             return
         response.read_id = read.read_id
-        buffer.read_bytes += response.ByteSize()
+        buffer.read_response_bytes += response.ByteSize()
         self._complete(measurement)
 
     async def _read(self, request: Message, start: Callable[[], Resumable[T]]) -> T:
-        """Run the read that `start` returns: a generator, between whose steps the pacer lets other tasks run.
+        """Run the read that `start` returns: a generator that does the work in steps.
 
-        If concurrent reads use too much memory, the pacer discards this one and restarts it later. Permissions and the
-        buffer's capacity are therefore checked each time it starts.
+        The service's `pacer` runs such generators and lets other tasks run between their steps. If concurrent reads use
+        too much memory, it discards this one and restarts it later. Permissions and the buffer's capacity are therefore
+        checked each time the read starts.
 
         Returns:
             The generator's return value.

@@ -33,7 +33,7 @@ class ResponseBuffer:
         self._audit_denial = audit_denial  # writes an authentication or permission error to the audit log
         self.batch = ServerBatch()
         self._encoded_ranges: list[bytes] = []  # large range responses, encoded as further fields of `batch`
-        self.read_bytes = self.write_bytes = 0
+        self.read_response_bytes = self.write_response_bytes = 0
         self._wakeup = asyncio.Event()
         self._drained = asyncio.Event()
 
@@ -53,29 +53,29 @@ class ResponseBuffer:
             ReadResponse.RANGE_FIELD_NUMBER, size
         )
         self._encoded_ranges += (_field_prefix(ServerBatch.READS_FIELD_NUMBER, len(prefix) + size) + prefix, *parts)
-        self.read_bytes += size
+        self.read_response_bytes += size
 
     def add_read_error(self, read_id: int, rejection: Rejection) -> None:
         """Add the error response to a read."""
         self._fill_error(self.batch.reads.add(read_id=read_id).error, rejection)
-        self.read_bytes += _RESPONSE_OVERHEAD_BYTES
+        self.read_response_bytes += _RESPONSE_OVERHEAD_BYTES
 
     def take(self) -> tuple[ServerBatch, list[bytes]]:
         """Empty the buffer. Return the batch, and encoded fields to append to its encoding."""
         taken = self.batch, self._encoded_ranges
         self.batch, self._encoded_ranges = ServerBatch(), []
-        self.read_bytes = self.write_bytes = 0
+        self.read_response_bytes = self.write_response_bytes = 0
         self._drained.set()
         return taken
 
     @property
     def is_full_for_reads(self) -> bool:
         """Whether further reads must wait."""
-        return self.read_bytes > UNSENT_READ_BYTES_MAX
+        return self.read_response_bytes > UNSENT_READ_BYTES_MAX
 
     async def wait_for_write_capacity(self) -> None:
         """Wait until the stream may take more writes."""
-        while self.write_bytes > UNSENT_WRITE_BYTES_MAX:
+        while self.write_response_bytes > UNSENT_WRITE_BYTES_MAX:
             self._drained.clear()
             await self._drained.wait()
 
@@ -105,15 +105,15 @@ class ResponseBuffer:
         batch.put_sequences.append(sequence)
         batch.put_revisions.append(revision)
         batch.put_counts.append(count)
-        self.write_bytes += ITEM_OVERHEAD_BYTES  # an estimate of the size of these three numbers
+        self.write_response_bytes += ITEM_OVERHEAD_BYTES  # an estimate of the size of these three numbers
 
     def _add_full_response(self, sequence: int, result: Result) -> None:
         size = result.ByteSize() if isinstance(result, Message) else 0
         # When the buffer is full, a large response is replaced by an error, although its write was applied. A response
         # of up to `SMALL_COMMAND_BYTES` is always kept.
-        if size > SMALL_COMMAND_BYTES and self.write_bytes > UNSENT_WRITE_BYTES_MAX:
+        if size > SMALL_COMMAND_BYTES and self.write_response_bytes > UNSENT_WRITE_BYTES_MAX:
             result, size = Rejection.from_error(ResponseDropped()), 0
-        self.write_bytes += size + _RESPONSE_OVERHEAD_BYTES
+        self.write_response_bytes += size + _RESPONSE_OVERHEAD_BYTES
         response = self.batch.writes.add()
         response.sequence = sequence
         match result:

@@ -90,8 +90,8 @@ def decode_requests(body: bytes, method: Method) -> list[Message]:
 def _check_and_normalize(value: object, descriptor: Any) -> None:
     """Reject enum names and base64 text that protobuf's parser would silently drop.
 
-    Also convert base64 to the URL-safe alphabet. Protobuf uses that decoder, and Python 3.15 deprecates "+" and "/"
-    in it.
+    Also convert base64 to the URL-safe alphabet. Protobuf uses Python's URL-safe decoder, and Python 3.15 deprecates
+    "+" and "/" in that decoder's input.
 
     Raises:
         ValueError: If `value` is not an object, or has such a field.
@@ -161,7 +161,7 @@ class JsonConverter:
         self._queued_bytes = 0
 
     def can_buffer_response(self) -> bool:
-        """Return whether another response, which may be large, can wait for conversion."""
+        """Return whether the worker thread's queue has room for another response."""
         return self._queued_bytes <= _QUEUED_BYTES_MAX
 
     async def decode_requests(self, body: bytes, method: Method) -> list[Message]:

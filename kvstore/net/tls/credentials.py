@@ -151,7 +151,8 @@ class TlsCredentials:
             lambda files: self._check_not_revoked([files.certificate, *files.intermediates]),
             _check_intermediates,
         ]
-        # The peer port always sets the option below. There, other nodes apply the same allowlist to this certificate.
+        # `verify_own_certificate` is always set for the peer port, where other nodes check this certificate against
+        # the same CA and allowlist that this node applies to theirs.
         if self.config.verify_own_certificate:
             checks.append(lambda files: self.check_name_allowlist(files.certificate))
         # Skipped if the CA file has changed: removing a CA must take effect even if it signed this node's certificate.
@@ -250,7 +251,7 @@ def _context(config: TlsConfig, *, is_server: bool) -> ssl.SSLContext:
         if config.trusted_ca_file is not None:
             context.verify_mode = ssl.CERT_REQUIRED if config.require_certificate else ssl.CERT_OPTIONAL
     else:
-        # `Certificate.node_mismatch_reason` checks the names; OpenSSL verifies the chain.
+        # OpenSSL verifies only the chain. The names in the peer's certificate are checked after the handshake.
         context.check_hostname = False
         context.set_alpn_protocols(["h2"])
     try:

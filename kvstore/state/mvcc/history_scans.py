@@ -1,7 +1,7 @@
 """Scans of the history in revision order: the events for watches, and etcd's HashKV.
 
 Each change of a key is a row of the history table, and its *record* is the encoded `KeyValue`. After a compaction,
-garbage collection deletes old rows gradually. From `first_intact_revision` on, it has deleted no change. Row ids
+garbage collection deletes old rows gradually. All changes from `first_intact_revision` on still exist. Row ids
 increase with the revision, and `first_row_id_after(r)` is the id that follows the rows of revision r.
 """
 
@@ -25,7 +25,7 @@ class ChangeReader:
         self._next_revision = self._next_row = 0  # where the last read ended, and the next one usually starts
 
     def read(self, *, from_revision: int, rows_max: int, bytes_max: int, from_row: int = 0) -> list[Change]:
-        """Return a page of changes, starting at row id `from_row`, or at the start of `from_revision` if that is 0.
+        """Return a page of changes, starting at row id `from_row` or, if `from_row` is 0, at `from_revision`.
 
         Once a limit is reached, the page continues to the end of that revision. A revision is split across pages only
         if it exceeds a limit by itself.
@@ -75,8 +75,8 @@ class ChangeReader:
         """Return the `from_revision` and `from_row` that follow `last`. The row is 0 at the start of a revision."""
         row = last.row + 1
         # `_next_row` always starts a revision, so comparing with it can save the lookup.
-        continues = self._next_row != row and row < self._keyspace.first_row_id_after(last.revision)
-        return (last.revision, row) if continues else (last.revision + 1, 0)
+        is_same_revision = self._next_row != row and row < self._keyspace.first_row_id_after(last.revision)
+        return (last.revision, row) if is_same_revision else (last.revision + 1, 0)
 
     def encoded_prev_kv(self, change: Change) -> bytes:
         """Return the record that `change` replaced, or empty bytes if the key was absent or that row is compacted."""

@@ -15,6 +15,7 @@ HEALTH_FAILING_IF_CORRUPT = HEALTH - {"/health?exclude=NOSPACE&exclude=CORRUPT"}
 def raise_alarm(server: Server, alarm: str, *member_ids: int) -> None:
     server.replica.members = members(1, 2, 3)
     for member_id in member_ids:
+        # The store accepts alarms only for members that have announced themselves.
         server.replica.apply(Entry(publish_member=PublishMember(node_id=member_id)))
         server.replica.apply(Entry(alarm=AlarmRequest(action="ACTIVATE", memberID=member_id, alarm=alarm)))
 
@@ -33,7 +34,7 @@ CONDITIONS = {
     "peer corrupt": (lambda s: raise_alarm(s, "CORRUPT", 2), HEALTH_FAILING_IF_CORRUPT),
     "majority corrupt": (lambda s: raise_alarm(s, "CORRUPT", 2, 3), HEALTH_FAILING_IF_CORRUPT | READY),
     "learner": (lambda s: setattr(s.replica, "is_learner", True), READY - {"/readyz/data_corruption"}),
-    "API suspended": (lambda s: s.frontend.suspend("verifying"), HEALTH | READY),
+    "API suspended": (lambda s: s.frontend.suspend(reason="any reason"), HEALTH | READY),
 }
 
 

@@ -4,8 +4,8 @@ A session is unrelated to etcd's lease-based one: it numbers a client's writes w
 their responses, so that a retry is not applied twice.
 
 `SessionModel.apply(slot, entry, result)` returns an error message if a replica should not have produced `result`, and
-None otherwise. `must_know_outcome` tells whether a node that still waits for a request must be able to learn its
-outcome.
+None otherwise. `must_know_outcome` returns whether it would be a violation for a node to answer a request with
+"outcome unknown". A `world` is a whole simulated cluster.
 """
 
 from dataclasses import replace
@@ -78,7 +78,8 @@ def test_acknowledged_responses_are_evicted(model: SessionModel) -> None:
     assert model.apply(1, request(session=1, sequence=1), RESPONSE) is None
     assert model.apply(1, request(session=1, sequence=2, acknowledged_below=2), RESPONSE) is None
     assert model.apply(1, request(session=1, sequence=1), EVICTED) is None
-    # This eviction does not excuse an unknown outcome: a node never acknowledges a request that it still waits for.
+    # Reporting an unknown outcome would still be a violation: only a response that has already been received may be
+    # acknowledged, so no node can be waiting for this one.
     assert model.must_know_outcome(session=1, sequence=1)
 
 
@@ -137,7 +138,10 @@ def test_checker_detects_needless_unknown_outcome(checker: StateChecker) -> None
 
 
 def test_checker_detects_read_joining_earlier_confirmation(checker: StateChecker) -> None:
-    """A read needs a confirmation of leadership (a read index round) that began after the read arrived."""
+    """A read needs a confirmation of leadership (a read index round) that began after the read arrived.
+
+    `on_read_allowed` reports that a node serves a read after applying the slots below `applied_end`.
+    """
     checker.on_read_index_requested(NODE_1, ReadId(1))
     checker.on_read_request(NODE_2, request_id=1)
     checker.on_read_request(NODE_2, request_id=2)
@@ -151,7 +155,7 @@ def test_checker_detects_read_joining_earlier_confirmation(checker: StateChecker
 
 def test_checker_detects_session_tables_over_limit(checker: StateChecker) -> None:
     file = StateFile(Random(1), checkpoint_chance=0.0)
-    file.read_progress(StateLimits())  # creates the tables
+    file.read_progress(StateLimits())  # called only because it creates the tables
     assert not file.exceeded_limits(LIMITS)
     # Only the leading key columns matter: the id of a session, and the (session, sequence) of a response.
     SESSIONS.write(file.connection, [(id_, 0, 3, 0, b"") for id_ in (1, 2)])
@@ -161,6 +165,7 @@ def test_checker_detects_session_tables_over_limit(checker: StateChecker) -> Non
     RESPONSES.write(file.connection, [(*key, "put", 1, 0, b"") for key in ((1, 3), (4, 1))])
     found = file.exceeded_limits(LIMITS)
     assert found == ["sessions: 3", "responses per session: 3", "orphaned responses: 1"]
+    # What a starting node finds in an empty database. These values pass the other checks of `on_start`.
     start: dict[str, Any] = {"applied_end": 0, "state_hash": b"", "power_lost": False, "rows_from_unapplied_slots": []}
     with pytest.raises(CheckFailed, match="Bounded resources"):
         checker.on_start(NODE_1, **start, exceeded_limits=found)

@@ -18,7 +18,7 @@ def test_passing_run_reports_coverage() -> None:
     output = kv_sim("check --seeds 3 --jobs 1")
     for row in (*INVARIANTS, *FAULT_NAMES.values(), "client operations", "leader changes"):
         assert f"│ {row} " in output
-    assert "lease reads" in output
+    assert "lease reads" in output  # the count of reads served under a leader lease
 
 
 @pytest.mark.slow
@@ -57,4 +57,5 @@ def test_fired_min_fails_on_low_coverage() -> None:
 
 @given(st.sets(st.integers(1, 40)), st.sets(st.integers(1, 40)))
 def test_minimize_keeps_only_required_faults(required: set[int], extra: set[int]) -> None:
-    assert minimize(sorted(required | extra), required.issubset) == tuple(sorted(required))
+    """The integers are fault ids, and a run fails whenever it includes all of the `required` faults."""
+    assert minimize(sorted(required | extra), fails=required.issubset) == tuple(sorted(required))

@@ -34,7 +34,7 @@ def load(page, document: str) -> None:
 
 @pytest.mark.parametrize("name", [*SCENARIOS, "all-faults"])
 def test_no_label_overlaps_or_is_clipped(page, name):
-    recording = record(name)
+    recording = record(name)  # the events of a simulated run; "all-faults" has random faults of every kind
     # The HTML page crops the participants' names from the drawing and shows them in a fixed header.
     for render, texts in ((render_svg, "text"), (render_html, "text:not(.participant)")):
         load(page, render(recording, name))

@@ -38,6 +38,7 @@ from kvstore.storage.errors import (
     UnrecoverableLog,
 )
 from kvstore.storage.log import AcceptorLog
+from kvstore.storage.meta import LogMetadata
 from kvstore.storage.records import decode_value, encode_value
 from kvstore.storage.recovery import reset_log, try_read_meta
 from kvstore.storage.types import RecoveredLog
@@ -63,7 +64,7 @@ def open_log(directory: Path, *, node_id: NodeId, has_peers: bool, read_lease_ms
     """Open the acceptor log, resetting it if it is corrupt or was rolled back.
 
     A node with a reset log must join the cluster again as a new acceptor, because it has forgotten its promises and
-    votes (the Log integrity invariant).
+    votes.
 
     Args:
         directory: The data directory.
@@ -81,6 +82,7 @@ def open_log(directory: Path, *, node_id: NodeId, has_peers: bool, read_lease_ms
         DirectoryUnusable: If `kv-admin force-new-cluster` was interrupted.
     """  # noqa: DOC501 - LogRollbackDetected is caught below
     with translate_os_errors(directory):
+        # `kv-admin force-new-cluster` prepares its result at this path before moving it into place.
         if DataDirectory(directory).staged_new_cluster.exists():
             raise DirectoryUnusable(directory, reason="kv-admin force-new-cluster has not finished; run it again")
     marker = directory / _LOG_ROLLBACK_MARKER
@@ -111,16 +113,21 @@ def reset_log_if_removed(directory: Path, *, node_id: NodeId) -> None:
     The state is kept, and so is the cluster id: the node can neither join another cluster nor bootstrap one.
     """
     data = DataDirectory(directory)
-    meta = try_read_meta(data.acceptor_db, immutable=not data.acceptor_db_wal.exists())  # creates no WAL
+    meta = _try_read_log_metadata(data)
     is_removed = meta and meta.cluster_info and meta.cluster_info.configuration.acceptor_id_of(node_id) is None
     if is_removed and reset_log(directory, node_id=node_id):
         logger.warning("this node was removed from the cluster; joining it again with a new acceptor log")
 
 
+def _try_read_log_metadata(data: DataDirectory) -> LogMetadata | None:
+    # If there is no WAL file, SQLite's immutable mode avoids creating one.
+    return try_read_meta(data.acceptor_db, immutable=not data.acceptor_db_wal.exists())
+
+
 def _check_replaceable(directory: Path, error: StorageError, *, has_peers: bool) -> None:
     """Raise `UnrecoverableLog` if the other members could never admit a replacement for this node."""
     data = DataDirectory(directory)
-    meta = try_read_meta(data.acceptor_db, immutable=not data.acceptor_db_wal.exists())  # creates no WAL
+    meta = _try_read_log_metadata(data)
     if meta is not None and meta.cluster_info is not None:
         configuration = meta.cluster_info.configuration
         has_peers = len(configuration.storage_ids) > 1
@@ -256,7 +263,7 @@ def recover_replica(
         if not cluster.is_initial_member(identity):  # only the initial members may start from an empty state
             raise SnapshotNeeded("state.db is empty", min_applied_end=Slot(store.applied_end + 1))
         first = EffectiveConfiguration(Slot(0), cluster.initial_configuration)
-        store.begin_applying()
+        store.begin_applying()  # opens the SQLite transaction
         store.set_configurations(_encode_configurations([first]))
         store.commit_to_sqlite()
     durable = RecoveredState(
@@ -276,7 +283,7 @@ def recover_replica(
         ),
         store,
         configurations=durable.configurations,
-        known_configuration=cluster.configuration,
+        latest_configuration=cluster.configuration,
         encode_configurations=_encode_configurations,
         log_bytes=log.stats().bytes_on_disk,
     )
@@ -301,17 +308,17 @@ def _reconcile(log: AcceptorLog, store: Store) -> RecoveredLog:
     Raises:
         SnapshotNeeded: If slots are missing between the state and the log.
     """
-    applied_end = Slot(store.applied_end)
+    applied_end = Slot(store.applied_end)  # the first slot that is not applied
     recovered = log.recover(from_slot=applied_end)
     if recovered.first_slot > applied_end:
         gap = f"state.db has applied index {applied_end}, but the log is truncated up to index {recovered.first_slot}"
         raise SnapshotNeeded(gap, min_applied_end=recovered.first_slot)
     # Drop the slots that a peer's snapshot covered. The values that this node accepted there may differ from the
-    # decided ones, so passing them on to a peer would break the Agreement invariant.
+    # decided ones, so passing them on to a peer could make two nodes apply different values in one slot.
     first_slot = max(recovered.first_slot, store.installed_snapshot_end)
     if _has_gap(log, Slot(first_slot), applied_end):  # a restored backup, or a replaced log
-        store.checkpoint()  # sync the state before dropping log records (the Safe truncation invariant)
-        first_slot = max(first_slot, store.durable_end)
+        store.checkpoint()  # sync the state before dropping log records, which could not be replayed afterwards
+        first_slot = max(first_slot, store.durable_end)  # the synced state covers all slots below `durable_end`
     if first_slot == recovered.first_slot:
         return recovered
     log.truncate(first_slot=Slot(first_slot))

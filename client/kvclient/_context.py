@@ -103,7 +103,7 @@ class ClientContext:
         A configured endpoint that was never advertised stays: it may be a proxy, and the only route to the cluster.
         """
         urls = [url for member in members if not member.is_learner for url in member.client_urls]
-        advertised = self.usable_addresses(urls)
+        advertised = self.allowed_addresses(urls)
         if not advertised:
             return
         preferred = self.endpoints[self.preferred_endpoint_index % len(self.endpoints)]
@@ -111,7 +111,7 @@ class ClientContext:
         self.endpoints[:] = dict.fromkeys(e for e in self.endpoints + advertised if e not in departed)
         self.preferred_endpoint_index = self.endpoints.index(preferred) if preferred in self.endpoints else 0
 
-    def usable_addresses(self, urls: Iterable[str]) -> list[str]:
+    def allowed_addresses(self, urls: Iterable[str]) -> list[str]:
         """Return the `host:port` of each advertised URL that the client may connect to.
 
         With TLS, each server proves its name in the handshake. Without it, only configured endpoints get credentials.

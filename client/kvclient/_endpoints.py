@@ -109,7 +109,7 @@ class EndpointSelector:
         rounds = self._failures // len(self._endpoints)
         return backoff_delay_s(self._rng, rounds - 1) if rounds else 0.0
 
-    def leader_address(self, addresses: Sequence[str], *, connected: str, now: float) -> str | None:
+    def choose_leader_address(self, addresses: Sequence[str], *, connected: str, now: float) -> str | None:
         """Return a usable leader address other than the `connected` one, or None. Prefer configured endpoints."""
         known = [address for address in addresses if address in self._endpoints]
         for address in known or addresses:

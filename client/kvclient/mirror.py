@@ -132,11 +132,12 @@ class MirrorUpdater:
 
     async def _list(self, *, deadline: float = math.inf) -> None:
         started_at, previous = clock(), self.snapshot
-        scan = _calls.Scan(prefix_range(self._prefix), revision=0, keys_only=False)
+        scan = _calls.Scan(prefix_range(self._prefix), revision=0, keys_only=False)  # 0 means the newest revision
         values: dict[str, bytes] = {}
         revision = cluster_id = 0
         while scan.next_page_call is not None:
             timeout_s = min(self._timeout_s, remaining_s(deadline, clock()))
+            # Any cluster may serve the first page (id 0), but the other pages must come from the same cluster.
             page = await self._connections.run_unary(scan.next_page_call, timeout_s, cluster_id=cluster_id)
             revision, cluster_id = revision or page.revision, self._connections.context.cluster.id
             values.update((self._relative_key(kv.key), kv.value) for kv in scan.consume_page(page))
@@ -149,8 +150,8 @@ class MirrorUpdater:
         """Apply the watch's events. Return only when the watch lags behind the store and has stopped advancing."""
         cursor = WatchCursor(prefix_range(self._prefix), start_revision=self._revision + 1, prev_kv=False)
         watch = AsyncWatch(self._connections, cursor, timeout_s=self._timeout_s)
-        cursor.cluster_id = self._cluster_id
-        # Any read returns the store's revision. This one is cheap, and needs no further permission.
+        cursor.cluster_id = self._cluster_id  # the revision is valid only in the cluster that listed the keys
+        # Any read returns the store's revision. This one is cheap, and needs only permission to read the prefix.
         call = _calls.range_(single_key(prefix_range(self._prefix).key), count_only=True)
         async with watch:
             while True:

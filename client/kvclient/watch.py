@@ -26,7 +26,7 @@ from kvclient._retry import (
     COMPACTED,
     PERMISSION_DENIED,
     STALE_TOKEN_MESSAGES,
-    TOO_EXPENSIVE,
+    TOO_EXPENSIVE_MESSAGE,
     Failure,
     Retry,
     decide_retry,
@@ -102,7 +102,7 @@ class WatchCursor:
             )
         if response.canceled:
             reason = response.cancel_reason or "the server canceled the watch"
-            if reason.startswith(TOO_EXPENSIVE):  # resuming would fail at the same revision
+            if reason.startswith(TOO_EXPENSIVE_MESSAGE):  # resuming would fail at the same revision
                 raise ResourceExhausted(code=Code.RESOURCE_EXHAUSTED, message=reason, endpoint=endpoint)
             message = reason.rpartition(" desc = ")[2]  # etcd may send "rpc error: code = ... desc = ..."
             if message in STALE_TOKEN_MESSAGES:

@@ -2,7 +2,7 @@
 
 Reading every page at one old revision would fail as soon as etcd compacts it, which Kubernetes does every five minutes.
 Instead, each page is read at the newest revision, and a watch brings the earlier pages up to that revision. The
-copy is kept in a temporary SQLite file. Only the index of key names, which a node needs too, is ever held in memory.
+copy is kept in a temporary SQLite file. Memory must fit only an index of the key names, as on a running node.
 
 A second pass reads all pages again and compares each with the copy, which the watch keeps up to date. The backup is
 built from the copy, and then read back to verify it.

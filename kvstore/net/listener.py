@@ -155,7 +155,7 @@ class _HandshakePacer:
 
     @contextlib.asynccontextmanager
     async def turn(self, host: str) -> AsyncIterator[None]:
-        # Locks are fair, and each host has at most one handshake waiting for the shared one.
+        # Locks are fair, and each host has at most one handshake waiting for the shared lock.
         async with self._host_locks.setdefault(host, asyncio.Lock()), self._lock:
             while self._spent_s >= _PACE_CPU_S:
                 await asyncio.sleep(self._period_end - time.monotonic())
@@ -215,7 +215,7 @@ class Listener:
         return len(self._connections)
 
     def listen(self, address: str, *, tls: TlsCredentials | None = None) -> int:
-        """Listen on `HOST:PORT`, for TLS only if `tls` is given. Connections wait in the kernel until `start`.
+        """Listen on `HOST:PORT`, requiring TLS if `tls` is given. Connections wait in the kernel until `start`.
 
         Returns:
             The port number, which the system chooses if `address` has port 0.
@@ -301,8 +301,8 @@ class Listener:
             if victim is not None and idle[victim] <= cutoff:
                 logger.warning("connection limit reached, closing an idle connection; check ulimit -n", extra=fields)
                 self._evict(victim)
-            elif idle and arrived_at > cutoff:
-                await asyncio.sleep(_EVICTABLE_AFTER_IDLE_S / 4)  # too early to tell whether they stay idle
+            elif idle and arrived_at > cutoff:  # the new connection has waited less than _EVICTABLE_AFTER_IDLE_S
+                await asyncio.sleep(_EVICTABLE_AFTER_IDLE_S / 4)  # too early to tell whether the others stay idle
             else:
                 logger.warning("connection limit reached, refusing a connection; check ulimit -n", extra=fields)
                 return False
@@ -355,7 +355,7 @@ class Listener:
         try:
             async with asyncio.timeout(_TLS_HANDSHAKE_TIMEOUT_S):
                 await tls_transport.handshake(
-                    lambda certificate: self._check_certificate(certificate) or tls.check_name_allowlist(certificate),
+                    lambda certificate: self._check_certificate(certificate) or tls.disallowed_name_reason(certificate),
                     pace=lambda: self._pacer.turn(connection.host),
                 )
         except TlsError as error:

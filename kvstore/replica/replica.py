@@ -99,7 +99,7 @@ class Replica:
         paxos: The consensus core.
         store: The state machine.
         configurations: The configurations (member lists) in `store`, each with the slot from which it applies.
-        known_configuration: The newest configuration that is stored with the log.
+        latest_configuration: The newest configuration that is stored with the log.
         encode_configurations: Serializes membership configurations for the store, as (first slot, bytes) pairs.
         log_bytes: Size of the log at start-up.
     """
@@ -111,7 +111,7 @@ class Replica:
         store: Store,
         *,
         configurations: tuple[EffectiveConfiguration, ...],
-        known_configuration: Configuration,
+        latest_configuration: Configuration,
         encode_configurations: Callable[[Sequence[EffectiveConfiguration]], Sequence[tuple[int, bytes]]],
         log_bytes: int,
     ) -> None:
@@ -130,7 +130,7 @@ class Replica:
         )
         self._proposals = Proposals(paxos, self.writes, requests_max=config.batch_requests_max)
         self._corruption_check = CorruptionCheck(config.acceptor_id, store, send=self._send, write=self._write_internal)
-        self.membership = Membership(config, paxos, known_configuration, send=self._send)
+        self.membership = Membership(config, paxos, latest_configuration, send=self._send)
         self.membership.adopt_newest_configuration()
         self._applier = Applier(
             paxos,

@@ -30,7 +30,8 @@ class LogMetadata:
         identity: The log's owner. Its `storage_id` is unique to this log. Its `incarnation` counts how often the log
             has been opened, and is 0 until initialization finishes.
         truncated_prefix: A summary of the records that truncation has deleted. `sequence` is the number of the last
-            one, and `chain_hash` is the running hash of all records up to it.
+            one, and `chain_hash` is the running hash of all records up to it. `promised` preserves the promised
+            ballot, and `first_slot` is the oldest slot that the log still covers.
         cluster_info: The cluster's settings and members, or None until the node belongs to a cluster.
         peer_log_sequences: The highest record number that each peer has reported for its own log. A peer that later
             reports a lower one has lost data.
@@ -115,7 +116,7 @@ def write_cluster_info(connection: sqlite3.Connection, cluster_info: ClusterInfo
         "peers": {str(node): address for node, address in cluster_info.peers.items()},
         "alpha": cluster_info.reconfig_delay_slots,  # slots until a membership change takes effect
         "lease_ms": cluster_info.read_lease_ms,
-        "version": cluster_info.version,  # the feature level at which the cluster started
+        "version": cluster_info.version,  # the cluster's initial version of the message and command formats
         "generation": cluster_info.generation,  # how many logs this node had before
         "latest": cluster_info.latest_configuration and configuration_to_json(cluster_info.latest_configuration),
     }
@@ -132,7 +133,7 @@ def write_replaced_log(connection: sqlite3.Connection, replaced_log: ReplacedLog
     fields = {
         "storage_ids": [storage_id.hex() for storage_id in replaced_log.storage_ids],
         "cluster_id": replaced_log.cluster_id.hex(),
-        "addresses": replaced_log.addresses,
+        "addresses": replaced_log.addresses,  # the members' peer addresses
         "was_member": replaced_log.was_member,  # whether the node had finished bootstrapping or joining
     }
     _write(connection, _REPLACED_LOG, fields)

@@ -151,6 +151,7 @@ def translate_errors(path: Path) -> Iterator[None]:
     except SQLITE_READ_ERRORS as error:
         if is_disk_full(error):
             raise DiskFull(path, reason=str(error)) from error
+        # The low byte of an extended result code is the primary code.
         code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_CORRUPT) & 0xFF
         raise UnreadableLog(path, reason=format_sqlite_error(error), is_corruption=code in _CORRUPTION_CODES) from error
 

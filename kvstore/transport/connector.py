@@ -155,7 +155,7 @@ class Connector:
     def _check(self, certificate: Certificate, address: str) -> str | None:
         """Return why the certificate is not acceptable for a node at `address`, or None if it is."""
         assert self.tls is not None
-        if self.is_for_peer_port and (problem := self.tls.check_name_allowlist(certificate)):
+        if self.is_for_peer_port and (problem := self.tls.disallowed_name_reason(certificate)):
             return problem
         if self.check:
             return self.check(certificate)

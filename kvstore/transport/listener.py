@@ -120,7 +120,7 @@ class PeerListener:
         self._listener.start(spawn)
         return port
 
-    def accept_cluster_calls(self) -> None:
+    def mark_bootstrapped(self) -> None:
         """Start accepting `Link`, `Join` and `Snapshot` calls, once this node belongs to a cluster."""
         self._accepts_cluster_calls = True
 

@@ -133,7 +133,7 @@ class PeerTransport:
         """Start dialing the other members and accepting their streams."""
         assert self._cluster_id is None, "already connected to a cluster"
         self._cluster_id = cluster_id
-        self._listener.accept_cluster_calls()  # the RPCs other than `Hello`
+        self._listener.mark_bootstrapped()  # enables the RPCs other than `Hello`
         self.set_members(configuration)
 
     def set_members(self, configuration: Configuration) -> None:

@@ -169,9 +169,9 @@ def test_tls_in_a_child_that_patches_for_gevent(tls_endpoint, certs):
 def test_advertised_addresses_neither_downgrade_tls_nor_receive_plaintext_credentials():
     """A TLS client trusts only https URLs. Without TLS, a client with a password keeps to its configured endpoints."""
     urls, password = ["http://a:1", "http://b:1", "https://c:1"], Credentials(user="a", password="b")
-    assert ClientContext("https://a:1", timeout_s=1, credentials=password).usable_addresses(urls) == ["c:1"]
-    assert ClientContext("a:1", timeout_s=1, credentials=password).usable_addresses(urls) == ["a:1"]
-    assert ClientContext("a:1", timeout_s=1).usable_addresses(urls) == ["a:1", "b:1"]
+    assert ClientContext("https://a:1", timeout_s=1, credentials=password).allowed_addresses(urls) == ["c:1"]
+    assert ClientContext("a:1", timeout_s=1, credentials=password).allowed_addresses(urls) == ["a:1"]
+    assert ClientContext("a:1", timeout_s=1).allowed_addresses(urls) == ["a:1", "b:1"]
 
 
 async def enable_auth(root: AsyncClient) -> None:

@@ -88,6 +88,6 @@ async def test_update_cancels_a_function_that_outlasts_the_timeout(client):
 
 
 async def test_acquire_returns_false_if_the_timeout_is_too_short_for_an_answer(server):
-    server.lose_quorum()
+    server.lose_quorum()  # `server` is the real API on top of a fake replica
     async with AsyncClient(server.endpoint) as client:
         assert not await client.lock("job").acquire(timeout=0.05)

@@ -53,8 +53,8 @@ def test_leader_address_selection():
     assert selector.index == 1
 
     def select(*urls: str, now: float = 0.0) -> str | None:
-        return selector.leader_address(
-            ClientContext("a:1", timeout_s=1).usable_addresses(urls), connected="a:1", now=now
+        return selector.choose_leader_address(
+            ClientContext("a:1", timeout_s=1).allowed_addresses(urls), connected="a:1", now=now
         )
 
     assert select("http://elsewhere:1", "http://b:1") == "b:1", "configured endpoints are preferred"

@@ -50,6 +50,7 @@ def roll_back_log(node: Path, old_copy: Path) -> None:
 
 def wait_caught_up(cluster: LocalCluster, node_id: int) -> None:
     """Wait until the node has reached the leader and applied every acknowledged write."""
+    # A linearizable read, sent as a unary RPC. The client's pipelined stream would move to the leader.
     with connect(cluster, node_id, pipelined=False) as client:
         retry(client.get, "key/0")
 
@@ -128,7 +129,7 @@ def test_stale_incarnation_recovers_on_next_start(cluster: LocalCluster, tmp_pat
     wait_for_output(cluster, victim, "handshake rejected by peer")
     cluster.terminate(victim)
     if rebuild:
-        kv_admin("rebuild", "--log", cluster.node_dir(victim))
+        kv_admin("rebuild", "--log", cluster.node_dir(victim))  # discards the key-value state and the acceptor log
     cluster.restart(victim)
     wait_for_output(cluster, victim, PROMOTED_TO_VOTER)
     cluster.terminate(other)

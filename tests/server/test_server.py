@@ -43,7 +43,7 @@ async def test_node_publishes_its_name_and_urls_and_stop_is_idempotent(config: S
         assert len(await client.members()) == 1
     assert (member.name, member.client_urls) == ("node1", (f"http://{config.listen_client}",))
     await server.stop()
-    assert not server.failure.done()
+    assert not server.failure.done(), "the server reported a fatal error"
     assert is_free(str(config.listen_client))
     assert is_free(str(config.listen_peer))
 

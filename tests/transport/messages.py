@@ -55,7 +55,7 @@ HYPOTHESIS_SETTINGS = settings(max_examples=60, deadline=None, suppress_health_c
 UINT64S = st.integers(0, 2**64 - 1)
 SLOTS = st.integers(0, SQLITE_INTEGER_MAX).map(Slot)
 ACCEPTOR_IDS = st.integers(1, SQLITE_INTEGER_MAX).map(AcceptorId)
-VERSIONS = st.integers(0, 2**32 - 1)
+VERSIONS = st.integers(0, 2**32 - 1)  # versions of the cluster's message and command formats
 LEASE_IDS = st.integers(-(2**63), 2**63 - 1)
 SECONDS = st.floats(allow_nan=False, allow_infinity=False)
 TEXTS = st.text("az09.:-[]é\N{SNOWMAN}", max_size=20)  # addresses and other strings
@@ -74,6 +74,7 @@ def _configurations(draw: st.DrawFn) -> Configuration:
         learners=tuple(members[voters:]),
         addresses=addresses,
         read_lease_ms=draw(st.integers(0, 2**32 - 1)),
+        # A storage id is the random id of a member's log.
         storage_ids={member: draw(st.binary(max_size=16)) for member in addresses},
         promoting=tuple(members[voters::2]),  # learners that await promotion
         leaving=tuple(members[voters + 1 :: 2]),  # learners that were voters and are being removed
@@ -85,18 +86,26 @@ def _configurations(draw: st.DrawFn) -> Configuration:
 
 CONFIGURATIONS = _configurations()
 CHANGES = st.one_of(
-    st.builds(AddMember, TEXTS, st.booleans(), UINT64S),
-    st.builds(Join, UINT64S, TEXTS, st.binary(), replace=st.booleans(), replaced_storage_ids=st.tuples(st.binary())),
-    st.builds(PromoteMember, UINT64S),
-    st.builds(RemoveMember, UINT64S),
-    st.builds(UpdateMember, UINT64S, TEXTS),
+    st.builds(AddMember, address=TEXTS, is_learner=st.booleans(), node_id=UINT64S),
+    # `replace` takes over an existing node id. `replaced_storage_ids` names corrupt logs that the node discarded.
+    st.builds(
+        Join,
+        node_id=UINT64S,
+        address=TEXTS,
+        storage_id=st.binary(),
+        replace=st.booleans(),
+        replaced_storage_ids=st.tuples(st.binary()),
+    ),
+    st.builds(PromoteMember, node_id=UINT64S),
+    st.builds(RemoveMember, node_id=UINT64S),
+    st.builds(UpdateMember, node_id=UINT64S, address=TEXTS),
     st.just(ListMembers()),
 )
 OUTCOMES = st.builds(
     ChangeOutcome,
     CONFIGURATIONS,
     st.none() | st.builds(Refusal, st.sampled_from(RefusalReason), TEXTS),
-    st.tuples(st.builds(MemberProgress, ACCEPTOR_IDS, st.booleans(), UINT64S)),
+    st.tuples(st.builds(MemberProgress, ACCEPTOR_IDS, is_reachable=st.booleans(), lag_slots=UINT64S)),
 )
 VALUES = st.one_of(st.just(Noop()), st.binary(max_size=200).map(Payload), CONFIGURATIONS)
 
@@ -110,6 +119,7 @@ def _promises(draw: st.DrawFn) -> Promise:
         slot += gap
         entries.append(AcceptedEntry(Slot(slot), draw(BALLOTS), draw(VALUES)))
         slot += 1
+    # A long promise is split into pages, each of which says where the next one starts.
     next_page_starts = st.integers(max(slot, page_start + 1), SQLITE_INTEGER_MAX).map(Slot)
     return Promise(
         draw(BALLOTS), Slot(page_start), tuple(entries), draw(st.none() | next_page_starts), draw(SLOTS), draw(SLOTS)
@@ -136,6 +146,7 @@ def _batches(draw: st.DrawFn) -> CommandBatch:
     for sequence in draw(st.lists(st.integers(1, SQLITE_INTEGER_MAX), max_size=4)):
         entry = batch.entries.add(session=draw(st.integers(1, SQLITE_INTEGER_MAX)), sequence=sequence)
         entry.put.key, entry.put.value = draw(st.binary(max_size=20)), draw(st.binary(max_size=200))
+        # The client no longer needs the responses to its writes below this sequence number.
         entry.acknowledged_below = draw(st.integers(0, sequence))
     return batch
 
@@ -155,13 +166,14 @@ STRATEGY_BY_TYPE: dict[Callable[..., PeerMessage], st.SearchStrategy[PeerMessage
     CatchUp: st.builds(CatchUp, SLOTS),
     Decided: _decided(),
     SnapshotOffer: st.builds(SnapshotOffer, SLOTS, SLOTS),
-    Transfer: st.builds(Transfer, BALLOTS),
+    Transfer: st.builds(Transfer, BALLOTS),  # leadership transfer
     Forward: st.builds(Forward, UINT64S, BATCHES),
     ForwardRejected: st.builds(ForwardRejected, UINT64S),
     StateDigest: st.builds(StateDigest, SLOTS, st.binary(max_size=32), st.integers(0, 2**32 - 1), SLOTS),
     ReadIndex: st.builds(ReadIndex, UINT64S),
     ReadIndexReply: st.builds(ReadIndexReply, UINT64S, st.booleans(), SLOTS),
     LeaseTtl: st.builds(LeaseTtl, UINT64S, st.booleans(), st.lists(LEASE_IDS, max_size=5).map(tuple)),
+    # Maps each lease to its remaining seconds, or to -1 if it is unknown.
     LeaseTtlReply: st.builds(LeaseTtlReply, UINT64S, st.dictionaries(LEASE_IDS, st.integers(-1, 10**10))),
     ChangeRequest: st.builds(ChangeRequest, CHANGE_IDS, UINT64S, CHANGES),
     ChangeReply: st.builds(ChangeReply, CHANGE_IDS, OUTCOMES),

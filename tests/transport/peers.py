@@ -54,7 +54,7 @@ def port_of(address: str) -> int:
 
 def numbered_message(number: int) -> CatchUp:
     """Return a small message that carries `number`. Its type does not matter to the transport."""
-    return CatchUp(Slot(number))
+    return CatchUp(page_start=Slot(number))
 
 
 def forwarded_put(value: bytes) -> Forward:
@@ -126,12 +126,13 @@ async def running_listener(
 ) -> AsyncIterator[tuple[Receiver, str]]:
     """Start a listener and yield it with its address. Without `is_bootstrapped`, it serves only `Hello`."""
     receiver = Receiver()
+    checker_without_peer_addresses = PeerCertificateChecker(initial={}, overrides={})
     receiver.listener = PeerListener(
         acceptor_id=LISTENER_ID,
         incarnation=1,
         addresses=[f"127.0.0.1:{port}"],
         tls=options.pop("tls", None),
-        certificate_checker=options.pop("certificate_checker", PeerCertificateChecker(initial={}, overrides={})),
+        certificate_checker=options.pop("certificate_checker", checker_without_peer_addresses),
         verify=receiver.verify,
         handle_hello=options.pop("handle_hello", lambda _request: pb.HelloReply(node_id=LISTENER_ID)),
         handle_join=options.pop("handle_join", AsyncMock()),
@@ -142,7 +143,7 @@ async def running_listener(
         **options,
     )
     if is_bootstrapped:
-        receiver.listener.accept_cluster_calls()
+        receiver.listener.mark_bootstrapped()
     bound_port = await receiver.listener.start()
     try:
         yield receiver, f"127.0.0.1:{bound_port}"
@@ -203,7 +204,7 @@ async def running_link(
 async def raw_link_call(address: str) -> AsyncIterator[Any]:
     """Open a `Link` call on which the test writes raw frames."""
     async with grpc.aio.insecure_channel(address, options=GRPC_OPTIONS) as channel:
-        call = channel.stream_stream(LINK_METHOD, None, None)(None)
+        call = channel.stream_stream(LINK_METHOD)()
         try:
             yield call
         finally:

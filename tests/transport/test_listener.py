@@ -78,7 +78,7 @@ async def test_streams_are_unavailable_before_bootstrap(caplog: pytest.LogCaptur
         assert receiver.handshakes == []
         async with running_link(address) as dialer:
             await until(lambda: dialer.link.failed_connections > 0)
-            receiver.listener.accept_cluster_calls()  # as a node does once it belongs to a cluster
+            receiver.listener.mark_bootstrapped()  # as a node does once it belongs to a cluster
             await until(lambda: dialer.link.is_up)
         assert dialer.rejections == []
     assert not caplog.records

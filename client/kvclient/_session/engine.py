@@ -25,7 +25,7 @@ from kvclient import errors
 from kvclient._calls import parse_put
 from kvclient._retry import (
     INVALID_TOKEN,
-    TOO_EXPENSIVE,
+    TOO_EXPENSIVE_MESSAGE,
     Failure,
     is_stale_token,
     more_informative_failure,
@@ -70,7 +70,9 @@ class SessionEngine:
         self._can_log_in = can_log_in
         self._needs_login = False
         self.endpoint = endpoint
+        # Limits the requests and bytes in flight on the stream.
         self._window = SendWindow(stall_timeout_s=stall_timeout_s)
+        # Holds calls that were rejected as UNAVAILABLE. If such rejections persist, the server has no leader.
         self._backoff = BackoffQueue(single_endpoint=single_endpoint, rng=rng)
         self._stream_failure: Failure | None = None  # why the last stream failed; None while one is open
         self._queue: deque[PendingCall] = deque()  # finished calls are removed lazily
@@ -210,7 +212,7 @@ class SessionEngine:
             return DisconnectReason.LOG_IN if self.is_drained(now) else None
         if self._window.is_stalled(now):
             return DisconnectReason.STALLED
-        if now >= self._backoff.failover_at:
+        if now >= self._backoff.no_leader_failover_at:
             return DisconnectReason.NO_LEADER
         return None
 
@@ -222,6 +224,7 @@ class SessionEngine:
         if now >= self._backoff.retry_at:
             for call in self._backoff.pop_all():
                 (writes.retries if call.state is _RETRY else self._queue).append(call)
+        # A write that is not in doubt is not resent just before its deadline, so that it fails with a known outcome.
         writes.drop_retries_near_deadline(now)
         if not window.is_open or not (writes.retries or self._queue):
             return None
@@ -273,7 +276,7 @@ class SessionEngine:
     def next_deadline(self) -> float:
         """Return the time of the next timer event, or infinity if there is none."""
         deadline = min(self._earliest_deadline, self._backoff.retry_at, self._window.next_deadline())
-        return min(deadline, self._backoff.failover_at) if self._window.is_open else deadline
+        return min(deadline, self._backoff.no_leader_failover_at) if self._window.is_open else deadline
 
     def fail_all(self, failure: Failure, error: KvError | None = None) -> None:
         """Fail every call with `error` or `failure`; writes that may have been applied get `UnknownOutcome`."""
@@ -420,9 +423,11 @@ class SessionEngine:
         elif rejection.outcome_unknown and not call.is_read:
             self._fail(call, pending.call_error(failure, maybe_applied=True, is_read=False))
         else:
-            # These rejections also apply to every earlier attempt of the request.
-            is_final = failure.code is Code.INVALID_ARGUMENT or failure.message.startswith(TOO_EXPENSIVE)
-            maybe_applied = call.in_doubt and not is_final
+            # An invalid or too expensive request was also rejected in every earlier attempt.
+            rejects_every_attempt = failure.code is Code.INVALID_ARGUMENT or failure.message.startswith(
+                TOO_EXPENSIVE_MESSAGE
+            )
+            maybe_applied = call.in_doubt and not rejects_every_attempt
             self._fail(call, pending.call_error(failure, maybe_applied=maybe_applied, is_read=call.is_read))
 
     def _on_session_expired(self, call: PendingCall, message: str, now: float) -> None:

@@ -239,12 +239,12 @@ class BackoffQueue:
         self._rounds = 0
         self.calls: list[PendingCall] = []
         self.retry_at = math.inf
-        self.failover_at = math.inf
+        self.no_leader_failover_at = math.inf
 
     def add(self, call: PendingCall, now: float) -> None:
         """Queue a rejected call, starting the retry and failover timers if necessary."""
-        if self.failover_at == math.inf and not self._rounds:
-            self.failover_at = now + self._failover_after_s
+        if self.no_leader_failover_at == math.inf and not self._rounds:
+            self.no_leader_failover_at = now + self._failover_after_s
         if not self.calls:
             self.retry_at = now + backoff_delay_s(self._rng, self._rounds)
             self._rounds += 1
@@ -252,7 +252,7 @@ class BackoffQueue:
 
     def reset(self) -> None:
         """Reset the backoff and the failover timer after a successful response."""
-        self.failover_at = math.inf
+        self.no_leader_failover_at = math.inf
         self._rounds = 0
 
     def pop_all(self) -> list[PendingCall]:

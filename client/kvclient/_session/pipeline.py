@@ -139,6 +139,7 @@ class Pipeline:
                 return
             self._engine.pause(self.loop.time())
         else:
+            # This calls `_on_cluster_changed` if the cluster id differs from the last one seen.
             self._context.cluster.record_and_check_id(batch.header.cluster_id, endpoint=stream.endpoint)
             if stream is self._stream:  # a change of the cluster id drops all streams
                 self._activate(stream, batch)
@@ -162,6 +163,7 @@ class Pipeline:
                 self.is_supported = False
                 self._shut_down(failure, failure.as_error(StreamUnsupported))
                 return
+            # A server that rejects the client's cluster id names its own in the error message.
             self._context.cluster.record_and_check_id(parse_new_cluster_id(failure), endpoint=stream.endpoint)
             if stream is not self._stream:  # a change of the cluster id drops all streams
                 return
@@ -206,8 +208,8 @@ class Pipeline:
         stream = self._stream
         if stream is None or leader.is_this_node or not leader.node_id or self._leader_stream is not None:
             return
-        addresses = self._context.usable_addresses(leader.client_urls)
-        target = self._selector.leader_address(addresses, connected=stream.endpoint, now=self.loop.time())
+        addresses = self._context.allowed_addresses(leader.client_urls)
+        target = self._selector.choose_leader_address(addresses, connected=stream.endpoint, now=self.loop.time())
         if target is not None:
             self._leader_stream = self._open(target)
 
@@ -338,7 +340,7 @@ class _SessionStream:
                 STREAM_METHOD,
                 metadata=(),
                 connect_timeout_s=connect_timeout_s,
-                is_safe_to_retry=True,
+                is_safe_to_retry=True,  # servers deduplicate the writes that are resent on a new stream
                 on_message=self._on_message,
             )
             if isinstance(rpc, Failure):
@@ -347,7 +349,7 @@ class _SessionStream:
             with rpc as self._rpc:
                 self.send(open_request)
                 self._pipeline.loop.call_later(open_timeout_s, self._check_opened)
-                status = await rpc.read()
+                status = await rpc.read()  # waits for the RPC to end, since all messages go to `_on_message`
             if not isinstance(status, Failure):
                 status = Failure(Code.UNAVAILABLE, "the server ended the stream", self.endpoint)
             self._pipeline.on_failure(self, self.discard_suspect_token_or_connection(status))

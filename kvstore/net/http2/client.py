@@ -20,6 +20,7 @@ _STREAM_ID: Final = 1
 _GOAWAY_TEXT_OFFSET: Final = 8  # the text follows the last stream id and the error code
 _RESPONSE_BYTES_MAX: Final = 1 << 20
 _STATUS_NAMES: Final = {str(code.value): code.name for code in Code}
+# A frame header: the length and type, a zero byte for the flags, and the stream id.
 _pack_data_header: Final = Struct(">LxL").pack  # the first word is a 24-bit length and the type (DATA is 0)
 _pack_message_prefix: Final = Struct(">xL").pack  # gRPC's compression flag (0) and the message length
 
@@ -53,7 +54,7 @@ class ClientCall:
         self._headers_end_stream = self._is_half_closed = False
         self._unacknowledged_bytes = 0
         self._decoder = Decoder(HEADER_LIST_BYTES_MAX)
-        self._reader = MessageReader("identity", bytes_max=_RESPONSE_BYTES_MAX)
+        self._reader = MessageReader(encoding="identity", bytes_max=_RESPONSE_BYTES_MAX)
         target = ((":method", "POST"), (":scheme", scheme), (":path", path), (":authority", authority))
         block = encode_header_block(*target, ("content-type", "application/grpc"), ("te", "trailers"))
         self._output: list[bytes | memoryview] = [

@@ -89,7 +89,7 @@ class TlsCredentials:
         self._connections: WeakKeyDictionary[asyncio.WriteTransport, set[Serial]] = WeakKeyDictionary()
         self._load_revocations()
 
-    def check_name_allowlist(self, certificate: Certificate) -> str | None:
+    def disallowed_name_reason(self, certificate: Certificate) -> str | None:
         """Return why the allowed common names or host names exclude `certificate`, or None if they do not."""
         config = self.config
         if config.allowed_cns and certificate.common_name not in config.allowed_cns:
@@ -154,7 +154,7 @@ class TlsCredentials:
         # `verify_own_certificate` is always set for the peer port, where other nodes check this certificate against
         # the same CA and allowlist that this node applies to theirs.
         if self.config.verify_own_certificate:
-            checks.append(lambda files: self.check_name_allowlist(files.certificate))
+            checks.append(lambda files: self.disallowed_name_reason(files.certificate))
         # Skipped if the CA file has changed: removing a CA must take effect even if it signed this node's certificate.
         if loaded.authorities == self.current.authorities:
             checks.append(lambda files: files.trust_problem)

@@ -104,10 +104,13 @@ def drop_isomorphic(graphs: Iterable[Graph]) -> list[Graph]:
 
 @dataclass(frozen=True, slots=True)
 class GraphResult:
-    """The result for one graph. `first_write_s` is None if no write succeeded; `error` is empty if the check passed."""
+    """The result for one graph.
+
+    `time_to_first_write_s` is None if no write succeeded; `error` is empty if the check passed.
+    """
 
     graph: Graph
-    first_write_s: float | None
+    time_to_first_write_s: float | None
     recovery_timeout_s: float
     leader_changes: int
     error: str
@@ -118,7 +121,7 @@ def check_graph(graph: Graph, seed: int) -> GraphResult:
     config = WorldConfig(nodes=graph.nodes, election_timeout_s=0.5)
     cluster = ScriptedCluster(seed, config)
     world, timeout_s, quorum_nodes = cluster.world, config.recovery_timeout_s, graph.quorum_connected
-    first_write_s, setup_elections, error = None, 0, ""
+    time_to_first_write_s, setup_elections, error = None, 0, ""
     try:
         cluster.start_with_leader(_LEADER)
         if graph.lagging_nodes:
@@ -128,7 +131,7 @@ def check_graph(graph: Graph, seed: int) -> GraphResult:
         world.connect_only(graph.links)
         partitioned_at = world.scheduler.now
         if _try_write(world, "client", quorum_nodes or world.machine_ids):
-            first_write_s = world.scheduler.now - partitioned_at
+            time_to_first_write_s = world.scheduler.now - partitioned_at
             if not quorum_nodes:
                 error = "a write succeeded although no node is quorum-connected"
             else:
@@ -140,7 +143,9 @@ def check_graph(graph: Graph, seed: int) -> GraphResult:
         world.check_histories()  # checks that what the clients observed is linearizable
     except InvariantViolation as violation:
         error = str(violation)
-    return GraphResult(graph, first_write_s, timeout_s, len(cluster.recording.leader_ballots) - setup_elections, error)
+    return GraphResult(
+        graph, time_to_first_write_s, timeout_s, len(cluster.recording.leader_ballots) - setup_elections, error
+    )
 
 
 def _write_while_isolated(cluster: ScriptedCluster, isolated_nodes: tuple[int, ...]) -> None:
@@ -225,7 +230,9 @@ def _print_table(results: list[GraphResult]) -> None:
     table = Table(*columns, title="Wait for the first write, in maximum election timeouts", title_justify="left")
     for (_, name, quorum_nodes), group in sorted(groups.items()):
         # The recovery timeout is four maximum election timeouts.
-        waits = [4 * r.first_write_s / r.recovery_timeout_s for r in group if r.first_write_s is not None]
+        waits = [
+            4 * r.time_to_first_write_s / r.recovery_timeout_s for r in group if r.time_to_first_write_s is not None
+        ]
         table.add_row(
             name,
             str(quorum_nodes),

@@ -2,7 +2,8 @@
 
 The watch hub copies changes from the store and matches them to watches, a bounded amount per step. A *feed*
 is the cache of recent events that watches with the same range and options share. `page_rows_max` limits the changes
-in one read from the store.
+in one read from the store. `step_matches_max` and `step_responses_max` limit the matching work and the responses of
+one step.
 """
 
 import tracemalloc
@@ -164,11 +165,13 @@ def test_large_revision_is_delivered_whole(steps_before_late_watches):
     harness.write(delete(b"k", b"l"), put(b"k", b"next"))
     for _ in range(steps_before_late_watches):
         harness.hub.step()
+    # Only in the case with 100 steps has the hub finished processing the deletions.
     assert (harness.hub.revision < revision) == (steps_before_late_watches < 100)
     same_feed.watch(b"k", b"l", prev_kv=True, start_revision=revision)
     own_feed.watch(b"k", b"m", prev_kv=True, start_revision=revision)
     harness.run_until_idle()
-    deletions = [f"{revision} -{key.decode()} (v)" for key in KEYS]  # "(v)" is the previous value
+    # "-" marks a deletion, and "(v)" is the previous value
+    deletions = [f"{revision} -{key.decode()} (v)" for key in KEYS]
     last = [f"{revision + 1} k=next"]
     for client in (live, same_feed, own_feed):
         responses = [
@@ -178,6 +181,7 @@ def test_large_revision_is_delivered_whole(steps_before_late_watches):
 
 
 def test_compaction_does_not_overtake_partly_copied_revision(monkeypatch):
+    # The hub copies only about three changes at a time, so it needs many steps for the 40 deletions.
     monkeypatch.setattr("kvstore.api.watch.hub._COPY_ROWS_MAX", 3)
     harness = HubHarness(page_rows_max=3, step_matches_max=2)
     harness.write(*map(put, KEYS))
@@ -227,6 +231,7 @@ def test_compaction_frees_events_and_cached_values():
         snapshot = tracemalloc.take_snapshot()
     finally:
         tracemalloc.stop()
+    # Count only the memory allocated for watch events and for values read from the database.
     kept = snapshot.filter_traces(
         [tracemalloc.Filter(True, "*/watch/events.py"), tracemalloc.Filter(True, "*/mvcc/history_table.py")]
     )

@@ -46,12 +46,14 @@ def test_gets_and_their_results_are_columnar(driver):
     results.mod_revisions.extend([5, 0, 7, 5])
     results.leases.extend([0, 0, 8, 0])
     driver.receive(ServerBatch(get_results=results))
+    # Each future is a fake that lists the results and errors delivered to it.
     assert [call.future.outcomes for call in calls] == [
         [KeyValue(b"a", b"y", create_revision=6, mod_revision=7, version=2, lease=8)],
-        [None],
+        [None],  # version 0 means that the key does not exist
         [],
     ]
     driver.submit(get(), get(), get())
+    # Unlike the engine's `take_batch`, the driver's expands the columns to one message per call.
     assert len(driver.take_batch().reads) == 3
 
 

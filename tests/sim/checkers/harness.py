@@ -13,11 +13,12 @@ NODE_1, NODE_2, NODE_3 = NODES = (AcceptorId(1), AcceptorId(2), AcceptorId(3))
 LOW_BALLOT, HIGH_BALLOT = Ballot(round=1, acceptor_id=NODE_1), Ballot(round=2, acceptor_id=NODE_2)
 SLOT_0, SLOT_1 = Slot(0), Slot(1)
 VALUE = Payload(CommandBatch().SerializeToString())
+# `origin` is set only to make the bytes differ from those of VALUE.
 OTHER_VALUE = Payload(CommandBatch(origin={"acceptor_id": 1}).SerializeToString())
 
 
 def make_promise(ballot: Ballot, *accepted: AcceptedEntry, next_page_start: Slot | None = None) -> Promise:
-    """Return the promise of an acceptor that has decided nothing.
+    """Return the promise of an acceptor that has neither decided nor truncated any slot.
 
     A long promise is split into several messages. `next_page_start` is the slot at which the next one would continue.
     """
@@ -29,6 +30,7 @@ def heartbeat(ballot: Ballot, *, number: int) -> Heartbeat:
 
 
 def heartbeat_reply(ballot: Ballot, *, number: int, lease_s: float = 0.0) -> HeartbeatReply:
+    """Return a reply whose sender agrees to ignore other candidates for `lease_s` seconds."""
     return HeartbeatReply(ballot, heartbeat_number=number, sent_at=0.0, decided_end=SLOT_0, lease_s=lease_s)
 
 
@@ -37,8 +39,9 @@ class CheckerHarness:
 
     def __init__(self) -> None:
         self.tracker = InvariantTracker()
-        self.elapsed_s = 0.0
+        self.elapsed_s = 0.0  # the time on every node's clock
         first = Configuration(epoch=1, voters=NODES)
+        # A membership change takes effect `reconfig_delay_slots` after the slot in which it is decided.
         self.consensus = ConsensusChecker(
             self.tracker, NODES, first, reconfig_delay_slots=4, inflight_slots_max=2, elapsed_s=lambda _: self.elapsed_s
         )

@@ -2,7 +2,8 @@
 
 The graph `5:1-2,4>5` has five nodes, a two-way link between 1 and 2, and a one-way link from 4 to 5. A node is
 *quorum-connected* if it has two-way links to a majority, counting itself. `check_graph` starts a cluster led by
-node 1, blocks all links that are not in the graph, and tries to write.
+node 1, blocks all links that are not in the graph, and tries to write. `NAMED_GRAPHS` holds the three scenarios of
+the Omni-Paxos paper. In "quorum-loss", the leader reaches only one node, which is the only quorum-connected one.
 """
 
 from collections import Counter
@@ -43,7 +44,7 @@ def test_quorum_requires_two_way_links(text: str, nodes: tuple[int, ...]) -> Non
 def test_writable_iff_a_node_is_quorum_connected(graph: Graph) -> None:
     result = check_graph(graph, seed=1)
     assert not result.error
-    assert (result.first_write_s is not None) == bool(graph.quorum_connected)
+    assert (result.time_to_first_write_s is not None) == bool(graph.quorum_connected)
 
 
 @pytest.mark.parametrize("name", NAMED_GRAPHS)
@@ -51,8 +52,8 @@ def test_writable_iff_a_node_is_quorum_connected(graph: Graph) -> None:
 def test_named_graph_needs_at_most_one_election(name: str, seed: int) -> None:
     result = check_graph(NAMED_GRAPHS[name], seed)
     assert not result.error
-    assert result.first_write_s is not None
-    assert result.first_write_s <= result.recovery_timeout_s
+    assert result.time_to_first_write_s is not None
+    assert result.time_to_first_write_s <= result.recovery_timeout_s
     assert result.leader_changes <= 1
 
 

@@ -98,6 +98,7 @@ async def scrub(log: SqliteAcceptorLog) -> None:
 async def _verify_log(log: SqliteAcceptorLog) -> None:
     start, end = log.slot_range
     while (start := max(start, log.slot_range[0])) < end:  # the log may be truncated meanwhile
+        # Reading verifies each record's checksum. The values are not used, so undecided slots may be read too.
         entries = log.read_decided(start, end, bytes_max=_LOG_READ_BYTES)
         start = Slot(entries[-1].slot + 1 if entries else start + 1)
         await asyncio.sleep(_LOG_READ_PAUSE_S)
@@ -124,6 +125,7 @@ def _open(state_db: Path) -> sqlite3.Connection:
     except OSError as error:  # opening may import a module, which also needs a file descriptor
         raise _OpenFailed(error.strerror) from error
     except (sqlite3.DatabaseError, UnicodeDecodeError) as error:
+        # The low byte of an extended SQLite result code is the primary code.
         if getattr(error, "sqlite_errorcode", 0) & 0xFF == sqlite3.SQLITE_CANTOPEN and state_db.exists():
             raise _OpenFailed(str(error)) from error
         raise StateCorrupt(error) from error

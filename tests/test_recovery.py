@@ -47,8 +47,8 @@ def opened_store(log: SqliteAcceptorLog, *, after_crash: bool = False) -> "closi
     return closing(store)
 
 
-def store_initial_members(log: SqliteAcceptorLog, size: int) -> None:
-    peers = {NodeId(node_id): f"127.0.0.1:{node_id}" for node_id in range(1, size + 1)}
+def store_initial_members(log: SqliteAcceptorLog, cluster_size: int) -> None:
+    peers = {NodeId(node_id): f"127.0.0.1:{node_id}" for node_id in range(1, cluster_size + 1)}
     storage_ids = dict.fromkeys(peers, log.identity.storage_id)
     log.store_cluster_info(
         ClusterInfo(cluster_id=b"cluster1", storage_ids=storage_ids, peers=peers, reconfig_delay_slots=64)
@@ -56,7 +56,7 @@ def store_initial_members(log: SqliteAcceptorLog, size: int) -> None:
 
 
 def recover(log: SqliteAcceptorLog, store: Store) -> Replica:
-    store_initial_members(log, size=2)
+    store_initial_members(log, cluster_size=2)
     return recover_replica(
         log,
         store,
@@ -119,10 +119,10 @@ def test_rolled_back_log_is_reset_once(tmp_path: Path) -> None:
     assert storage_ids[0] == storage_ids[1]
 
 
-@pytest.mark.parametrize(("size", "remedy"), [(1, "restore a backup"), (2, "force-new-cluster")])
-def test_log_is_kept_if_the_others_cannot_admit_a_replacement(tmp_path: Path, size: int, remedy: str) -> None:
+@pytest.mark.parametrize(("cluster_size", "remedy"), [(1, "restore a backup"), (2, "force-new-cluster")])
+def test_log_is_kept_if_the_others_cannot_admit_a_replacement(tmp_path: Path, cluster_size: int, remedy: str) -> None:
     with closing(open_sqlite_acceptor_log(tmp_path)) as log:
-        store_initial_members(log, size)
+        store_initial_members(log, cluster_size)
     (tmp_path / "high-water").unlink()
     with pytest.raises(UnrecoverableLog, match=remedy):
         open_log(tmp_path, node_id=NodeId(1), has_peers=True, read_lease_ms=0)
@@ -130,10 +130,11 @@ def test_log_is_kept_if_the_others_cannot_admit_a_replacement(tmp_path: Path, si
 
 def test_initial_member_of_a_grown_cluster_knows_that_it_has_peers(tmp_path: Path) -> None:
     with closing(open_sqlite_acceptor_log(tmp_path)) as log:
-        store_initial_members(log, size=1)
+        store_initial_members(log, cluster_size=1)
         grown = log.cluster_info.configuration
         for node_id in (2, 3):
-            grown = next_configuration(grown, Join(node_id, f"node{node_id}:1", bytes([node_id]) * 16))
+            join = Join(node_id, address=f"node{node_id}:1", storage_id=bytes([node_id]) * 16)
+            grown = next_configuration(grown, join)
             grown = next_configuration(grown, PromoteMember(node_id))
         log.store_configuration(grown)
         log.store_configuration(log.cluster_info.initial_configuration)  # ignored, because it is older
@@ -148,7 +149,7 @@ def test_initial_member_of_a_grown_cluster_knows_that_it_has_peers(tmp_path: Pat
 
 
 def test_only_copy_of_state_is_preserved(log: SqliteAcceptorLog) -> None:
-    store_initial_members(log, size=1)
+    store_initial_members(log, cluster_size=1)
     log.append(write(accept(slot=0, round_=1, data=b"zero"), accept(slot=1, round_=1, data=b"one")))
     log.truncate(first_slot=Slot(1))
     log.directory.state.write_bytes(GARBAGE)
@@ -164,7 +165,7 @@ def test_log_is_truncated_after_crash_during_snapshot_install(log: SqliteAccepto
     apply_no_ops(store, count=3)
     mark_as_installed_snapshot(connection)  # as if these slots had come from a peer's snapshot
     recover(log, store)
-    assert log.slot_range == (3, 5)
+    assert log.slot_range == (3, 5)  # the end is exclusive
     assert log.read_decided(Slot(1), Slot(3), bytes_max=1000) == ()
     assert list(log.recover(from_slot=Slot(3)).accepted) == [4]
     connection.close()
@@ -202,6 +203,7 @@ def test_state_behind_the_log_needs_a_snapshot_which_then_truncates_the_log(log:
 def test_state_with_a_corrupt_membership_row_is_rebuilt(log: SqliteAcceptorLog) -> None:
     connection, store = open_store(log)
     recover(log, store)
+    # `from_slot` is the slot at which a member list takes effect, which is 0 for the initial one.
     connection.execute("UPDATE configurations SET from_slot = 1")
     store.close()
     with opened_store(log) as store:

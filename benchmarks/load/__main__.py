@@ -1,6 +1,7 @@
 """The load generator subprocess, which `LoadGenerator` starts with the arguments `CLIENT ENDPOINT...`.
 
 It reads one JSON request per line from stdin, calls that method on the worker for CLIENT, and prints the result.
+The load is a closed loop: each task or thread sends its next request once the previous one has finished.
 """
 
 import asyncio

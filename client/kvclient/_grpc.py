@@ -46,7 +46,7 @@ LIVENESS_TICK_S: Final = 0.25
 PROBE_AFTER_S: Final = 0.75
 IDLE_PROBE_AFTER_S: Final = 10.0  # a connection without any stream is closed instead
 PROBE_TIMEOUT_S: Final = 1.0  # if a probe is unanswered this long, the calls that are safe to retry fail early
-DEAD_AFTER_S: Final = 10.0  # after this much further silence, all other calls fail; also the limit for connecting
+DEAD_AFTER_S: Final = 10.0  # the other calls fail this long after the probe timed out; also the connect timeout
 SLOW_LINK_BYTES_PER_S: Final = 100_000  # a probe gets extra time for the data ahead of it
 
 _FRAME_HEADER: Final = struct.Struct(">BHBBL")  # length (high byte, low bytes), type, flags, stream id
@@ -242,7 +242,7 @@ class Connection(asyncio.BufferedProtocol):
         self._handshake_duration_s = 0.0
         # The next three fields are reset whenever anything is received.
         self._silent_s = 0.0
-        self._probe_timeout_at_s: float | None = None
+        self._probe_timeout_at_s: float | None = None  # the value of `_silent_s` at which the pending probe times out
         self._bytes_sent_since_receive = 0
         self.task = start_task(self._run(family))
 
@@ -404,7 +404,8 @@ class Connection(asyncio.BufferedProtocol):
                 if unflushed_bytes >= FRAME_BYTES_MAX:  # small buffers are reused, and stay in the CPU's cache
                     unflushed_bytes = 0
                     self._flush()
-        # Waiting gains nothing if few calls are running, or for a stream with `on_message`, whose owner sends batches.
+        # Deferring the flush gains nothing if few calls are running. Nor does it for a stream with `on_message`,
+        # because the code that uses such a stream already batches its requests.
         if stream.on_message or len(self._streams) <= 2:
             self._flush()
         elif not self._flush_scheduled:  # concurrent calls share a system call

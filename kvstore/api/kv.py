@@ -6,8 +6,8 @@ local state. A long read is a generator (`Resumable`) that pauses for other requ
 which it started. `self.pacer` runs such a generator with its pauses, whereas `finish` runs it without pausing.
 
 Handlers raise `ApiError`. They first enforce the call's gRPC metadata, with which a client can require a leader or a
-particular cluster id. Over gRPC, most small requests are served by `kvstore.api.batch` instead, with the same
-responses.
+particular cluster id. Most small gRPC requests bypass these handlers: `kvstore.api.batch` serves them in groups, with
+the same responses.
 """
 
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -80,6 +80,7 @@ class KvService(Service):
             return
         read_page = partial(self._backend.store.range_page_in_steps, bytes_max=_STREAM_PAGE_BYTES)
         page = await self._range(read_page, request, context)
+        # Unlike in a Range response, a page's `count` covers only the keys in that page.
         revision, count = page.header.revision, page.count
         request.revision = request.revision if request.revision > 0 else revision
         request.serializable = True  # this node has that revision now
@@ -106,6 +107,7 @@ class KvService(Service):
             def start() -> Resumable[T]:
                 return _with_capacity_check(self.authorized_read(request, read(request), context), context)
 
+            # The pacer may abandon a read to save memory, and then calls `start` again. One key needs no pacing.
             return await self.pacer.run_with_memory_limit(start) if request.range_end else finish(start())
         except RequestRejected as error:
             raise ApiError.from_rejection(error) from None
@@ -127,7 +129,7 @@ class KvService(Service):
             check_delete_range(request)
             check_size(request, self._backend.limits.request_bytes_max)
             entry = Entry(delete_range=request)
-            await self.reject_if_too_expensive(entry, context)
+            await self.reject_if_too_expensive(entry, context)  # if it would read or return too much
         except RequestRejected as error:
             raise ApiError.from_rejection(error) from None
         return await self._write(entry, DeleteRangeResponse, context)

@@ -1,7 +1,8 @@
 """Bounds on the time and memory that long reads take away from other requests.
 
 A long read is a generator (`Resumable`) that yields the cost of each step in *work units*. One unit is about the cost
-of writing one small row; see `kvstore.state.resumable`.
+of writing one small row; see `kvstore.state.resumable`. Reading `BYTES_PER_WORK_UNIT` bytes also costs one unit, so the
+same units measure memory. The reads pause for other requests whenever they have together spent `WORK_PER_ITERATION`.
 """
 
 import asyncio
@@ -45,7 +46,7 @@ def is_cheap(dry_run: Resumable[None]) -> bool:
     with closing(dry_run), suppress(RequestRejected):  # a request that is quickly rejected for another reason is cheap
         try:
             return all(total <= _UNPACED_UNITS for total in accumulate(dry_run))
-        except LimitExceeded:
+        except LimitExceeded:  # the request would read or return too much
             return False
     return True
 
@@ -55,7 +56,7 @@ class ReadPacer:
 
     def __init__(self) -> None:
         self._units_since_yield = 0
-        self._shared_read_units = 0
+        self._allowance_used_units = 0
         self._one_read_exceeds_allowance = False
         self._restart_queue = asyncio.Lock()
         self._work_queue = asyncio.Lock()
@@ -82,16 +83,16 @@ class ReadPacer:
             while True:
                 cost = next(work)
                 units += cost
-                self._shared_read_units += cost
-                if units > _SMALL_READ_UNITS and self._shared_read_units > _READ_MEMORY_UNITS_MAX:
+                self._allowance_used_units += cost
+                if units > _SMALL_READ_UNITS and self._allowance_used_units > _READ_MEMORY_UNITS_MAX:
                     break
                 yield cost
         except StopIteration as done:
             result: T = done.value
             return result
         finally:
-            self._shared_read_units -= units
-        self._units_since_yield += cost
+            self._allowance_used_units -= units
+        self._units_since_yield += cost  # the last step's cost was not yielded, so `run` has not counted it
         if self._one_read_exceeds_allowance:
             raise _ReadMemoryFull
         self._one_read_exceeds_allowance = True

@@ -62,7 +62,7 @@ def init(*, nodes: tuple[str, ...], certs_dir: Path, days: int) -> None:
 def node(*, nodes: tuple[str, ...], certs_dir: Path, days: int) -> None:
     """Create or renew node certificates.
 
-    Without hosts, a renewed certificate keeps those that it had. Running nodes load new files within a second.
+    A renewed certificate keeps its hosts unless you give new ones. Running nodes load new files within a second.
     """
     authority = Authority(certs_dir)
     for node_id, hosts in _parse_nodes(nodes).items():

@@ -22,7 +22,7 @@ class CatchUpScheduler:
         self.retry_at: float | None = None  # earliest time of the next request; None means immediately
         self._in_flight = False
         self._empty_responses = 0
-        self._probes = 0
+        self._poll_count = 0
 
     def record_peer_progress(self, source: AcceptorId, decided_end: Slot) -> None:
         """Record that `source` has decided every slot below `decided_end`."""
@@ -73,8 +73,8 @@ class CatchUpScheduler:
     def next_peer_to_poll(self, peers: tuple[AcceptorId, ...]) -> AcceptorId | None:
         """Return the next peer, round-robin, to query when no slots are known to be missing."""
         # A non-voter that hears from no leader does this to find out whether it has been promoted.
-        self._probes += 1
-        return peers[self._probes % len(peers)] if peers else None
+        self._poll_count += 1
+        return peers[self._poll_count % len(peers)] if peers else None
 
     def _rotate_source(self, peers: tuple[AcceptorId, ...]) -> None:
         if self._source in peers:

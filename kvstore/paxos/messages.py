@@ -114,7 +114,8 @@ class HeartbeatReply:
 
     The sender will also ignore other candidates for `lease_s` seconds after receiving the heartbeat, so that the
     leader can serve reads without contacting a quorum.
-    `durable_epoch` is the number of the newest member list that is in effect in the sender's state machine on disk.
+    Member lists are numbered consecutively. `durable_epoch` is the number of the one that is in effect according to the
+    sender's state machine on disk.
     `version` is the highest version of the cluster's message and command formats that the sender supports.
     """
 

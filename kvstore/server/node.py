@@ -174,7 +174,7 @@ class Node(ClientRequests):
         self._snapshot_offer: asyncio.Future[AcceptorId] | None = None
         self.corruption: StateCorrupt | None = None
         self._quarantined = asyncio.Event()
-        self._alarm_decided = asyncio.Event()
+        self._corrupt_alarm_decided = asyncio.Event()
 
     # Peer events
 
@@ -224,7 +224,8 @@ class Node(ClientRequests):
     def status(self) -> NodeStatus:
         """Return this node's view of the cluster."""
         status = self.replica.status()
-        # A membership change takes effect some slots after it is decided.
+        # A membership change takes effect some slots after it is decided. `configurations()` lists the one in effect
+        # first, followed by those that are still to take effect.
         newest, in_effect = self.configuration().voters, self.replica.configurations()[0].configuration.voters
         leaderless_s = 0.0 if self._leaderless_since is None else monotonic_clock() - self._leaderless_since
         return NodeStatus(
@@ -374,7 +375,7 @@ class Node(ClientRequests):
 
     async def wait_corrupt_alarm(self) -> None:
         """Wait until the cluster has decided this node's CORRUPT alarm."""
-        await self._alarm_decided.wait()
+        await self._corrupt_alarm_decided.wait()
 
     def _check_not_quarantined(self) -> None:
         if self.corruption is not None:
@@ -420,6 +421,7 @@ class Node(ClientRequests):
 
         If input is already queued, there is no need to yield to other tasks, because they have just run.
         """
+        # A slot with expensive commands is applied over several iterations. Let client requests run between them.
         if self.store.is_slot_partly_applied and not self.replica.is_quarantined:
             await asyncio.sleep(_APPLY_PAUSE_S)
             await yield_to_requests()
@@ -461,19 +463,19 @@ class Node(ClientRequests):
                 self._send(messages)
             case AppendLog(write):
                 failpoint("log_write.before")
-                with self.store.timers.log_sync:
+                with self.store.timers.log_sync:  # records the duration for the metrics
                     self._append(write)
                 failpoint("log_write.after")
                 self.replica.on_persisted(write.write_id, monotonic_clock())
                 failpoint("apply.before")
-            case ReadLog(read):
+            case ReadLog(read):  # a lagging peer has asked for decided slots
                 entries = self._log.read_decided(read.start, read.end, bytes_max=_LOG_PAGE_BYTES_MAX)
                 self._send([self.replica.catch_up_reply(read, entries)])
             case Respond(responses):
                 self._notify_applied()
                 for response in responses:
-                    self._deliver(response)
-                self._may_have_write_capacity.set()
+                    self._deliver_to_client(response)
+                self._may_have_write_capacity.set()  # wakes the writes that wait because too many were pending
             case ReportLeadership(change):
                 self._handle_leadership_change(change)
             case MembershipChanged(configuration):
@@ -488,7 +490,7 @@ class Node(ClientRequests):
             case StateQuarantined():
                 self.quarantine(step.reason)
                 if step.alarm_decided:
-                    self._alarm_decided.set()
+                    self._corrupt_alarm_decided.set()
             case _:
                 assert_never(step)
 

@@ -212,7 +212,7 @@ class ClientRequests:
         self._request_count += requests
         self._has_work.set()
 
-    def _deliver(self, response: ClientResponse) -> None:
+    def _deliver_to_client(self, response: ClientResponse) -> None:
         match response:
             case WriteApplied():  # the usual response; capturing its fields in the pattern is slower
                 self._writes.resolve(response.request_id, response.result)

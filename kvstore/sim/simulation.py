@@ -113,6 +113,7 @@ class Simulation:
         yield from self._require_eventually(self._has_recovered)
         self._recovery_s = world.scheduler.now - self._healed_at
         world.invariant_tracker.checks["Liveness"] += 1
+        # The run may now wait for leases to expire. Each watcher should reconnect a few times during that wait.
         for watcher in world.watchers:
             watcher.reconnect_interval_max_s = LEASE_TTL_S / 4
         yield from self._require_eventually(lambda: not self._awaits_lease_expiry() and self._has_recovered())
@@ -139,16 +140,17 @@ class Simulation:
         The cluster must recover within the recovery timeout after healing. A run that then waits for leases to expire
         must meet the same conditions again, within the same timeout after the deadline for that expiry.
         """
-        config, next_at = self.config.world, self.world.scheduler.next_at
-        leases_deadline = self._healed_at
+        config, next_event_at = self.config.world, self.world.scheduler.next_at
+        recovery_starts_at = self._healed_at
         if self._recovery_s is not None:
-            since = max(self._healed_at + self._recovery_s, *self._elected_at.values())
-            leases_deadline = since + config.lease_expiry_timeout_s(LEASE_TTL_S)
-            if (active := self.world.state_checker.leases.active) and next_at > leases_deadline:
+            idle_since = max(self._healed_at + self._recovery_s, *self._elected_at.values())
+            leases_deadline = idle_since + config.lease_expiry_timeout_s(LEASE_TTL_S)
+            recovery_starts_at = leases_deadline
+            if (active := self.world.state_checker.leases.active) and next_event_at > leases_deadline:
                 self.world.invariant_tracker.fail(
-                    "Lease lifetime", f"leases {list(active)} did not expire; idle since {since:.6f} s"
+                    "Lease lifetime", f"leases {list(active)} did not expire; idle since {idle_since:.6f} s"
                 )
-        if next_at > leases_deadline + self._recovery_timeout_s:
+        if next_event_at > recovery_starts_at + self._recovery_timeout_s:
             self.world.invariant_tracker.fail("Liveness", self._describe_stall())
 
     def _report(self) -> Report:
@@ -199,6 +201,7 @@ class Simulation:
                 self.world.add_client,
                 self.world.lock_checker,
                 keys=self.config.keys,
+                # The TTL plus the margin that the leader adds for clock drift.
                 lease_lifetime_s=self.config.world.lease_lifetime_s(LEASE_TTL_S),
                 timeout_s=timeout_s * self._rng.uniform(0.3, 2.0),
             )
@@ -229,7 +232,7 @@ class Simulation:
         self._healed_at = self.world.scheduler.now
         self.trace.emit(PhaseBegan(self._healed_at, "liveness"))
         for client in self._workers:
-            client.stopping = True
+            client.stopping = True  # asks its workload to finish
         for watcher in self.world.watchers:
             watcher.reconnect_interval_max_s = self.config.world.election_timeout_s / 4
         nodes = self.world.machine_ids

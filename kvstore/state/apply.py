@@ -75,7 +75,8 @@ def decode_batch(data: bytes) -> CommandBatch:
     try:
         return CommandBatch.FromString(data)
     except DecodeError:
-        # `keys` and `values` have the field numbers of `entries` and `origin`, but are bytes and so stay unparsed.
+        # `PutBatch` serves only to split the data. Its `keys` and `values` have the same field numbers as the batch's
+        # `entries` and `origin` (which identifies the proposer), but are bytes and so stay unparsed.
         parts = PutBatch.FromString(data)
     entries = [Entry.FromString(encoded) for encoded in parts.keys]
     for entry in entries:
@@ -129,17 +130,18 @@ class Executor:
             self._sessions.record(session, sequence, executed)
             result = _decoded(executed)
             if not self._budget.enforced:  # the batch was logged by a release that had no `CostBudget`
-                # Its response size was not checked in advance. If too large, drop the response but keep the write.
+                # The response's size was not checked in advance. If the slot's unchecked responses are too large in
+                # total, this one is dropped, but the write stays applied.
                 try:
                     self._budget.count_unmeasured_response(logical_size(result))
                 except ResponseDropped as dropped:
                     return Rejection.from_error(dropped)
         else:
-            yield logical_size(result) // BYTES_PER_WORK_UNIT
+            yield logical_size(result) // BYTES_PER_WORK_UNIT  # a retry's cost depends on the keys and values returned
         return result
 
     def _apply_put_batch(self, slot: int, entry: Entry) -> Resumable[PutBatchResult]:
-        """Apply the puts in bulk if all are new and none can fail, otherwise one by one."""
+        """Apply the puts in bulk if none is a retry and none can fail, otherwise one by one."""
         puts = entry.put_batch
         keys, values = puts.keys[:], puts.values[:]
         leases = puts.leases[:] or [0] * len(keys)
@@ -148,15 +150,18 @@ class Executor:
         cannot_fail = all(keys) and not self._alarms.active and self._auth.may_put(entry.credential, keys)
         if cannot_fail and any(leases):
             cannot_fail = yield from self._may_attach_to_leases(entry.credential, set(leases) - {0})
-        # The session is marked as used here only if none of the puts can be a retry.
-        if cannot_fail and self._sessions.touch_if_all_new(session, sequence, len(keys), slot, acknowledged_below):
+        # Marking the session as used postpones its expiry. On the path below, `lookup` does that for each put.
+        if cannot_fail and self._sessions.mark_used_if_no_retries(
+            session, sequence, len(keys), slot, acknowledged_below
+        ):
             put_revisions = self._keyspace.put_batch(keys, values, leases)
             self._sessions.record_puts(session, sequence, put_revisions)
-            yield len(keys) // 2
+            yield len(keys) // 2  # a put in bulk costs about half as much as a single one
             return PutBatchResult(put_revisions)
         results = []
         for index, (key, value, lease) in enumerate(zip(keys, values, leases, strict=True)):
             put = Entry(put=PutRequest(key=key, value=value, lease=lease), credential=entry.credential)
+            # The client's acknowledgement needs to be processed only once, with the first put.
             result = yield from self._apply(slot, put, session, sequence + index, 0 if index else acknowledged_below)
             results.append(result)
         return PutBatchResult(
@@ -178,7 +183,7 @@ class Executor:
             if self._auth.is_enabled:
                 yield from self._auth.authorize(entry)
             if self._alarms.active:
-                self._alarms.check(entry)
+                self._alarms.check(entry)  # raises if an alarm blocks this command
             # Puts and transactions are handled here because every level of generators slows them down measurably.
             if not entry.HasField("put"):
                 if entry.HasField("txn"):
@@ -187,7 +192,7 @@ class Executor:
             request = entry.put
             if request.prev_kv or request.ignore_value or request.ignore_lease or not request.key:
                 self._check_put(request)
-            else:
+            else:  # an ordinary put can fail only because its lease does not exist
                 check_put_lease(self._keyspace, request)
         except RequestRejected as error:
             return Rejection.from_error(error)
@@ -221,7 +226,7 @@ class Executor:
                 return AuthStatusResponse(header=self._header())
             case "publish_member":  # a node announces its name and URLs
                 return self._members.publish(entry.publish_member)
-            case "open_session":
+            case "open_session":  # the token is the secret with which the client can resume the session
                 return self._sessions.open(slot, entry.open_session.token_hash)
             case "expire_sessions":
                 return self._sessions.expire(entry.expire_sessions.unused_since_slot)
@@ -253,6 +258,7 @@ class Executor:
         # Entries logged before `CostBudget` existed are also exempt from the limit on the total of nested operations.
         parsed = check_txn(request, self._limits, operations_max=operations_max, limit_total=self._budget.enforced)
         self._budget.begin_command()
+        # Planning evaluates the comparisons and selects the operations to run, without writing anything.
         plan = yield from plan_txn(self._keyspace, parsed, self._budget)
         response: TxnResponse | EncodedTxnResponse
         if plan.only_puts:
@@ -272,7 +278,7 @@ class Executor:
         for lease_id in expired:
             if (yield from self._revoke(lease_id)):
                 revoked.append(lease_id)
-            yield 2
+            yield 2  # the cost of removing the lease itself
         return LeasesExpired(tuple(revoked))
 
     def _revoke(self, lease_id: int) -> Resumable[bool]:

@@ -191,7 +191,9 @@ class Sessions:
             return decode_result(kind, number, body)
         return None
 
-    def touch_if_all_new(self, session_id: int, sequence: int, count: int, slot: int, acknowledged_below: int) -> bool:
+    def mark_used_if_no_retries(
+        self, session_id: int, sequence: int, count: int, slot: int, acknowledged_below: int
+    ) -> bool:
         """Return whether `count` consecutive puts are certainly new. If so, update the session as `lookup` does."""
         session = self._sessions.get(session_id)
         if session is None or sequence <= session.highest_sequence or sequence + count - 1 > _INTEGER_MAX:
@@ -242,7 +244,7 @@ class Sessions:
                 self._changed[session.id] = session
 
     def record_puts(self, session_id: int, sequence: int, revisions: range) -> None:
-        """Cache the revisions of the puts that `touch_if_all_new` admitted."""
+        """Cache the revisions of the puts that `mark_used_if_no_retries` admitted."""
         session = self._sessions[session_id]
         session.puts.add(sequence, revisions.start, len(revisions))
         self._on_responses_cached(session, sequence, len(revisions))

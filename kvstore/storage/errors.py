@@ -141,7 +141,7 @@ class CorruptRecord(_CorruptLog):
 
 
 class BrokenChain(_CorruptLog):
-    """A record's chain hash does not follow from the previous record."""
+    """A record's stored hash differs from the one computed from that record and the previous record's hash."""
 
     def __init__(self, sequence: int, *, stored: str, computed: str) -> None:
         super().__init__(

@@ -80,16 +80,17 @@ def configuration_to_json(configuration: Configuration) -> dict[str, Any]:
     All replicas must compute the same hash of it, so the format may change only with `configuration.version`.
     """
     return {
-        "epoch": configuration.epoch,
+        "epoch": configuration.epoch,  # increases with each configuration change
         "voters": configuration.voters,
         "learners": configuration.learners,
         "addresses": {str(member): address for member, address in configuration.addresses.items()},
-        "lease_ms": configuration.read_lease_ms,
+        "lease_ms": configuration.read_lease_ms,  # how long the leader may serve reads without a quorum
+        # The unique id of each member's log.
         "storage_ids": {str(member): storage_id.hex() for member, storage_id in configuration.storage_ids.items()},
         "promoting": configuration.promoting,  # learners that become voters once they have caught up
         "leaving": configuration.leaving,  # former voters that are being removed
         "removed": configuration.removed,
-        "version": configuration.version,
+        "version": configuration.version,  # of the message and command formats that the cluster uses
         "change_ids": configuration.change_ids,  # request ids of the most recent configuration changes
     }
 

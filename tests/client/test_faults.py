@@ -55,7 +55,7 @@ WRITES = {
 FAULTS = {  # injected after the whole request has been received
     "TCP reset": raw.reset,
     "TCP close": raw.close,
-    "no HTTP/2": raw.garbage,
+    "bytes that are not HTTP/2": raw.garbage,
     "NO_ERROR": raw.reset_stream(ErrorCodes.NO_ERROR),
     "INTERNAL_ERROR": raw.reset_stream(ErrorCodes.INTERNAL_ERROR),
     "CANCEL": raw.reset_stream(ErrorCodes.CANCEL),
@@ -114,6 +114,7 @@ def test_response_after_graceful_goaway_is_accepted_and_next_call_reconnects(con
 
     def go_away_and_respond(connection, stream):
         streams.append(stream)
+        # The frame has no flags and is on stream 0. Its payload names this stream as the last one to be processed.
         connection.sendall(raw.frame(raw.GOAWAY, 0, 0, stream.to_bytes(4) + ErrorCodes.NO_ERROR.to_bytes(4)))
         # A gRPC message starts with a zero byte (uncompressed) and a four-byte length.
         raw.trailers(("grpc-status", "0"), body=len(PUT_OK.payload).to_bytes(5) + PUT_OK.payload)(connection, stream)

@@ -2,8 +2,8 @@
 
 Each `Edit(function, old, new)` patches source text. The named test, or else a random simulation, must then fail.
 
-A waiter's *predecessor* is the key just ahead of it in the lock's queue. Locks share their code with elections, so
-`leader_key` (etcd's `LeaderKey`) is the waiter's own key, and `rev` is that key's create revision.
+A waiter's *predecessor* is the key just ahead of it in the lock's queue. Locks share their code with etcd's Election
+service, so `leader_key` is the waiter's own key, and `rev` is that key's create revision.
 """
 
 from typing import Final

@@ -25,8 +25,8 @@ def bootstrapped_cluster(
     """Return what the initial members agree on when they form a cluster.
 
     Args:
-        initial_members: The initial members, each with the generator that draws its storage id, the random id of its
-            data directory.
+        initial_members: A random number generator for each initial member. It draws the member's storage id, which
+            identifies its data directory.
         reconfig_delay_slots: Number of slots after which a decided membership change takes effect.
         read_lease_ms: Duration of the leader's read lease; 0 disables it.
     """

@@ -56,7 +56,7 @@ def _describe_event(event: events.Event) -> str:
             # A write that reached the disk is still lost if an earlier one did not.
             note = " (after a lost write)" if event.reached_disk else ""
             return f"{event.node} loses write {event.write.write_id}{note}: {_records(event.write.records)}"
-        case events.LogReset():
+        case events.LogReset():  # a corrupt log is replaced with an empty one
             return f"{event.node} resets its log: {event.reason}"
         case events.TimerFired():
             return f"{event.node} timer"
@@ -149,25 +149,25 @@ def describe_message(message: events.AnyMessage) -> str:
             return f"SnapshotOffer from slot {first_slot}, decided below {decided_end}"
         case paxos.Transfer(ballot):  # a leadership transfer
             return f"Transfer {ballot}"
-        case replica.Forward(message_id, batch):
+        case replica.Forward(message_id, batch):  # a follower passes its clients' writes to the leader
             return f"Forward {message_id}: {', '.join(map(_entry, batch.entries))}"
         case replica.ForwardRejected(message_id):
             return f"ForwardRejected {message_id}"
-        case replica.ReadIndex(request):
-            return f"ReadIndex {request}"
-        case replica.StateDigest(end=end, digest=digest):
+        case replica.ReadIndex(message_id):
+            return f"ReadIndex {message_id}"
+        case replica.StateDigest(end=end, digest=digest):  # a hash of the state, compared to detect divergence
             return f"StateDigest at slot {end}: {digest.hex()[:12]}"
-        case replica.ReadIndexReply(request, confirmed, index):
-            return f"ReadIndexReply {request}: " + (f"read at {index}" if confirmed else "not confirmed")
+        case replica.ReadIndexReply(message_id, confirmed, index):
+            return f"ReadIndexReply {message_id}: " + (f"read at {index}" if confirmed else "not confirmed")
         case replica.ChangeRequest(change_id, _, change):
             return f"ChangeRequest {change_id}: {describe_change(change)}"
         case replica.ChangeReply(change_id, outcome):
             return f"ChangeReply {change_id}: {describe_change_outcome(outcome)}"
-        case replica.LeaseTtl(request, renew, lease_ids):
-            return f"LeaseTtl {request}: {'renew' if renew else 'query'} {' '.join(map(str, lease_ids))}"
-        case replica.LeaseTtlReply(request, left_s):
-            times = ", ".join(f"{lease_id} has {left} s" for lease_id, left in left_s.items())
-            return f"LeaseTtlReply {request}: {times or 'rejected'}"
+        case replica.LeaseTtl(message_id, renew, lease_ids):
+            return f"LeaseTtl {message_id}: {'renew' if renew else 'query'} {' '.join(map(str, lease_ids))}"
+        case replica.LeaseTtlReply(message_id, remaining_s):
+            times = ", ".join(f"{lease_id} has {seconds} s" for lease_id, seconds in remaining_s.items())
+            return f"LeaseTtlReply {message_id}: {times or 'rejected'}"
         case _:
             assert_never(message)
 
@@ -197,7 +197,7 @@ def describe_change(change: membership.Change) -> str:
     match change:
         case membership.AddMember():
             return f"add {change.address}"
-        case membership.Join():
+        case membership.Join():  # a node with an empty log asks to join, possibly under an existing member's id
             return f"{'replace' if change.replace or change.was_member else 'admit'} node {change.node_id}"
         case membership.PromoteMember(node_id):
             return f"promote node {node_id}"

@@ -1,7 +1,8 @@
 """Passwords, tokens and the audit log.
 
-alice may use the keys under a/ and bob those under b/. The user "" is anonymous. The method "Stream" is the
-streaming RPC over which kvclient, this project's client, sends batches of requests.
+`secured_node` starts a node with authentication enabled and every user logged in. alice may use the keys under a/ and
+bob those under b/. The user "" is anonymous. `node.outcome(user, method)` makes a call and returns "ok" or the error
+message. The method "Stream" is the streaming RPC over which kvclient, this project's client, sends batches of requests.
 """
 
 import asyncio
@@ -64,6 +65,7 @@ async def test_login_fails_if_the_password_changes_while_it_is_verified(monkeypa
 async def test_token_works_on_a_node_that_has_not_applied_the_login():
     async with secured_node() as issuer, secured_node() as lagging:
         await issuer.log_in("alice")
+        # The login is the last entry that `issuer` proposed. `lagging` applies it only when it has to catch up.
         lagging.tokens, lagging.unapplied_entries = issuer.tokens, issuer.proposed[-1:]
         lagging.has_leader = False  # it must wait for the election instead of rejecting the token
         assert await lagging.outcome("alice", "Status") == "ok"
@@ -72,7 +74,7 @@ async def test_token_works_on_a_node_that_has_not_applied_the_login():
 async def test_token_expires_only_when_unused(monkeypatch):
     async with secured_node() as node:
         session, now_s = node.stream("bob", "Stream"), time.time()
-        await session.write(ClientBatch(open={}))
+        await session.write(ClientBatch(open={}))  # the first message opens the session
         await session.read()
         monkeypatch.setattr(tokens, "time", SimpleNamespace(time=lambda: now_s))
         for _ in range(6):
@@ -131,7 +133,7 @@ async def test_connection_that_floods_is_paused(monkeypatch):
             monkeypatch.setattr(TooManyLogins, "THROTTLE_S", pause_s)
             assert await node.outcome("", "Authenticate") == TooManyRequests().message
         paused = asyncio.create_task(node.outcome("alice", "Status"))
-        for _ in range(10):
+        for _ in range(10):  # each HTTP request uses a new connection, which is not paused
             assert (await node.http("alice", "POST", "/v3/maintenance/status"))[0] == 200
         assert not paused.done()
         paused.cancel()

@@ -20,7 +20,7 @@ from tests.api.watch.harness import Client, HubHarness
 from tests.state.helpers import delete, put, txn
 
 KEYS = [b"a", b"aa", b"b", b"c"]
-ENDS = [b"", b"", b"aa", b"b", b"d", b"\0"]
+RANGE_ENDS = [b"", b"", b"aa", b"b", b"d", b"\0"]
 
 
 class EventLog:
@@ -60,24 +60,24 @@ class Watcher:
             fragment=rng.random() < 0.3,
         )
         self._request.range_end = rng.choice(
-            [end for end in ENDS if not end or end == b"\0" or end > self._request.key]
+            [end for end in RANGE_ENDS if not end or end == b"\0" or end > self._request.key]
         )
         self.start = self._request.start_revision or harness.revision + 1
         self.events: list[Event] = []
         self.bookmark = self.start - 1
-        self.compacted = 0  # the compact revision, once a compaction has canceled the watch
+        self.compact_revision = 0  # nonzero once a compaction has canceled the watch
         self._fragments: list[Event] = []
         self._connect()
 
     def poll(self) -> None:
         """Consume and check the responses received so far."""
         for response in self.client.take_responses():
-            if response.created or (response.watch_id == -1 and self.compacted):  # -1: stream-wide progress
+            if response.created or (response.watch_id == -1 and self.compact_revision):  # -1: stream-wide progress
                 continue
-            assert not self.compacted, "response after cancellation"
+            assert not self.compact_revision, "response after cancellation"
             if response.canceled:
                 assert response.compact_revision > self.bookmark + 1, "a synced watch was canceled"
-                self.compacted = response.compact_revision
+                self.compact_revision = response.compact_revision
                 continue
             self._fragments += response.events
             if response.fragment:
@@ -92,7 +92,7 @@ class Watcher:
         """Reconnect from the last bookmark, discarding the fragments of an incomplete response."""
         self.poll()
         self.client.stream.close()
-        if not self.compacted:
+        if not self.compact_revision:
             self._fragments.clear()
             self._request.start_revision = self.bookmark + 1
             self._connect()
@@ -101,7 +101,7 @@ class Watcher:
         """Return the events that this watch should receive: if it was canceled, only up to its last bookmark."""
         matches = []
         for event in events:
-            if self._selects(event) and (not self.compacted or event.kv.mod_revision <= self.bookmark):
+            if self._selects(event) and (not self.compact_revision or event.kv.mod_revision <= self.bookmark):
                 matches.append(Event(type=event.type, kv=event.kv))
                 if self._request.prev_kv and event.HasField("prev_kv"):
                     matches[-1].prev_kv.CopyFrom(event.prev_kv)
@@ -126,7 +126,7 @@ def random_commands(rng: Random) -> list[object]:
         if draw < 0.7:
             commands.append(put(rng.choice(KEYS), value))
         elif draw < 0.85:
-            commands.append(delete(rng.choice(KEYS), rng.choice(ENDS)))
+            commands.append(delete(rng.choice(KEYS), rng.choice(RANGE_ENDS)))
         else:
             commands.append(txn(success=[put(key, value) for key in rng.sample(KEYS, 3)]))
     return commands
@@ -138,6 +138,7 @@ def run_scenario(seed: int, *, compacts: bool) -> list[Watcher]:
     harness = HubHarness(
         response_bytes_max=rng.choice([1, 300, 64 << 10]),
         fragment_bytes_max=rng.choice([1, 500, 2 << 20]),
+        # With a full inbox, a compaction could remove changes before even a synced watch has received them.
         inbox_bytes_max=32 << 20 if compacts else rng.choice([1, 5000, 32 << 20]),
         feed_bytes_max=rng.choice([1, 5000, 32 << 20]),
         page_rows_max=rng.choice([1, 10, 1000]),
@@ -169,6 +170,7 @@ def run_scenario(seed: int, *, compacts: bool) -> list[Watcher]:
             case 8 if compacts and rng.random() < 0.3 and store.revision > store.compacted_revision + 5:
                 revision = rng.randint(store.compacted_revision + 1, store.revision)
                 harness.write(*random_commands(rng), Entry(compaction=CompactionRequest(revision=revision)))
+                # Delete some or all of the compacted rows.
                 while rng.random() < 0.9 and store.collect_garbage(rows_max=3):
                     pass
     for watcher in watchers:
@@ -183,33 +185,34 @@ def run_scenario(seed: int, *, compacts: bool) -> list[Watcher]:
                 if not actual.HasField("prev_kv"):
                     event.ClearField("prev_kv")
         assert watcher.events == expected
-        assert watcher.bookmark >= harness.revision or watcher.compacted
+        assert watcher.bookmark >= harness.revision or watcher.compact_revision
     assert any(watcher.events for watcher in watchers)
     return watchers
 
 
 @pytest.mark.parametrize("seed", range(15))
 def test_events_arrive_once_and_in_order(seed: int) -> None:
-    assert not any(watcher.compacted for watcher in run_scenario(seed, compacts=False))
+    assert not any(watcher.compact_revision for watcher in run_scenario(seed, compacts=False))
 
 
 def test_compaction_cancels_only_lagging_watches() -> None:
     watchers = [watcher for seed in range(10) for watcher in run_scenario(seed, compacts=True)]
 
-    canceled = sum(watcher.compacted > 0 for watcher in watchers)
+    canceled = sum(watcher.compact_revision > 0 for watcher in watchers)
     assert 0 < canceled < len(watchers)
 
 
 def test_concatenated_response_is_canonical_protobuf() -> None:
+    """The hub builds responses by joining encoded pieces. The bytes must equal protobuf's own encoding."""
     harness = HubHarness()
     raw: list[bytes] = []
     stream = harness.hub.open(raw.extend)
     stream.create(WatchCreateRequest(key=b"a", range_end=b"c", watch_id=1000, prev_kv=True))
     for _ in range(2):
         harness.write_and_deliver(put(b"a", b"1"))
-        stream.allow_next_delivery()
+        stream.allow_next_delivery()  # the stream waits for this after each batch of responses
         harness.run_until_idle()
 
-    assert len(raw) == 3
+    assert len(raw) == 3  # one response for the watch's creation, and one for each put
     for encoded in raw:
         assert WatchResponse.FromString(encoded).SerializeToString() == encoded

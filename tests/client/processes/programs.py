@@ -210,7 +210,7 @@ def check_cooperative(client) -> None:
     gevent.joinall([gevent.spawn(client.put, "a", "1") for _ in range(100)], raise_error=True)
     in_child(lambda: client.put("a", "1"))
     assert client.get("a").version == 101
-    assert asyncio._get_running_loop() is None, "Django would refuse database queries"
+    assert asyncio._get_running_loop() is None, "a running loop is visible, so Django would refuse database queries"
     with socket.create_server(("127.0.0.1", 0)) as silent, suppress(kvclient.Unavailable):
         kvclient.Client(f"https://localhost:{silent.getsockname()[1]}", timeout=0.2).put("a", "1")
         raise AssertionError("the call did not time out")
@@ -241,6 +241,7 @@ def exit_with_everything_open():
     client = connect()
     client.lock("job").acquire()
     threading.Thread(target=next, args=(client.watch("a").__enter__(),), daemon=True).start()
+    # The interpreter clears `sys` after the other modules, so this object makes its call very late in the shutdown.
     sys.finalized_last = CallsWhenFinalized()
     sys.finalized_last.client = client
 

@@ -3,7 +3,8 @@
 `during` gives the times at which a client sent a request and got the response. `revision` is the one in the response
 header; an empty store is at revision 1. Operations use `KEY` unless they name another key. By default a `cas`
 (compare-and-swap) expects the key to be missing. Writes with the same `session` and `sequence` are retries of one
-request. An *unknown write* is one whose outcome the client never learned.
+request. An *unknown write* is one whose outcome the client never learned. `entries` are the key-value pairs that a
+read returned or a delete removed, each built by `stored`. A *phantom write* is a change that no operation accounts for.
 """
 
 import math
@@ -333,6 +334,7 @@ def test_same_writes_with_unknown_outcomes_are_accepted(name):
 
 
 def test_initial_state_is_checked():
+    """The `revision` and `entries` of a `History` describe the store before the first operation."""
     entries = (stored(VALUE, created=3, modified=5, version=2),)
     good = History([get(during=(0, 1), revision=7, entries=entries)], revision=7, entries=entries)
     missing_key = History([get(during=(0, 1), revision=7)], revision=7, entries=entries)

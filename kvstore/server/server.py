@@ -358,8 +358,15 @@ class Server:
         except ApiError as error:
             raise CallRejected(error.code, error.message) from error
         if outcome.refusal is None:
-            caller = {"address": parsed.address, "certificate": certificate.common_name if certificate else ""}
-            self._audit.record("admin", method="Join", outcome="ok", node=str(parsed.node_id), **caller)
+            common_name = certificate.common_name if certificate else ""
+            self._audit.record(
+                "admin",
+                method="Join",
+                outcome="ok",
+                node=str(parsed.node_id),
+                address=parsed.address,
+                certificate=common_name,
+            )
         return make_join_reply(log.cluster_info, outcome)
 
     async def _recover(

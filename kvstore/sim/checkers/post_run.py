@@ -37,8 +37,7 @@ class PostRunChecker:
 
     def check_history(self, history: History) -> None:
         """Check that the history is linearizable."""
-        logs_by_replica = {"every replica": self._log}
-        verdict = check(history, logs_by_replica)
+        verdict = check(history, {"every replica": self._log})  # the key names the log's replica in error messages
         self._tracker.checks["Linearizability"] += len(history.operations)
         if not verdict.ok:
             self._tracker.fail("Linearizability", str(verdict))

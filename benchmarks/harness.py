@@ -18,7 +18,7 @@ from benchmarks import Json
 from benchmarks.clusters import Cluster, EtcdCluster, KvStoreCluster
 from benchmarks.load import workloads
 from benchmarks.load.generator import LoadGenerator
-from benchmarks.load.loops import LibraryWorkload
+from benchmarks.load.loops import ClientWorkload
 from benchmarks.settings import Settings
 
 MB: Final = 1e6
@@ -114,7 +114,7 @@ class Harness(ExitStack):
         )
 
     def run_on_each_generator(
-        self, generators: Mapping[str, LoadGenerator], workload: LibraryWorkload, *, rounds: int | None = None
+        self, generators: Mapping[str, LoadGenerator], workload: ClientWorkload, *, rounds: int | None = None
     ) -> Rounds:
         """Run the same workload on each generator in alternating rounds."""
         variants = {name: partial(generator.run, workload) for name, generator in generators.items()}

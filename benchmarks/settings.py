@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from typing import Final, Literal
 
-from benchmarks.load.loops import LibraryWorkload
+from benchmarks.load.loops import ClientWorkload
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -42,9 +42,9 @@ class Settings:
 
     def client_library_workload(
         self, operation: Literal["put", "get"], *, in_flight: int = 256, keys: int | None = None
-    ) -> LibraryWorkload:
+    ) -> ClientWorkload:
         """Return one round's workload for a client library, by default over the default key space."""
-        return LibraryWorkload(
+        return ClientWorkload(
             operation=operation,
             in_flight=in_flight,
             seconds=self.seconds,

@@ -13,7 +13,7 @@ from typing import Any
 
 from benchmarks import Json
 from benchmarks.load.clients import ASYNC_CLIENTS, BLOCKING_CLIENTS
-from benchmarks.load.loops import ClosedLoop, LibraryWorkload
+from benchmarks.load.loops import ClientWorkload, ClosedLoop
 
 
 class AsyncWorker:
@@ -33,7 +33,7 @@ class AsyncWorker:
         """Start a workload in the background."""
         self._clients += [self._connect(self._endpoints) for _ in range(len(self._clients), workload["clients"])]
         clients = self._clients[: workload["clients"]]
-        self._load = ClosedLoop(LibraryWorkload(**workload))
+        self._load = ClosedLoop(ClientWorkload(**workload))
         self._load_task = asyncio.create_task(self._load.run_tasks(clients))
 
     async def stop(self) -> Json:
@@ -54,7 +54,7 @@ class BlockingWorker:
 
     async def run(self, **workload: Any) -> Json:
         """Run a workload to its end and return the result."""
-        return await asyncio.to_thread(ClosedLoop(LibraryWorkload(**workload)).run_threads, self._client)
+        return await asyncio.to_thread(ClosedLoop(ClientWorkload(**workload)).run_threads, self._client)
 
     async def close(self) -> None:
         """Close the client."""

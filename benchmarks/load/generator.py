@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from benchmarks import ROOT, BenchmarkError, Json
-from benchmarks.load.loops import LibraryWorkload
+from benchmarks.load.loops import ClientWorkload
 
 _RESPONSE_TIMEOUT_S: Final = 120.0
 _EXIT_TIMEOUT_S: Final = 20.0
@@ -44,12 +44,12 @@ class LoadGenerator:
             self.close()
             raise
 
-    def run(self, workload: LibraryWorkload) -> Json:
+    def run(self, workload: ClientWorkload) -> Json:
         """Run a workload and return its throughput, latencies and errors."""
         timeout_s = workload.warmup_s + workload.seconds + _RESPONSE_TIMEOUT_S
         return dict(self._call("run", timeout_s=timeout_s, **asdict(workload)))
 
-    def start(self, workload: LibraryWorkload) -> None:
+    def start(self, workload: ClientWorkload) -> None:
         """Run a workload in the background until `stop`, without a warm-up. The client must use asyncio."""
         self._call("start", **asdict(replace(workload, seconds=math.inf, warmup_s=0.0)))
 

@@ -17,7 +17,7 @@ _ERROR_BACKOFF_S: Final = 0.01
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class LibraryWorkload:
+class ClientWorkload:
     """A closed-loop load with `in_flight` concurrent requests per client, on uniformly random keys."""
 
     operation: Literal["put", "get"]
@@ -49,7 +49,7 @@ class ClosedLoop:
     `completed` counts all successful requests, for computing per-request costs.
     """
 
-    def __init__(self, workload: LibraryWorkload) -> None:
+    def __init__(self, workload: ClientWorkload) -> None:
         self._workload = workload
         self._value = b"v" * workload.value_bytes
         self._warmup_end = time.perf_counter() + workload.warmup_s

@@ -320,7 +320,7 @@ class Proposer:
         if leader_state is None or message.ballot != leader_state.ballot:
             return
         # By granting a read lease, the follower undertakes to ignore other candidates for `message.lease_s`. The
-        # configured duration may have been shortened since, and after a restart it may honor only the shorter one.
+        # configured duration may have been shortened since, and a restarted follower may honor only the shorter one.
         lease_s = min(message.lease_s, self._configurations.read_lease_s(self._learner.decided_end))
         lag_slots = max(0, self._learner.decided_end - message.decided_end)
         leader_state.record_heartbeat_reply(

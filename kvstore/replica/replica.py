@@ -88,7 +88,7 @@ class _Iteration:
 
 
 class Replica:
-    """One member of the cluster. The driver passes in events, calls `run_iteration` and performs its steps.
+    """One member of the cluster. The driver passes in events, calls `run_loop_iteration` and performs its steps.
 
     Client requests return a request id, which reappears in a `Respond` step, or raise `Overloaded` if too many are
     pending. Client sessions use `writes` directly, and get `SessionReady` and `SessionResults` responses.
@@ -281,7 +281,7 @@ class Replica:
             self._paxos.transfer_leadership(successor, now)
         return successor
 
-    def run_iteration(self, now: float) -> Iterator[Step]:
+    def run_loop_iteration(self, now: float) -> Iterator[Step]:
         """Run one iteration. The driver must perform the steps in order and hold other inputs until the end."""
         iteration = self._iteration
         self._paxos.tick(now)

@@ -1,4 +1,4 @@
-"""The I/O actions (*steps*) that `Replica.run_iteration` yields for its caller to perform, and client responses.
+"""The I/O actions (*steps*) that `Replica.run_loop_iteration` yields for its caller to perform, and client responses.
 
 A *session* numbers a client's writes so that retries are applied once. It is *attached* to the node that serves the
 client's stream. *Sessionless* writes come from clients without their own session, such as etcd's.

@@ -395,7 +395,7 @@ class Node(ClientRequests):
             now = monotonic_clock()
             while self._inbox:
                 self._inbox.popleft()(now)
-            for step in self.replica.run_iteration(now):
+            for step in self.replica.run_loop_iteration(now):
                 self._perform(step)
                 if type(step) is Respond:
                     await asyncio.sleep(0)

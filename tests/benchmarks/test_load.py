@@ -10,9 +10,9 @@ import pytest
 
 from benchmarks import BenchmarkError
 from benchmarks.load.generator import LoadGenerator
-from benchmarks.load.loops import ClosedLoop, LibraryWorkload, percentile
+from benchmarks.load.loops import ClientWorkload, ClosedLoop, percentile
 
-WORKLOAD = LibraryWorkload(operation="put", in_flight=4, seconds=0.2, warmup_s=0.1, keys=10, value_bytes=3)
+WORKLOAD = ClientWorkload(operation="put", in_flight=4, seconds=0.2, warmup_s=0.1, keys=10, value_bytes=3)
 
 
 class FakeClient:

@@ -64,7 +64,7 @@ MUTANTS: Final = (
     Mutant(
         "treats a write as durable when it starts",
         Edit(
-            Replica.run_iteration,
+            Replica.run_loop_iteration,
             "yield AppendLog(write)",
             "self._paxos.on_persisted(write.write_id, now)\n                yield AppendLog(write)",
         ),

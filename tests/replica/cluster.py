@@ -137,12 +137,12 @@ class Member(Machine):
         self.quarantine_reports: list[StateQuarantined] = []
         super().start()
 
-    def run_iteration(self, *, stalled: bool) -> list[Step]:
+    def run_loop_iteration(self, *, stalled: bool) -> list[Step]:
         """Run one iteration and return its steps. Disk writes complete at once unless the disk is `stalled`."""
         self.iterations.append([])
         while not stalled and self._disk_events.step():
             pass
-        self.process.run_iteration(blocks_on_log_writes=not stalled)
+        self.process.run_loop_iteration(blocks_on_log_writes=not stalled)
         while not stalled and self._disk_events.step():
             pass
         return self.iterations[-1] or self.iterations.pop()  # an iteration without steps is not kept
@@ -308,9 +308,9 @@ class Cluster:
         self.hold_if = lambda _: False
         self.in_flight, self.held = self.held + self.in_flight, []
 
-    def run_iteration(self, node_id: int) -> list[Step]:
+    def run_loop_iteration(self, node_id: int) -> list[Step]:
         """Report completed log writes to a node and run one iteration."""
-        return self[node_id].run_iteration(stalled=node_id in self.stalled_disks)
+        return self[node_id].run_loop_iteration(stalled=node_id in self.stalled_disks)
 
     def deliver(self) -> bool:
         """Deliver, hold or drop the oldest message in flight. Return False if there is none."""
@@ -364,7 +364,7 @@ class Cluster:
             progressed = False
             for member in self.up:
                 has_disk_writes = bool(member.disk.pending_writes) and member.node_id not in self.stalled_disks
-                steps = self.run_iteration(member.node_id)
+                steps = self.run_loop_iteration(member.node_id)
                 progressed = progressed or has_disk_writes or bool(steps) or member.replica.next_deadline() <= self.now
             if not progressed and not self.in_flight:
                 return
@@ -452,7 +452,7 @@ def forwards_of(cluster: Cluster, key: str) -> list[Packet]:
 
 def lose_forwards(cluster: Cluster, member: Member) -> None:
     """Let `member` forward its queued writes, and drop those messages."""
-    cluster.run_iteration(member.node_id)
+    cluster.run_loop_iteration(member.node_id)
     cluster.in_flight = [packet for packet in cluster.in_flight if not isinstance(packet.message, Forward)]
 
 

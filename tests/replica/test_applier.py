@@ -43,7 +43,7 @@ def iterate_until(cluster: Cluster, done: Callable[[], bool], *, within_s: float
         cluster.scheduler.now += ITERATION_S
         cluster.deliver_all()
         for member in cluster.up:
-            cluster.run_iteration(member.node_id)
+            cluster.run_loop_iteration(member.node_id)
 
 
 def renew(cluster: Cluster, member: Member, lease_id: int, *, within_s: float = 60.0) -> int:

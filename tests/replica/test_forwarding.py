@@ -1,9 +1,9 @@
 """Forwarding of writes from a follower to the leader, and resending after rejection or loss.
 
-`cluster.run_until_idle` does not advance the clock, so no timer fires during it. `cluster.run_iteration` runs one pass
-of a node's main loop. `cluster.elect_and_put_via_each_member` elects a leader, sends a warm-up put through each member,
-and returns the members with the leader first. `lose_forwards` lets a member forward its queued writes and drops those
-messages. `forwards_of` returns the packets sent so far that forward a put of the given key.
+`cluster.run_until_idle` does not advance the clock, so no timer fires during it. `cluster.run_loop_iteration` runs one
+pass of a node's main loop. `cluster.elect_and_put_via_each_member` elects a leader, sends a warm-up put through each
+member, and returns the members with the leader first. `lose_forwards` lets a member forward its queued writes and drops
+those messages. `forwards_of` returns the packets sent so far that forward a put of the given key.
 """
 
 from kvproto.command_pb2 import CommandBatch
@@ -30,7 +30,7 @@ FORWARD_TIMEOUT_S = 1.0  # the wait before resending an unanswered Forward; `RET
 def test_follower_responds_after_its_own_apply(cluster: Cluster) -> None:
     leader, follower, _ = cluster.elect_and_put_via_each_member()
     request_id = follower.replica.write(put("k", "v"))
-    cluster.run_iteration(follower.node_id)
+    cluster.run_loop_iteration(follower.node_id)
     (forward,) = [packet for packet in cluster.in_flight if isinstance(packet.message, Forward)]
     assert forward.to == leader.node_id
     cluster.hold_if = lambda packet: packet.to == follower.node_id
@@ -48,7 +48,7 @@ def test_follower_responds_to_write_learned_by_catch_up(cluster: Cluster) -> Non
     leader, follower, other = cluster.elect_and_put_via_each_member()
     before = len(proposed_batches(cluster))
     request_id = follower.replica.write(put("k", "v"))
-    cluster.run_iteration(follower.node_id)
+    cluster.run_loop_iteration(follower.node_id)
     cluster.deliver()
     cluster.blocked_links.add((leader.node_id, follower.node_id))
     cluster.run_until_idle()
@@ -83,7 +83,7 @@ def test_write_waits_for_link_to_leader(cluster: Cluster) -> None:
     leader, follower, _ = cluster.elect_and_put_via_each_member()
     follower.replica.link_lost(leader.node_id, cluster.now)
     request_id = follower.replica.write(put("k"))
-    cluster.run_iteration(follower.node_id)
+    cluster.run_loop_iteration(follower.node_id)
     assert forwards_of(cluster, "k") == []
     assert follower.replica.cancel_write(request_id), "a write that was never sent can still be cancelled"
     second = follower.replica.write(put("l"))

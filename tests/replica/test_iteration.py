@@ -21,7 +21,7 @@ def test_single_node_logs_and_responds_in_one_iteration() -> None:
     (node,) = cluster.elect_and_put_via_each_member()
     request_id = node.replica.write(put("k", "v"))
     assert node.replica.next_deadline() <= cluster.now
-    append, respond = cluster.run_iteration(node.node_id)
+    append, respond = cluster.run_loop_iteration(node.node_id)
     assert isinstance(append, AppendLog)
     assert isinstance(respond, Respond)
     assert [response.request_id for response in respond.responses] == [request_id]
@@ -47,13 +47,13 @@ def test_follower_sends_accepted_before_applying(cluster: Cluster, monkeypatch: 
     leader.replica.write(put("a"))
     cluster.run_until_idle()
     leader.replica.write(put("b"))
-    cluster.run_iteration(leader.node_id)
+    cluster.run_loop_iteration(leader.node_id)
     cluster.deliver_all()
     assert follower.value("a") is None
     seen = []
     # The test cluster calls `observe` just before it performs each step.
     monkeypatch.setattr(follower, "observe", lambda step: seen.append((type(step), follower.value("a"))))
-    cluster.run_iteration(follower.node_id)
+    cluster.run_loop_iteration(follower.node_id)
     assert seen == [(AppendLog, None), (Send, None)]
     assert follower.value("a") == ""  # `put` writes an empty value by default
 
@@ -61,7 +61,7 @@ def test_follower_sends_accepted_before_applying(cluster: Cluster, monkeypatch: 
 def test_leader_sends_before_writing_its_log(cluster: Cluster) -> None:
     leader, *_ = cluster.elect_and_put_via_each_member()
     leader.replica.write(put("k"))
-    send, append = cluster.run_iteration(leader.node_id)
+    send, append = cluster.run_loop_iteration(leader.node_id)
     assert isinstance(send, Send)
     assert isinstance(append, AppendLog)
     assert [type(outgoing.message) for outgoing in send.messages] == [Accept, Accept]
@@ -125,10 +125,10 @@ def test_iteration_is_due_once_node_session_opens() -> None:
     (node,) = cluster.elect()
     cluster.stalled_disks.add(node.node_id)
     node.replica.write(put("k"))
-    cluster.run_iteration(node.node_id)
+    cluster.run_loop_iteration(node.node_id)
     assert node.replica.next_deadline() > cluster.now, "the log write is pending"
     cluster.stalled_disks.clear()
-    cluster.run_iteration(node.node_id)
+    cluster.run_loop_iteration(node.node_id)
     assert node.replica.next_deadline() <= cluster.now
 
 
@@ -137,7 +137,7 @@ def test_iteration_is_due_once_forward_completes(cluster: Cluster) -> None:
     _, follower, _ = cluster.elect_and_put_via_each_member()
     for number in range(4):
         follower.replica.write(put(f"a{number}"))
-    cluster.run_iteration(follower.node_id)
+    cluster.run_loop_iteration(follower.node_id)
     follower.replica.write(put("b"))
     cluster.hold_if = lambda packet: packet.to == follower.node_id
     cluster.run_until_idle()
@@ -146,7 +146,7 @@ def test_iteration_is_due_once_forward_completes(cluster: Cluster) -> None:
     for packet in cluster.held:
         cluster.receive(packet)
     while follower.value("a3") is None:
-        cluster.run_iteration(follower.node_id)
+        cluster.run_loop_iteration(follower.node_id)
     assert follower.pending_writes == 1
     assert follower.replica.next_deadline() <= cluster.now
 

@@ -166,7 +166,7 @@ def test_earlier_heartbeat_reply_does_not_confirm_renewal(cluster: Cluster) -> N
     cluster.run_until_idle()
     for packet in earlier:
         cluster.receive(packet)
-    cluster.run_iteration(leader.node_id)
+    cluster.run_loop_iteration(leader.node_id)
     assert leader.lease_ttls == {}
     cluster.release_held_messages()
     cluster.run_until(lambda: request_id in leader.lease_ttls)
@@ -236,10 +236,10 @@ def test_new_leader_serves_queued_renewals_immediately() -> None:
     request_id = node.replica.keep_alive([LEASE_ID])
     while not any(change.role is Role.LEADER for change in node.leadership_changes):
         cluster.scheduler.now = max(cluster.now, node.replica.next_deadline() or 0.0)
-        cluster.run_iteration(1)
+        cluster.run_loop_iteration(1)
     assert node.lease_ttls == {}
     assert node.replica.next_deadline() <= cluster.now
-    cluster.run_iteration(1)
+    cluster.run_loop_iteration(1)
     assert node.lease_ttls == {request_id: {LEASE_ID: NOT_FOUND}}
 
 
@@ -250,7 +250,7 @@ def test_renewal_that_arrives_during_a_stall_of_the_leader_counts(stalls: int) -
     grant(cluster, leader, LEASE_ID, ttl_s=2)
     for _ in range(stalls):
         cluster.scheduler.now += 3
-        cluster.run_iteration(leader.node_id)  # timers fire before the sockets are read
+        cluster.run_loop_iteration(leader.node_id)  # timers fire before the sockets are read
     assert keep_alive(cluster, leader, LEASE_ID) == 2
 
 
@@ -260,7 +260,7 @@ def test_lease_expires_on_a_leader_that_always_stalls() -> None:
     grant(cluster, leader, LEASE_ID, ttl_s=2)
     for _ in range(8):
         cluster.scheduler.now += 3
-        cluster.run_iteration(leader.node_id)
+        cluster.run_loop_iteration(leader.node_id)
     assert leader.store.lease(LEASE_ID) is None
 
 

@@ -24,7 +24,7 @@ from tests.replica.cluster import Cluster, Member, put
 def test_transfer_is_immediate_and_loses_no_write(cluster: Cluster) -> None:
     leader, *_ = cluster.elect()
     before = leader.replica.write(put("before"))
-    cluster.run_iteration(leader.node_id)
+    cluster.run_loop_iteration(leader.node_id)
     successor = leader.replica.transfer_leadership(cluster.now)
     assert successor is not None
     after = leader.replica.write(put("after"))

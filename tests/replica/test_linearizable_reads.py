@@ -3,8 +3,8 @@
 A read is *allowed* once the local state is recent enough to serve it. `allowed_reads` maps its request id to the node's
 `applied_end` (its first unapplied slot) at that moment.
 
-`cluster.run_iteration` runs one pass of a node's main loop. Packets that match `cluster.hold_if` wait in `cluster.held`
-instead of being delivered. `RETRY_S` is how long a follower waits before it repeats a ReadIndex request.
+`cluster.run_loop_iteration` runs one pass of a node's main loop. Packets that match `cluster.hold_if` wait in
+`cluster.held` instead of being delivered. `RETRY_S` is how long a follower waits before it repeats a ReadIndex request.
 """
 
 import pytest
@@ -22,7 +22,7 @@ def test_local_and_remote_reads_share_one_heartbeat_round(cluster: Cluster) -> N
     leader, *followers = cluster.elect()
     remote = [(follower, follower.replica.read()) for follower in followers]
     for follower in followers:
-        cluster.run_iteration(follower.node_id)
+        cluster.run_loop_iteration(follower.node_id)
     cluster.deliver_all()
     local = [leader.replica.read() for _ in range(48)]
     before = len(cluster.sent_messages(Heartbeat))
@@ -46,7 +46,7 @@ def test_single_node_reads_in_one_iteration() -> None:
     cluster = Cluster(1)
     (node,) = cluster.elect()
     request_id = node.replica.read()
-    cluster.run_iteration(1)
+    cluster.run_loop_iteration(1)
     assert request_id in node.allowed_reads
 
 
@@ -104,7 +104,7 @@ def test_earlier_heartbeat_reply_does_not_confirm_read(cluster: Cluster) -> None
     cluster.run_until_idle()
     for packet in earlier:
         cluster.receive(packet)
-    cluster.run_iteration(leader.node_id)
+    cluster.run_loop_iteration(leader.node_id)
     assert leader.allowed_reads == {}
     cluster.release_held_messages()
     cluster.run_until_idle()
@@ -122,7 +122,7 @@ def test_read_index_retry_ignores_reply_to_first_attempt(cluster: Cluster) -> No
     assert first != second
     late = next(packet for packet in cluster.held if packet.message.message_id == first)
     follower.replica.receive(late.sender, late.message, cluster.now)
-    cluster.run_iteration(follower.node_id)
+    cluster.run_loop_iteration(follower.node_id)
     assert follower.allowed_reads == {}
     cluster.release_held_messages()
     cluster.run_until(lambda: request_id in follower.allowed_reads)
@@ -136,7 +136,7 @@ def test_non_leader_rejects_read_index_and_sender_backs_off(cluster: Cluster) ->
     assert reply.message == ReadIndexReply(99, confirmed=False, index=Slot(0))
     cluster.run(2 * RETRY_S)
     request_id = follower.replica.read()
-    cluster.run_iteration(follower.node_id)
+    cluster.run_loop_iteration(follower.node_id)
     (request,) = cluster.sent_messages(ReadIndex)
     cluster.in_flight.clear()
     rejection = ReadIndexReply(request.message.message_id, confirmed=False, index=Slot(0))
@@ -169,7 +169,7 @@ def test_deposed_leader_forwards_its_reads(cluster: Cluster) -> None:
     leader, _, other = cluster.elect()
     cluster.hold_if = lambda packet: isinstance(packet.message, HeartbeatReply)
     request_id = leader.replica.read()
-    cluster.run_iteration(leader.node_id)
+    cluster.run_loop_iteration(leader.node_id)
     leader.replica.transfer_leadership(cluster.now, to=other.node_id)
     cluster.run_until_idle()
     assert leader.allowed_reads == {}

@@ -51,7 +51,7 @@ def test_entries_acknowledge_received_results() -> None:
     cluster.run_until_idle()
     node.replica.write(put("l"))
     cluster.stalled_disks.add(node.node_id)
-    cluster.run_iteration(1)
+    cluster.run_loop_iteration(1)
     (proposal,) = node.replica._proposals.in_flight.values()
     (entry,) = proposal.batch.entries
     # Six puts came before this one, and the entry confirms that the node has received their results.
@@ -190,8 +190,8 @@ def test_write_cancelled_in_flight_is_applied_without_response(cluster: Cluster)
     leader, follower, _ = cluster.elect_and_put_via_each_member()
     before = dict(leader.results), dict(follower.results)
     request_ids = [member.replica.write(put(f"k{member.node_id}")) for member in (leader, follower)]
-    cluster.run_iteration(leader.node_id)
-    cluster.run_iteration(follower.node_id)
+    cluster.run_loop_iteration(leader.node_id)
+    cluster.run_loop_iteration(follower.node_id)
     assert not leader.replica.cancel_write(request_ids[0])
     assert not follower.replica.cancel_write(request_ids[1])
     cluster.run_until_idle()

@@ -45,16 +45,16 @@ def test_single_put_stays_within_call_and_iteration_budget(cluster: Cluster) -> 
     counters = {member.node_id: CallCounter() for member in cluster.up}
     iterations = dict.fromkeys(counters, 0)
 
-    def run_iteration(node_id: int) -> None:
+    def run_loop_iteration(node_id: int) -> None:
         iterations[node_id] += 1
         with counters[node_id]:
-            cluster.run_iteration(node_id)
+            cluster.run_loop_iteration(node_id)
         due = cluster[node_id].replica.next_deadline()
         assert due > cluster.now, "the iteration must leave no work that is already due"
 
     for sequence in range(1, PUTS + 1):
         leader.replica.writes.submit(session, [session_put(session, sequence, "k")])
-        run_iteration(leader.node_id)
+        run_loop_iteration(leader.node_id)
         while cluster.in_flight:
             packet = cluster.in_flight[0]
             if cluster[packet.to].replica.is_redundant_vote(packet.message):  # its slots are already decided
@@ -62,7 +62,7 @@ def test_single_put_stays_within_call_and_iteration_budget(cluster: Cluster) -> 
                 continue
             with counters[packet.to]:
                 cluster.deliver()
-            run_iteration(packet.to)
+            run_loop_iteration(packet.to)
         assert (session, sequence) in leader.session_results
 
     calls = {node_id: counter.calls / PUTS for node_id, counter in counters.items()}

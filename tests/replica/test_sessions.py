@@ -73,7 +73,7 @@ def test_detach_drops_results_and_unsent_writes(cluster: Cluster) -> None:
     leader, follower, _ = cluster.elect()
     session = cluster.open_session(follower)
     submit(follower, session, 1)
-    cluster.run_iteration(follower.node_id)
+    cluster.run_loop_iteration(follower.node_id)
     submit(follower, session, 2)
     follower.replica.writes.detach(session)
     follower.replica.writes.detach(session)

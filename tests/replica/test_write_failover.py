@@ -77,7 +77,7 @@ def test_proposal_is_resent_when_slot_and_leadership_are_lost_together(cluster: 
 def test_forwarded_write_that_lost_its_slot_is_resent(cluster: Cluster) -> None:
     old, follower, other = cluster.elect_and_put_via_each_member()
     request_id = follower.replica.write(put("k", "v"))
-    cluster.run_iteration(follower.node_id)
+    cluster.run_loop_iteration(follower.node_id)
     cluster.hold_if = lambda packet: packet.sender == old.node_id
     cluster.isolate(other.node_id)
     cluster.run_until_idle()
@@ -112,11 +112,11 @@ def test_proposal_covered_by_snapshot_is_resent(cluster: Cluster) -> None:
     old, *_ = cluster.elect_and_put_via_each_member()
     cluster.isolate(old.node_id)
     request_id = old.replica.write(put("k"))
-    cluster.run_iteration(old.node_id)
+    cluster.run_loop_iteration(old.node_id)
     configurations = old.replica.configurations()
     end = Slot(old.store.applied_end + 1)
     old.paxos.on_snapshot_installed(decided_end=end, configurations=configurations, now=cluster.now)
-    cluster.run_iteration(old.node_id)
+    cluster.run_loop_iteration(old.node_id)
     assert old.failures == {}
     assert old.replica._proposals.in_flight == {}
     assert old.replica.writes.queued_count == 1
@@ -144,7 +144,7 @@ def test_writes_survive_repeated_leadership_transfers() -> None:
 def test_write_of_previous_incarnation_does_not_complete_reused_request_id(cluster: Cluster) -> None:
     leader, follower, _ = cluster.elect_and_put_via_each_member()
     old_request_id = follower.replica.write(put("k", "old"))
-    cluster.run_iteration(follower.node_id)
+    cluster.run_loop_iteration(follower.node_id)
     (delayed_forward,) = [packet.message for packet in forwards_of(cluster, "k")]
     cluster.crash(follower.node_id)
     cluster.start(follower.node_id)
@@ -162,7 +162,7 @@ def test_write_of_previous_incarnation_does_not_complete_reused_request_id(clust
 def test_session_opened_by_previous_incarnation_is_not_adopted(cluster: Cluster) -> None:
     leader, follower, _ = cluster.elect()
     follower.replica.write(put("k"))
-    cluster.run_iteration(follower.node_id)
+    cluster.run_loop_iteration(follower.node_id)
     (delayed_forward,) = [packet.message for packet in cluster.sent_messages(Forward)]
     cluster.crash(follower.node_id)
     cluster.start(follower.node_id)
@@ -183,7 +183,7 @@ def test_write_recovered_after_restart_gets_no_response() -> None:
     cluster = Cluster(1)
     (node,) = cluster.elect_and_put_via_each_member()
     node.replica.write(put("k", "v"))
-    cluster.run_iteration(1)
+    cluster.run_loop_iteration(1)
     cluster.crash(1)
     cluster.start(1)
     request_id = node.replica.write(put("l"))

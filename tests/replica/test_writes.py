@@ -149,22 +149,22 @@ def test_concurrent_writes_share_a_slot(cluster: Cluster) -> None:
 def test_busy_leader_waits_until_queue_matches_requests_in_flight() -> None:
     """The leader proposes another batch only once as many writes are queued as are in flight.
 
-    `run_iteration(1)` runs the main loop of node 1 once. It returns the resulting actions, such as log writes.
+    `run_loop_iteration(1)` runs the main loop of node 1 once. It returns the resulting actions, such as log writes.
     """
     cluster = Cluster(1)
     (node,) = cluster.elect_and_put_via_each_member()
     for number in range(8):
         node.replica.write(put(f"a{number}"))
     cluster.stalled_disks.add(node.node_id)
-    cluster.run_iteration(1)
+    cluster.run_loop_iteration(1)
     for number in range(7):
         node.replica.write(put(f"b{number}"))
-        assert cluster.run_iteration(1) == []
+        assert cluster.run_loop_iteration(1) == []
     assert node.replica.next_deadline() > cluster.now
     node.replica.write(put("b7"))
-    assert cluster.run_iteration(1) != []
+    assert cluster.run_loop_iteration(1) != []
     node.replica.write(put("c"))
-    assert cluster.run_iteration(1) == [], "sixteen are in flight now"
+    assert cluster.run_loop_iteration(1) == [], "sixteen are in flight now"
     cluster.stalled_disks.clear()
     before = node.store.applied_end
     cluster.run_until_idle()
@@ -178,11 +178,11 @@ def test_full_batch_is_proposed_immediately() -> None:
     cluster.stalled_disks.add(node.node_id)
     for number in range(6):
         node.replica.write(put(f"a{number}"))
-    cluster.run_iteration(1)
+    cluster.run_loop_iteration(1)
     assert [proposal.request_count for proposal in node.replica._proposals.in_flight.values()] == [4]
     for number in range(2):
         node.replica.write(put(f"b{number}"))
-    cluster.run_iteration(1)
+    cluster.run_loop_iteration(1)
     assert [proposal.request_count for proposal in node.replica._proposals.in_flight.values()] == [4, 4]
 
 
@@ -257,7 +257,7 @@ def test_overloaded_leader_rejects_forward_and_follower_retries() -> None:
     for member, count in ((follower, 3), (other, 2)):
         for number in range(count):
             member.replica.write(put(f"{member.node_id}-{number}"))
-        cluster.run_iteration(member.node_id)
+        cluster.run_loop_iteration(member.node_id)
     while any(isinstance(packet.message, Forward) for packet in cluster.in_flight):
         cluster.deliver()
     started_at = cluster.now

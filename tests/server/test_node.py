@@ -255,7 +255,7 @@ def test_snapshot_is_not_installed_while_decided_slots_are_unapplied(cluster: In
         await cluster._member(1).server._node_task
         replica, now = node.replica, monotonic_clock()
         replica.write(put(b"key"))
-        (append,) = (step for step in replica.run_iteration(now) if isinstance(step, AppendLog))
+        (append,) = (step for step in replica.run_loop_iteration(now) if isinstance(step, AppendLog))
         replica.on_persisted(append.write.write_id, now)
         assert replica.has_unapplied_slots
         task = await start_task(node.replace_state(lambda: pytest.fail("the state was replaced")))

@@ -108,7 +108,7 @@ class SoakCluster:
 
         async def are_ready() -> bool:
             self._check_running()
-            probes = (asyncio.to_thread(host.http, _METRICS_PORT, "/readyz") for host in self.hosts.values())
+            probes = (asyncio.to_thread(host.http_get, _METRICS_PORT, "/readyz") for host in self.hosts.values())
             return all(response.startswith("200") for response in await asyncio.gather(*probes))
 
         await retry_until_true(are_ready)

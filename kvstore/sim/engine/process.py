@@ -268,7 +268,7 @@ class SimulatedProcess:
 
     # The loop
 
-    def run_iteration(self, *, blocks_on_log_writes: bool) -> None:
+    def run_loop_iteration(self, *, blocks_on_log_writes: bool) -> None:
         """Set `blocks_on_log_writes`, then run an iteration, for tests that drive the node without the scheduler."""
         self._blocks_on_log_writes = blocks_on_log_writes
         self._iterate()
@@ -319,7 +319,7 @@ class SimulatedProcess:
             else:
                 item(now)
         self._causes = tuple(causes)
-        self._steps = self.replica.run_iteration(now)
+        self._steps = self.replica.run_loop_iteration(now)
         self._run_steps()
 
     def _run_steps(self) -> None:

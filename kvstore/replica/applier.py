@@ -1,7 +1,7 @@
 """Applies decided slots in order, with a bounded amount of work per loop iteration.
 
 Slots that do not fit into an iteration's budget wait in a backlog, and the first of them may be suspended in the middle
-of a command. Consensus does not depend on the state machine, so heartbeats and votes continue meanwhile.
+of a command. Consensus does not depend on the state machine (the store), so heartbeats and votes continue meanwhile.
 
 The budget is in work units of about one small row write each; `Resumable` is a generator that yields the units it
 spends. The store's `applied_end` is its first slot that is not applied, and `durable_end` the first not synced to disk.
@@ -40,7 +40,7 @@ class _QueuedSlot(NamedTuple):
 
 
 def member_set(configuration: Configuration) -> MemberSet:
-    """Return the voters' node ids (etcd's member ids), and how often each member's disk was replaced."""
+    """Return the voters' node ids (etcd's member ids) and each member's generation (count of disk replacements)."""
     return MemberSet(
         voters=sorted(map(node_id_of, configuration.voters)),
         generations={node_id_of(member): generation_of(member) for member in configuration.members},
@@ -75,9 +75,15 @@ class Applier:
         self._backlog_bytes = 0
         self._suspended: Resumable[None] | None = None
         self._ending_leases_by_slot: deque[list[int]] = deque()  # the leases that each waiting slot may end
-        self._ending_leases: Counter[int] = Counter()
-        self.highest_backlog_ballot = (0, 0)
-        """The highest ballot, as (round, acceptor id), under which a backlogged batch was first proposed."""
+        self._ending_leases: Counter[int] = Counter()  # how often each lease id occurs in those lists
+        self.highest_ballot_ever_backlogged = (0, 0)
+        """The highest ballot, as (round, acceptor id), of any batch that `apply` has ever left in the backlog.
+
+        A batch's ballot is the one in which it was first proposed. Once a batch is applied, the store ignores lease
+        expiries with lower ballots. A new leader therefore renews no lease until a batch with its own ballot is
+        decided: before that, an expiry that a former leader proposed could still end the renewed lease. This field
+        lets the leader see that such a batch is decided without waiting for it to be applied.
+        """
         self.load_configurations(configurations)
 
     def load_configurations(self, configurations: tuple[EffectiveConfiguration, ...]) -> None:
@@ -133,6 +139,7 @@ class Applier:
                     queued = _QueuedSlot(slot_value.slot, batch, len(data))
                 case Configuration() as configuration:
                     queued = _QueuedSlot(slot_value.slot, configuration=configuration)
+                    # The node learns the new member list from `Paxos` now, without waiting for the slot to be applied.
                     self._membership.adopt_newest_configuration()
                 case Noop():
                     queued = _QueuedSlot(slot_value.slot)
@@ -155,7 +162,7 @@ class Applier:
             self._store.begin_applying()
         else:
             # A slot that spans iterations gets a smaller budget. This keeps the iterations short, which matters
-            # because a lease renewal takes several of them.
+            # because a lease renewal takes several iterations to be answered.
             budget = min(budget, WORK_PER_ITERATION)
         while self._backlog and budget > 0:
             work = resumed or self._apply_slot(self._backlog[0])
@@ -204,13 +211,13 @@ class Applier:
         return size_bytes
 
     def _scan_new_backlog_slots(self) -> None:
-        """Update `highest_backlog_ballot` and `_ending_leases`, which decide whether a lease may be renewed."""
+        """For each backlog slot not scanned yet, record its batch's ballot and the leases that it may end."""
         while len(self._ending_leases_by_slot) < len(self._backlog):
             batch = self._backlog[len(self._ending_leases_by_slot)].batch
             lease_ids: list[int] = []
             if batch is not None:
-                self.highest_backlog_ballot = max(
-                    self.highest_backlog_ballot, (batch.origin.round, batch.origin.acceptor_id)
+                self.highest_ballot_ever_backlogged = max(
+                    self.highest_ballot_ever_backlogged, (batch.origin.round, batch.origin.acceptor_id)
                 )
                 for entry in batch.entries:
                     match entry.WhichOneof("command"):

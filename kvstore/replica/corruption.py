@@ -4,9 +4,9 @@ Equal logs produce equal states, so a replica whose hash differs from that of a 
 stop serving. If all voters report and no hash has a majority, each raises its CORRUPT alarm.
 
 A check runs every `CHECK_INTERVAL_SLOTS` slots and at every slot that activates a CORRUPT alarm. A replica with an
-alarm can therefore trigger a check by activating it again, and clears it if its hash matches the majority's. This
-removes an outdated alarm: one whose activation was committed only after the replica had replaced its corrupt state,
-or one whose cause an operator has repaired.
+alarm can therefore trigger a check by activating it again, and clears the alarm if its own hash matches the majority's.
+This removes an outdated alarm: one whose activation was committed only after the replica had replaced its corrupt
+state, or one whose cause an operator has repaired.
 
 A hash covers the slots from its `start_slot` up to, but excluding, its `end`. Hashes with different algorithm versions
 or start slots, as after a rolling upgrade, are not compared (`kvstore.state.state_hash`).

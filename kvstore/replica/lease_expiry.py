@@ -8,7 +8,7 @@ renewal. If the leader of ballot b acknowledged a renewal, no leader can expire 
   read). A new leader restarts every lease with its full TTL.
 - An earlier leader may have left an `ExpireLeases` on one acceptor. Renewals occupy no slot, so a third leader could
   recover that value at any later time. To make it harmless, each batch (the commands in one slot) records the ballot
-  that first proposed it, and a leader renews only after a batch of its own ballot is applied. All values recovered in
+  that first proposed it, and a leader renews only after a batch of its own ballot is decided. All values recovered in
   its phase 1 precede that batch, and after it the state machine ignores expiries from lower ballots. A leader that has
   nothing else to propose uses an empty `ExpireLeases` as its first batch.
 
@@ -126,7 +126,10 @@ class LeaseTimers:
         return lease_id in self._ttls
 
     def has_no_expiry_in_flight(self, lease_id: int) -> bool:
-        """Return whether no command in flight can expire the lease. Required by `renew` and `remaining_s`."""
+        """Return whether no command in flight can expire the lease. Required by `renew` and `remaining_s`.
+
+        Until a batch of this leader's ballot is decided, an earlier leader's expiry may be in flight for any lease.
+        """
         return lease_id not in self._ttls or (self._own_batch_decided and lease_id not in self._expiring)
 
     def renew(self, lease_id: int, now: float) -> int | None:

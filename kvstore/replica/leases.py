@@ -101,7 +101,7 @@ class LeaseRequests:
         """Whether a message awaits the leader's reply."""
         return bool(self._in_flight)
 
-    def next_retry(self, timeout_s: float) -> float:
+    def next_retry_at(self, timeout_s: float) -> float:
         """Return when the oldest message in flight times out."""
         return next(iter(self._in_flight.values())).sent_at + timeout_s if self._in_flight else inf
 
@@ -227,7 +227,7 @@ class LeaseManager:
                 return
         self._reply(pending, {})
 
-    def confirm_if_own_read(self, read_id: int) -> bool:
+    def claim_read_if_for_lease_request(self, read_id: int) -> bool:
         """Return whether a completed read belongs to a lease request, and if so mark that request as confirmed."""
         pending = self._awaiting_read.pop(read_id, None)
         if pending is not None:
@@ -267,8 +267,9 @@ class LeaseManager:
     def on_applied(self, now: float) -> None:
         """Update the timers with the leases that this iteration granted or ended."""
         # The highest ballot of any decided batch of commands, applied or not, tells the timers whether a batch that
-        # this leader proposed has been decided yet.
-        round_, acceptor_id = max(self._store.highest_ballot, self._applier.highest_backlog_ballot)
+        # this leader proposed has been decided yet. Renewals wait for such a batch, because the store ignores any
+        # expiry from a former leader that comes after it in the log.
+        round_, acceptor_id = max(self._store.highest_ballot, self._applier.highest_ballot_ever_backlogged)
         self._timers.on_applied(
             self._store.take_lease_changes(), highest_ballot=Ballot(round_, AcceptorId(acceptor_id)), now=now
         )
@@ -284,7 +285,8 @@ class LeaseManager:
             # `take_due_expiry` supplies a command for that purpose, so it must not be delayed.
             return self._timers.next_deadline()
         if self._applier.has_backlog:
-            # An expiry affects only leases granted in fully applied slots, and a slot may now be partly applied.
+            # A slot may now be partly applied. The timers would include the leases that it has granted so far, but an
+            # expiry spares every lease whose slot was not fully applied when the expiry was proposed.
             return inf
         return max(self._timers.next_deadline(), self._grace_end)
 

@@ -84,7 +84,7 @@ class LinearizableReads:
         """Whether a message awaits the leader's reply."""
         return bool(self._in_flight)
 
-    def next_retry(self, timeout_s: float) -> float:
+    def next_retry_at(self, timeout_s: float) -> float:
         """Return when the oldest `ReadIndex` in flight times out."""
         return min([sent_at for _, sent_at in self._in_flight.values()]) + timeout_s if self._in_flight else inf
 

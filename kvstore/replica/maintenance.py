@@ -31,7 +31,7 @@ _COMMIT_INTERVAL_S: Final = 0.1
 _COMMIT_ROWS_MAX: Final = 2048
 _COMMIT_BYTES_MAX: Final = 4 << 20
 _GC_INTERVAL_S: Final = 0.01
-_GC_ROWS: Final = 128  # rows to collect per step; each row written since the previous step adds one extra row
+_GC_ROWS: Final = 128  # rows to garbage-collect per step, plus one for each row written since the previous step
 _GC_EXTRA_ROWS_MAX: Final = 4096
 _VACUUM_PAGES_MAX: Final = 16
 
@@ -198,7 +198,7 @@ class MaintenanceScheduler:
         self._truncation_target = first_slot
 
     def take_due_commands(self, now: float) -> Iterator[Entry]:
-        """Yield the session expiries and compactions for the leader to propose. They tolerate loss and duplication."""
+        """Yield the session expiries and compactions for the leader to propose. Losing or repeating one is safe."""
         store = self._store
         slot = self._slot_sampler.poll(now, counter=store.applied_end)
         if slot is not None and store.has_session_unused_since(slot):

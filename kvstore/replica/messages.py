@@ -30,7 +30,7 @@ class ForwardRejected:
 
 @dataclass(frozen=True, slots=True)
 class ReadIndex:
-    """A follower's request for the applied index at which it may serve its pending linearizable reads."""
+    """A follower's request for a read index: it may serve its pending reads once all lower slots are applied."""
 
     message_id: int
 

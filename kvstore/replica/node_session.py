@@ -112,7 +112,7 @@ class NodeSession:
             entries[0].acknowledged_below = lowest  # lets the state machine forget the results of lower numbers
             self._writes.submit(self._session, entries)
 
-    def adopt_if_own_request(self, open_request_id: int, session: int) -> bool:
+    def adopt_session_if_requested(self, open_request_id: int, session: int) -> bool:
         """Start using a newly opened session if this object requested it, and return whether it did."""
         if open_request_id != self._open_request_id:
             return False

@@ -2,15 +2,16 @@
 
 The leader proposes a configuration only if the members that answer its heartbeats form a quorum of it. It then fills
 the log with no-ops up to the slot where it takes effect, and waits until the configuration is *settled*: a quorum of
-its voters has synced to disk a state in which it is in effect. Before that, a power failure could send them back to the
-old configuration, whose members would be needed again. Only a settled change is acknowledged or followed by another.
+its voters has synced to disk a state in which it is in effect. Before that, a power failure could return the voters to
+the old configuration, whose members would be needed again. Only a settled change is acknowledged or followed by
+another.
 
 Everything that remains to be done is recorded in the configuration, so any leader can continue: it drops leaving
 members, promotes learners that have caught up, and raises the cluster version once every member supports a newer one.
 
-A configuration's `epoch` is its sequence number. Its `storage_ids` has an entry for each member that has started at
-least once. `promoting` lists the learners that are to become voters, and `leaving` lists the former voters being
-removed. `change_ids` identifies the latest `CHANGE_IDS_MAX` requests that led to the configuration.
+A configuration's `epoch` is its sequence number. Its `storage_ids` maps each member that has started at least once to
+the id of its log on disk. `promoting` lists the learners that are to become voters, and `leaving` the former voters
+being removed. `change_ids` identifies the latest `CHANGE_IDS_MAX` requests that led to the configuration.
 """
 
 from collections.abc import Callable
@@ -82,7 +83,7 @@ class Membership:
         self._paxos = paxos
         self._send = send
         self._coordinator = Coordinator(config, paxos, reply=self._reply)
-        self.configuration = self._last_taken = configuration
+        self.configuration = self._last_taken_configuration = configuration
         self.has_work = True
         self._requests: dict[str, _LocalRequest] = {}
         self._request_count = 0
@@ -149,7 +150,7 @@ class Membership:
 
     def take_new_configuration(self) -> Configuration | None:
         """Return `configuration` if it has changed since the last call."""
-        previous, self._last_taken = self._last_taken, self.configuration
+        previous, self._last_taken_configuration = self._last_taken_configuration, self.configuration
         return None if previous is self.configuration else self.configuration
 
     def next_deadline(self) -> float:
@@ -160,7 +161,7 @@ class Membership:
 
     @property
     def _has_output(self) -> bool:
-        return bool(self._results) or self._last_taken is not self.configuration
+        return bool(self._results) or self._last_taken_configuration is not self.configuration
 
     def _change_id(self, request_id: int) -> str:
         """Return an id that is unique in the cluster. `incarnation` increases with every start of this node."""
@@ -234,6 +235,7 @@ class Coordinator:
             return
         changes: list[Change] = [RemoveMember(node_id_of(member)) for member in current.leaving]
         changes += [PromoteMember(node_id_of(member)) for member in current.promoting]
+        # A member counts as live if it has replied within the last half of an election timeout.
         since = now - progress.election_timeout_s / 2
         for change in changes:
             target = next_configuration(current, change)
@@ -293,7 +295,7 @@ class Coordinator:
                 RefusalReason.IN_PROGRESS, "many other changes overtook this one; check the member list and retry"
             )
         if not self._may_propose(current, progress) or current.leaving:
-            return self._check_in_progress(message.change_id)
+            return self._refuse_if_other_change_pending(message.change_id)
         target = next_configuration(current, message.change, change_id=message.change_id)
         # Only replies to heartbeats sent after the request count: an operator may have stopped a node just before.
         live = progress.replied_since(request.arrived_at)
@@ -314,7 +316,7 @@ class Coordinator:
             return None  # The missing heartbeat replies may still arrive.
         return refusal or target
 
-    def _check_in_progress(self, change_id: str) -> Refusal | None:
+    def _refuse_if_other_change_pending(self, change_id: str) -> Refusal | None:
         """Refuse a request while another is in progress. The leader's own changes, whose id is empty, only delay it."""
         pending = self._paxos.pending_configuration
         if pending is None or not pending.change_ids or not pending.change_ids[-1] or change_id in pending.change_ids:
@@ -327,6 +329,7 @@ class Coordinator:
         report = progress.reports.get(member)
         if report is not None and not progress.is_silent(member, now):
             return MemberProgress(member, is_reachable=True, lag_slots=report.lag_slots)
+        # `decided_end` is the first slot that a node does not know to be decided.
         lag_slots = self._paxos.status().decided_end - (0 if report is None else report.decided_end)
         return MemberProgress(member, is_reachable=False, lag_slots=max(0, lag_slots))
 

@@ -8,6 +8,7 @@ the log are sent before applying, because the leader is waiting for them.
 
 A *session* numbers a client's writes so that retries are applied once; *sessionless* writes, such as those of etcd
 clients, share the node's session. A replica is *quarantined* once it has found its state machine corrupt.
+`decided_end` is the first slot that this node does not know to be decided, and `applied_end` the first unapplied one.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -82,7 +83,7 @@ class _Iteration:
     messages: list[Envelope[Message | ReplicaMessage]] = field(default_factory=list)
     log_reads: list[LogRead] = field(default_factory=list)
     decided: list[DecidedValue] = field(default_factory=list)
-    lost_proposals: list[ProposalId] = field(default_factory=list)  # ours that will never appear in `decided`
+    lost_proposals: list[ProposalId] = field(default_factory=list)  # this node's proposals that Paxos gave up on
     leadership: LeadershipChanged | None = None
     snapshot_source: AcceptorId | None = None
 
@@ -190,7 +191,7 @@ class Replica:
                 self._paxos.receive(sender, message, now)
 
     def is_redundant_vote(self, message: Message | ReplicaMessage) -> bool:
-        """Return whether `message` can be dropped without effect. Safe to call during an iteration."""
+        """Return whether `message` is a vote only for slots already decided. Safe to call during an iteration."""
         return isinstance(message, Accepted) and self._paxos.is_redundant_vote(message)
 
     def write(self, entry: Entry) -> int:
@@ -252,7 +253,7 @@ class Replica:
         """
         if self._corruption is None:
             self._corruption = reason
-            self.writes.submit_internal(self._corrupt_alarm)
+            self.writes.submit_without_deduplication(self._corrupt_alarm)
 
     @property
     def is_quarantined(self) -> bool:
@@ -282,7 +283,7 @@ class Replica:
         return successor
 
     def run_loop_iteration(self, now: float) -> Iterator[Step]:
-        """Run one iteration. The driver must perform the steps in order and hold other inputs until the end."""
+        """Run one iteration. The driver must perform the steps in order and delay other inputs until it ends."""
         iteration = self._iteration
         self._paxos.tick(now)
         try:
@@ -341,7 +342,7 @@ class Replica:
             self._apply(decided, now)
         leadership, iteration.leadership = iteration.leadership, None
         if leadership is not None:
-            self._proposals.requeue_all()
+            self._proposals.requeue_writes_in_flight()
             self._leases.on_leadership_changed(leadership, now)
         if iteration.lost_proposals:
             self._proposals.discard_lost(iteration.lost_proposals)
@@ -356,6 +357,7 @@ class Replica:
         # Sync the store once it reaches the slot at which a new configuration takes effect.
         if self.store.applied_end >= self._applier.unpersisted_configuration_slot:
             self._applier.persist_configuration()
+        # If old slots are due for deletion from the log, this first syncs their effects on the store to disk.
         first_slot = self._maintenance.prepare_truncation()
         if first_slot is not None and first_slot > self._paxos.status().first_slot:
             yield TruncateLog(first_slot)
@@ -384,7 +386,7 @@ class Replica:
             yield StateQuarantined(reason, alarm_decided=True)
         leadership, iteration.leadership = iteration.leadership, None
         if leadership is not None:
-            self._proposals.requeue_all()
+            self._proposals.requeue_writes_in_flight()
             self._router.on_leadership_changed(now)
             yield ReportLeadership(leadership)
         self._proposals.discard_lost(iteration.lost_proposals)
@@ -392,7 +394,7 @@ class Replica:
     def next_deadline(self) -> float:
         """Return when to run the next iteration if no input arrives; -inf means immediately."""
         if self._corruption is not None:
-            return min(self._paxos.next_deadline(), self.writes.next_resend()) if self._quarantine_reported else -inf
+            return min(self._paxos.next_deadline(), self.writes.next_resend_at()) if self._quarantine_reported else -inf
         if self._iteration.messages or self._node_session.can_submit or self._applier.has_backlog:
             return -inf
         return min(
@@ -451,12 +453,12 @@ class Replica:
         """
         allowed = self._reads.take_ready_to_serve(Slot(self.store.applied_end))
         responses: list[ClientResponse] = [
-            ReadAllowed(read) for read in allowed if not self._leases.confirm_if_own_read(read)
+            ReadAllowed(read) for read in allowed if not self._leases.claim_read_if_for_lease_request(read)
         ]
         self._leases.send_replies(now)
         responses += self._leases.requests.take_results()
         for request_id, session in self.writes.take_new_sessions():
-            if not self._node_session.adopt_if_own_request(request_id, session):
+            if not self._node_session.adopt_session_if_requested(request_id, session):
                 responses.append(SessionReady(request_id, session))
         for session, results in self.writes.take_results():
             if self._node_session.owns(session):
@@ -468,7 +470,7 @@ class Replica:
     def _apply(self, decided: Sequence[DecidedValue], now: float) -> None:
         # If followers forwarded some of these writes, tell them of the decision at once, so that they can respond.
         peers_have_waiting_clients = self._applier.enqueue(decided)
-        with self.store.timers.apply:
+        with self.store.timers.apply:  # measures the duration for metrics
             size_bytes = self._applier.apply()
         self._maintenance.on_applied(now, size_bytes=size_bytes)
         self._leases.on_applied(now)

@@ -140,10 +140,12 @@ class Router:
         """Return when to call `dispatch` next if no input arrives; -inf means immediately."""
         if self._proposals.should_propose_now:
             return -inf
-        deadline = self._writes.next_resend()
+        deadline = self._writes.next_resend_at()
         if self._awaits_reply:
             timeout_s = self._retry_timeout_s
-            deadline = min(deadline, self._reads.next_retry(timeout_s), self._leases.requests.next_retry(timeout_s))
+            deadline = min(
+                deadline, self._reads.next_retry_at(timeout_s), self._leases.requests.next_retry_at(timeout_s)
+            )
         expiry_due = self._leases.next_expiry_at()
         if expiry_due < deadline and self._paxos.proposal_capacity:
             deadline = expiry_due
@@ -166,7 +168,7 @@ class Router:
         if self._paxos.is_leader:
             # Queue the commands that the leader issues by itself, such as automatic compactions.
             for entry in self._maintenance.take_due_commands(now):
-                self._writes.submit_internal(entry)
+                self._writes.submit_without_deduplication(entry)
             expiry_due = self._leases.next_expiry_at() <= now and self._paxos.proposal_capacity
             if expiry_due and (expired := self._leases.take_due_expiry(now)) is not None:
                 self._proposals.propose(self._writes.single_entry_batch(Entry(expire_leases=expired)), now)
@@ -205,6 +207,7 @@ class Router:
     def _retry_timeout_s(self) -> float:
         """Timeout of read index and lease requests, which includes the leader's round trip to a quorum.
 
-        It uses the current estimate, not the one at send time, so that retries speed up when the network does.
+        It uses Paxos's current estimate of that round trip, not the estimate when the request was sent, so that retries
+        speed up when the network does. The factor of 3 allows for the trip to the leader and back, plus a margin.
         """
         return max(self._config.retry_s, 3 * self._paxos.round_trip_timeout_s)

@@ -54,8 +54,8 @@ def coalesce_puts(submissions: Iterable[Submission]) -> Iterator[Entry]:
         entry, session, sequence = submission.entry, submission.session, submission.sequence
         is_small_put = entry.HasField("put") and submission.size_bytes <= _COALESCED_BYTES_MAX
         can_merge = session and is_small_put and is_plain_put(entry.put)
-        # `acknowledged_below` tells the store which cached responses the client has received. A merged entry keeps only
-        # that of its first put, so a put that sets it starts a new put batch.
+        # `acknowledged_below` tells the store which cached responses the client has received. A merged entry takes this
+        # field from its first put, so a put that sets the field starts a new put batch.
         if puts and (not can_merge or entry.acknowledged_below or (session, sequence, entry.credential) != expected):
             yield _merge_puts(puts)
             puts = []

@@ -132,10 +132,10 @@ class WritePipeline:
             token_hash=token_hash,  # the hash of the secret that a client needs to resume the session
         )
         self._open_session_requests[request_id] = entry = Entry(open_session=request)
-        self.submit_internal(entry)
+        self.submit_without_deduplication(entry)
         return request_id
 
-    def submit_internal(self, entry: Entry) -> None:
+    def submit_without_deduplication(self, entry: Entry) -> None:
         """Queue an internal entry without a session. It may be lost or applied twice."""
         self._local_queue.add([Submission.of(entry)])
 
@@ -273,7 +273,7 @@ class WritePipeline:
                 return
             self.requeue_forward(message_id)
 
-    def next_resend(self) -> float:
+    def next_resend_at(self) -> float:
         """Return when the oldest forward times out."""
         return next(iter(self._sent_forwards.values())).resend_at if self._sent_forwards else inf
 
@@ -291,6 +291,7 @@ class WritePipeline:
             submission = attached.pending.get(entry.sequence)
             # A result normally completes one submission. The result of a `PutBatch` does so only if that submission
             # has the same number of puts. Otherwise, it is split below and matched with pending single puts.
+            # `result.revisions` has one item per put.
             if type(result) is not PutBatchResult or (
                 submission and 1 < submission.request_count == len(result.revisions)
             ):
@@ -407,6 +408,7 @@ class Proposals:
 
     def propose(self, proposal: ProposedBatch, now: float) -> None:
         """Propose a batch in the next slot. Paxos must have room for another proposal in flight."""
+        # With `origin.acceptor_id`, this records the ballot, so that a deposed leader's lease expiries can be ignored.
         proposal.batch.origin.round = self._paxos.ballot.round
         self.in_flight[self._paxos.propose(proposal.batch.SerializeToString(), now)] = proposal
 
@@ -421,12 +423,12 @@ class Proposals:
                 self.in_flight.pop(item.proposal_id, None)  # membership changes are never in `in_flight`
 
     def discard_lost(self, lost: list[ProposalId]) -> None:
-        """Remove proposals that Paxos gave up on, and clear `lost`. `requeue_all` has requeued their entries."""
+        """Remove proposals that Paxos gave up on, and clear `lost`. Their writes were requeued earlier."""
         for proposal_id in lost:
             self.in_flight.pop(proposal_id, None)
         lost.clear()
 
-    def requeue_all(self) -> None:
+    def requeue_writes_in_flight(self) -> None:
         """Requeue all local entries in flight after a leader change.
 
         The proposals themselves stay in `in_flight` until they are decided or Paxos gives up on them.

@@ -189,7 +189,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "drops pending proposals on losing leadership",
-        Edit(Proposals.requeue_all, "self._writes.resend(self.in_flight.values())", "pass"),
+        Edit(Proposals.requeue_writes_in_flight, "self._writes.resend(self.in_flight.values())", "pass"),
         test="tests/replica/test_write_failover.py::test_forward_is_resent_to_new_leader",
     ),
     Mutant(

@@ -228,11 +228,11 @@ def test_retried_reads_precede_newer_ones() -> None:
     older = [reads.add(), reads.add()]
     request = reads.start_read_index_request(now=1.0)
     newer = reads.add()
-    assert reads.next_retry(timeout_s=0.5) == 1.5
+    assert reads.next_retry_at(timeout_s=0.5) == 1.5
     reads.requeue_timed_out(now=1.4, timeout_s=0.5)
-    assert reads.next_retry(timeout_s=0.5) == 1.5
+    assert reads.next_retry_at(timeout_s=0.5) == 1.5
     reads.requeue_timed_out(now=1.4, timeout_s=0.3)
-    assert reads.next_retry(timeout_s=0.3) == float("inf")
+    assert reads.next_retry_at(timeout_s=0.3) == float("inf")
     reads.on_reply(request, confirmed=True, index=Slot(0))
     assert reads.take_ready_to_serve(Slot(9)) == [], "a reply to a request that has timed out is ignored"
     reads.queue_follower_request(RemoteReader(NodeId(2), message_id=7))  # queues a ReadIndex request from node 2

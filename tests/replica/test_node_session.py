@@ -21,7 +21,7 @@ from tests.replica.cluster import Cluster, Member, forwards_of, lose_forwards, p
 
 def expire_all_sessions(leader: Member) -> None:
     """Propose to expire the sessions that were last used before a future slot, which is true of all of them."""
-    leader.replica.writes.submit_internal(
+    leader.replica.writes.submit_without_deduplication(
         Entry(expire_sessions=ExpireSessions(unused_since_slot=leader.store.applied_end + 1))
     )
 

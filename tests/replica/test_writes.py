@@ -319,7 +319,7 @@ def test_open_session_is_resent_until_applied() -> None:
     ((_, resent),) = pipeline.take_forwards(now=5.0)
     assert list(resent.entries) == list(batch.entries)
     assert list(pipeline.take_results()) == []
-    assert pipeline.next_resend() == 6.0  # one second after the last send
+    assert pipeline.next_resend_at() == 6.0  # one second after the last send
     pipeline.resend_overdue(5.9)
     assert pipeline.queued_count == 0
     pipeline.resend_overdue(6.0)

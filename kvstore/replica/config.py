@@ -37,8 +37,9 @@ class ReplicaConfig:
 
     Attributes:
         incarnation: Number that increases with every start of this node.
-        retry_s: Minimum timeout of read index and lease requests, and the backoff after the leader rejects a request.
-        forward_timeout_s: Time after which a write forwarded to the leader is sent again if it has no result.
+        request_to_leader_retry_s: Minimum wait before an unanswered read index, lease or membership request is sent to
+            the same leader again. It is also the backoff after the leader rejects a request.
+        forwarded_write_timeout_s: Time after which a write forwarded to the leader is sent again if it has no result.
         session_ttl_s: Minimum time before an unused session expires.
         sessionless_writes_max: Limit on pending writes from clients without a session.
         pending_requests_max: Limit that applies separately to local writes, forwarded writes, reads and lease requests.
@@ -54,8 +55,8 @@ class ReplicaConfig:
 
     acceptor_id: AcceptorId
     incarnation: int
-    retry_s: float = 0.3
-    forward_timeout_s: float = 1.0
+    request_to_leader_retry_s: float = 0.3
+    forwarded_write_timeout_s: float = 1.0
     session_ttl_s: float = 600.0
     sessionless_writes_max: int = 4096
     pending_requests_max: int = 65536

@@ -134,7 +134,7 @@ class Membership:
         for request in self._requests.values():
             if now < request.send_at and leader == self._leader:
                 continue
-            request.send_at = now + self._config.retry_s
+            request.send_at = now + self._config.request_to_leader_retry_s
             if leader == self._config.acceptor_id:
                 self._coordinator.receive(leader, request.message, now)
             elif leader is not None:
@@ -206,7 +206,7 @@ class Coordinator:
             if self._may_propose(current, progress):
                 self._continue_changes(current, progress, now)
             for request in list(self._requests.values()):
-                if now - request.repeated_at > _EXPIRY_RETRIES * self._config.retry_s:
+                if now - request.repeated_at > _EXPIRY_RETRIES * self._config.request_to_leader_retry_s:
                     del self._requests[request.message.change_id]
                 else:
                     self._serve(request, current, progress, now)

@@ -70,8 +70,8 @@ class Router:
                     self.back_off(now)
 
     def back_off(self, now: float) -> None:
-        """Stop sending to the leader for `retry_s` after it rejected a request."""
-        self._backoff_until = now + self._config.retry_s
+        """Stop sending to the leader for `request_to_leader_retry_s` after it rejected a request."""
+        self._backoff_until = now + self._config.request_to_leader_retry_s
 
     def on_leadership_changed(self, now: float) -> None:
         """End the backoff, so that the next `dispatch` sends to the new leader."""
@@ -210,4 +210,4 @@ class Router:
         It uses Paxos's current estimate of that round trip, not the estimate when the request was sent, so that retries
         speed up when the network does. The factor of 3 allows for the trip to the leader and back, plus a margin.
         """
-        return max(self._config.retry_s, 3 * self._paxos.round_trip_timeout_s)
+        return max(self._config.request_to_leader_retry_s, 3 * self._paxos.round_trip_timeout_s)

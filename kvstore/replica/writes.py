@@ -241,7 +241,7 @@ class WritePipeline:
         ):
             message_id = self._next_message_id
             self._next_message_id += 1
-            self._sent_forwards[message_id] = _SentForward(local, now + self._config.forward_timeout_s)
+            self._sent_forwards[message_id] = _SentForward(local, now + self._config.forwarded_write_timeout_s)
             batch = CommandBatch()
             _add_entries(batch, coalesce_puts(local))
             yield message_id, batch
@@ -266,7 +266,7 @@ class WritePipeline:
             local.clear()  # so that a later call does not requeue them twice
 
     def resend_overdue(self, now: float) -> None:
-        """Requeue the forwards that were sent at least `forward_timeout_s` ago."""
+        """Requeue the forwards that were sent at least `forwarded_write_timeout_s` ago."""
         while self._sent_forwards:
             message_id, forward = next(iter(self._sent_forwards.items()))
             if forward.resend_at > now:

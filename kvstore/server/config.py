@@ -25,10 +25,10 @@ DEFAULT_PEER_PORT = 2380
 LOG_RETENTION_SLOTS_MIN = 100
 DISK_FREE_MIN_MIB = 64
 DEFAULT_RETENTION_BY_MODE = {"periodic": "1h", "revision": "1000000"}  # for auto-compaction
-INDEX_QUOTA_BYTES = 2 << 30  # about 8 million keys of 50 bytes
-QUOTA_BYTES = 8 << 30
-WARNING_APPLY_DURATION = "100ms"
-WARNING_REQUEST_DURATION = "300ms"
+INDEX_QUOTA_BYTES = 2 << 30  # memory limit of the key index; enough for about 8 million keys of 50 bytes
+QUOTA_BYTES = 8 << 30  # size limit of the state database
+WARNING_APPLY_DURATION = "100ms"  # applying writes for longer than this logs a warning
+WARNING_REQUEST_DURATION = "300ms"  # a unary request that takes longer than this logs a warning
 WATCH_PROGRESS_INTERVAL = "10m"
 WATCH_PROGRESS_MIN_S = 0.1
 
@@ -304,6 +304,7 @@ class ServerConfig:
         own = (members | addresses)[own_id]
         peer = listen or own
         client_host = _DEFAULT_PEER.host if node_id is None else own.host  # without --id, serve loopback only
+        # Without --listen-client, the client port is the peer port minus one.
         client = _parse_listen_client(listen_client, peer=Address(client_host, own.port))
         if client == peer:
             raise ConfigError(f"--listen-client and --listen-peer are both {client}; each needs a port of its own")
@@ -328,7 +329,7 @@ class ServerConfig:
             node_id=own_id,
             peers=members,
             may_bootstrap=is_standalone or (peers is not None and join is None and not replace),
-            # An empty --join must be an error. The parser accepts "" but rejects ",".
+            # An empty --join must be an error, so it is passed as ",", which the parser rejects (it accepts "").
             join=() if join is None else tuple(parse_client_urls(join or ",", flag="--join", tls=client_tls)),
             learner=learner,
             replace=replace,

@@ -67,7 +67,8 @@ class DiskSpaceMonitor:
         Args:
             node: The running node.
             node_id: Member id for the alarm.
-            database_starts_within_quota: If true, an alarm that is already active is attributed to the disk.
+            database_starts_within_quota: Whether the database and its key index are within their size quotas at
+                start-up. If so, an alarm that is already active is attributed to low disk space.
         """
         alarm = AlarmMember(memberID=node_id, alarm=NOSPACE)
         is_disk_alarm, was_raised = database_starts_within_quota, False

@@ -50,7 +50,7 @@ class ServerMetrics(Collector):
 
     Args:
         config: The node's settings.
-        timers: The node's storage timers.
+        timers: The durations of log syncs, of applying entries and of state database commits.
         disk_monitor: Reports the free disk space.
         get_state_and_node: Returns the node's state, and the node once it exists.
     """
@@ -66,7 +66,7 @@ class ServerMetrics(Collector):
         self._timers = timers
         self._disk_monitor = disk_monitor
         self._get_state_and_node = get_state_and_node
-        self._loop_lag = Histogram(doubling_buckets(0.001, 14))
+        self._loop_lag = Histogram(doubling_buckets(first_s=0.001, count=14))
 
     async def sample_loop_lag(self) -> None:
         """Measure how late the event loop runs a timer, until cancelled."""
@@ -171,6 +171,7 @@ def _replication_metrics(replica: Replica) -> Iterator[Metric]:
         return
     now, status = monotonic_clock(), replica.status()
     lags, ages = {}, {}
+    # Members are listed by acceptor id: the node id combined with the number of times its disk was replaced.
     for member in replica.membership.configuration.members:
         if member != status.acceptor_id:
             # A report is the member's latest heartbeat reply. Its `sent_at` is when the leader sent that heartbeat.

@@ -64,13 +64,14 @@ from kvstore.transport.transport import PeerTransport
 logger = logging.getLogger(__name__)
 
 _LOG_PAGE_BYTES_MAX = 1 << 20
-_APPLY_PAUSE_S = 0.001  # between slices of a long apply, so that other threads get the GIL
+_APPLY_PAUSE_S = 0.001  # pause between the parts of a slot that is slow to apply, so other threads get the GIL
 _TIMER_RESOLUTION_S = 0.001  # uvloop rounds a shorter delay to zero, which would make the loop spin
 _GATHER_PASSES_MAX = 16  # event loop passes spent collecting client requests for one iteration
 _GATHER_REQUESTS_MAX = 512
 _INBOX_MAX = 65536  # queued peer messages and events
 _BACKUPS_MAX = 8  # each holds a file descriptor and a copy of the state on disk
-_ELECTION_GRACE_TIMEOUTS = 3  # election timeouts without a leader until require-leader streams end, as in etcd
+# As in etcd, streams that require a leader end once the node has had none for this many election timeouts.
+_ELECTION_GRACE_TIMEOUTS = 3
 
 
 class _Listeners:
@@ -100,7 +101,7 @@ class _WakeupTimer:
         self._deadline = self._timer_deadline = math.inf
 
     def schedule(self, deadline: float) -> None:
-        """Set the event at `deadline`. An earlier timer is reused, since most iterations postpone the deadline."""
+        """Set the event at `deadline`. A timer that is due sooner is kept, and reschedules itself when it fires."""
         self._deadline = deadline
         if deadline >= self._timer_deadline:
             return
@@ -127,7 +128,7 @@ class Node(ClientRequests):
         transport: Carries messages to other nodes.
         release_disk_reserve: Called when the disk is full; returns whether it freed any space.
         election_timeout_s: The configured election timeout, which determines how long clients wait for a leader.
-        limits: What this node accepts from clients.
+        limits: The limits on request size, operations per transaction and database size.
 
     Attributes:
         corruption: Why the node is quarantined, or None if it is not.
@@ -155,7 +156,7 @@ class Node(ClientRequests):
         self._release_disk_reserve = release_disk_reserve
         self._log = log
         self._transport = transport
-        self._thrifty_sender = ThriftySender()  # delays the messages that a quorum does not need
+        self._thrifty_sender = ThriftySender()  # a busy leader delays messages to peers outside its fastest quorum
         self._connected = frozenset({log.acceptor_id})
         self._election_grace_s = _ELECTION_GRACE_TIMEOUTS * election_timeout_s
         self._leaderless_since: float | None = monotonic_clock()
@@ -185,7 +186,7 @@ class Node(ClientRequests):
             return
         voters, now = self.configuration().voters, monotonic_clock()
         for message in messages:
-            self._thrifty_sender.on_received(sender, message, voters, now)
+            self._thrifty_sender.on_received(sender, message, voters, now)  # tracks which voters answer fastest
             if not self.replica.is_redundant_vote(message):  # a vote beyond the quorum changes nothing
                 self._add_to_inbox(partial(self.replica.receive, sender, message))
 
@@ -234,6 +235,7 @@ class Node(ClientRequests):
             is_learner=status.acceptor_id not in newest or status.acceptor_id not in in_effect,
             pending_voters=() if newest == in_effect else tuple(voter for voter in newest if voter not in in_effect),
             connected=self._connected,
+            # How much longer client calls may wait for a leader to be elected.
             election_grace_s=max(0.0, self._election_grace_s - leaderless_s),
         )
 
@@ -309,7 +311,7 @@ class Node(ClientRequests):
                 yield BackupStream(file)
 
     async def copy_state(self) -> BufferedReader:
-        """Return a verified copy of the committed state, for a peer or a backup. The caller closes it.
+        """Return a verified copy of the state as committed to SQLite, for a peer or a backup. The caller closes it.
 
         Raises:
             Quarantined: If the state is known to be corrupt, or turns out to be.
@@ -374,7 +376,7 @@ class Node(ClientRequests):
         return self.corruption
 
     async def wait_corrupt_alarm(self) -> None:
-        """Wait until the cluster has decided this node's CORRUPT alarm."""
+        """Wait until the log entry that raises this node's CORRUPT alarm is decided."""
         await self._corrupt_alarm_decided.wait()
 
     def _check_not_quarantined(self) -> None:

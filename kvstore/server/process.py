@@ -55,7 +55,7 @@ async def serve(config: ServerConfig) -> None:
             if not config.auto_join:
                 logger.warning("no longer a member; exiting", extra={"reason": removal})
                 return
-            if server.has_been_member:  # otherwise it was removed before this start, and now joins again
+            if server.has_been_member:  # if not, it was removed before this start, and the next pass joins again
                 logger.warning("no longer a member; idling until stopped")
                 await _idle(config, stop)
 

@@ -131,7 +131,7 @@ class ClientRequests:
             raise
 
     async def open_session(self, token_hash: bytes) -> int:
-        """Replicate a new session and return its id. Resuming it requires the token whose hash is `token_hash`."""
+        """Replicate a new session and return its id. `token_hash` is the hash of the secret needed to resume it."""
         request_id = self.replica.writes.open_session(token_hash)
         self._wake_for_requests(1)
         (session,) = await self._session_opens.wait_all([request_id])
@@ -149,7 +149,7 @@ class ClientRequests:
             self.replica.writes.detach(session)
 
     def withdraw_write(self, session: int, sequence: int) -> bool:
-        """Cancel a submitted request. Return True if this node has not proposed it and never will."""
+        """Cancel the session's write number `sequence`. Return True if this node has not proposed it and never will."""
         self.failed_writes += 1
         return self.replica.writes.cancel(session, sequence)
 

@@ -5,7 +5,7 @@ Start-up order:
 1. Check the ports, then open and verify the acceptor log before contacting any peer. A node must not vote with a
    corrupt log, because it may have forgotten earlier votes.
 2. On the first start, or after a damaged or outdated log was discarded, bootstrap or join the cluster (see `startup`).
-3. Recover the replica. Verify the state database, unless it is unchanged since a clean shutdown.
+3. Recover the replica. Verify the state database (state.db), unless it is unchanged since a clean shutdown.
 4. Start the node loop, connect to peers and serve clients. Before this step, clients get UNAVAILABLE.
 
 A graceful stop transfers leadership, drains requests, and closes links and databases.
@@ -110,6 +110,7 @@ class Server:
         ProcessCollector(registry=self._metrics)
         self._tls = NodeTls(config)
         self._metrics.register(self._tls)
+        # These measure how long it takes to sync the log, to apply commands and to commit the state database.
         self._timers = StageTimers(time.perf_counter, slow_apply_s=config.slow_apply_s)
         self._request_metrics = RequestMetrics(self._timers, slow_s=config.slow_request_s)
         self._frontend = Frontend(
@@ -198,7 +199,7 @@ class Server:
             election_timeout_s=timeout_s,
             limits=limits,
         )
-        snapshots = self._snapshots = SnapshotCache(node)
+        snapshots = self._snapshots = SnapshotCache(node)  # keeps a recent snapshot for peers to download
         self._cleanup.push_async_callback(snapshots.close)
         # When this node lags too far, a peer offers it a snapshot. The fetcher downloads that, and installs it through
         # `replace_state`, which keeps the replica from using the store meanwhile.
@@ -317,10 +318,12 @@ class Server:
         certificate_checker = PeerCertificateChecker(
             bootstrap.peers,
             addresses,
+            # Whether a peer's certificate must have one of the configured common names or host names.
             has_name_allowlist=bool(tls and (tls.allowed_cns or tls.allowed_hostnames)),
             is_unprivileged_user=partial(self._is_unprivileged_user, store),
         )
         return PeerTransport(
+            # The handshake introduces this node to a peer by the identity that is stored in its log.
             handshaker=LogHandshaker(log, address=str(self._config.advertise_peer)),
             listen_addresses=list(map(str, self._config.peer_listeners)),
             connector=Connector(self._tls.peer),
@@ -382,8 +385,8 @@ class Server:
         settings = ReplicaConfig(
             acceptor_id=log.acceptor_id,
             incarnation=log.identity.incarnation,
-            retry_s=3 * timing.heartbeat_s,
-            forward_timeout_s=timing.election_timeout_s,
+            request_to_leader_retry_s=3 * timing.heartbeat_s,
+            forwarded_write_timeout_s=timing.election_timeout_s,
             log_slots_max=config.log_retention_slots,
             log_bytes_max=config.log_retention_mib << 20,
             history=config.auto_compaction,
@@ -398,12 +401,13 @@ class Server:
             await startup.fetch_state(transport, min_applied_end=needed.min_applied_end)
             self._is_verified = True  # the sender verified the snapshot, and its digest matched
             replica = recover(now=monotonic_clock())
+        _, log_end = log.slot_range
         logger.info(
             "recovered",
             extra={
                 "incarnation": log.identity.incarnation,
                 "promised": str(replica.promised),
-                "last_index": log.slot_range[1],
+                "last_index": log_end,
                 "applied_index": store.applied_end,
             },
         )
@@ -417,6 +421,7 @@ class Server:
         """
         logger.info("verifying state.db, which was not closed cleanly or has been modified since")
         try:
+            # The history of key revisions was already checked when the store was opened.
             await verify_state(log.directory.state, with_history=False)
         except StateCorrupt as error:
             node.quarantine(error)
@@ -436,6 +441,7 @@ class Server:
         mark_state_corrupt(self._config.data_dir)
         was_corrupt_before = AlarmMember(memberID=self._config.node_id, alarm=CORRUPT) in node.store.alarms()
         snapshots.clear()
+        # Unlike `suspend`, this is permanent and also ends the calls in progress.
         await frontend.disable("this node has found its data corrupt and is about to rebuild it")
         with contextlib.suppress(TimeoutError):  # there may be no quorum
             async with asyncio.timeout(_QUARANTINE_TIMEOUT_S):
@@ -463,7 +469,7 @@ class Server:
             # Requests must finish while peers still talk to this node, or their outcome would be unknown.
             self._frontend.suspend("this node is being removed from the cluster")
             self._is_leaving = True
-        elif self._is_leaving:  # removal first demotes a voter to a learner, and this one was promoted back
+        elif self._is_leaving:  # the removal was called off: it had demoted this node, which was then promoted again
             self._frontend.resume({})  # with the same methods as before
             self._is_leaving = False
 
@@ -504,7 +510,7 @@ class Server:
 
     def _close_log(self, log: SqliteAcceptorLog) -> None:
         if self._crashing:
-            log.abandon()
+            log.abandon()  # closes the files without committing anything more
             return
         if self._is_verified and self._is_stopping_cleanly:
             mark_clean_shutdown(log.directory.state)

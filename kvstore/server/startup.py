@@ -100,7 +100,8 @@ class Startup:
         self, config: ServerConfig, log: SqliteAcceptorLog, store: Store, frontend: Frontend, tls: NodeTls
     ) -> None:
         self._connector = Connector(tls.peer)
-        # The other nodes' client ports use TLS if this node's does. This node presents its peer certificate, if any.
+        # If this node's client port uses TLS, those of the other nodes are assumed to use it too. This node then
+        # connects to them with its peer credentials or, if it has none, with those of its client port.
         self._client_connector = Connector(tls.client and (tls.peer or tls.client), is_for_peer_port=False)
         self._config = config
         self._log = log
@@ -128,7 +129,7 @@ class Startup:
             if outcome.cluster_exists and self._config.auto_join:
                 raise ClusterExists(outcome.reason)
             raise (ReplacementNeeded if outcome.needs_replacement else ClusterMismatch)(outcome.reason)
-        if self._store.members():  # a store restored from a backup has none
+        if self._store.members():  # a new store lists no members, and neither does one restored from a backup
             raise ClusterMismatch(
                 f"{self._log.directory.state} belongs to an earlier cluster; to start a new cluster from it, run "
                 "kv-admin recover on this directory and kv-admin restore on the result"

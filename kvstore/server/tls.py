@@ -31,6 +31,7 @@ class NodeTls(Collector):
             if config.client_tls
             else None
         )
+        # A peer certificate must name this node's id or, if it names no id, the host of this node's peer address.
         check_peer = partial(
             Certificate.node_mismatch_reason, node_id=config.node_id, addresses=[str(config.advertise_peer)]
         )

@@ -462,7 +462,7 @@ def _node_settings(config: WorldConfig) -> NodeSettings:
         replica=ReplicaConfig(
             acceptor_id=placeholder_id,
             incarnation=1,  # This counts the node's starts, and is replaced at start-up too.
-            retry_s=3 * config.heartbeat_s,  # the wait before a request to the leader is repeated
+            request_to_leader_retry_s=3 * config.heartbeat_s,
             session_ttl_s=config.session_ttl_s,
             pending_requests_max=config.pending_requests_max,
             batch_requests_max=config.batch_requests_max,

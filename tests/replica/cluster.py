@@ -55,7 +55,7 @@ from kvstore.state.limits import StateLimits
 from kvstore.state.results import Result
 from kvstore.storage.memory_log import MemoryAcceptorLog
 
-RETRY_S = 0.3
+REQUEST_TO_LEADER_RETRY_S = 0.3
 
 
 def replica_config(**settings: float) -> ReplicaConfig:
@@ -251,7 +251,12 @@ class Cluster:
         self.initial_configuration = self.info.initial_configuration
         self.settings = NodeSettings(
             paxos=paxos_config,
-            replica=ReplicaConfig(acceptor_id=nodes[0], incarnation=1, retry_s=RETRY_S, **replica_settings),  # type: ignore[arg-type]
+            replica=ReplicaConfig(
+                acceptor_id=nodes[0],
+                incarnation=1,
+                request_to_leader_retry_s=REQUEST_TO_LEADER_RETRY_S,
+                **replica_settings,  # type: ignore[arg-type]
+            ),
             limits=StateLimits(responses_per_session_max=responses_per_session_max),
             blocks_on_log_writes=False,
         )

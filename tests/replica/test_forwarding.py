@@ -14,7 +14,7 @@ from kvstore.paxos.messages import Accept, Decided, DecidedEntry
 from kvstore.paxos.types import Payload, Slot
 from kvstore.replica.messages import Forward, ForwardRejected
 from tests.replica.cluster import (
-    RETRY_S,
+    REQUEST_TO_LEADER_RETRY_S,
     Cluster,
     forwards_of,
     lose_forwards,
@@ -24,7 +24,7 @@ from tests.replica.cluster import (
     times_proposed,
 )
 
-FORWARD_TIMEOUT_S = 1.0  # the wait before resending an unanswered Forward; `RETRY_S` is the wait after a rejected one
+FORWARDED_WRITE_TIMEOUT_S = 1.0  # the wait before resending an unanswered Forward
 
 
 def test_follower_responds_after_its_own_apply(cluster: Cluster) -> None:
@@ -102,7 +102,7 @@ def test_rejected_forward_is_resent_after_backoff(cluster: Cluster) -> None:
     cluster.run_until_idle()
     assert len(forwards_of(cluster, "k")) == 1
     cluster.run_until(lambda: request_id in follower.results)
-    assert cluster.now - started_at >= RETRY_S
+    assert cluster.now - started_at >= REQUEST_TO_LEADER_RETRY_S
     assert len(forwards_of(cluster, "k")) == 2
     assert other.times_put("k") == 1
 
@@ -125,7 +125,7 @@ def test_lost_forward_is_resent_after_timeout(cluster: Cluster) -> None:
     lose_forwards(cluster, follower)
     started_at = cluster.now
     cluster.run_until(lambda: request_id in follower.results)
-    assert FORWARD_TIMEOUT_S <= cluster.now - started_at < FORWARD_TIMEOUT_S + 0.2
+    assert FORWARDED_WRITE_TIMEOUT_S <= cluster.now - started_at < FORWARDED_WRITE_TIMEOUT_S + 0.2
     assert len(forwards_of(cluster, "k")) == 2
     assert follower.times_put("k") == 1
 
@@ -134,7 +134,7 @@ def test_delayed_and_resent_forward_is_applied_once(cluster: Cluster) -> None:
     leader, follower, other = cluster.elect_and_put_via_each_member()
     request_id = follower.replica.write(put("k"))
     cluster.hold_if = lambda packet: isinstance(packet.message, Forward)
-    cluster.run(FORWARD_TIMEOUT_S + 0.1)
+    cluster.run(FORWARDED_WRITE_TIMEOUT_S + 0.1)
     assert len(forwards_of(cluster, "k")) == 2
     cluster.release_held_messages()
     cluster.run_until(lambda: request_id in follower.results)

@@ -18,7 +18,7 @@ from kvstore.replica.config import Overloaded
 from kvstore.replica.leases import LeaseRequests
 from kvstore.replica.messages import LeaseTtl, LeaseTtlReply
 from kvstore.replica.steps import LeaseTtlResult
-from tests.replica.cluster import RETRY_S, Cluster, Member, Packet, put, replica_config
+from tests.replica.cluster import REQUEST_TO_LEADER_RETRY_S, Cluster, Member, Packet, put, replica_config
 
 TTL_S = 10
 NOT_FOUND = -1  # the TTL of an unknown lease
@@ -132,7 +132,7 @@ def test_renewal_waits_for_expiry_in_flight(cluster: Cluster) -> None:
     assert leader.store.lease(LEASE_ID) is not None
     request_ids = [member.replica.keep_alive([LEASE_ID]) for member in (leader, *followers)]
     other = leader.replica.keep_alive([OTHER_ID])
-    cluster.run(RETRY_S / 2)
+    cluster.run(REQUEST_TO_LEADER_RETRY_S / 2)
     assert leader.lease_ttls == {other: {OTHER_ID: 100}}
     cluster.release_held_messages()
     cluster.run_until_idle()

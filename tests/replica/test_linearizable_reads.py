@@ -4,7 +4,7 @@ A read is *allowed* once the local state is recent enough to serve it. `allowed_
 `applied_end` (its first unapplied slot) at that moment.
 
 `cluster.run_loop_iteration` runs one pass of a node's main loop. Packets that match `cluster.hold_if` wait in
-`cluster.held` instead of being delivered. `RETRY_S` is how long a follower waits before it repeats a ReadIndex request.
+`cluster.held` instead of being delivered.
 """
 
 import pytest
@@ -15,7 +15,7 @@ from kvstore.paxos.types import NodeId, Slot
 from kvstore.replica.config import Overloaded
 from kvstore.replica.linearizable_reads import LinearizableReads, RemoteReader
 from kvstore.replica.messages import ReadIndex, ReadIndexReply
-from tests.replica.cluster import RETRY_S, Cluster, put, replica_config
+from tests.replica.cluster import REQUEST_TO_LEADER_RETRY_S, Cluster, put, replica_config
 
 
 def test_local_and_remote_reads_share_one_heartbeat_round(cluster: Cluster) -> None:
@@ -117,7 +117,7 @@ def test_read_index_retry_ignores_reply_to_first_attempt(cluster: Cluster) -> No
     cluster.hold_if = lambda packet: isinstance(packet.message, ReadIndexReply)
     started_at = cluster.now
     cluster.run_until(lambda: len(cluster.sent_messages(ReadIndex)) == 2)
-    assert cluster.now - started_at >= RETRY_S
+    assert cluster.now - started_at >= REQUEST_TO_LEADER_RETRY_S
     first, second = (packet.message.message_id for packet in cluster.sent_messages(ReadIndex))
     assert first != second
     late = next(packet for packet in cluster.held if packet.message.message_id == first)
@@ -134,7 +134,7 @@ def test_non_leader_rejects_read_index_and_sender_backs_off(cluster: Cluster) ->
     cluster.run_until_idle()
     (reply,) = cluster.sent_messages(ReadIndexReply)
     assert reply.message == ReadIndexReply(99, confirmed=False, index=Slot(0))
-    cluster.run(2 * RETRY_S)
+    cluster.run(2 * REQUEST_TO_LEADER_RETRY_S)
     request_id = follower.replica.read()
     cluster.run_loop_iteration(follower.node_id)
     (request,) = cluster.sent_messages(ReadIndex)
@@ -145,7 +145,7 @@ def test_non_leader_rejects_read_index_and_sender_backs_off(cluster: Cluster) ->
     assert len(cluster.sent_messages(ReadIndex)) == 1
     started_at = cluster.now
     cluster.run_until(lambda: request_id in follower.allowed_reads)
-    assert cluster.now - started_at >= RETRY_S
+    assert cluster.now - started_at >= REQUEST_TO_LEADER_RETRY_S
     assert len(cluster.sent_messages(ReadIndex)) == 2
 
 

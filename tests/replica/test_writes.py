@@ -18,7 +18,7 @@ from kvstore.replica.write_queue import Submission, coalesce_puts
 from kvstore.replica.writes import ProposedBatch, ReceivedForward, WritePipeline
 from kvstore.sim.workloads.actions import expand_put_batches
 from kvstore.state.results import PutBatchResult, SessionOpened
-from tests.replica.cluster import RETRY_S, Cluster, put, replica_config, session_put
+from tests.replica.cluster import REQUEST_TO_LEADER_RETRY_S, Cluster, put, replica_config, session_put
 
 SESSION = 1
 PUT_BYTES = session_put(1, 1, "k00", "x" * 50).ByteSize()
@@ -267,7 +267,7 @@ def test_overloaded_leader_rejects_forward_and_follower_retries() -> None:
     assert follower.value(f"{follower.node_id}-2") == ""
     assert leader.value(f"{other.node_id}-0") is None
     cluster.run_until(lambda: other.value(f"{other.node_id}-1") == "")
-    assert cluster.now - started_at >= RETRY_S
+    assert cluster.now - started_at >= REQUEST_TO_LEADER_RETRY_S
     assert leader.times_put(f"{other.node_id}-0") == 1
 
 

@@ -10,7 +10,7 @@ from tests.client.servers import EventLoop, shared_loop
 
 
 class BlockingProxy:
-    """Gives an asyncio client object, and those it returns, a blocking interface by running them on `loop`."""
+    """Makes the methods of an asyncio object block by running them on `loop`. Async objects it returns are wrapped."""
 
     def __init__(self, loop: EventLoop, client) -> None:
         self._loop = loop

@@ -54,7 +54,7 @@ def endpoint(request) -> Iterator[str]:
 def client(request, endpoint) -> Iterator:
     """Connect the sync client to kvstore or the asyncio client to etcd.
 
-    The two clients share their protocol code, so the other two combinations are left out.
+    The two clients share their protocol code, so it is enough to test each against one kind of server.
     """
     is_etcd = request.node.callspec.params["endpoint"] == "etcd"
     with client_factory("async" if is_etcd else "sync") as connect:

@@ -18,12 +18,13 @@ ETCD = shutil.which("etcd")
 class EtcdProcess:
     """An etcd process with its own ports and data directory. `kill` followed by `start` simulates a crash."""
 
-    def __init__(self, directory: Path, *flags: str, **certificates: Path) -> None:
-        self._certificates = certificates
-        self._port = port = free_base_port(nodes=1)  # the ports stay reserved as long as this value is referenced
+    def __init__(self, directory: Path, *flags: str, **client_tls_options: Path) -> None:
+        self._client_tls_options = client_tls_options
+        # This is the first of several consecutive ports, which stay reserved as long as the value is referenced.
+        self._port = port = free_base_port(nodes=1)
         peer = f"http://127.0.0.1:{port + 1}"
         self.endpoint = f"127.0.0.1:{port}"
-        url = f"{'https' if certificates else 'http'}://{self.endpoint}"
+        url = f"{'https' if client_tls_options else 'http'}://{self.endpoint}"
         self._log = directory / "log"
         self._command = [
             *(str(ETCD), "--name", "one", "--data-dir", str(directory / "data")),
@@ -39,7 +40,7 @@ class EtcdProcess:
         with self._log.open("ab") as log:
             self._process = subprocess.Popen(self._command, stdout=log, stderr=log)
         # `pipelined=False` sends plain unary RPCs, because etcd lacks kvstore's RPC for batching calls on a stream.
-        with Client(self.endpoint, timeout=0.5, pipelined=False, **self._certificates) as client:
+        with Client(self.endpoint, timeout=0.5, pipelined=False, **self._client_tls_options) as client:
             block_until(lambda: _is_serving(client))
 
     def kill(self) -> None:
@@ -56,10 +57,10 @@ def _is_serving(client: Client) -> bool:
 
 
 @contextmanager
-def etcd(*flags: str, **certificates: Path) -> Iterator[EtcdProcess]:
-    """Run etcd with extra flags. If they turn TLS on, `certificates` are the arguments that a `Client` needs."""
+def etcd(*flags: str, **client_tls_options: Path) -> Iterator[EtcdProcess]:
+    """Run etcd with extra flags. If they turn TLS on, `client_tls_options` are the arguments that a `Client` needs."""
     with tempfile.TemporaryDirectory(prefix="etcd-") as directory:
-        process = EtcdProcess(Path(directory), *flags, **certificates)
+        process = EtcdProcess(Path(directory), *flags, **client_tls_options)
         try:
             yield process
         finally:

@@ -1,4 +1,7 @@
-"""A minimal HTTP/2 server that receives a whole request and then injects a fault that a gRPC server cannot produce."""
+"""A minimal HTTP/2 server that receives a whole request and then injects a fault that a gRPC server cannot produce.
+
+The arguments of `frame` are the frame type, the flags, the stream id and the payload.
+"""
 
 import socket
 import struct
@@ -60,7 +63,7 @@ def go_away(last_stream: int) -> Fault:
     """Send a graceful GOAWAY, which declares streams above `last_stream` unprocessed, and close."""
 
     def fault(connection: socket.socket, stream: int) -> None:
-        connection.sendall(frame(GOAWAY, 0, 0, struct.pack(">II", last_stream, 0)))
+        connection.sendall(frame(GOAWAY, 0, 0, struct.pack(">II", last_stream, ErrorCodes.NO_ERROR)))
         close(connection, stream)
 
     return fault

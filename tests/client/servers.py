@@ -71,7 +71,10 @@ def shared_loop() -> EventLoop:
 
 
 class ApiServer:
-    """The real etcd API over a fake replica, without kvstore's batching RPC. A restart keeps its port and data."""
+    """Serves kvstore's implementation of the etcd API on top of a fake replica. A restart keeps its port and data.
+
+    Like etcd, it lacks kvstore's own RPC for sending batches of calls on one stream.
+    """
 
     def __init__(self) -> None:
         self.loop = shared_loop()
@@ -103,7 +106,7 @@ class ApiServer:
 
     @property
     def proposed_writes(self) -> int:
-        """The number of writes proposed, counting each put of a batch."""
+        """The number of writes proposed. A log entry counts as one, unless it combines several puts."""
         return sum(len(entry.put_batch.keys) or 1 for entry in self.replica.proposed)
 
     def close(self) -> None:

@@ -52,6 +52,7 @@ def test_bounded_range(start, end, key):
 
 @pytest.mark.parametrize("end", ["", b"\0"])
 def test_reserved_range_end_is_rejected(end):
+    # To etcd, an empty range end means a single key, and a zero byte means no upper bound.
     with pytest.raises(ValueError, match="invalid range end"):
         bounded_range("a", end)
 
@@ -140,7 +141,7 @@ def page(*kvs: KeyValue, more: bool, revision: int = 7) -> RangeResult:
     return RangeResult(kvs, count=99, more=more, revision=revision)
 
 
-def test_scan_continues_after_last_key_at_first_revision():
+def test_scan_continues_after_the_last_key_at_the_revision_of_the_first_page():
     scan = Scan(prefix_range("k"), revision=0, keys_only=True)
     first = scan.next_page_call.request
     assert (first.key, first.range_end, first.revision, first.keys_only) == (b"k", b"l", 0, True)

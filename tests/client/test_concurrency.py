@@ -19,7 +19,7 @@ def queue_length(client, name: str) -> int:
     return client.get_prefix(f"{name}/", count_only=True).count
 
 
-def test_mutual_exclusion_and_increasing_tokens(client, endpoint):
+def test_mutual_exclusion_and_increasing_fencing_tokens(client, endpoint):
     holders, tokens = [], []
 
     def work(number: int) -> None:
@@ -136,6 +136,7 @@ async def test_lock_cancelled_while_enqueuing_leaves_no_key(endpoint, monkeypatc
 
     async def withhold_response(connections, call, *args, **kwargs):
         result = await send(connections, call, *args, **kwargs)
+        # This transaction creates the contender's key, which is its place in the lock's queue.
         if call.method.endswith("/Txn"):
             enqueued.set()
             await asyncio.Event().wait()
@@ -145,7 +146,7 @@ async def test_lock_cancelled_while_enqueuing_leaves_no_key(endpoint, monkeypatc
         monkeypatch.setattr(ConnectionManager, "run_unary", withhold_response)
         task = asyncio.create_task(getattr(client.lock("job", ttl=600), acquire_method)())
         await enqueued.wait()
-        while not task.done():  # cancels the cleanup too
+        while not task.done():  # cancelling repeatedly also interrupts the lock's cleanup
             task.cancel()
             await asyncio.sleep(0)
         monkeypatch.undo()

@@ -22,7 +22,7 @@ from tests.tcp_proxy import TcpProxy
 from tests.waiting import WAIT_S
 
 
-def enter(manager) -> None:
+def enter_and_exit(manager) -> None:
     with manager:
         pass
 
@@ -31,10 +31,10 @@ CALLS = {
     "put": lambda client: client.put("a", "1"),
     "get": lambda client: client.get("a"),
     "put with ttl": lambda client: client.put("b", "1", ttl=60),
-    "lock": lambda client: enter(client.lock("job")),
-    "lease shorter than the outage": lambda client: enter(client.lease(ttl=2)),
+    "lock": lambda client: enter_and_exit(client.lock("job")),
+    "lease shorter than the outage": lambda client: enter_and_exit(client.lease(ttl=2)),
     "grant": lambda client: client.leases.grant(60),
-    "watch": lambda client: enter(client.watch("a")),
+    "watch": lambda client: enter_and_exit(client.watch("a")),
     "members": lambda client: client.members(),
 }
 
@@ -111,7 +111,7 @@ def test_calls_and_watches_abandon_a_connection_that_drops_all_packets(monkeypat
 
 @pytest.fixture
 def dns(monkeypatch) -> list[int]:
-    """Return the loopback ports that stand for the addresses of the name `cluster.test`."""
+    """Return a list of ports for the test to fill. The name `cluster.test` resolves to 127.0.0.1 at each of them."""
     ports, getaddrinfo = [], socket.getaddrinfo
 
     def resolve(host, *arguments, **options):
@@ -178,7 +178,8 @@ def test_etcd_stream_limit_and_ping_policy(monkeypatch):
         async with AsyncClient(endpoint, timeout=WAIT_S) as client, AsyncExitStack() as stack:
             watches = [await stack.enter_async_context(client.watch("a")) for _ in range(10)]
             connections = [c for c in client._connections.pool().channels[endpoint].connections if not c.failure]
-            await asyncio.sleep(2)  # time for eight probes; if they were HTTP/2 PINGs, etcd would allow only three
+            # Leave time for eight probes. They are SETTINGS frames, because etcd disconnects after frequent PINGs.
+            await asyncio.sleep(2)
             await asyncio.gather(*(client.put("a", "1") for _ in range(20)))
             for watch in watches:
                 assert (await watch.next(timeout=WAIT_S)).revision == 2

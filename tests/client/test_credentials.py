@@ -32,10 +32,10 @@ def certs(tmp_path_factory) -> Path:
     return tmp_path_factory.mktemp("certs")
 
 
-def tls_options(directory: Path, user: str = "root", *, days: int = 1) -> dict[str, Path]:
+def tls_options(directory: Path, user: str = "root", *, valid_days: int = 1) -> dict[str, Path]:
     """Issue a client certificate from the CA in `directory`, and return the arguments for a `Client`."""
     ca_cert = ensure_certificates(directory, nodes=[1]).ca.cert
-    pair = Authority(directory).issue_client(user, days=days)
+    pair = Authority(directory).issue_client(user, days=valid_days)
     return {"ca_cert": ca_cert, "cert": pair.cert, "key": pair.key}
 
 
@@ -85,10 +85,10 @@ def test_errors_name_the_cause(tls_endpoint, certs, tmp_path, server, pipelined)
     for endpoint, options, cause in [
         (tls_endpoint, {**ours, "ca_cert": foreign["ca_cert"]}, "not signed by a trusted CA"),
         (f"https://{tls_endpoint}", {}, "not signed by a trusted CA"),
-        (tls_endpoint.replace("127.0.0.1", "0x7f000001"), ours, "not valid for '0x7f000001'"),  # the same address
+        (tls_endpoint.replace("127.0.0.1", "0x7f000001"), ours, "not valid for '0x7f000001'"),  # 127.0.0.1 in hex
         (tls_endpoint, {"ca_cert": ours["ca_cert"]}, "client certificate"),
         (tls_endpoint, {**foreign, "ca_cert": ours["ca_cert"]}, "client certificate"),
-        (tls_endpoint, tls_options(certs, "app", days=-1), "expir"),  # "expired" or "expiry"
+        (tls_endpoint, tls_options(certs, "app", valid_days=-1), "expir"),  # "expired" or "expiry"
         (tls_endpoint, {}, "use https://"),
         (server.endpoint, ours, "not use TLS"),
     ]:
@@ -120,6 +120,7 @@ def test_invalid_arguments(certs):
         ({"password": "b"}, "without a user"),
         ({**ours, "endpoints": "http://a"}, "cannot be combined"),
         ({"endpoints": "https://a,http://b"}, "cannot be combined"),
+        # `refresh_members` takes endpoints from the member list. Without TLS, they cannot be trusted with a password.
         ({"user": "a", "password": "b", "refresh_members": 1}, "needs TLS"),
     ]:
         with pytest.raises(ValueError, match=message):
@@ -168,9 +169,9 @@ def test_tls_in_a_child_that_patches_for_gevent(tls_endpoint, certs):
 
 def test_advertised_addresses_neither_downgrade_tls_nor_receive_plaintext_credentials():
     """A TLS client trusts only https URLs. Without TLS, a client with a password keeps to its configured endpoints."""
-    urls, password = ["http://a:1", "http://b:1", "https://c:1"], Credentials(user="a", password="b")
-    assert ClientContext("https://a:1", timeout_s=1, credentials=password).allowed_addresses(urls) == ["c:1"]
-    assert ClientContext("a:1", timeout_s=1, credentials=password).allowed_addresses(urls) == ["a:1"]
+    urls, credentials = ["http://a:1", "http://b:1", "https://c:1"], Credentials(user="a", password="b")
+    assert ClientContext("https://a:1", timeout_s=1, credentials=credentials).allowed_addresses(urls) == ["c:1"]
+    assert ClientContext("a:1", timeout_s=1, credentials=credentials).allowed_addresses(urls) == ["a:1"]
     assert ClientContext("a:1", timeout_s=1).allowed_addresses(urls) == ["a:1", "b:1"]
 
 
@@ -182,7 +183,7 @@ async def enable_auth(root: AsyncClient) -> None:
     await root.auth.enable()
 
 
-def log_in(endpoint: str, user: str, password: str = "secret") -> AsyncClient:
+def client_as_user(endpoint: str, user: str, password: str = "secret") -> AsyncClient:
     return AsyncClient(endpoint, user=user, password=password, timeout=WAIT_S)
 
 
@@ -195,8 +196,8 @@ async def test_logging_in_again_keeps_watches_leases_and_writes(endpoint, caplog
     caplog.set_level(logging.DEBUG)
     done, revisions = asyncio.Event(), []
     async with (
-        log_in(endpoint, "root") as root,
-        log_in(endpoint, "app") as app,
+        client_as_user(endpoint, "root") as root,
+        client_as_user(endpoint, "app") as app,
         app.watch("a") as watch,
         app.lock("job", ttl=60) as lock,
     ):
@@ -223,14 +224,18 @@ async def test_logging_in_again_keeps_watches_leases_and_writes(endpoint, caplog
 def test_write_whose_response_was_lost_is_not_repeated_after_a_new_login():
     async def scenario(direct: str) -> None:
         proxy = TcpProxy(direct)
-        async with proxy.listening() as proxied, log_in(direct, "root") as root, log_in(proxied, "app") as app:
+        async with (
+            proxy.listening() as proxied,
+            client_as_user(direct, "root") as root,
+            client_as_user(proxied, "app") as app,
+        ):
             await enable_auth(root)
             await app.put("b", "1")
             proxy.connections[-1].stall_downstream()  # holds back the server's responses
             async with root.watch("a") as watch:
                 put = asyncio.create_task(app.put("a", "1"))
                 applied = await watch.next(timeout=WAIT_S)
-            await root.auth.change_password("app", "secret")
+            await root.auth.change_password("app", "secret")  # revokes the user's tokens
             proxy.connections[0].reset()
             assert ((await put).revision, (await app.get("a")).version) == (applied.revision, 1)
 
@@ -240,13 +245,13 @@ def test_write_whose_response_was_lost_is_not_repeated_after_a_new_login():
 
 @pytest.mark.slow
 async def test_rejected_credentials_raise_typed_errors(endpoint):
-    async with log_in(endpoint, "root") as root:
+    async with client_as_user(endpoint, "root") as root:
         await enable_auth(root)
         await root.auth.revoke_role("app", "root")
     for client, kind in [
         (AsyncClient(endpoint, timeout=WAIT_S), Unauthenticated),
-        (log_in(endpoint, "app", "wrong"), AuthenticationFailed),
-        (log_in(endpoint, "app"), PermissionDenied),
+        (client_as_user(endpoint, "app", "wrong"), AuthenticationFailed),
+        (client_as_user(endpoint, "app"), PermissionDenied),
     ]:
         async with client, asyncio.timeout(WAIT_S / 2):
             calls = (client.put("a", "1"), client.get("a"), client.watch("a").start(), client.lock("a").acquire())

@@ -1,4 +1,4 @@
-"""A call that makes several requests has one time limit for all of them, whenever an outage begins."""
+"""A call that makes several requests has one time limit for all of them, no matter when an outage begins."""
 
 import asyncio
 from contextlib import suppress
@@ -24,6 +24,7 @@ def client(kv_cluster):
 
 
 def begin_outage(monkeypatch, *, after_requests: int) -> None:
+    """Let clients start `after_requests` more RPCs, and make every later one fail to connect."""
     allowed, open_stream = iter(range(after_requests)), ConnectionPool.open
 
     async def open_or_fail(pool, endpoint, *arguments, **options):
@@ -46,8 +47,8 @@ async def test_each_request_gets_only_the_remaining_time(client, monkeypatch):
 
         monkeypatch.setattr(ConnectionManager, "run_unary", record)
         for operation in (
-            lambda: client.lock("a", FOREVER_S).acquire(timeout=WAIT_S),
-            lambda: client.lock("b", FOREVER_S).acquire(blocking=False),
+            lambda: client.lock("a", ttl=FOREVER_S).acquire(timeout=WAIT_S),
+            lambda: client.lock("b", ttl=FOREVER_S).acquire(blocking=False),
             lambda: client.put("k", "", ttl=FOREVER_S),
             lambda: client.compare_and_swap("k", None, "", ttl=FOREVER_S),
             lambda: client.update("k", lambda _: "new"),
@@ -61,23 +62,24 @@ async def test_each_request_gets_only_the_remaining_time(client, monkeypatch):
 
 async def test_acquire_gives_up_at_any_step(client, monkeypatch):
     async with client:
-        await client.lock("job", FOREVER_S).acquire()
-        # The waiter grants a lease, joins the lock's queue, reads its place in it, watches and revokes the lease.
+        await client.lock("job", ttl=FOREVER_S).acquire()
+        # The waiter makes five requests: it obtains a lease, joins the lock's queue, reads its place in the queue,
+        # watches the key ahead of its own, and revokes the lease.
         for requests in range(5):
             async with AsyncClient(client.endpoints, timeout=FOREVER_S) as waiter, asyncio.timeout(WAIT_S):
                 with monkeypatch.context() as patch, suppress(Unavailable, UnknownOutcome):
                     begin_outage(patch, after_requests=requests)
-                    assert not await waiter.lock("job", FOREVER_S).acquire(timeout=0.15)
+                    assert not await waiter.lock("job", ttl=FOREVER_S).acquire(timeout=0.15)
 
 
 async def test_lock_released_during_an_outage_is_freed_afterwards(client, monkeypatch):
     async with client:
-        lock = client.lock("job", FOREVER_S, timeout=0.3)
+        lock = client.lock("job", ttl=FOREVER_S, timeout=0.3)
         assert await lock.acquire(timeout=WAIT_S)
         with monkeypatch.context() as patch:
             begin_outage(patch, after_requests=0)
             await lock.release()
-        assert await client.lock("job", FOREVER_S).acquire(timeout=WAIT_S)
+        assert await client.lock("job", ttl=FOREVER_S).acquire(timeout=WAIT_S)
 
 
 async def test_update_cancels_a_function_that_outlasts_the_timeout(client):

@@ -21,7 +21,7 @@ def make_selector(*endpoints: str, first_index: int = 0) -> EndpointSelector:
     return EndpointSelector(endpoints, first_index=first_index, rng=Random(1))
 
 
-def test_backoff_starts_after_the_first_round():
+def test_backoff_starts_once_every_endpoint_has_failed():
     selector = make_selector("a:1", "b:1", "c:1")
     visited, backoffs = [], []
     for _ in range(30):
@@ -36,7 +36,7 @@ def test_backoff_starts_after_the_first_round():
     assert (selector.endpoint, selector.on_failure("b:1"), selector.endpoint) == ("b:1", 0.0, "c:1")
 
 
-def test_failure_of_unlisted_address_keeps_the_position():
+def test_failure_of_an_unconfigured_address_does_not_change_the_next_endpoint():
     selector = make_selector("a:1", "b:1")
     assert selector.on_failure("elsewhere:1") == 0.0
     assert selector.endpoint == "a:1"
@@ -53,9 +53,9 @@ def test_leader_address_selection():
     assert selector.index == 1
 
     def select(*urls: str, now: float = 0.0) -> str | None:
-        return selector.choose_leader_address(
-            ClientContext("a:1", timeout_s=1).allowed_addresses(urls), connected="a:1", now=now
-        )
+        """Return the address that a client connected to "a:1" switches to if the leader advertises `urls`."""
+        plaintext_addresses = ClientContext("a:1", timeout_s=1).allowed_addresses(urls)
+        return selector.choose_leader_address(plaintext_addresses, connected="a:1", now=now)
 
     assert select("http://elsewhere:1", "http://b:1") == "b:1", "configured endpoints are preferred"
     assert select("http://elsewhere:1/") == "elsewhere:1"
@@ -124,8 +124,8 @@ def test_invalid_endpoints(endpoints, reason):
 
 
 def test_connect_timeout_is_a_share_of_the_call_timeout():
-    def connect_ms(endpoints: int, timeout_s: float) -> int:
-        return ClientContext(list("abc"[:endpoints]), timeout_s=timeout_s).connect_timeout_s * 1000
+    def connect_ms(endpoint_count: int, timeout_s: float) -> int:
+        return ClientContext(list("abc"[:endpoint_count]), timeout_s=timeout_s).connect_timeout_s * 1000
 
     # The call timeout is divided by the number of endpoints plus one.
     assert connect_ms(1, 1.0) == 500

@@ -68,6 +68,7 @@ FAULTS = {  # injected after the whole request has been received
     "no status": raw.trailers(("x-nothing", "0")),
     "an unknown status": raw.trailers(("grpc-status", "77"), ("grpc-message", "unknown code")),
     "no body": raw.trailers(("grpc-status", "0")),
+    # The five-byte gRPC prefix ends with the length of the message. 0xff 0xff is not valid protobuf.
     "half a body": raw.trailers(("grpc-status", "0"), body=b"\0\0\0\0\7x"),
     "a broken message": raw.trailers(("grpc-status", "0"), body=b"\0\0\0\0\2\xff\xff"),
 }
@@ -132,7 +133,7 @@ def test_read_fails_over_after_transport_fault(connect, server):
             assert (broken.requests, server.replica.read_index_requests) == (1, count), name
 
 
-def test_server_error_is_tried_once_per_endpoint(connect):
+def test_read_tries_each_endpoint_once_before_raising_server_failed(connect):
     for fault in (
         Reject(StatusCode.INTERNAL, "internal error"),
         Respond(b"\xff"),
@@ -252,7 +253,7 @@ def test_reconnects_after_server_restart(connect, server):
     assert server.proposed_writes == 2
 
 
-def test_rejections_are_not_retried(connect):
+def test_errors_about_the_request_or_a_resource_limit_are_not_retried(connect):
     cases = [
         (StatusCode.RESOURCE_EXHAUSTED, "etcdserver: too many requests", ResourceExhausted),
         (StatusCode.RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded", ResourceExhausted),
@@ -282,6 +283,7 @@ def test_require_leader_metadata(connect):
         client.get("a")
         client.get("a", serializable=True)
         client.put("a", "1")
+    # With the metadata key "hasleader", an etcd client asks the server to fail the call if it has no leader.
     assert ["hasleader" in metadata for metadata in first.metadata] == [True, False, True]
 
 

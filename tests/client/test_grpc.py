@@ -32,10 +32,12 @@ async def receive(frames: bytes) -> tuple[list[bytes], str | None, bytes]:
     """Answer stream 1 with raw frames, and read it only once it has ended.
 
     Returns:
-        Its messages, its error message if it failed, and all that the client sent.
+        The stream's messages, its error message if it failed, and all the bytes that the client sent.
     """
     accepted = asyncio.Queue()
-    async with await asyncio.start_server(lambda *ends: accepted.put_nowait(ends), "127.0.0.1", 0) as server:
+    async with await asyncio.start_server(
+        lambda reader, writer: accepted.put_nowait((reader, writer)), "127.0.0.1", 0
+    ) as server:
         connection = Connection("unused-host:1", socket.AF_INET, server.sockets[0].getsockname(), tls=None)
         reader, writer = await accepted.get()
         writer.write(frame(SETTINGS, 0, 0))
@@ -56,6 +58,7 @@ async def receive(frames: bytes) -> tuple[list[bytes], str | None, bytes]:
 
 @pytest.mark.parametrize("read_bytes", [1, 7, 20])
 async def test_frames_may_be_split_across_socket_reads(monkeypatch, read_bytes):
+    # asyncio reads from the socket into the buffer that `get_buffer` returns, so a short buffer limits each read.
     get_buffer = Connection.get_buffer
     monkeypatch.setattr(Connection, "get_buffer", lambda connection, hint: get_buffer(connection, hint)[:read_bytes])
     payloads = [b"a", bytes(range(100)), b""]
@@ -65,8 +68,9 @@ async def test_frames_may_be_split_across_socket_reads(monkeypatch, read_bytes):
     assert (messages, error) == (payloads, None)
 
 
-async def test_padding_and_data_of_other_streams_are_skipped_but_acknowledged(monkeypatch):
+async def test_padding_and_data_of_other_streams_are_skipped_but_count_for_flow_control(monkeypatch):
     monkeypatch.setattr(_grpc, "CONNECTION_WINDOW_BYTES", 16 * 100)  # a WINDOW_UPDATE is due at 1/16 of the window
+    # The first byte of a padded frame gives the length of the padding at its end.
     padded = frame(DATA, PADDED, 1, b"\3" + grpc_message(b"a") + bytes(3))
     messages, error, sent = await receive(frame(DATA, 0, 3, bytes(90)) + padded + OK_TRAILERS)
     assert (messages, error) == ([b"a"], None)

@@ -1,6 +1,7 @@
 """The public interface of both clients: the requests that they send, argument checks, and sync/async parity.
 
-`server` is the real etcd API on top of a fake replica: node 1, the leader in ballot round 7 (etcd's term).
+`server` serves kvstore's etcd API on top of a fake replica. That replica is node 1 and is the leader in ballot round 7,
+which the API reports as the Raft term.
 """
 
 import inspect
@@ -60,7 +61,7 @@ def test_sync_and_async_signatures_match(module, name):
     async_signatures = public_signatures(getattr(module, f"Async{name}"))
     for helper in ("start", "next_nowait", "loss_error"):  # async-only members that the sync classes use internally
         async_signatures.pop(helper, None)
-    if "update" in async_signatures:  # also takes a coroutine function
+    if "update" in async_signatures:  # the async version also accepts a coroutine function as its callback
         async_signatures["update"] = async_signatures["update"].replace(str(AsyncUpdater), str(Updater))
     assert public_signatures(getattr(module, name)) == async_signatures
 
@@ -114,7 +115,7 @@ def test_status(connect, server):
         member_id=1,
         leader=1,
         ballot_round=7,
-        decided=1,
+        decided=1,  # this and `applied` are log indexes
         applied=1,
         size_bytes=status.size_bytes,
         version="3.6.0",
@@ -125,6 +126,7 @@ def test_status(connect, server):
 
 def test_members(client, server):
     def publish() -> None:
+        """Make nodes 1 and 2 the members, and let only node 1 announce its name and client URL."""
         server.replica.members = fake_replica.members(1, 2)
         member = PublishMember(node_id=1, name="one", client_urls=["http://127.0.0.1:2379"])
         server.replica.apply(Entry(publish_member=member))
@@ -132,14 +134,14 @@ def test_members(client, server):
     server.loop.call(publish)  # runs it on the server's event loop
     first, second = client.members()
     assert first == Member(
-        1,
-        "one",
-        ("http://127.0.0.1:2380",),
-        ("http://127.0.0.1:2379",),
+        member_id=1,
+        name="one",
+        peer_urls=("http://127.0.0.1:2380",),
+        client_urls=("http://127.0.0.1:2379",),
         is_learner=False,
         role="leader",
         is_reachable=True,
-        lag_slots=0,
+        lag_slots=0,  # how far the member's log is behind the leader's
     )
     assert (second.member_id, second.client_urls) == (2, ())
 
@@ -161,7 +163,7 @@ def test_rejections_preserve_the_server_message(client, server):
             "etcdserver: duplicate key given in txn request",
         ),
         (
-            lambda: client.txn().then(*(Get(str(number)) for number in range(129))).commit(),
+            lambda: client.txn().then(*(Get(str(number)) for number in range(129))).commit(),  # the limit is 128
             InvalidArgument,
             "etcdserver: too many operations in txn request",
         ),

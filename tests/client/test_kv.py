@@ -31,7 +31,7 @@ def test_str_and_bytes_encoding(client):
     every_byte = bytes(range(256))
     client.put("schlüssel", "wert ☃")
     client.put(every_byte, every_byte[::-1])
-    client.put("caf\udce9", bytearray(b"latin-1"))
+    client.put("caf\udce9", bytearray(b"latin-1"))  # the surrogate escape stands for the byte 0xe9
 
     assert client.get("schlüssel".encode()).value == "wert ☃".encode()
     assert client.get(every_byte).value == every_byte[::-1]
@@ -101,7 +101,7 @@ def test_compare_and_swap(client):
     assert client.compare_and_swap("a", None, "2") is False
     assert client.compare_and_swap("a", "1", "2") is True
     assert client.compare_and_swap("a", "1", "3") is False
-    assert client.compare_and_swap("b", "", "1") is False, "absent is not empty"
+    assert client.compare_and_swap("b", "", "1") is False, "a missing key does not match an empty value"
     assert client.get("a").value == b"2"
     assert client.get("b") is None
 

@@ -101,7 +101,7 @@ async def test_lease_loss_cancels_the_async_block(endpoint):
     steps = []
 
     async def work(client: AsyncClient) -> None:
-        async with client.lease(2) as lease:
+        async with client.lease(TTL_S) as lease:
             await client.leases.revoke(lease.lease_id)
             steps.append("revoked")
             await asyncio.Event().wait()
@@ -129,7 +129,7 @@ def test_compare_and_swap_with_ttl(client):
     item = client.get("leader")
     assert item.value == b"grace"
     assert client.leases.time_to_live(item.lease).granted_ttl_s == 60
-    assert len(client.leases.all()) == 2, "only the failed swap revokes its lease"
+    assert len(client.leases.all()) == 2, "each swap obtains a lease, and only the failed swap revokes it"
 
 
 def test_transaction_put_with_lease(client):
@@ -144,12 +144,16 @@ def test_deadline_counts_from_the_request_time():
     assert (deadline.expires_at, deadline.renew_at) == (109.0, 103.0)  # renewal is due after a third of the TTL
     deadline.reset(ttl_s=9, requested_at=103.0)
     assert (deadline.expires_at, deadline.renew_at) == (112.0, 106.0)
+    # A server answers a renewal with a TTL of 0 if the lease no longer exists.
     deadline.reset(ttl_s=0, requested_at=106.0)
     assert deadline.expires_at == 106.0
 
 
 async def run_in_scope(block, *, cancels: bool) -> bool:
-    """Run `block` in a `CancelScope` and return whether the scope cancelled it."""
+    """Run `block` in a `CancelScope` and return whether the scope interrupted it.
+
+    If `cancels` is true, the scope is cancelled before the block starts.
+    """
     scope = CancelScope()
     if cancels:
         scope.cancel()

@@ -50,7 +50,7 @@ def test_concurrent_compare_and_swap_loses_no_increment(server, connect):
 
 
 def test_close_fails_calls_in_other_threads(server):
-    server.lose_quorum()
+    server.lose_quorum()  # calls now block in the replica
     client = Client(server.endpoint, timeout=WAIT_S * 10)
     with ThreadPoolExecutor() as pool:
         operations = (lambda: client.get("a"), lambda: client.put("a", "1"), client.members)
@@ -169,7 +169,7 @@ def run_python(program: str, *arguments: str) -> str:
 
 @pytest.mark.slow
 def test_server_client_and_aetcd_import_together():
-    """Protobuf has one descriptor pool per process, and aetcd registers etcd's message names in it."""
+    """Protobuf has one descriptor pool per process, in which aetcd, another etcd client, registers etcd's messages."""
     for order in ("kvstore, kvclient, aetcd", "aetcd, kvclient, kvstore"):
         program = f"""
 import {order}
@@ -207,6 +207,7 @@ def test_sync_and_async_clients_coexist_without_log_noise(server):
     assert run_python(BOTH_CLIENTS_SCRIPT, server.endpoint) == ""
 
 
+# The test replaces CALL with a client call that never gets a response.
 INTERRUPT_SCRIPT = """
 import signal, sys, kvclient, threading
 with kvclient.Client(sys.argv[1], timeout=100) as client:
@@ -259,7 +260,7 @@ def test_signal_delivered_to_another_thread_still_interrupts(server):
 
 UNCLOSED_CLIENT_SCRIPTS = {
     "sync": "client = kvclient.Client(sys.argv[1]); print(client.put('a', '1').revision)",
-    "sync, dropped": "print(kvclient.Client(sys.argv[1]).put('a', '1').revision)",
+    "sync, garbage-collected": "print(kvclient.Client(sys.argv[1]).put('a', '1').revision)",
     "async": """
 async def scenario():
     global client

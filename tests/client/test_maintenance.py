@@ -41,7 +41,7 @@ def test_defragment_preserves_data(client):
     assert client.get("a").value == b"1"
 
 
-def test_snapshot_is_private_even_after_an_interrupted_download(client, tmp_path):
+def test_only_the_owner_can_read_a_snapshot_even_after_an_interrupted_download(client, tmp_path):
     leftover, path = tmp_path / "backup.db.part", tmp_path / "backup.db"
     leftover.touch()
     leftover.chmod(0o644)

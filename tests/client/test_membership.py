@@ -15,7 +15,7 @@ def member_at(endpoint: str, *, is_learner: bool = False) -> Member:
     return Member(member_id=1, name="name", peer_urls=(), client_urls=(f"http://{endpoint}",), is_learner=is_learner)
 
 
-def test_learner_is_added_moved_and_removed(connect, endpoint):
+def test_learner_is_added_updated_and_removed(connect, endpoint):
     client = connect(endpoint, timeout=WAIT_S)
     added = client.membership.add("127.0.0.1:1", learner=True)
     assert (added.peer_urls, added.role, added.name) == (("http://127.0.0.1:1",), "learner", "")
@@ -33,27 +33,28 @@ def test_learner_is_added_moved_and_removed(connect, endpoint):
         client.membership.remove(added.member_id)
 
 
-def test_change_without_a_quorum_is_a_definite_failure(kv_cluster, kv_client):
+def test_removal_that_would_lose_the_quorum_is_refused(kv_cluster, kv_client):
     dead, alive = set(kv_cluster.node_ids) - {kv_cluster.leader()}
     kv_cluster.kill(dead)
     with pytest.raises(Unavailable, match=f"not responding: {dead}"):
         kv_client.membership.remove(alive, timeout=WAIT_S)
     block_until(lambda: [m.member_id for m in kv_client.members() if not m.is_reachable] == [dead])
     kv_cluster.kill(alive)
+    # `is_reachable` says whether a member answers the leader, so it is None (unknown) without a leader.
     block_until(lambda: [m.is_reachable for m in kv_client.members(serializable=True)] == [None] * 3)
 
 
 @pytest.mark.kv_cluster(nodes=1)
 def test_member_commands(kv_cluster, monkeypatch):
     cli = CliRunner(monkeypatch, KV_ENDPOINTS=kv_cluster.endpoint(1), KV_TIMEOUT=str(WAIT_S))
-    assert str(2**31 - 1) in cli.ok("member", "add", "--help").decode(), "the help shows the highest id"
+    assert str(2**31 - 1) in cli.ok("member", "add", "--help").decode(), "the help shows the highest allowed id"
     assert cli.ok("member", "add", "127.0.0.1:1", "--id", "7") == b"7\n"
     assert json.loads(cli.ok("-o", "json", "member", "add", "127.0.0.1:2", "--learner"))["member"]["ID"] == 8
     cli.ok("member", "update", "7", "127.0.0.1:3")
     rows = [line.split("\t") for line in cli.ok("-o", "plain", "member", "list").decode().splitlines()]
-    # The columns are the role and whether the member is reachable. A "joining" member votes once it has caught up.
+    # These two columns are the member's role and reachability. A "joining" member votes once it has caught up.
     assert [row[2:4] for row in rows] == [["leader", "yes"], ["joining", "no"], ["learner", "no"]]
-    assert rows[1][5] == "http://127.0.0.1:3"
+    assert rows[1][5] == "http://127.0.0.1:3"  # the peer URL of member 7
     cli.ok("member", "remove", "7")
     # The error for an unknown member lists the existing ones.
     for command, reason in [("promote 8", "has not joined"), ("remove 1", "last voter"), ("remove 7", "nodes 1, 8")]:
@@ -64,6 +65,7 @@ def test_member_commands(kv_cluster, monkeypatch):
 
 @pytest.mark.kv_cluster(nodes=1)
 def test_client_outlives_its_configured_node(connect, kv_cluster):
+    # The client updates its endpoints from the member list every 0.05 seconds.
     client = connect(kv_cluster.endpoints, timeout=WAIT_S, refresh_members=0.05)
     with client.watch("key") as watch:
         client.put("key", "before")
@@ -76,6 +78,7 @@ def test_client_outlives_its_configured_node(connect, kv_cluster):
 
 
 def test_refresh_keeps_proxies_and_drops_departed_members():
+    # A configured endpoint that no member has ever advertised is kept, because it may be a proxy.
     context = ClientContext("a:1,proxy:1", timeout_s=1, refresh_interval_s=1)
     context.update_endpoints(
         [member_at("a:1"), member_at("b:1"), member_at("learner:1", is_learner=True), member_at("bad:url")]

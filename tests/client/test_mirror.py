@@ -1,4 +1,8 @@
-"""A mirror (a local copy of a key prefix) converges after every fault and never understates its staleness."""
+"""A mirror (a local copy of a key prefix) converges after every fault and never understates its staleness.
+
+A mirror reads the prefix, follows it with a watch, and checks every `check_interval` seconds that it is up to date. Its
+`staleness` is the number of seconds since it was last known to be up to date.
+"""
 
 import asyncio
 import time
@@ -21,16 +25,18 @@ def test_confirms_freshness_without_reading_the_prefix(kv_client, monkeypatch):
         # Wait until the mirror reports that its contents are newer than the write.
         block_until(lambda: time.monotonic() - written_at > mirror.staleness)
         assert mirror.revision == revision
-        assert not any(fields["range_end"] for fields in ranges)
+        assert not any(fields["range_end"] for fields in ranges), "the mirror read only single keys"
 
 
 def test_distrusts_progress_responses_of_old_etcd_releases():
+    # Older releases can report that a watch has reached a revision before they have sent all events up to it.
     assert all(map(_has_reliable_progress, ["3.4.31", "3.5.13", "3.6.0-rc.1", "3.10.0"]))
     assert not any(map(_has_reliable_progress, ["3.4.23", "3.5.0", "3.5.12", ""]))
 
 
-def test_follows_whole_transactions(client):
-    client.txn().then(*(Put(f"c/{number}", "old") for number in range(120))).commit()  # more than one page
+def test_applies_each_transaction_atomically(client):
+    # Write enough keys that the mirror needs several requests to read them.
+    client.txn().then(*(Put(f"c/{number}", "old") for number in range(120))).commit()
     with client.mirror("c/", check_interval=0.01) as mirror:
         before = mirror.snapshot()
         revision = client.txn().then(Delete("c/1", prefix=True), Put(b"c/\xff", "new")).commit().revision
@@ -43,7 +49,7 @@ def test_follows_whole_transactions(client):
     assert mirror.get("2") == b"old"
 
 
-async def test_lists_again_after_compaction(endpoint, monkeypatch):
+async def test_reads_the_prefix_again_after_compaction(endpoint, monkeypatch):
     may_watch, start = asyncio.Event(), AsyncWatch.start
 
     async def start_late(watch):
@@ -82,14 +88,14 @@ def test_serves_old_contents_without_a_quorum_and_recovers(kv_cluster, kv_client
         assert mirror["k"] == b"1"
         kv_cluster.partition(1, 2, 3)  # isolates every node
         partitioned_at = time.monotonic()
-        late = client.mirror("", timeout=2)
+        opened_during_partition = client.mirror("", timeout=2)
         with pytest.raises(KvError):
-            late.get("k")
+            opened_during_partition.get("k")
         block_until(lambda: mirror.error is not None)
         assert time.monotonic() - partitioned_at <= mirror.staleness
         assert mirror["k"] == b"1"
         kv_cluster.heal()
         kv_client.put("k", "2", timeout=WAIT_S)
         block_until(lambda: mirror["k"] == b"2" and mirror.error is None and mirror.staleness < 1)
-        assert late["k"] == b"2"
+        assert opened_during_partition["k"] == b"2"
     assert mirror["k"] == b"2"

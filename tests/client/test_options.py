@@ -63,7 +63,7 @@ def test_password_precedence(monkeypatch, tmp_path):
         ("KV_USER", "app", "variable"),
         ("KV_PASSWORD_FILE", "", "variable"),
         ("KV_PASSWORD_FILE", str(tmp_path / "password"), " file "),
-        ("KV_USER", "app:in:line", "in:line"),
+        ("KV_USER", "app:in:line", "in:line"),  # user:password, split at the first colon
     ):
         monkeypatch.setenv(name, value)
         _endpoints, options = parse_environment(overrides={})

@@ -45,7 +45,7 @@ TEXT = "etcdserver: some text"
 
 # Each pair says where a read and a write, respectively, may be retried.
 NOT_APPLIED = (Retry.ANY_ENDPOINT, Retry.ANY_ENDPOINT)
-CONNECTION_LOST = (Retry.ANY_ENDPOINT, Retry.NEVER)
+TRANSIENT = (Retry.ANY_ENDPOINT, Retry.NEVER)
 SERVER_ERROR = (Retry.UNTRIED_ENDPOINT, Retry.NEVER)
 FINAL = (Retry.NEVER, Retry.NEVER)
 FUTURE_REVISION = "etcdserver: mvcc: required revision is a future revision"
@@ -56,17 +56,17 @@ CASES = [
     (Code.UNAVAILABLE, "etcdserver: no leader", NOT_APPLIED, NoLeader, NoLeader),
     (Code.UNAVAILABLE, "etcdserver: not proposed", NOT_APPLIED, Unavailable, Unavailable),
     (Code.UNAVAILABLE, "etcdserver: not proposed: why", NOT_APPLIED, Unavailable, Unavailable),
-    # No such guarantee.
-    (Code.UNAVAILABLE, "etcdserver: request timed out", CONNECTION_LOST, Unavailable, UnknownOutcome),
-    (Code.UNAVAILABLE, "etcdserver: leader changed", CONNECTION_LOST, Unavailable, UnknownOutcome),
-    (Code.UNAVAILABLE, "Socket closed", CONNECTION_LOST, Unavailable, UnknownOutcome),
-    (Code.UNAVAILABLE, "recvmsg:Connection reset by peer", CONNECTION_LOST, Unavailable, UnknownOutcome),
-    (Code.UNAVAILABLE, "GOAWAY received", CONNECTION_LOST, Unavailable, UnknownOutcome),
-    (Code.UNAVAILABLE, "", CONNECTION_LOST, Unavailable, UnknownOutcome),
-    (Code.DEADLINE_EXCEEDED, "Deadline Exceeded", CONNECTION_LOST, DeadlineExceeded, UnknownOutcome),
-    # The same messages guarantee nothing under another code.
+    # The write may have been proposed.
+    (Code.UNAVAILABLE, "etcdserver: request timed out", TRANSIENT, Unavailable, UnknownOutcome),
+    (Code.UNAVAILABLE, "etcdserver: leader changed", TRANSIENT, Unavailable, UnknownOutcome),
+    (Code.UNAVAILABLE, "Socket closed", TRANSIENT, Unavailable, UnknownOutcome),
+    (Code.UNAVAILABLE, "recvmsg:Connection reset by peer", TRANSIENT, Unavailable, UnknownOutcome),
+    (Code.UNAVAILABLE, "GOAWAY received", TRANSIENT, Unavailable, UnknownOutcome),
+    (Code.UNAVAILABLE, "", TRANSIENT, Unavailable, UnknownOutcome),
+    (Code.DEADLINE_EXCEEDED, "Deadline Exceeded", TRANSIENT, DeadlineExceeded, UnknownOutcome),
+    # "no leader" and "not proposed" guarantee nothing unless the code is UNAVAILABLE.
     (Code.INTERNAL, "etcdserver: no leader", SERVER_ERROR, ServerFailed, UnknownOutcome),
-    (Code.DEADLINE_EXCEEDED, "etcdserver: not proposed", CONNECTION_LOST, DeadlineExceeded, UnknownOutcome),
+    (Code.DEADLINE_EXCEEDED, "etcdserver: not proposed", TRANSIENT, DeadlineExceeded, UnknownOutcome),
     # Rejections.
     (Code.INVALID_ARGUMENT, TEXT, FINAL, InvalidArgument, InvalidArgument),
     (Code.NOT_FOUND, TEXT, FINAL, NotFound, NotFound),
@@ -148,13 +148,14 @@ NO_LEADER = "etcdserver: no leader"
 
 
 def retry_state(*, is_read, first_index=0, endpoints=ENDPOINTS, timeout_s=6.0, now=100.0):
-    """Start a call. By default it begins at time 100 and has its deadline at 106."""
+    """Return the retry state of a call that by default begins at time 100 and has its deadline at 106."""
     return RetryState(
         is_read=is_read, endpoints=endpoints, first_index=first_index, timeout_s=timeout_s, now=now, rng=Random(7)
     )
 
 
 def fail(state: RetryState, attempt: Attempt, *, now: float, code=Code.UNAVAILABLE, text="gone") -> Attempt:
+    """Report that `attempt` failed. Return the next attempt, or raise the call's error if there is none."""
     return state.next_attempt(Failure(code, text, attempt.endpoint), now=now)
 
 
@@ -203,7 +204,7 @@ def test_no_retry_if_backoff_exceeds_the_deadline():
             fail(state, first, now=105.995, text="gone" if kind is Unavailable else NO_LEADER)
 
 
-def test_server_error_is_preferred_over_final_timeout():
+def test_earlier_no_leader_error_is_raised_if_the_last_attempt_times_out():
     state = retry_state(is_read=True)
     second = fail(state, state.first_attempt(), now=100.1, text=NO_LEADER)
     with pytest.raises(NoLeader):
@@ -249,7 +250,7 @@ def test_server_error_is_retried_once_per_endpoint():
         fail(state, third, now=100.3, code=Code.INTERNAL)
 
 
-def test_single_endpoint_retries_only_connection_failures():
+def test_read_with_a_single_endpoint_is_retried_only_after_transient_failures():
     state = retry_state(is_read=True, endpoints=("a:1",))
     retry = fail(state, state.first_attempt(), now=100.1)
     assert retry.endpoint == "a:1"

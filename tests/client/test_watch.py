@@ -1,7 +1,8 @@
 """Watches against kvstore and etcd, and unit tests of the resume cursor and event buffer.
 
 The `revision` of a watch or buffer is the one up to which all events have been consumed. A revision is *complete* once
-all events up to it have been received from the server.
+all events up to it have been received from the server. A `WatchCursor` turns responses into events and tracks the
+revision from which to resume. It raises an error that is fatal, and returns a `Failure` if the watch can be retried.
 """
 
 import asyncio
@@ -59,9 +60,9 @@ def test_prev_kv_and_filters(client):
 
     def events(**options):
         with client.watch("a", start_revision=2, **options) as watch:
-            last = 3 if options.get("deletes") is False else 4
+            last_revision = 3 if options.get("deletes") is False else 4
             history = []
-            while not history or history[-1].revision < last:
+            while not history or history[-1].revision < last_revision:
                 history.append(next(watch))
             return [(event.value, event.prev_kv and event.prev_kv.value) for event in history]
 
@@ -148,7 +149,7 @@ CURSOR_CASES = [
     ("created at the current revision", 0, response(7, created=True), [], 8),
     ("created at a past revision", 3, response(7, created=True), [], 3),
     ("created at a future revision", 9, response(7, created=True), [], 9),
-    ("events advance to the last event, not the header", 3, response(9, put(3), put(5)), [3, 5], 6),
+    ("the last event counts, not the header's revision", 3, response(9, put(3), put(5)), [3, 5], 6),
     ("duplicates are dropped", 5, response(9, put(3), put(4), put(5)), [5], 6),
     ("only duplicates", 5, response(9, put(3), put(4)), [], 5),
     ("progress notification", 3, response(9), [], 10),
@@ -231,7 +232,7 @@ def test_buffer_applies_progress_after_earlier_events():
     assert buffer.revision == 9
 
 
-def test_cancellation_because_a_revisions_events_are_too_large_is_fatal():
+def test_cancellation_is_fatal_if_the_events_of_one_revision_are_too_large():
     cancellation = response(9, canceled=True, cancel_reason="etcdserver: request is too expensive: revision 10")
     with pytest.raises(ResourceExhausted, match="revision 10"):
         cursor(3).advance(cancellation, endpoint="a:1")

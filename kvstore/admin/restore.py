@@ -56,8 +56,8 @@ def restore(
     Args:
         backup: The backup file.
         data_dir: A missing or empty directory, or the root of an empty volume.
-        bump_revision: Amount to add to the revision. If None, the new cluster derives its revision from the clock when
-            it first starts.
+        bump_revision: Amount to add to the revision. If None, the new cluster uses the Unix time of its first start, in
+            microseconds, as its revision. That exceeds every revision that clients of the old cluster have seen.
         mark_compacted: Mark history compacted even if `bump_revision` is 0. Any bump implies this.
         progress: Called with the size in bytes of each copied chunk.
 

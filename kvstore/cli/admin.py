@@ -231,7 +231,8 @@ def import_etcd_command(
     "--bump-revision",
     type=click.IntRange(min=0),
     metavar="N",
-    help="Add N to the backup's revision; 0 keeps the revision and the history.  [default: derived from the clock]",
+    help="Start the new cluster at the backup's revision plus N. With 0, the key history is kept.  "
+    "[default: use the Unix time of the cluster's first start, in microseconds, as the revision]",
 )
 @click.option("--mark-compacted", is_flag=True, help="Mark all history compacted. Implied unless --bump-revision is 0.")
 @click.option("--skip-existing", is_flag=True, help="Do nothing if DIR already has a database. For init containers.")

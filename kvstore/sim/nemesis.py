@@ -250,11 +250,12 @@ class Nemesis:
         lost = self._world.consensus_checker.acceptor_log_checker.acceptors_with_lost_log
         # Each peer stores the number of the last record that it knows this node's log to have. A directory rollback
         # must restore a log that ends before all of those records, so that every peer can detect it.
-        peer_log_sequence = min(
-            0 if other.acceptor_id in lost else other.disk.peer_log_sequence(machine.acceptor_id) for other in others
+        last_record_known_to_peers = min(
+            0 if other.acceptor_id in lost else other.disk.last_record_number_reported_by(machine.acceptor_id)
+            for other in others
         )
         corruptor = _CORRUPTORS.get(fault.kind) or partial(
-            LogFiles.roll_back_directory, peer_log_sequence=peer_log_sequence
+            LogFiles.roll_back_directory, last_record_known_to_peers=last_record_known_to_peers
         )
         machine.kill(fault.kind.value, power_lost=fault.kind is FaultKind.LOST_WRITE)
         if machine.disk.corrupt(corruptor, self._rng(fault)):

@@ -115,7 +115,7 @@ class AcceptorLog(ABC):
             self._peer_log_sequences[peer] = log_sequence
 
     def peer_log_sequence(self, peer: AcceptorId) -> int:
-        """Return the highest sequence recorded for a peer, or 0. A peer that reports less has lost data."""
+        """Return the highest record number that `peer` has reported, or 0. A peer that reports less has lost data."""
         return self._peer_log_sequences.get(peer, 0)
 
     @abstractmethod

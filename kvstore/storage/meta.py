@@ -124,7 +124,7 @@ def write_cluster_info(connection: sqlite3.Connection, cluster_info: ClusterInfo
 
 
 def write_peer_log_sequences(connection: sqlite3.Connection, sequences: Mapping[AcceptorId, int]) -> None:
-    """Store the highest log sequence seen from each peer."""
+    """Store the highest record number that each peer has reported for its own log."""
     _write(connection, _PEERS, {str(node): sequence for node, sequence in sequences.items()})
 
 

@@ -105,6 +105,7 @@ def test_message_round_trip(kind: type, data: st.DataObject) -> None:
 @HYPOTHESIS_SETTINGS
 @given(messages=st.lists(MESSAGES, max_size=8), has_handshake=st.booleans())
 def test_frame_round_trip_matches_protobuf(messages: list[PeerMessage], has_handshake: bool) -> None:
+    # The values are arbitrary. `log_sequence` is the number of the last record in the sender's log.
     handshake = pb.Handshake(acceptor_id=7, log_sequence=9) if has_handshake else None
 
     raw = encode_frame(map(encode, messages), handshake=handshake)

@@ -43,7 +43,7 @@ def export(settings: Settings, prefix: bytes, file: BinaryIO, *, rev: int) -> No
     client = settings.connect()
     with progress_bars() as progress:
         summary = client.get_prefix(prefix, revision=rev, count_only=True)
-        task = progress.add_task("export", total=summary.count, note="")
+        task = progress.add_task("export", total=summary.count, note="")  # no text after the bar
         for kv in client.scan(prefix, revision=rev or summary.revision):
             file.write(encode_line(kv))
             progress.advance(task)

@@ -153,7 +153,7 @@ def save(settings: Settings, file: Path) -> None:
 def status(ctx: click.Context, file: Path) -> None:
     """Verify a backup and print its size, revision and key count.
 
-    Exits with 1 if FILE is corrupt or truncated. For an etcd snapshot, only the checksum and size are available.
+    Exits with 1 if FILE is corrupt or truncated. For an etcd snapshot, the revision and key count are not shown.
 
     \b
     Example:
@@ -174,7 +174,8 @@ def status(ctx: click.Context, file: Path) -> None:
     "--bump-revision",
     type=click.IntRange(min=0),
     metavar="N",
-    help="Add N to the backup's revision; 0 keeps the revision and the history.  [default: derived from the clock]",
+    help="Start the new cluster at the backup's revision plus N. With 0, the key history is kept.  "
+    "[default: use the Unix time of the cluster's first start, in microseconds, as the revision]",
 )
 @click.option("--mark-compacted", is_flag=True, help="Mark all history compacted. Implied unless --bump-revision is 0.")
 @click.pass_context
@@ -182,6 +183,9 @@ def restore(ctx: click.Context, file: Path, data_dir: str, *, bump_revision: int
     """Create a data directory for a new cluster from a backup.
 
     Run this once for each node. It calls kv-admin restore, which is installed with the server.
+
+    Clients may have seen revisions that are newer than the backup. So that none of them is reused, the new cluster by
+    default starts at a much higher revision: the time of its first start, in microseconds since 1970.
 
     \b
     Example:

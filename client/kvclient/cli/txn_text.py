@@ -20,6 +20,7 @@ from kvclient.transaction import Compare, Comparison, Delete, Get, Operation, Pu
 
 _RELATIONS = {"=": operator.eq, "!=": operator.ne, "<": operator.lt, ">": operator.gt}
 
+# A shell word consists of quoted strings, escapes and plain characters. `_KEY` also excludes unquoted parentheses.
 _WORD = r"""(?:"(?:\\.|[^"\\])*"|'[^']*'|\\.|[^\s"'\\])+"""
 _KEY = r"""(?:"(?:\\.|[^"\\])*"|'[^']*'|\\.|[^\s"'\\()])+"""
 _COMPARISON = re.compile(

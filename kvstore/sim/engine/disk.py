@@ -22,7 +22,7 @@ class SimulatedDisk:
     empty unless the machine `machine_id` is an initial member of `cluster`.
 
     Attributes:
-        acceptor_id: The acceptor that has run on the current log, if any.
+        acceptor_id: The id under which the node votes, or None if it has not yet run with its current log.
         is_rolled_back: Whether the data directory was replaced with an older copy, which only peers can detect.
     """
 
@@ -59,7 +59,7 @@ class SimulatedDisk:
         self._rollback_reason = ""
 
     def open(self) -> MemoryAcceptorLog:
-        """Open the log for a starting process. Reset it if it is corrupt or rolled back, as the server does."""
+        """Open the log for a starting process. Like the server, replace a corrupt or old copy with an empty log."""
         assert self._log is None, "the log is already open"
         rollback_reason, self._rollback_reason = self._rollback_reason, ""
         try:
@@ -70,6 +70,7 @@ class SimulatedDisk:
             if not error.is_corruption:
                 raise
             self._trace.emit(LogReset(self._scheduler.now, self._machine_id, str(error)))
+            # The checker verifies that an injected fault really damaged this log.
             self._checker.acceptor_log_checker.on_log_reset(self.acceptor_id)
             self._forget_log()
             self._files.reset(self._rng)
@@ -80,6 +81,7 @@ class SimulatedDisk:
     def on_acceptor_started(self, acceptor_id: AcceptorId) -> None:
         """Record the id under which the node votes with this log. A node gets a new acceptor id if it loses its log."""
         self.acceptor_id = acceptor_id
+        # The checker verifies that an acceptor id is never used with two different logs.
         self._checker.acceptor_log_checker.on_start(
             acceptor_id, machine_id=self._machine_id, log_generation=self._log_generation
         )
@@ -136,7 +138,7 @@ class SimulatedDisk:
         self._pending.clear()
 
     def crash(self, *, power_lost: bool = False) -> None:
-        """Close the log. A random subset of pending writes reached the disk; those before the first gap survive."""
+        """Close the log. Each pending write may reach the disk, but survives only if all earlier ones do too."""
         now, has_gap = self._scheduler.now, False
         for write, _ in self._pending:
             reached_disk = self._rng.random() < 0.5
@@ -164,12 +166,16 @@ class SimulatedDisk:
         return corrupted
 
     def reset_log_at_next_start(self, reason: str) -> None:
-        """Make the next start reset the log, because a peer has detected a rollback."""
+        """Make the next start reset the log, because a peer has detected that it is an old copy."""
         self._rollback_reason = reason
 
-    def peer_log_sequence(self, peer: AcceptorId) -> int:
-        """Return how far the log of `peer` is known to have reached, according to this node's disk."""
-        return self._files.peer_log_sequence(peer)
+    def last_record_number_reported_by(self, peer: AcceptorId) -> int:
+        """Return the highest record number that `peer` has reported for its own log, as stored on this disk, or 0.
+
+        Each node numbers its log records in append order, and tells its peers the latest number. If it later reports a
+        lower one, they know that it has lost records, for example because it was restored from an old copy.
+        """
+        return self._files.last_record_number_reported_by(peer)
 
     def _finish(self, log: MemoryAcceptorLog | None, write: LogWrite) -> None:
         if log is not self._log or not self._pending:

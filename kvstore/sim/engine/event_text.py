@@ -1,7 +1,8 @@
-"""Formats trace events as single lines of text that are identical on every machine.
+"""Formats trace events as single lines of text that are identical wherever the simulation runs.
 
 A ballot is written ROUND.NODE and a batch of commands NODE.INCARNATION.NUMBER, where the incarnation counts the node's
-starts. The pair (session, sequence) identifies a client's write across its retries.
+starts. A client numbers its writes within a *session*, so the pair (session, sequence) identifies a write across its
+retries.
 """
 
 from collections.abc import Sequence
@@ -116,7 +117,7 @@ def describe_message(message: events.AnyMessage) -> str:
         case paxos.PreVoteReply():
             status = "has a live leader" if message.has_live_leader else "has no live leader"
             return f"PreVoteReply {message.pre_vote_id}: {status}, promised {message.promised}"
-        case paxos.Prepare(ballot, page_start):
+        case paxos.Prepare(ballot, page_start):  # a long reply is split into pages, each requested by its first slot
             return f"Prepare {ballot} from slot {page_start}"
         case paxos.Promise():
             more = "" if message.next_page_start is None else f", more from {message.next_page_start}"
@@ -145,7 +146,7 @@ def describe_message(message: events.AnyMessage) -> str:
             return f"CatchUp from slot {page_start}"
         case paxos.Decided(entries, decided_end):
             return f"Decided {_entries(entries)}, decided below {decided_end}"
-        case paxos.SnapshotOffer(first_slot, decided_end):
+        case paxos.SnapshotOffer(first_slot, decided_end):  # the slots below `first_slot` exist only as a snapshot
             return f"SnapshotOffer from slot {first_slot}, decided below {decided_end}"
         case paxos.Transfer(ballot):  # a leadership transfer
             return f"Transfer {ballot}"
@@ -177,7 +178,7 @@ def describe_value(value: Value) -> str:
     match value:
         case Noop():
             return "no-op"
-        case Configuration():
+        case Configuration():  # a member list, whose epoch counts the membership changes
             learners = f"; learners {membership.format_nodes(value.learners)}" if value.learners else ""
             return f"configuration {value.epoch} (voters {membership.format_nodes(value.voters)}{learners})"
         case Payload(data):

@@ -161,7 +161,7 @@ class LogWriteLost(_NodeEvent):
 
 @dataclass(frozen=True, slots=True)
 class LogReset(_NodeEvent):
-    """A node discarded a corrupt or stale acceptor log."""
+    """A node discarded an acceptor log that was corrupt or had been restored from an old copy."""
 
     reason: str
 
@@ -235,7 +235,7 @@ class ProcessExited(_NodeEvent):
 
 @dataclass(frozen=True, slots=True)
 class StateCheckpointed(_NodeEvent):
-    """A node's state below the slot `end` will survive a power loss."""
+    """A node synced its key-value database, so the changes of all slots below `end` will survive a power loss."""
 
     acceptor: AcceptorId
     end: Slot

@@ -4,9 +4,11 @@ The model follows SQLite. Recent transactions stay in the WAL until a checkpoint
 all later transactions, while corruption in the database affects only the record itself. Detecting corruption is left to
 the production code that opens the log.
 
-Records are numbered by a *sequence* and linked by a hash chain. The *high-water mark* is a separate file with the
-latest sequence and the node's *incarnation*, which counts its starts. It reveals that the log has lost its end. The
-*truncated prefix* stands for the records discarded from the log's start, and keeps their last sequence and chain hash.
+A record's *sequence* is its number in append order, and its *chain hash* covers it and all earlier records.
+
+The *high-water mark* is a separate file with the latest sequence and the node's *incarnation*, which counts its starts.
+It reveals that the log has lost its end. The *truncated prefix* stands for the records discarded from the log's start,
+and keeps their last sequence and chain hash.
 
 Losses beyond the high-water mark are not injected, because the node cannot detect them. The mark is synced a few
 milliseconds late, so a real drive that lost both the latest synced transactions and their marks would go unnoticed.
@@ -94,8 +96,12 @@ class LogFiles:
         """The first slot that the log retains."""
         return self._meta.truncated_prefix.first_slot
 
-    def peer_log_sequence(self, peer: AcceptorId) -> int:
-        """Return how far the log of `peer` is known to have reached, according to this node's disk."""
+    def last_record_number_reported_by(self, peer: AcceptorId) -> int:
+        """Return the highest record number that `peer` has reported for its own log, as stored on this disk, or 0.
+
+        Each node numbers its log records in append order, and tells its peers the latest number. If it later reports a
+        lower one, they know that it has lost records, for example because it was restored from an old copy.
+        """
         return 0 if self._disk.meta is None else self._meta.peer_log_sequences.get(peer, 0)
 
     def bootstrap(self, cluster: ClusterInfo) -> None:
@@ -193,10 +199,10 @@ class LogFiles:
         self._restore(rng.choice(older))
         return True
 
-    def roll_back_directory(self, rng: Random, *, peer_log_sequence: int) -> bool:
-        """Restore both files from a backup that ends below `peer_log_sequence`."""
-        # All peers know that this log has reached that sequence, so they can detect the rollback.
-        if not (older := [backup for backup in self._backups if backup.mark.sequence < peer_log_sequence]):
+    def roll_back_directory(self, rng: Random, *, last_record_known_to_peers: int) -> bool:
+        """Restore the database and the mark from a backup that ends before the record `last_record_known_to_peers`."""
+        # All peers know that this log has reached that record, so they can detect the rollback.
+        if not (older := [backup for backup in self._backups if backup.mark.sequence < last_record_known_to_peers]):
             return False
         backup = rng.choice(older)
         self._restore(backup)

@@ -124,7 +124,8 @@ class Machine:
     def start(self) -> None:
         """Start the node from the contents of the disk. It first joins the cluster if it is not a member."""
         assert self.state is ProcessState.DOWN, f"node {self.id} is {self.state.value}"
-        self.clock.reset(self._rng.uniform(0.0, 1000.0))
+        self.clock.reset(self._rng.uniform(0.0, 1000.0))  # a monotonic clock starts at an arbitrary reading
+        # `state_hash` is a hash of all changes applied so far.
         applied_end, state_hash = self._state_file.read_progress(self._settings.limits)
         # Check that the database on disk has no half-applied slot and no table that has outgrown its limit.
         self._state_checker.on_start(
@@ -235,6 +236,7 @@ class Machine:
             fetch_snapshot=lambda source: self._fetch_snapshot(self.id, source),
             intercept=self.intercept,
         )
+        # This is the Paxos state that the process has read from its disk.
         recovered = process.recovered
         self._state_checker.check_log_start(self.id, recovered.first_slot, applied_end=recovered.decided_end)
         self.disk.on_acceptor_started(log.acceptor_id)
@@ -289,7 +291,7 @@ class Machine:
         return False
 
     def cancel_tasks(self) -> None:
-        """Cancel background tasks at the end of a run."""
+        """Cancel the tasks that serve Lock and Unlock calls, at the end of a simulation."""
         if self._process is not None:
             self._process.locks.end()
 
@@ -414,8 +416,10 @@ class Machine:
         rejection = listener.process.accept_handshake(self.process.handshaker.create(member))
         if rejection is None:
             return True
+        # The rejection may carry a newer member list than this node has.
         self.process.learn_configuration(rejection.configuration)
-        # The peer has seen a longer log or a later start of this node, so our disk was restored from an old copy.
+        # A handshake reports the number of the node's last log record (`log_sequence`) and its number of starts
+        # (`incarnation`). These fields are set if the peer has seen higher ones, so our disk must be an old copy.
         if rejection.log_sequence_seen or rejection.incarnation_seen:
             self.kill(f"handshake rejected by node {listener.id}")
             self.disk.reset_log_at_next_start(rejection.reason)
@@ -430,6 +434,7 @@ class Machine:
             is_available = self.process.accept_handshake(request) is None and not self.store.is_slot_partly_applied
             respond(self.take_snapshot() if is_available else None)
         else:
+            # This holds the cluster's id, settings and members, as stored in the node's log.
             cluster = self.process.handshaker.cluster
             parsed = parse_join_request(request, cluster)
             if isinstance(parsed, pb.JoinReply):  # The request is invalid, or only asks for the member list.

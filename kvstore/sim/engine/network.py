@@ -5,8 +5,8 @@ sender: *bulk* for messages that can be large, and *consensus* for the rest. The
 applies. Link faults may overlap.
 
 A connection can be reset, half-closed or stalled on its own. A broken connection loses the messages in flight, and is
-redialed once both processes run and neither link between them is cut. The production `LinkState` decides which
-notifications a replica gets. Keepalives are not simulated: a stall is detected after a given time.
+redialed once both processes run and neither link between them is cut. The production `LinkState` decides when to
+tell a node that a peer is connected or lost. Keepalives are not simulated: a stall is detected after a given time.
 """
 
 from collections.abc import Callable, Sequence
@@ -163,6 +163,7 @@ class Network:
             if link.effect.duplicate and self._rng.random() < link.effect.duplicate:
                 copy = replace(packet, message_id=next(self._message_ids))
                 self._trace.emit(MessageDuplicated(now, message_id, sender, to, message, copy_id=copy.message_id))
+                # The copy takes up to ten times the usual latency, so it can arrive out of order.
                 self._scheduler.after(self._latency() * 10 * self._rng.random(), lambda: self._arrive(link, copy))
 
     def send_rpc_message(
@@ -179,7 +180,7 @@ class Network:
     def _dispatch(self, link: Link, packet: Packet) -> None:
         arrival = self._scheduler.now + self._latency() + link.effect.delay_s
         if link.effect.reorder and self._rng.random() < link.effect.reorder:
-            arrival += self._latency() * 20 * self._rng.random()
+            arrival += self._latency() * 20 * self._rng.random()  # long enough for later messages to overtake it
         else:
             packet.connection.last_arrival = arrival = max(arrival, packet.connection.last_arrival)
         self._scheduler.at(arrival, lambda: self._arrive(link, packet))
@@ -353,7 +354,7 @@ class Network:
         if self.links[one, other].effect.cut or self.links[other, one].effect.cut:
             return  # `clear_fault` tries again
         if not self._shake_hands(one, other):
-            return  # A restart or a new configuration triggers a redial.
+            return  # A restart or a membership change triggers a redial.
         for connection in dialed:
             self._close_at_sender(connection)
         for connection in dialed:

@@ -2,7 +2,7 @@
 
 The replica (Paxos plus the state machine) does no network or log I/O. It yields *steps*, such as "send these messages",
 for the loop to perform. An iteration of the loop drains the inbox and performs the steps in order. It starts shortly
-after an input arrives, or at the replica's next deadline on the node's clock.
+after an input arrives, or when the replica's next timer is due on the node's clock.
 
 Everything that survives a crash belongs to the `Machine`, the simulated host. An *acceptor id* is a node id plus a
 count of the replacements of that node's disk, so one machine can host different acceptors over time.
@@ -74,7 +74,8 @@ class NodeSettings:
     With `blocks_on_log_writes` a node waits for each log write within the iteration, as the server does. Without it,
     iterations continue and several writes may be pending at a crash, which `Paxos` also supports.
 
-    With `thrifty_leader` a busy leader delays messages to members outside its fastest majority, like the server.
+    With `thrifty_leader` a busy leader sends at once only to the majority that replies fastest, and delays its messages
+    to the other members, as the server does.
     """
 
     paxos: PaxosConfig
@@ -106,7 +107,7 @@ class SimulatedProcess:
         intercept: Sees each step first, and returns True if it has handled the step itself.
 
     Raises:
-        SnapshotNeeded: If the node has no usable state yet.
+        SnapshotNeeded: If the node has no usable key-value database, and must first copy a peer's.
     """
 
     def __init__(
@@ -353,6 +354,7 @@ class SimulatedProcess:
                 self._send(messages)
             case AppendLog(write):
                 self._write_log(write)
+            # A lagging peer has asked for decided slots, which must be read from the log.
             case ReadLog(read):
                 entries = self.log.read_decided(read.start, read.end, bytes_max=_LOG_PAGE_BYTES_MAX)
                 self._send([self.replica.catch_up_reply(read, entries)])
@@ -441,6 +443,7 @@ class SimulatedProcess:
         self._state_checker.on_read_index_requested(self._machine_id, read_id)
 
     def _on_slots_applied(self, applied_end: int, state_hash: bytes) -> None:
+        # All nodes that have applied the same slots must have the same hash.
         self._state_checker.compare_state_hash(self._machine_id, applied_end=applied_end, state_hash=state_hash)
         start, self._traced_applied_end = self._traced_applied_end, Slot(applied_end)
         if start < applied_end:

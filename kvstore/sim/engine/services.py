@@ -63,7 +63,7 @@ class RequestHandler:
         self._waiting: dict[Call, int | None] = {}
         """Calls that await a response, with the request id for writes without a session."""
         self._writes: dict[int, Call] = {}
-        self._session_writes: dict[tuple[int, int], list[Call]] = {}
+        self._session_writes: dict[tuple[int, int], list[Call]] = {}  # by (session, sequence number)
         self._session_opens: dict[int, Call] = {}
         self._reads: dict[int, Call] = {}
         self._renewals: dict[int, Call] = {}
@@ -97,6 +97,7 @@ class RequestHandler:
                     request_id = self._waiting[call] = self._replica.write(request)
                     self._writes[request_id] = call
                     if request.HasField("lease_grant"):
+                        # The checker notes the time, to verify that the lease does not expire early.
                         self._checker.leases.on_request(call.id, request.lease_grant.ID)
                 case LeaseKeepAliveRequest():
                     self._renewals[self._replica.keep_alive([request.ID])] = call
@@ -224,6 +225,7 @@ class LockHandler:
         self._backend = _Backend(machine_id, store, handler, loop, post)
         backend = cast("Backend", self._backend)
         kv = KvService(backend)
+        # `WaitQueues` makes each caller wait its turn for a lock. A constant CPU clock keeps runs deterministic.
         queues = WaitQueues(backend, kv, LeaseService(backend), WatchService(backend, cpu_clock=lambda: 0.0))
         self._locks = LockService(kv, queues)
         self._calls: dict[Call, asyncio.Task[Any]] = {}

@@ -31,7 +31,7 @@ class JoinOptions:
 
     seeds: tuple[MachineId, ...] = ()  # the machines named by --join
     is_learner: bool = False
-    replace: bool = False
+    replace: bool = False  # whether to take the place of an existing member with the same node id
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,6 +58,7 @@ def join(log: MemoryAcceptorLog, store: Store, machine_id: MachineId, options: J
         is_learner=options.is_learner,
         replace=options.replace,
     )
+    # `on_reply` returns whether the node has been admitted.
     while not joiner.on_reply((yield PeerRpc(machine_of(joiner.next_address()), joiner.request))):
         yield None
 

@@ -106,10 +106,12 @@ def test_peers_detect_directory_rollback() -> None:
     world = start_world()
     follower = follower_with_history(world)
     resets = collect_events(world, LogReset)
-    sequence = min(world.machines[n].disk.peer_log_sequence(follower) for n in world.machine_ids if n != follower)
+    sequence = min(
+        world.machines[n].disk.last_record_number_reported_by(follower) for n in world.machine_ids if n != follower
+    )
     world.crash(follower)
     assert world.machines[follower].disk.corrupt(
-        partial(LogFiles.roll_back_directory, peer_log_sequence=sequence), Random(1)
+        partial(LogFiles.roll_back_directory, last_record_known_to_peers=sequence), Random(1)
     )
     world.restart(follower)
     assert resets == []

@@ -26,7 +26,6 @@ from tests.e2e.load import Outcome, Write
 from tests.waiting import WAIT_S
 
 _OPS_MAX = 128  # the server's default limit on operations per transaction
-_TXN_COST_MAX = 8_000_000  # cost is estimated as the number of reads multiplied by the store's number of revisions
 _LOG_PAGE_BYTES = 1 << 24
 
 
@@ -148,11 +147,9 @@ def check_revision_order(writes: Sequence[Write]) -> None:
 def check_read_back(endpoint: str, writes: Sequence[Write]) -> None:
     """Check that a node returns every acknowledged write when it is read at its revision."""
     reads = [(write, key) for write in writes if write.outcome is Outcome.ACKNOWLEDGED for key in write.keys]
-    # The server limits a transaction's cost, and a read at an old revision costs more the longer the history is.
-    batch_size = min(_OPS_MAX, 1 + _TXN_COST_MAX // max(write.revision for write in writes))
     with grpc.insecure_channel(endpoint) as channel:
-        for start in range(0, len(reads), batch_size):
-            batch = reads[start : start + batch_size]
+        for start in range(0, len(reads), _OPS_MAX):
+            batch = reads[start : start + _OPS_MAX]
             ranges = [rpc.RangeRequest(key=key, revision=write.revision, serializable=True) for write, key in batch]
             request = rpc.TxnRequest(success=[rpc.RequestOp(request_range=range_) for range_ in ranges])
             for (write, key), response in zip(batch, call_rpc(channel, "KV/Txn", request).responses, strict=True):

@@ -88,8 +88,7 @@ class ClosedLoop:
                 continue
             now = time.perf_counter()
             completed += 1
-            if self._warmup_end < now <= self._deadline:
-                self._latencies.append(now - start)
+            self._record_latency(start, now)
         return completed
 
     def _run_thread(self, client: Any) -> int:
@@ -106,9 +105,13 @@ class ClosedLoop:
                 time.sleep(_ERROR_BACKOFF_S)
                 continue
             completed += 1
-            if self._warmup_end < (now := time.perf_counter()) <= self._deadline:
-                self._latencies.append(now - start)
+            self._record_latency(start, time.perf_counter())
         return completed
+
+    def _record_latency(self, start: float, end: float) -> None:
+        # A stall can outlast a short run. The first late request then counts, so that there is a latency to report.
+        if end > self._warmup_end and (end <= self._deadline or not self._latencies):
+            self._latencies.append(end - start)
 
     def _record_error(self, error: Exception) -> None:
         self._errors[type(error).__name__] += 1

@@ -73,7 +73,7 @@ class _LeaseClient:
 def _measure_leases(harness: Harness) -> Json:
     """Grant leases through a follower, renew each once, and let them expire."""
     cluster = harness.start_cluster()
-    lease_count = 100 * harness.settings.keys  # Scales with the number of keys that the other benchmarks use.
+    lease_count = harness.settings.large_key_count // 10  # 100,000 in a full run
     return asyncio.run(_run_leases(cluster, cluster.find_follower(), count=lease_count))
 
 

@@ -57,6 +57,16 @@ async def test_errors_do_not_count_as_completed() -> None:
     assert result["error_examples"] == {"ConnectionError": "refused"}
 
 
+async def test_request_that_outlasts_the_run_still_gives_a_latency() -> None:
+    loop = ClosedLoop(replace(WORKLOAD, in_flight=1, warmup_s=0, seconds=math.inf))
+
+    async def put(key: bytes, value: bytes) -> None:
+        loop.stop()
+
+    result = await loop.run_tasks([SimpleNamespace(put=put)])
+    assert result["p50_ms"] > 0
+
+
 def test_threads_share_a_blocking_client() -> None:
     keys: list[bytes] = []
     result = ClosedLoop(replace(WORKLOAD, operation="get")).run_threads(SimpleNamespace(get=keys.append))

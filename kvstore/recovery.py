@@ -6,7 +6,7 @@ server, the simulator and the tests all run the same recovery.
 
 The acceptor log holds a node's Paxos promises and votes, like etcd's WAL. The *state* is the key-value database built
 from it. To *reset* a log is to replace it with an empty one. Each log has a random *storage id*, which the
-configuration records for every member that has ever started.
+configuration (member list) records for every member that has ever started.
 """
 
 import logging
@@ -241,9 +241,10 @@ def recover_replica(
     """Build a replica from its acceptor log and its state.
 
     Args:
-        log: The open log of a bootstrapped cluster. It is truncated if the state is ahead of it.
+        log: The open log of a bootstrapped cluster. It is truncated if it lacks slots that the state has applied.
         store: The open state machine.
-        paxos_config: Consensus settings. The acceptor id and reconfiguration delay are taken from the log.
+        paxos_config: Consensus settings. The acceptor id and `reconfig_delay_slots` (how many slots later a decided
+            configuration takes effect) are taken from the log.
         replica_config: Replica settings. The acceptor id and incarnation (start count) are taken from the log.
         rng: Source of election jitter.
         now: Monotonic time in seconds.
@@ -326,7 +327,7 @@ def _reconcile(log: AcceptorLog, store: Store) -> RecoveredLog:
 
 
 def _has_gap(log: AcceptorLog, start: Slot, end: Slot) -> bool:
-    """Return whether a slot in [start, end) has no record. A peer that needs it must be offered a snapshot."""
+    """Return whether a slot in [start, end) has no record. Peers cannot catch up from a log with a gap."""
     while start < end:
         page = log.read_decided(start, end, bytes_max=_LOG_READ_BYTES)
         if not page:
@@ -338,10 +339,11 @@ def _has_gap(log: AcceptorLog, start: Slot, end: Slot) -> bool:
 def _mark_decided(
     accepted: dict[Slot, AcceptedValue], latest: Configuration, acceptor_id: AcceptorId
 ) -> dict[Slot, AcceptedValue]:
-    """Mark the slots before the member list `latest` as decided, if it makes this node the only voter.
+    """Mark the slots before the configuration `latest` as decided, if `latest` makes this node the only voter.
 
     A node that is rebuilding its state cannot run Paxos for those slots again, because their other voters have left.
-    Its log is known to hold the decided values: it proposed `latest` itself, after it had durably decided them all.
+    The values in its log are the decided ones, because the node proposed `latest` itself, and did so only after it had
+    durably decided all earlier slots.
 
     Returns:
         `accepted`, with `learned` (known to be decided) set for those slots.

@@ -49,7 +49,7 @@ __all__ = [
 ]
 
 _TXN_METHOD = "/etcdserverpb.KV/Txn"
-# If the server does not answer an `acquire` whose timeout is shorter than this, it returns False instead of raising.
+# With a timeout shorter than this, `acquire` returns False instead of raising if the server does not answer in time.
 _MIN_WAIT_TO_REPORT_OUTAGE_S = 0.5
 # A waiter gives up this much before its deadline, to have time to delete its key: the caller may exit right afterwards.
 _LEAVE_QUEUE_RESERVE_S = 0.1
@@ -199,7 +199,7 @@ class AsyncLock(AsyncLeaseHolder):
         await self._release()
 
     async def _acquire(self, owner: object, *, blocking: bool, wait_s: float | None) -> bool:
-        """Implement `acquire`. `owner` is unique to this attempt, so that its cleanup cannot undo another one."""
+        """Implement `acquire`. `owner` is unique to this attempt, so that its cleanup cannot undo other attempts."""
         if wait_s is None or wait_s == -1:
             if blocking:
                 await self._enqueue_and_wait(owner, wait_s=self._wait_s, timeout_s=self._timeout_s)
@@ -334,7 +334,7 @@ class Lock(LeaseHolder):
 
         Returns:
             True if the lock is now held. False if it was still taken when last seen, or if `timeout` left the
-            server less than half a second and it did not answer in that time.
+            server less than half a second and no answer came in that time.
 
         Raises:
             ValueError: If `timeout` is negative but not -1, or is combined with `blocking=False`.

@@ -2,7 +2,7 @@
 
 Reading every page at one old revision would fail as soon as etcd compacts it, which Kubernetes does every five minutes.
 Instead, each page is read at the newest revision, and a watch brings the earlier pages up to that revision. The
-copy is kept in a temporary SQLite file. Memory must fit only an index of the key names, as on a running node.
+copy is kept in a temporary SQLite file. As on a running node, only an index of the key names must fit in memory.
 
 A second pass reads all pages again and compares each with the copy, which the watch keeps up to date. The backup is
 built from the copy, and then read back to verify it.
@@ -161,8 +161,8 @@ def _compare_page(copy: sqlite3.Connection, start: bytes, page: RangeResult) -> 
 def _read_leases(source: Client, copy: sqlite3.Connection, progress: Progress) -> list[Lease]:
     """Return etcd's leases.
 
-    A lease may have ended since its keys were copied. It gets the shortest TTL, so that the new cluster soon deletes
-    them too.
+    A lease may have ended since its keys were copied. Such a lease gets the shortest TTL, so that the new cluster soon
+    deletes those keys, as etcd already has.
     """
     in_use = {lease_id for (lease_id,) in copy.execute("SELECT DISTINCT lease FROM pairs WHERE lease != 0")}
     ids = sorted(in_use.union(source.leases.all()))

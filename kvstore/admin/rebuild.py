@@ -1,4 +1,4 @@
-"""`kv-admin rebuild`: discards a stopped node's databases, so that it gets their contents from its peers again."""
+"""`kv-admin rebuild`: discards a stopped node's databases, so that the node fetches the data from its peers again."""
 
 from pathlib import Path
 
@@ -9,7 +9,7 @@ from kvstore.storage.recovery import reset_log, try_read_meta
 
 
 def reset_acceptor_log(data_dir: Path) -> None:
-    """Reset a stopped node's log. Having forgotten its votes, it must then join again as a new acceptor.
+    """Empty a stopped node's log. Having forgotten its votes, the node must then join again as a new acceptor.
 
     Raises:
         AdminError: If the other voters are not a quorum, or the node's identity is unreadable.

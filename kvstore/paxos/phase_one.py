@@ -25,8 +25,8 @@ class PhaseOne:
         resend_at: When to retransmit Prepare to the voters that have not promised.
         promised_by: Nodes whose promise has arrived in full. A promise can span several pages.
         reported_decided_end: One past the highest slot that the sender of any promise has decided or truncated from
-            its log. That sender reports no votes below it, so the leader must learn those slots and never propose in
-            them.
+            its log. That sender reports no votes for the slots below this bound, so the leader must learn their decided
+            values and never propose in them.
         recovered_end: One past the highest slot reported as accepted or decided.
         adopted: The highest-ballot vote reported for each slot. The leader must propose its value (§2.2, P2c).
     """

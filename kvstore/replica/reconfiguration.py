@@ -1,13 +1,14 @@
 """Carries out membership changes: any node takes requests, and the leader makes one change at a time.
 
-The leader proposes a configuration only if the members that answer its heartbeats form a quorum of it. It then fills
-the log with no-ops up to the slot where it takes effect, and waits until the configuration is *settled*: a quorum of
-its voters has synced to disk a state in which it is in effect. Before that, a power failure could return the voters to
-the old configuration, whose members would be needed again. Only a settled change is acknowledged or followed by
-another.
+The leader proposes a configuration (member list) only if a quorum of its voters answers heartbeats. A configuration
+takes effect a fixed number of slots after the one in which it is decided, so the leader fills those slots with no-ops.
+The leader then waits until the configuration is *settled*: a quorum of its voters has put it into effect and synced the
+resulting state to disk. Before that, a power failure could return the voters to the old configuration, whose members
+would be needed again. Only a settled change is acknowledged or followed by another.
 
 Everything that remains to be done is recorded in the configuration, so any leader can continue: it drops leaving
-members, promotes learners that have caught up, and raises the cluster version once every member supports a newer one.
+members and promotes learners that have caught up. The configuration also records the cluster version, which the leader
+raises once every member supports a newer one.
 
 A configuration's `epoch` is its sequence number. Its `storage_ids` maps each member that has started at least once to
 the id of its log on disk. `promoting` lists the learners that are to become voters, and `leaving` the former voters
@@ -228,7 +229,7 @@ class Coordinator:
         return self._paxos.may_reconfigure and self._is_settled(current, progress)
 
     def _continue_changes(self, current: Configuration, progress: ClusterProgress, now: float) -> None:
-        """Take the next step that needs no request."""
+        """Take the next step that needs no request: finish a removal or a promotion, or raise the cluster version."""
         if self._config.acceptor_id in current.leaving:
             if (successor := self._paxos.best_successor()) is not None:
                 self._paxos.transfer_leadership(successor, now)
@@ -317,7 +318,8 @@ class Coordinator:
         return refusal or target
 
     def _refuse_if_other_change_pending(self, change_id: str) -> Refusal | None:
-        """Refuse a request while another is in progress. The leader's own changes, whose id is empty, only delay it."""
+        """Refuse a request while another is in progress."""
+        # A change that the leader started without a request has an empty change id, and causes no refusal.
         pending = self._paxos.pending_configuration
         if pending is None or not pending.change_ids or not pending.change_ids[-1] or change_id in pending.change_ids:
             return None

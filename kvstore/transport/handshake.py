@@ -2,12 +2,12 @@
 
 A node whose data directory was wiped or restored from an old copy may have lost promises, so its peers reject it. A
 wiped node has a new *storage id*, the random id of its data directory. A restored node shows a lower *log sequence*,
-the number of its last durable log record: each node reports it periodically, and its peers persist the highest value. A
-node's *incarnation* counts its starts.
+the number of its last durable log record: each node reports that number periodically, and its peers persist the highest
+value. Peers also reject a node whose *incarnation*, the count of its starts, has gone down.
 
-The listener compares its newest decided configuration (member list) with the dialer's. The one with the higher *epoch*,
-which counts membership changes, says who is a member. A lagging node thus admits a leader that it has never heard of,
-and a removed node learns of its removal when it dials.
+The listener compares its newest decided configuration (member list) with the dialer's. The configuration with the
+higher *epoch*, which counts membership changes, says who is a member. A lagging node thus admits a leader that it has
+never heard of, and a removed node learns of its removal when it dials.
 
 An acceptor id combines the node id (`--id`) with a *generation* that counts replacements of the node's disk.
 """
@@ -42,7 +42,8 @@ class Handshake:
     """The dialing node's identity.
 
     Attributes:
-        configuration: The newest decided configuration that it knows. None if its release predates membership changes.
+        configuration: The newest decided configuration that the dialer knows. None if it runs an old release that does
+            not support membership changes.
         log_sequence: Sequence number of its last durable log record.
         address: Its advertised peer address.
         version: Highest cluster version that it supports. As in etcd, that version gates features during an upgrade.

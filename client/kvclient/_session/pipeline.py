@@ -1,13 +1,13 @@
 """Connects a `SessionEngine` (batching and exactly-once retries) to gRPC streams.
 
+The session stream is kvstore's RPC for batched calls. Its session, unlike etcd's lease-based one, lets servers
+recognize a retried write by its sequence number.
+
 A batch is sent after the other tasks of the current loop iteration have run, so that their calls share it. Calls have
 no task or timer of their own: one timer tracks the earliest deadline.
 
 The pipeline connects on the first call. To switch to the leader it opens a second stream, drains the first (waits for
 its calls in flight) and then closes it. If the leader is unreachable, it keeps the current stream.
-
-The session stream is kvstore's RPC for batched calls. Its session, unlike etcd's lease-based one, lets servers
-recognize a retried write by its sequence number.
 """
 
 import asyncio
@@ -221,7 +221,7 @@ class Pipeline:
         self._advance()
 
     def _drop_streams(self) -> None:
-        """Close the stream, and cancel any switch to the leader, whose session and address may now be stale."""
+        """Close the current stream, and also `_leader_stream`, whose session and address may now be stale."""
         for stream in (self._stream, self._leader_stream):
             if stream is not None:
                 self._drop(stream)

@@ -135,7 +135,7 @@ def http_status(api_error: ApiError) -> int:
 
 
 def encode_error(api_error: ApiError) -> bytes:
-    """Encode the error of a unary call in etcd's format, which repeats the message."""
+    """Encode the error of a unary call in etcd's format, which has the message in two fields."""
     return _dump({"error": api_error.message, "message": api_error.message, "code": api_error.code.value})
 
 

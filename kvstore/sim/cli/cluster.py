@@ -53,8 +53,8 @@ class ScriptedCluster:
     def start_with_leader(self, leader: int) -> None:
         """Start the initial members and elect `leader`. Tracing is off until `start_trace`.
 
-        Each node also opens its session, which keeps its retried writes from being applied twice. That takes a log
-        entry, which would otherwise clutter the trace.
+        Each node also opens its deduplication session, which keeps retried writes from being applied twice. Opening one
+        takes a log entry, which would clutter the trace if it came later.
         """
         self._in_setup = True
         self.world.start()

@@ -1,8 +1,8 @@
 """Formats trace events as single lines of text that are identical wherever the simulation runs.
 
 A ballot is written ROUND.NODE and a batch of commands NODE.INCARNATION.NUMBER, where the incarnation counts the node's
-starts. A client numbers its writes within a *session*, so the pair (session, sequence) identifies a write across its
-retries.
+starts. A client numbers its writes within a deduplication *session*, which is unrelated to leases. The pair
+(session, sequence) identifies a write across its retries.
 """
 
 from collections.abc import Sequence
@@ -54,7 +54,7 @@ def _describe_event(event: events.Event) -> str:
             note = " (during the crash)" if event.during_crash else ""
             return f"{event.node} has write {event.write.write_id} on disk{note}"
         case events.LogWriteLost():
-            # A write that reached the disk is still lost if an earlier one did not.
+            # Recovery stops at the first gap in the log, so even a write on disk is lost if an earlier one is missing.
             note = " (after a lost write)" if event.reached_disk else ""
             return f"{event.node} loses write {event.write.write_id}{note}: {_records(event.write.records)}"
         case events.LogReset():  # a corrupt log is replaced with an empty one

@@ -27,7 +27,10 @@ from kvstore.state.mvcc.history_table import check_rows
 
 @dataclass(frozen=True, slots=True)
 class _Rule:
-    """A consistency rule. `violation` is an SQL condition on row `t`; its parameters are the `progress` counters."""
+    """A consistency rule.
+
+    `violation` is an SQL condition that holds if row `t` breaks the rule. Its parameters are the `progress` counters.
+    """
 
     message: str
     violation: str
@@ -72,7 +75,7 @@ _RULES: Final = {
             " OR t.revision != (SELECT ifnull(max(revision), t.revision) FROM revisions WHERE id = t.rows_end - 1)",
         ),
     ),
-    # A session caches the responses to one client's writes, for retries. `last_slot` is where it was last used.
+    # A session caches the responses to one client's writes, for retries. `last_slot` is the slot of its last use.
     "sessions": (_Rule("session is ahead of progress", "t.id > :sessions_opened OR t.last_slot >= :applied_end"),),
     RESPONSES.name: (_Rule("cached response has no session", "t.session NOT IN (SELECT id FROM sessions)"),),
     "leases": (_Rule("lease was granted in an unapplied slot", "t.granted_in >= :applied_end"),),
@@ -111,7 +114,7 @@ _LEASES_EXIST: Final = _Rule(
 
 def _check_old_rows(connection: sqlite3.Connection, clause: str, parameters: dict[str, Any]) -> None:
     # The stored checksum is that of the first seven columns, plus the values of three integer columns (`previous`,
-    # `milestone` and `ordinal`). Those serve only to find a key's older rows, so they are simply subtracted here.
+    # `milestone` and `ordinal`). Those three serve only to find a key's older rows. The query subtracts them again.
     columns = "id, revision, key, value, create_revision, version, lease, checksum - previous - milestone - ordinal"
     for *row, checksum in connection.execute(f"SELECT {columns} {clause}", parameters):
         if list(map(type, row)) != [int, int, bytes, bytes, int, int, int] or key_change_checksum(*row) != checksum:

@@ -92,8 +92,8 @@ class ChangeReader:
 class KvHash:
     """A resumable computation of etcd's `Maintenance.HashKV`.
 
-    The hash covers the contents of all rows that survive garbage collection, so collection must be complete
-    when it starts. Two hashes are comparable if both `hashed_revision` and `compacted_revision` are equal.
+    The hash covers the contents of all rows that survive garbage collection, so collection must be complete before
+    hashing starts. Two hashes are comparable if both `hashed_revision` and `compacted_revision` are equal.
 
     Args:
         keyspace: The key space.

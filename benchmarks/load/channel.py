@@ -177,7 +177,7 @@ class Channel(asyncio.Protocol):
         fields = [(":method", "POST"), (":scheme", "http"), (":path", f"/etcdserverpb.{method}"), (":authority", "kv")]
         fields += [("content-type", "application/grpc"), ("te", "trailers")]
         block = self._encoder.encode(fields)
-        if len(block) == len(fields):  # One byte per field means that all were in the table, so it is unchanged.
+        if len(block) == len(fields):  # One byte per field means that none had to be added to the dynamic table.
             self._request_headers[method] = block
         else:
             self._request_headers.clear()

@@ -67,7 +67,7 @@ def split_endpoint(endpoint: str) -> tuple[str, int]:
 
 
 def is_host_name(endpoint: str) -> bool:
-    """Return whether the host in `host:port` needs resolving, so that it may stand for several servers."""
+    """Return whether the host in `host:port` needs resolving, in which case it may stand for several servers."""
     try:
         ipaddress.ip_address(split_endpoint(endpoint)[0])
     except ValueError:
@@ -76,7 +76,7 @@ def is_host_name(endpoint: str) -> bool:
 
 
 class EndpointSelector:
-    """Chooses the endpoint for the next stream, starting at `first_index`.
+    """Chooses the endpoint for the next connection, starting at `first_index`.
 
     Endpoints are tried round-robin, with exponential backoff once all have failed. Servers also send the leader's
     advertised address as a hint, because connecting there saves a hop. That address may be unreachable from the

@@ -91,7 +91,10 @@ class UnknownOutcome(KvError):
 
 
 class SessionExpired(UnknownOutcome):
-    """The server's record of this client's writes, which makes retries safe, expired while a write was unanswered."""
+    """The client's session expired while a write was unanswered, so the write cannot be retried safely.
+
+    A session is the record by which the servers deduplicate a client's retried writes. It is unrelated to leases.
+    """
 
 
 class RequestRejected(KvError):
@@ -145,7 +148,7 @@ class FutureRevision(OutOfRange):
 
 
 class ResourceExhausted(RequestRejected):
-    """A limit was exceeded: too many requests, the storage quota, or the size or cost of one request."""
+    """A limit was exceeded: too many requests, the storage quota, or the data one request sends or reads."""
 
 
 class PermissionDenied(RequestRejected):
@@ -185,7 +188,7 @@ class ClusterChangedLeaseLost(ClusterChanged, LeaseLost):
 
 
 class ClusterChangedUnknownOutcome(ClusterChanged, UnknownOutcome):
-    """The previous cluster never answered a write. A cluster restored from its backup may or may not contain it."""
+    """The previous cluster never answered a write, which may or may not be in the backup that was restored."""
 
 
 class NotAcquired(KvError):

@@ -89,7 +89,7 @@ def up(*, nodes: int, base_port: int, secure: bool, data_dir: Path, server_flags
     cluster = LocalCluster(data_dir, nodes=nodes, base_port=base_port, secure=secure, server_flags=server_flags)
     for stop_signal in _STOP_SIGNALS:
         signal.signal(stop_signal, signal.default_int_handler)
-    has_started = False  # if `start` fails, running nodes may belong to another `up`
+    has_started = False  # if `start` fails, stop no nodes: they may belong to another `kv-cluster up`
     try:
         with _defer_stop_signals():
             cluster.start()

@@ -1,7 +1,7 @@
 """Stable storage: log records and the durability barrier ("Paxos Made Simple", §2.5).
 
-A Promise, an Accepted or a new ballot may leave a node only after it is on disk (the "Persist before send"
-invariant). The `Paxos` class enforces this itself: its caller, which does all I/O, does not see such a message until it
+A Promise, an Accepted or a new ballot may leave a node only after its record is on disk (the "Persist before send"
+invariant). The `Paxos` class enforces this itself: it withholds such a message until its caller, which does all I/O,
 has reported the write as durable.
 
 A value is *chosen* once a quorum has accepted it, and *decided* on a node that knows this and all earlier values.
@@ -61,7 +61,7 @@ class AcceptedValue:
 
 @dataclass(frozen=True, slots=True)
 class EffectiveConfiguration:
-    """A configuration and the slot at which it takes effect."""
+    """A configuration (the members and the cluster-wide read lease duration) and the slot at which it takes effect."""
 
     from_slot: Slot
     configuration: Configuration
@@ -76,8 +76,8 @@ class RecoveredState:
         promised: Highest ballot promised.
         accepted: Latest record of each slot ≥ `decided_end`. Earlier slots are ignored.
         first_slot: Start of the log.
-        decided_end: First slot missing from the state machine. It may exceed the end of the log, because a leader can
-            decide with its followers' votes before its own write completes.
+        decided_end: First slot that the state machine has not applied. It may exceed the end of the log, because a
+            leader can decide with its followers' votes before its own write completes.
     """
 
     configurations: tuple[EffectiveConfiguration, ...]

@@ -42,7 +42,7 @@ class NodeState(enum.Enum):
     VERIFYING = "verifying"  # checking its database after a crash
     LEARNER = "learner"
     VOTER = "voter"
-    QUARANTINED = "quarantined"  # its database is corrupt: it serves no clients, and is about to rebuild it
+    QUARANTINED = "quarantined"  # serving no clients, and about to rebuild its corrupt database
 
 
 class ServerMetrics(Collector):
@@ -171,7 +171,7 @@ def _replication_metrics(replica: Replica) -> Iterator[Metric]:
         return
     now, status = monotonic_clock(), replica.status()
     lags, ages = {}, {}
-    # Members are listed by acceptor id: the node id combined with the number of times its disk was replaced.
+    # Members are listed by acceptor id: the node id combined with a count of that node's disk replacements.
     for member in replica.membership.configuration.members:
         if member != status.acceptor_id:
             # A report is the member's latest heartbeat reply. Its `sent_at` is when the leader sent that heartbeat.
@@ -199,7 +199,7 @@ def _network_metrics(transport: PeerTransport) -> Iterator[Metric]:
         peer = f"{node_id_of(link.peer):x}"
         sent[peer] += link.bytes_sent
         failures[peer] += link.failed_connections + link.queue.dropped
-        if link.channel is Channel.CONSENSUS:  # count each peer once, although it has a second link for bulk data
+        if link.channel is Channel.CONSENSUS:  # each peer also has a link for bulk data, but must be counted once
             received[peer] += transport.bytes_received(link.peer)
             round_trips[peer] = link.round_trips
     for name, description, label, values in (

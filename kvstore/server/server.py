@@ -8,7 +8,7 @@ Start-up order:
 3. Recover the replica. Verify the state database (state.db), unless it is unchanged since a clean shutdown.
 4. Start the node loop, connect to peers and serve clients. Before this step, clients get UNAVAILABLE.
 
-A graceful stop transfers leadership, drains requests, and closes links and databases.
+A graceful stop transfers leadership, drains requests, and closes peer connections and databases.
 
 A *quarantined* node has found its state corrupt: it still votes, but serves no clients. A node's *storage id*
 is the random id of its data directory, and its *incarnation* counts its starts.
@@ -167,7 +167,7 @@ class Server:
             await transport.listen()
         cluster = cluster or await startup.bootstrap(bootstrap, self._rng)
         self.has_been_member = is_first_start  # a restarting node may have been removed while it was down
-        # A cluster restored from a backup skips ahead, so as not to reuse revisions that clients have already seen.
+        # A cluster restored from a backup raises its revision, so as not to reuse any that clients have already seen.
         bump_revision_after_restore(connection, store, bootstrap_time_ms=cluster.created_at_ms)
         replica = await self._recover(log, store, startup, transport)
         await self._start_node(replica, log, transport, disk_monitor)
@@ -292,7 +292,7 @@ class Server:
         self._cleanup.push_async_callback(_cancel_task, self._spawn(work, name=name))
 
     def _spawn(self, work: Coroutine[Any, Any, None], *, name: str) -> asyncio.Task[None]:
-        """Start a supervised task: corruption that it raises quarantines the node, any other exception stops it."""
+        """Start a supervised task: `StateCorrupt` quarantines the node, and any other exception stops the node."""
         task = asyncio.get_running_loop().create_task(work, name=name)
         task.add_done_callback(self._on_task_done)
         return task
@@ -417,7 +417,8 @@ class Server:
         """Verify the tables that were not read when the store was opened, and quarantine the node on corruption.
 
         A corrupt page can hide rows without any read failing, so the tables must be checked before use. The node
-        connects to its peers only afterwards: as leader it would expire leases that its clients cannot renew.
+        connects to its peers only afterwards: otherwise it could become leader while it serves no clients, and expire
+        the leases that they could not renew.
         """
         logger.info("verifying state.db, which was not closed cleanly or has been modified since")
         try:
@@ -434,7 +435,7 @@ class Server:
     async def _restart_when_quarantined(self, node: Node, frontend: Frontend, snapshots: SnapshotCache) -> None:
         """Once the node is quarantined, take it out of service and request a restart that rebuilds its state.
 
-        Its log is intact, so it keeps voting until its CORRUPT alarm is decided and another node leads.
+        The acceptor log is intact, so the node keeps voting until its CORRUPT alarm is decided and another node leads.
         """
         corruption = await node.wait_quarantined()
         logger.error("quarantined: no longer serving clients or snapshots", extra={"reason": corruption})
@@ -466,10 +467,10 @@ class Server:
         if (error := membership_error(configuration, acceptor_id)) is not None:
             self._fail(error)
         elif acceptor_id in configuration.leaving:
-            # Requests must finish while peers still talk to this node, or their outcome would be unknown.
+            # Refuse new requests: once the node is removed, it cannot learn the outcome of those still in progress.
             self._frontend.suspend("this node is being removed from the cluster")
             self._is_leaving = True
-        elif self._is_leaving:  # the removal was called off: it had demoted this node, which was then promoted again
+        elif self._is_leaving:  # the removal was called off: this node was promoted back to a voter
             self._frontend.resume({})  # with the same methods as before
             self._is_leaving = False
 

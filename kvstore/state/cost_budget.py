@@ -3,10 +3,10 @@
 A command is measured before it writes anything, so a rejection needs no rollback. The measurement reads lengths
 instead of values, stops at the first limit, and gives an upper bound on what the command then costs.
 
-Every replica must get the same result. Only logical quantities are therefore counted: live
-keys, the lengths of keys and values, and history since the compacted revision. Rows awaiting garbage collection, caches
-and encoded sizes never count. Any change to a limit or to the way of counting needs a new `COST_LIMITS_VERSION`. Each
-slot's batch of commands records that version, and batches with an older one must keep their outcome.
+Every replica must get the same result. Only logical quantities are therefore counted: live keys, the lengths of keys
+and values, and history since the compacted revision. Rows awaiting garbage collection, caches and encoded sizes never
+count. Any change to a limit or to the way of counting needs a new `COST_LIMITS_VERSION`. Each slot's batch of commands
+records that version, so that replaying an older batch still gives its original outcome.
 
 Batches of version 0 predate the limits. Their writes may have been acknowledged, so they are never rejected. If
 a response of theirs is too large, the writes are applied and only the response is dropped.
@@ -44,10 +44,10 @@ _POINTS_MAX: Final = READ_KEYS_MAX * _KEY_POINTS
 _SMALL_POINTS: Final = 256 * _KEY_POINTS  # a command up to this cost is small
 
 _SLOT_LIMIT_FACTOR: Final = 4
-"""A slot may cost as much as this many commands at their limits. After that it accepts only small commands."""
+"""A slot may cost as much as this many commands at their limits. Beyond that, only small commands are accepted."""
 
 _SKIPPED_VALUE_DIVISOR: Final = 256
-"""A value that a scan skips is charged its length divided by this. The outcome of logged batches depends on it."""
+"""A value that a scan skips is charged its length divided by this. Changing it needs a new `COST_LIMITS_VERSION`."""
 
 _PAGE_KEYS: Final = 1024
 
@@ -244,7 +244,7 @@ class CostBudget:
             newer = keyspace.rows.next_row_id - row_id_end
             header = None if request.range_end else keyspace.live_header(request.key)
             if header is not None and header.create_revision <= request.revision:
-                newer = min(newer, header.version)  # never deleted since then, so its version counts all its changes
+                newer = min(newer, header.version)  # the key's version counts every change since its creation
             self._charge(min(newer, 64 * changed + newer // 64) * _HISTORY_POINTS)
         sizes: list[int] = []
         if request.count_only or not entries:
@@ -306,8 +306,8 @@ class CostBudget:
     def _assist_gc(self, gc: GarbageCollector, garbage: int) -> int:
         """Collect garbage in proportion to the compacted tombstones just passed.
 
-        Other replicas may have removed them already, so they cannot be charged. Without this, a command could pass over
-        them thousands of times for free.
+        Other replicas may have removed them already, so they cannot be charged. If they were not collected either, a
+        command could pass over them thousands of times for free.
 
         Returns:
             The units of work spent.
@@ -315,8 +315,8 @@ class CostBudget:
         self._tombstones_passed += garbage
         if not garbage or self._tombstones_passed <= _TOMBSTONES_PASSED_MAX:
             return garbage // _KEY_POINTS
-        # Keep the rows that this slot itself compacts. Its scans are still charged for them, and they may still be
-        # needed to compute the hash by which replicas compare their states.
+        # Keep the rows that this slot itself compacts. The slot's scans are still charged for those rows, which may
+        # also be needed to compute the hash by which replicas compare their states.
         _pin = RevisionPin(self._keyspace, self._compacted)  # protects them until this method returns
         rows = garbage // 2 + 1
         gc.step(rows)

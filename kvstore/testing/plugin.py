@@ -6,7 +6,7 @@
         assert kv_client.get("greeting").value == b"hello"
 
 pytest loads this module in every project that has kvstore installed. The fixtures therefore import lazily, which
-keeps start-up fast and lets coverage tools see the imports.
+keeps start-up fast and avoids importing kvstore's modules before coverage measurement has started.
 """
 
 from collections.abc import Iterator

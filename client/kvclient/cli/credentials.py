@@ -62,7 +62,7 @@ class CredentialOptions:
             return name, read_password(self.password_file)
         if password := os.environ.get("KV_PASSWORD", ""):
             return name, password
-        # The prompt uses the terminal itself, so it leaves redirected standard input to the command.
+        # The prompt reads directly from the terminal, so it works even if standard input is redirected.
         if not any(stream is not None and stream.isatty() for stream in (sys.stdin, sys.stderr)):
             raise click.UsageError(f"no password for the user {name}; use --password-file or set KV_PASSWORD")
         return name, click.prompt(f"Password for {name}", hide_input=True, err=True)

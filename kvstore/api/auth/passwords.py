@@ -1,8 +1,10 @@
 """Password hashing with Argon2id, at a bounded cost to the node.
 
-One thread computes one hash at a time, and sleeps after a wrong password. A flood of guesses therefore takes at most
-half a core and the memory of one hash. Client hosts take turns at the thread. Within a host the user names take turns,
-and within a user name the connections do. Other logins thus wait for a few hashes rather than for the whole flood.
+One thread computes one hash at a time, and after a wrong password it sleeps for as long as the hash took. A flood of
+guesses therefore takes at most half a core and the memory of one hash.
+
+Client hosts take turns at the thread. Within a host the user names take turns, and within a user name the connections
+do. Other logins thus wait for a few hashes rather than for the whole flood.
 """
 
 import asyncio
@@ -83,7 +85,8 @@ class PasswordChecker:
         return await asyncio.wrap_future(self._thread.submit(self._verify, password_hash, password))
 
     def _verify(self, password_hash: str | None, password: str) -> bool:
-        # Even a remembered password waits its turn. A quicker answer would let guesses bypass the queue.
+        # Even a remembered password waits its turn. Otherwise an attacker could test guesses without waiting: any
+        # guess that was not answered at once would be wrong.
         pair = password_hash, hmac.digest(self._digest_key, password.encode(), "sha256")
         if pair in self._verified:
             return True

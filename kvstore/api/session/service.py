@@ -1,9 +1,9 @@
 """Opens and resumes sessions, in which the state machine deduplicates the retried writes of one kvclient.
 
-Session ids are sequential and repeat after a restore, so resuming a session also needs the cluster id and a random
-token. Only the token's hash is replicated: logs and backups do not reveal it. The sessions that a node opens for the
-writes of plain etcd clients have no token and cannot be resumed. A token ends in the id of the user who opened the
-session, and no other user can resume it.
+Session ids are easy to guess and repeat after a restore from a backup, so resuming a session also needs a random token
+and the cluster id. The token ends in the id of the user who opened the session, and works only for that user. Logs and
+backups do not reveal the token, because only its hash is replicated. The sessions that a node opens for the writes of
+plain etcd clients have no token and cannot be resumed.
 """
 
 import asyncio
@@ -69,7 +69,7 @@ class SessionService(Service):
         remove_leader_listener = self._backend.add_leader_listener(stream.on_leadership_change)
         unsubscribe = self.leader_monitor.subscribe(stream.reject_unproposed_writes)
         reader = self._readers[session] = asyncio.get_running_loop().create_task(stream.receive(batches))
-        # Wake `stream.responses` when the reader ends, so that it can finish or raise an error.
+        # Wake `stream.responses` when the reader ends, so that the response stream ends or fails too.
         reader.add_done_callback(lambda _: stream.buffer.wake_sender())
         try:
             yield stream.first_response(token)

@@ -43,7 +43,6 @@ class WatchLimits:
     """Soft limit on a *page*: the history that is read at once for watches that are catching up."""
     page_bytes_max: int = 1 << 20
     cached_pages_max: int = 8
-    """Number of cached history pages."""
     step_matches_max: int = 1000
     """Soft limit on the events matched, and on the watches queued for delivery, in one step of the hub."""
     step_responses_max: int = 256

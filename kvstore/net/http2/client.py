@@ -20,8 +20,8 @@ _STREAM_ID: Final = 1
 _GOAWAY_TEXT_OFFSET: Final = 8  # the text follows the last stream id and the error code
 _RESPONSE_BYTES_MAX: Final = 1 << 20
 _STATUS_NAMES: Final = {str(code.value): code.name for code in Code}
-# A frame header: the length and type, a zero byte for the flags, and the stream id.
-_pack_data_header: Final = Struct(">LxL").pack  # the first word is a 24-bit length and the type (DATA is 0)
+# A frame header: one word for the 24-bit length and the type (DATA is 0), a zero byte for the flags, the stream id.
+_pack_data_header: Final = Struct(">LxL").pack
 _pack_message_prefix: Final = Struct(">xL").pack  # gRPC's compression flag (0) and the message length
 
 

@@ -140,7 +140,7 @@ class TlsCredentials:
         loaded, path = _load(self.config, content), self.config.cert_file
         if problem := self._check_replacement(loaded):
             raise TlsConfigError(f"{path}: {problem}; if this is intended, restart the node")
-        if _read_files(self.config) == content:  # otherwise OpenSSL may have read other files than were checked
+        if _read_files(self.config) == content:  # OpenSSL reads the files itself, so they must not have changed
             self.current = loaded
             logger.info("reloaded TLS certificates", extra={"file": path, "expires": loaded.certificate.not_after})
 
@@ -280,7 +280,7 @@ def _openssl_ciphers(suites: Sequence[str]) -> str:
 
 
 def _check_handshake(server: ssl.SSLContext, client: ssl.SSLContext) -> str | None:
-    """Connect this node to itself in memory. Return why others with the same CA would reject it, or None."""
+    """Connect this node to itself in memory. Return why the handshake failed, or None if it succeeded."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     ends = (client.wrap_bio(to_client, to_server), server.wrap_bio(to_server, to_client, server_side=True))
     for end in ends * 3:  # the longest handshake has three flights in each direction

@@ -75,7 +75,7 @@ class StateFile:
         self._reopen(content)
 
     def rows_from_unapplied_slots(self) -> list[str]:
-        """Describe the rows that are newer than the `progress` table says any row can be."""
+        """Describe the rows written by slots that, according to the `progress` table, have not been applied."""
         # That table records the next slot to apply, the next row id in `revisions` (`rows_end`) and the number of
         # sessions opened. It must be committed together with the rows, so anything reported here is a bug.
         applied_end, rows_end, sessions_opened = self.connection.execute(

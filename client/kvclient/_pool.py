@@ -182,7 +182,7 @@ class ConnectionPool:
             return replace(failure, code=Code.UNAVAILABLE, maybe_processed=False)
         if failure.code is Code.UNAVAILABLE and is_host_name(failure.endpoint):
             # The host name may also resolve to a healthier node, so make the next call dial again. A connection that
-            # was only just opened is kept, which limits how often that happens.
+            # was only just opened is kept, which limits the rate of redialing.
             for connection in self.channels[failure.endpoint].connections:
                 if connection.is_usable and self.loop.time() - connection.started_at > NEXT_ADDRESS_AFTER_S:
                     connection.drain()
@@ -223,5 +223,5 @@ class ConnectionPool:
 
 
 def timeout_header(timeout_s: float) -> tuple[str, str]:
-    """Return the header that tells the server when to give up, in whole seconds because repeats compress well."""
+    """Return the header that tells the server when to give up, in whole seconds so that HPACK can reuse it."""
     return ("grpc-timeout", f"{math.ceil(timeout_s)}S")

@@ -23,7 +23,7 @@ class Caller(NamedTuple):
 
     address: str = ""  # host:port
     common_name: str = ""  # from a verified client certificate
-    has_server_certificate: bool = False  # its certificate is also valid for a server, as every node's is
+    has_server_certificate: bool = False  # the client's certificate also allows server use, as a node's does
 
 
 @dataclass(slots=True)
@@ -70,7 +70,7 @@ class Context:
 
     @property
     def requires_leader(self) -> bool:
-        """Whether the client wants an error if no leader gets elected. As in etcd, only the first value counts."""
+        """Whether the client wants an error if no leader gets elected. As in etcd, the first such header counts."""
         for key, value in self.metadata:
             if key == "hasleader":
                 return value == "true"
@@ -95,7 +95,7 @@ Handler = Callable[[Any, Context], Coroutine[Any, Any, Message | list[bytes]]]
 
 
 BatchResponses = Iterator[bytes | ApiError]
-"""Each request's encoded response or error, in order. Built lazily, so consume it without yielding to the loop."""
+"""Each request's encoded response or error, in order. The iterator is lazy: consume it before the next `await`."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -49,7 +49,7 @@ def tls_options(command: F) -> F:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TlsFlags:
-    """The values of the TLS flags. As in etcd, an empty value is the same as none."""
+    """The values of the TLS flags. As in etcd, an empty value is the same as an omitted flag."""
 
     cert_file: str | None
     key_file: str | None
@@ -74,7 +74,7 @@ class TlsFlags:
         return cls(**{field.name: settings.pop(field.name) for field in fields(cls)})
 
     def with_certs_dir(self, directory: CertsDirectory, node_id: int) -> tuple[TlsConfig, TlsConfig]:
-        """Return the settings for the client port and for peers under `--certs-dir`.
+        """Return the settings for the client port and for peers when `--certs-dir` is given.
 
         `--client-cert-auth=false` makes client certificates optional. A certificate that is presented still
         identifies the user.

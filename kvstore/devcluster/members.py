@@ -27,7 +27,7 @@ def root_client_options(certs: CertsDirectory | None) -> dict[str, Any]:
 
 
 def _connect(endpoints: Iterable[str], certs: CertsDirectory | None, *, timeout_s: float = _TIMEOUT_S) -> Client:
-    # Use unary RPCs, because a pipelined client first registers a session with the cluster, which costs a write.
+    # Use unary RPCs. A pipelined client makes an extra write to register itself, so that retries can be deduplicated.
     return Client(endpoints, timeout=timeout_s, pipelined=False, **root_client_options(certs))
 
 
@@ -75,7 +75,7 @@ def remove_member(node_id: int, endpoints: Mapping[int, str], certs: CertsDirect
 
 
 def check_replaceable(node_id: int, live_endpoints: Mapping[int, str], certs: CertsDirectory | None) -> None:
-    """Check that the other running nodes are a quorum, without which deleting a node's data would end the cluster."""
+    """Check that the other running nodes are a quorum, which the cluster needs to admit the node's replacement."""
     others = {i: endpoint for i, endpoint in live_endpoints.items() if i != node_id}
     if not others:
         raise ClusterError(f"cannot replace node {node_id}: no other node is running")

@@ -1,7 +1,7 @@
 """The acceptor: one node's promise and votes ("Paxos Made Simple", §2.2 and §2.5).
 
-It enforces the Promise invariant: never promise or accept below the promised ballot. `Follower` turns its results into
-messages.
+It enforces the Promise invariant: never promise or accept below the promised ballot. The acceptor sends no messages
+itself; `Follower` calls it and sends the replies.
 
 A value is *chosen* once a quorum has accepted it, even if no node knows that yet. It is marked `learned` when this node
 finds out, and is *decided* once the values of all earlier slots are known too.
@@ -77,8 +77,8 @@ class Acceptor:
     def is_safe_to_decide(self, slot: Slot) -> bool:
         """Return False while the log on disk may still hold a different, older value for `slot`.
 
-        The state machine can reach disk before the log does. If the slot were applied now and the node crashed, it
-        would serve the older record to its peers as the decided value and break the Agreement invariant.
+        The state machine can reach disk before the log does. If the slot were applied now and the node crashed, the
+        restarted node would send its peers the older value as the decided one and break the Agreement invariant.
         """
         write_id = self._pending_overwrites.get(slot)
         if write_id is not None and self._barrier.is_durable(write_id):

@@ -1,8 +1,8 @@
 """What a leader knows during one ballot: its proposals in flight, its pending reads and its followers' replies.
 
 `Proposer` owns this state and sends the messages. A value is *chosen* once a quorum has accepted it; the leader then
-*decides* the chosen values in slot order. A configuration (member list) is *active* while it applies to an undecided
-slot, and *retired* afterwards.
+*decides* the chosen values in slot order. A configuration holds the member list and the duration of read leases. It is
+*active* while it applies to an undecided slot, and *retired* afterwards.
 
 `decided_end` is the first undecided slot, which the leader *announces* to its followers in Accepts and heartbeats. The
 slots below `phase_one.recovered_end` are *recovered*: earlier leaders may have used them, so phase 1 dictates their
@@ -139,7 +139,7 @@ class LeaderState:
         self._next_slot = max(self._next_slot, Slot(slot + 1))
         self.last_decided_at = now
         if isinstance(value, Configuration):
-            self._lease_expiries.clear()  # The new configuration may specify a shorter lease duration.
+            self._lease_expiries.clear()  # The new configuration may specify shorter read leases.
             for member in value.members:
                 self._last_contact.setdefault(member, now)  # Give new members a full timeout to reply.
 
@@ -232,13 +232,13 @@ class LeaderState:
             confirmed_number = inf
         if confirmed_number < self.reads[0].heartbeat_number:
             return []
-        # Recovered slots may contain a configuration with new voters. They may have chosen values in later slots that
-        # none of the promises so far reports. Reads therefore wait until the recovered slots are decided and a quorum
-        # of the new voters has promised.
+        # Recovered slots may contain a configuration with new voters. Those voters may have chosen values in later
+        # slots, which no promise has reported yet. Reads therefore wait until the recovered slots are decided and a
+        # quorum of the new voters has promised.
         if decided_end < self.phase_one.recovered_end or self.configurations_lacking_promises(decided_end):
             return []
-        # A retired configuration no longer confirms reads. It may have chosen values under another leader before the
-        # read arrived, so the read index must cover all slots before the current configuration took effect.
+        # The voters of a retired configuration are not asked to confirm the read, yet they may have chosen values
+        # under another leader before the read arrived. The read index must therefore cover all their slots.
         end = max(self.phase_one.recovered_end, self._configurations.effective_from(decided_end))
         ready = [ReadReady(r.read_id, max(r.index, end)) for r in self.reads if r.heartbeat_number <= confirmed_number]
         self.reads = [read for read in self.reads if read.heartbeat_number > confirmed_number]

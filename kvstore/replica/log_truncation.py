@@ -22,7 +22,7 @@ class _Segment(NamedTuple):
 
 
 class LogRetention:
-    """Computes `first_slot`, the oldest slot that the log must retain. It never decreases.
+    """Computes `first_slot`, which is the oldest slot that the log must retain and never decreases.
 
     At start-up the log holds the applied slots in [`first_slot`, `applied_end`). Only their total size, `log_bytes`, is
     known, so they are assumed to be equally large.

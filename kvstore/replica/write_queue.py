@@ -1,8 +1,10 @@
 """The queue in which writes wait to be proposed or forwarded, and the merging of consecutive puts.
 
 An `Entry` holds one client request or a `PutBatch` of several. An entry is never split, but each of its puts counts as
-one request towards the limits. A client numbers its requests within a *session*, so that the store can recognize a
-retry by its `session` and `sequence`. Session 0 means that there is none. An entry's `credential` identifies its user.
+one request towards the limits. An entry's `credential` identifies its user.
+
+A *session* serves to deduplicate retries and is unrelated to leases. A client numbers its requests within its session,
+so the store recognizes a retry by its `session` and `sequence`. An entry without a session has `session` 0.
 """
 
 from collections import deque
@@ -30,7 +32,7 @@ class Submission:
     @classmethod
     def of(cls, entry: Entry) -> Self:
         """Wrap `entry`, discarding its unknown fields."""
-        # Unknown fields can nest so deeply that a request parses on its own, but not inside a log slot's value.
+        # Deeply nested unknown fields could exceed protobuf's depth limit once the entry is wrapped in a slot's value.
         entry.DiscardUnknownFields()
         return cls(entry, entry.session, entry.sequence, count_requests(entry), entry.ByteSize())
 

@@ -1,7 +1,7 @@
 """The server side of a peer connection, which dispatches HTTP/2 events to per-call handlers.
 
-Handlers run directly in the socket callback, without a task or thread, because every Paxos round takes this path twice.
-The *handshake* is a call's first request message.
+Handlers run directly in the socket callback, without a task or thread, because any delay here is added to both the
+request and the reply of every Paxos round. The *handshake* is a call's first request message.
 """
 
 import asyncio
@@ -113,7 +113,7 @@ class InboundConnection(Http2Socket[ReplyStream]):
         return f"{host}:{port}"
 
     def idle_since(self) -> float | None:
-        """Return None during a call. Otherwise return time 0, which lets the listener evict this connection."""
+        """Return None during a call. Otherwise return 0, so the connection counts as long idle and can be evicted."""
         return None if self._handlers else 0.0
 
     def disable_flood_protection(self) -> None:
@@ -160,11 +160,11 @@ class InboundConnection(Http2Socket[ReplyStream]):
                 case Cancelled(stream_id):
                     self._remove_call(stream_id)
                 case Drained(stream_id):  # the call's send queue is empty again
-                    if (reply := self._streams.get(stream_id)) is not None:  # an earlier event may have ended it
+                    if (reply := self._streams.get(stream_id)) is not None:  # the call may have ended meanwhile
                         reply.resume()
                 case _:
                     assert_never(event)
-        if self._connection.has_output:  # rare, and a flush costs an event loop pass
+        if self._connection.has_output:  # usually false, which saves the event loop pass that a flush takes
             self._flush_soon()
 
     def connection_lost(self, error: Exception | None) -> None:

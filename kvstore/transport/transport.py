@@ -1,8 +1,8 @@
 """A node's peer transport: one listener, and an outbound link to every peer on each channel.
 
-The newest known configuration says which peers to dial and admit. Each peer also announces its own address in its
-handshake. Links try both, so a peer stays reachable if it has moved or its configured address is wrong. The address
-that is dialed never matters for safety: the certificate and the handshake verify who is at the other end.
+The newest known configuration lists the peers to dial and admit, with their addresses. Each peer also announces an
+address in its handshake. Links try both addresses, so a peer stays reachable if the configured one is stale or wrong.
+Dialing a wrong address is safe, because the certificate and the handshake verify who is at the other end.
 
 One channel carries consensus messages and the other bulk data. A node's *incarnation* counts its starts, and its *log
 sequence* is the number of its last durable log record. A *node id* is etcd's member ID. An *acceptor id* combines it
@@ -46,21 +46,21 @@ class PeerTransport:
         handshaker: Creates this node's handshakes and verifies those of its peers.
         listen_addresses: The addresses of the peer port.
         connector: Opens outgoing connections. The listener uses the same TLS credentials.
-        certificate_checker: Matches certificates with members. The transport keeps its member list current.
+        certificate_checker: Matches certificates with members. The transport tells it when the members change.
         address_overrides: Addresses to dial instead of the configured ones, by node id, until that peer has connected.
         handle_hello: Answers `Hello`, a request for this node's identity.
         handle_join: Answers `Join`, a request to become a member.
         on_configuration: Called with the newest configuration that a peer knows, which may be an old one.
-        on_up: Called when a peer becomes usable: both connections to it and its consensus connection to this node
-            are open.
+        on_up: Called when a peer becomes usable: this node is connected to the peer on both channels, and the peer is
+            connected to this node on the consensus channel.
         on_lost: Called when a peer stops being usable, and whenever its consensus connection to this node closes.
-        on_log_rollback: Called with the reason when a peer has seen a higher log sequence than this process has
-            reported, which means that the log was restored from an old copy.
+        on_log_rollback: Called with the reason when a peer remembers a higher log sequence for this node than this
+            process has reported, which means that this node's log was restored from an old copy.
         on_stale_incarnation: Called with the reason when a peer has seen a later incarnation of this node: the log is
             an old copy, or the node also runs elsewhere.
         on_wrong_cluster: Called with the reason when so many peers belong to another cluster that no quorum is left.
-            A peer that once completed a handshake with this process is not counted, since it is then that peer
-            which has switched clusters.
+            A peer that once completed a handshake with this process is not counted, because in that case the peer has
+            switched clusters, not this node.
         open_snapshot: Provides a snapshot of this node's state when a peer asks to download one.
         message_filter: Drops inbound and outbound messages without closing connections.
     """
@@ -182,7 +182,7 @@ class PeerTransport:
         self._unflushed[link] = None
 
     def flush(self) -> None:
-        """Write the queued messages to the sockets, without blocking. The rest is sent as the sockets drain."""
+        """Write the queued messages to the sockets, without blocking. What does not fit is sent as they drain."""
         for link in self._unflushed:
             link.flush()
         self._unflushed.clear()
@@ -262,7 +262,8 @@ class PeerTransport:
         logger.warning("handshake rejected by peer", extra={"peer": node_id_of(peer), "reason": rejection.reason})
         if rejection.configuration is not None and not rejection.cluster_id:
             self._on_configuration(rejection.configuration)
-        # Handshakes on different channels can overtake each other, so only a sequence never sent proves a rollback.
+        # Handshakes on different channels can overtake each other, so the peer may just have seen a newer one first.
+        # Only a log sequence higher than any that this process has sent proves a rollback.
         if rejection.log_sequence_seen > self._reported_log_sequences[peer]:
             self._on_log_rollback(rejection.reason)
         if rejection.incarnation_seen:

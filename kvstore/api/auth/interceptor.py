@@ -131,13 +131,14 @@ class AuthInterceptor(Service):
         token = find_token(context)
         try:
             self._identify(policy, token, context)
-            # An unknown token gets this far only if auth is off on this node, which may not have applied AuthEnable.
+            # While auth is off, `_identify` treats an unknown token as anonymous. Such a token is checked again below,
+            # because auth may have been enabled by a log entry that this node has not applied yet.
             if context.credential or not token:
                 return
         except AccessDenied:
             pass
         # This node may be lagging, so it catches up with the leader before it rejects a caller. A token includes the
-        # log position at which it was issued.
+        # log position at which it was issued, which shows whether this node has yet to reach that position.
         if self._tokens.is_newer_than_local_state(token):
             # Fail early if the call's metadata requires a leader and there is none, or if it names another cluster.
             await self._check_leader_and_cluster_id(context)
@@ -169,7 +170,7 @@ class AuthInterceptor(Service):
             if not auth.is_enabled:
                 return
             event = "login" if outcome == "ok" else "login_failed"
-            user = request.name if request.name in auth.users else ""  # an unknown name may be a misplaced password
+            user = request.name if request.name in auth.users else ""  # it may be a password typed as the name
             request = None
         caller = context.caller
         source = {"user": user, "address": caller.address, "certificate": caller.common_name}

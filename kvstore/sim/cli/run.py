@@ -86,7 +86,7 @@ def run_script(cluster: ScriptedCluster, script: Callable[[ScriptedCluster], Non
         world.check_histories()  # checks what the clients observed, for example for linearizability
     except InvariantViolation as error:
         violation = error
-    cluster.trace.flush(final=True)  # includes the latest messages, which are held back until their effects are known
+    cluster.trace.flush(final=True)  # the trace delays each message's line in order to add the message's effects
     return RunResult(
         seed=cluster.seed,
         trace=tuple(cluster.trace.lines),

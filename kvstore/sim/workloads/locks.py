@@ -1,12 +1,12 @@
 """The lease and lock workload.
 
 Each holder runs two clients. One grants a lease, attaches keys to it, competes for the lock, and then revokes or
-abandons the lease. The other sends keep-alives, some timed to race with the leader's expiry.
+abandons the lease. The other sends keep-alives, some timed to arrive just as the lease expires.
 
-A revoke or unlock with an unknown outcome may still take effect, so the holder then switches to new lease ids.
+A revoke or unlock with an unknown outcome may still take effect later. The holder then switches to new lease ids, so
+that the late request cannot affect its next lease or lock.
 
-A client runs a `Script`: a generator that yields a `Sleep` to wait, or an `Attempt` to send one request and get its
-reply.
+A client runs a `Script`: a generator that yields a `Sleep` to wait, or an `Attempt` to get the reply to one request.
 """
 
 from collections.abc import Callable
@@ -123,7 +123,7 @@ class LeaseHolder:
         self._first_lease_id += _LEASE_IDS
 
     def _put(self) -> Script:
-        """Put a key with the lease: either one that has this holder's id as a suffix, or one that all share."""
+        """Put a key with the lease. The key either ends in this holder's id or is shared by all holders."""
         key = b"%d" % self._rng.randrange(self._keys)
         if self._rng.random() < 0.7:
             key += b"/of%d" % self._holder_id

@@ -9,7 +9,8 @@ from kvstore.storage.high_water import HighWaterFile, HighWaterMark
 
 
 def _skip_write(file: HighWaterFile, mark: HighWaterMark) -> None:
-    # Pretend that the number of the log's last record was synced to the file. Otherwise the log is never truncated.
+    # Pretend that `mark.sequence`, the number of the log's last record, was synced to the file. A node keeps all
+    # records after `durable_sequence`, so its log would otherwise never be truncated.
     file.durable_sequence = mark.sequence
 
 

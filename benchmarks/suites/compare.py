@@ -94,7 +94,7 @@ SUITE: Final = Suite(
     "compare",
     "Compare throughput and latency with etcd.",
     # These benchmarks share their clusters, so those that leave much data behind come last. `get` must precede the
-    # benchmarks of the Python libraries, which overwrite the values that it checks.
+    # benchmarks of the Python libraries, which overwrite the values that `get` expects to read.
     {
         "put": compare_workload("Puts, 256 in flight", workloads.puts, target_ratio_min=1.5),
         "get": compare_workload("Gets, 256 in flight", workloads.gets, target_ratio_min=1.5),

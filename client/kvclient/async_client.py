@@ -1,4 +1,4 @@
-"""The asyncio client. It mirrors `kvclient.sync_client`, which documents each method in full."""
+"""The asyncio client. Its blocking counterpart, `kvclient.sync_client.Client`, documents each method in full."""
 
 import asyncio
 import inspect
@@ -214,7 +214,7 @@ class AsyncClient:
         return await self._connections.run(_calls.compare_and_swap(key, expected, new), timeout)
 
     async def update(self, key: Text, function: AsyncUpdater, *, timeout: float | None = None) -> bytes | None:
-        """Atomically replace a key's value with `function(value)`, which may be a coroutine. See `Client.update`."""
+        """Atomically replace a key's value with `function(value)`, awaiting it if necessary. See `Client.update`."""
         state = UpdateState(key, self._context.timeout_or_default(timeout), endpoint_for_errors=self.endpoints[0])
         while True:
             state.current = await self.get(key, timeout=state.remaining_s())

@@ -71,7 +71,7 @@ class TooManyRequests(ApiError):
 
 
 class TooManyLogins(TooManyRequests):
-    """Too many passwords are waiting to be hashed. The connection is paused, so that retries cannot flood the node."""
+    """Too many passwords are waiting to be hashed. The node pauses the client's connection to slow down retries."""
 
     THROTTLE_S = 1.0  # how long the connection is paused
 

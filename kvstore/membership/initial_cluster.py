@@ -9,11 +9,11 @@ Two nodes cannot finish with different sets. Suppose A finishes with S and B wit
 sent after its set last became S (`ids_version` counts the changes), so B held S at a time t after A's last change.
 Likewise, A held T at a time u after B's last change. Since B ended with T, its last change came after t, so t < u.
 Since A ended with S, its last change came after u, so u < t, which is a contradiction. A node announces the cluster id
-only after persisting it, so a crash before that is harmless.
+only after persisting it, so no peer can have adopted an id that the node forgets in a crash.
 
-A node that reaches an already bootstrapped peer adopts that peer's set if it contains the node's own storage id.
-If it lists another id for the node, the node's data directory was replaced, so it may have lost promises and must not
-vote.
+A node that reaches an already bootstrapped peer adopts that peer's set if the set contains the node's own storage id.
+If the set lists another id for the node, its data directory was replaced. The node may then have lost promises and must
+not vote.
 """
 
 import asyncio
@@ -150,7 +150,7 @@ class ClusterBootstrap:
             self._record_peer(node_id, query.ids_version, reply)
 
     def handle_hello(self, request: pb.HelloRequest) -> pb.HelloReply:
-        """Return this node's identity and known storage ids, with an error if the caller can never join it."""
+        """Return this node's identity and known storage ids, with an error if the caller can never join the cluster."""
         storage_ids = self._persisted.storage_ids if self._persisted else self._storage_ids
         return pb.HelloReply(
             node_id=self.node_id,

@@ -112,11 +112,11 @@ class Heartbeat:
 class HeartbeatReply:
     """Confirms that the sender has promised no ballot above the leader's.
 
-    The sender will also ignore other candidates for `lease_s` seconds after receiving the heartbeat, so that the
-    leader can serve reads without contacting a quorum.
-    Member lists are numbered consecutively. `durable_epoch` is the number of the one that is in effect according to the
-    sender's state machine on disk.
-    `version` is the highest version of the cluster's message and command formats that the sender supports.
+    Attributes:
+        lease_s: How long the sender will ignore other candidates after receiving the heartbeat. This lets the leader
+            serve reads without contacting a quorum.
+        durable_epoch: The epoch (sequence number) of the member list in effect in the sender's state machine on disk.
+        version: The highest version of the cluster's message and command formats that the sender supports.
     """
 
     ballot: Ballot
@@ -137,7 +137,7 @@ class CatchUp:
 
 @dataclass(frozen=True, slots=True)
 class DecidedEntry:
-    """A decided value and a ballot in which it was accepted. The receiver's promised ballot does not change."""
+    """A decided value and a ballot in which it was accepted. Learning it does not raise the receiver's promise."""
 
     slot: Slot
     ballot: Ballot

@@ -1,7 +1,7 @@
 """Election and retransmission timeouts that adapt to the quorum's round-trip time, like TCP's (RFC 6298).
 
-A fixed timeout shorter than the round trip would never elect a leader. The leader therefore samples round trips from
-its heartbeats and shares the estimate with its followers; a node without a leader samples its pre-votes.
+A fixed timeout shorter than the round trip would never elect a leader. The leader therefore times the replies to its
+heartbeats and shares the estimate with its followers. A node without a leader times the replies to its pre-votes.
 
 Failure detection does not adapt, because latency does not change the interval between heartbeats. Safety does not
 depend on any timeout.
@@ -51,7 +51,7 @@ class AdaptiveTimeouts:
         """Update the estimate with one round trip (RFC 6298, §2).
 
         To filter out pauses of the process or network, use the minimum of the recent samples, and restart the estimate
-        when that falls below half the average.
+        when that minimum falls below half the smoothed round-trip time.
         """
         self._samples.append(min(round_trip_s, self._rto_max_s))
         round_trip_s = min(self._samples)

@@ -4,8 +4,10 @@
 `apply`, which deduplicates it (`sessions`), authorizes it (`auth`) and limits how much it may read and return
 (`cost_budget`). `txn` then executes it on the versioned keys in `mvcc`.
 
-Applying a command gives a `Result`, such as `SessionOpened` (a client has registered to have its retries deduplicated)
-or `MemberPublished` (a node has announced its name and URLs). A `Change` is one put or deletion in a key's history.
+A client opens a *session* to have its retried writes deduplicated. Sessions are unrelated to leases.
+
+Applying a command gives a `Result`, such as `MemberPublished` (a node has announced its name and URLs). A `Change` is
+one put or deletion in a key's history.
 """
 
 from kvstore.state.database.connection import open_state

@@ -82,7 +82,8 @@ class LeaseTable:
     def may_expire(self, lease_id: int, *, applied_end: int) -> bool:
         """Return whether an expiry in the current batch is still valid.
 
-        It is not if a later leader may have renewed the lease, or if the id has since been granted again.
+        The expiry is invalid if a later leader may have renewed the lease, or if the id was granted again after the
+        expiry was proposed.
 
         Args:
             lease_id: The lease to expire.

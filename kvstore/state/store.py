@@ -11,7 +11,7 @@ applied one. Other connections see only what was committed to SQLite.
 Methods named `*_in_steps` are generators that the caller can pause, so that long operations do not delay heartbeats.
 They yield the cost of each step in *units of work*, where one unit is about the cost of writing one small row.
 
-A *session* caches the responses to a client's numbered writes, so that a retried write is applied only once.
+A *session* is unrelated to leases: it caches the responses to a client's writes, so that a retry is not applied again.
 """
 
 import sqlite3
@@ -247,7 +247,7 @@ class Store:
             slot: Must equal `applied_end`.
             batch: The decided commands.
             configuration: The decided cluster membership. It is hashed, so its encoding must be canonical.
-            members: The members of that configuration. All others lose their published URLs and their alarms.
+            members: The members of that configuration. All other nodes lose their published URLs and their alarms.
 
         Yields:
             The units of work done in each step.
@@ -277,7 +277,7 @@ class Store:
                 # `reconfigure` returns the members that were removed or replaced.
                 for node_id in self._members.reconfigure(members):
                     self._alarms.apply(AlarmRequest(action=AlarmRequest.DEACTIVATE, memberID=node_id))
-            # Add the slot's changes to the state hash. The callback lets it read back the rows that were written.
+            # Add the slot's changes to the state hash. The callback reads back the rows that were written.
             yield from self._hash.end_slot(slot, self._keyspace.decoded_row_pages)
         except sqlite3.Error as error:
             raise self._database.on_error(error) from error
@@ -394,7 +394,7 @@ class Store:
         """Advance to `revision`, mark all earlier history compacted, and commit.
 
         This bypasses the log, so every node of a restored cluster must make the same call before it applies a slot.
-        It joins a transaction that is open on the connection.
+        If an SQLite transaction is already open, the change is committed as part of it.
 
         Args:
             revision: New current revision; not lower than the present one.
@@ -425,7 +425,7 @@ class Store:
         self._load(self.key_index)  # keeps the imported data out of the next slot's state hash
 
     def verify_key_index(self) -> None:
-        """Derive the key index from the database again, and raise `StateCorrupt` if the one in use differs. Blocks."""
+        """Derive the key index from the database again, and raise `StateCorrupt` if the one in use differs."""
         derived = KeyIndex()
         with self._database.translated_errors():
             self._rows.flush()
@@ -575,7 +575,7 @@ class Store:
         except StopIteration as done:
             result: T = done.value
             return result
-        except sqlite3.ProgrammingError:  # its connection is closed
+        except sqlite3.ProgrammingError:  # the connection that `work` reads from has been closed
             if self._database.failure is not None:
                 raise self._database.failure from None
         except sqlite3.Error as error:
@@ -591,14 +591,20 @@ class Store:
             The units of work done in each step.
 
         Raises:
-            RequestRejected: If it would be rejected, for example with `LimitExceeded`.
+            RequestRejected: If the transaction would be rejected, for example with `LimitExceeded`.
         """
         pin = self.pin(self.revision)
         parsed = parse_txn(request, self.limits)
         yield from self._read(plan_txn(self._keyspace, parsed, CostBudget(self._keyspace), pin.revision))
 
     def begin_hash_kv(self, revision: int) -> KvHash:
-        """Start the scan for etcd's HashKV. Finish garbage collection first, so that replicas hash the same rows."""
+        """Start the scan for etcd's HashKV.
+
+        The caller must finish garbage collection first, so that all replicas hash the same rows.
+
+        Returns:
+            The scan to pass to `hash_kv_in_steps`.
+        """
         assert not self._gc.has_garbage, "garbage collection must finish before hashing"
         with self._database.translated_errors():
             return KvHash(self._keyspace, revision)

@@ -1,8 +1,8 @@
 """Request checks that do not depend on the stored data, and the conversion of request ranges to key intervals.
 
 The API runs the checks before proposing, so an invalid request never enters the log. They run again on apply, because
-another release may have proposed the entry. Their order follows etcd, so a request with several defects gets the same
-error as in etcd. Every `check_` function raises a subclass of `RequestRejected`.
+a release with different checks may have proposed the entry. Their order follows etcd, so a request with several defects
+gets the same error as in etcd. Every `check_` function raises a subclass of `RequestRejected`.
 """
 
 from collections.abc import Iterable
@@ -215,7 +215,7 @@ def _check_writes(branch: Iterable[Operation]) -> tuple[list[bytes], list[Interv
     case that is rejected here: a put in a nested transaction whose key a later nested transaction deletes.
 
     Returns:
-        The keys that it puts and the intervals that it deletes, nested ones included.
+        The keys that the branch puts and the intervals that it deletes, nested ones included.
 
     Raises:
         DuplicateKey: If the branch could write a key twice.

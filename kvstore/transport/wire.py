@@ -51,7 +51,7 @@ class MalformedMessage(Exception):
 
 
 def encode_frame(encoded: Iterable[bytes], *, handshake: pb.Handshake | None = None) -> bytes:
-    """Build a serialized `Frame` from serialized messages, so that one sent to many peers is encoded only once."""
+    """Build a serialized `Frame` from serialized messages, so that a message for many peers is encoded only once."""
     parts = [] if handshake is None else [pb.Frame(handshake=handshake).SerializeToString()]
     for message in encoded:
         parts += (_MESSAGES_TAG, _varint(len(message)), message)

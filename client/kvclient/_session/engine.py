@@ -179,7 +179,10 @@ class SessionEngine:
         self._reset_session(failure.message)
 
     def on_cluster_changed(self, failure: Failure) -> None:
-        """Fail all pending writes and abandon the session; reads are retried. Call only while no stream is open."""
+        """Handle a change of the cluster id: fail all pending writes and abandon the session. Reads are retried.
+
+        Call only while no stream is open.
+        """
         for call in list(self._unfinished_calls()):
             if not call.is_read:
                 kind = errors.ClusterChangedUnknownOutcome if call.in_doubt else errors.ClusterChanged
@@ -224,7 +227,7 @@ class SessionEngine:
         if now >= self._backoff.retry_at:
             for call in self._backoff.pop_all():
                 (writes.retries if call.state is _RETRY else self._queue).append(call)
-        # A write that is not in doubt is not resent just before its deadline, so that it fails with a known outcome.
+        # A retry just before the deadline could go unanswered, and turn a definite failure into an unknown outcome.
         writes.drop_retries_near_deadline(now)
         if not window.is_open or not (writes.retries or self._queue):
             return None
@@ -416,7 +419,7 @@ class SessionEngine:
             self._needs_login = True
             self._window.pause(now)
         elif failure.code is Code.UNAVAILABLE:
-            call.in_doubt = call.in_doubt or rejection.outcome_unknown  # a retry will resolve it
+            call.in_doubt = call.in_doubt or rejection.outcome_unknown  # a retry will reveal the outcome
             call.failure = failure
             call.state = _QUEUED if call.is_read else _RETRY
             self._backoff.add(call, now)

@@ -49,7 +49,7 @@ def export(settings: Settings, prefix: bytes, file: BinaryIO, *, rev: int) -> No
             progress.advance(task)
         file.flush()
     if prefix and not summary.count:
-        print_error(f"no key begins with {preview(prefix)}")  # the user may have meant it as FILE
+        print_error(f"no key begins with {preview(prefix)}")  # the user may have passed a file name as PREFIX
 
 
 @click.command(name="import")

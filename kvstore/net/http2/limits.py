@@ -6,7 +6,7 @@ from typing import Final
 from kvstore.net.http2.frames import ErrorCode, Http2ConnectionError
 
 BUFFERED_BYTES_MAX: Final = 640 << 20
-"""The limit for all connections of a port. The server starts to disconnect clients before it is reached."""
+"""The limit on the total for all connections of a port."""
 
 CONNECTION_BUFFERED_BYTES_MAX: Final = 128 << 20
 

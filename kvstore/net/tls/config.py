@@ -65,7 +65,7 @@ class CertsDirectory:
         return self._pair("ca")
 
     def node(self, node_id: int) -> KeyPair:
-        """Return the files that a node uses on both of its ports."""
+        """Return the files that a node uses on both its client port and its peer port."""
         return self._pair(f"node{node_id}")
 
     def client(self, user: str) -> KeyPair:

@@ -172,8 +172,8 @@ class SimulatedDisk:
     def last_record_number_reported_by(self, peer: AcceptorId) -> int:
         """Return the highest record number that `peer` has reported for its own log, as stored on this disk, or 0.
 
-        Each node numbers its log records in append order, and tells its peers the latest number. If it later reports a
-        lower one, they know that it has lost records, for example because it was restored from an old copy.
+        Each node numbers its log records in append order, and tells its peers the latest number. If the node later
+        reports a lower one, the peers know that it has lost records, for example by being restored from an old copy.
         """
         return self._files.last_record_number_reported_by(peer)
 

@@ -1,13 +1,13 @@
 """Checks a history against the replicas' decided logs.
 
-The logs are compared slot by slot and replayed on the reference model. Each command is then matched to a client
-request: by (session, sequence) if it has a session, otherwise by revision if the request was acknowledged, otherwise by
-its action. Identical writes with unknown outcomes are matched in the order in which they were invoked. If any way of
-matching them is consistent with the times in the history, then this one is.
+A client may number its writes within a *session*, which is unrelated to leases. The pair (session, sequence) is a
+*write id*: all retries of a write carry the same one, so that the store applies the write only once. Session 0 means
+that the write has no id. A `Request` combines all attempts at one write, which the history records separately.
 
-The pair (session, sequence) is a *write id*: all retries of a write carry the same one, so that the store applies it
-only once. Session 0 means that the write has no such id. A `Request` combines all attempts at one write, which
-the history records as separate operations.
+The logs are compared slot by slot and replayed on the reference model. Each command is then matched to a request: by
+write id if the command has one, otherwise by revision if the request was acknowledged, otherwise by action. Identical
+writes with unknown outcomes are matched in the order in which they were invoked. Trying other orders is unnecessary:
+such writes have no end time, so the one invoked first can always be the first to take effect.
 """
 
 from collections import defaultdict
@@ -105,7 +105,7 @@ class _LogChecker:
         self._by_write_id: dict[tuple[int, int], _Execution] = {}
         self._by_revision: dict[int, _Execution] = {}
         self._matched_revisions: set[int] = set()
-        # Keyed by revision. A write without a session that changed nothing is checked like a read.
+        # Keyed by revision. A write that has no write id and changed nothing is checked like a read.
         self._unchecked_reads: dict[int, list[Request]] = defaultdict(list)
         for request in requests:
             if request.response is not None and not request.changed_state and not request.write_id:

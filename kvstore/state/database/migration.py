@@ -4,8 +4,8 @@ Format 8 stored bare values in the `revisions` table, which now holds *records* 
 had the tables `head` and `lease_keys`, which the in-memory key index has replaced.
 
 The old file is verified first, so that a corrupt row is never rewritten with a valid checksum. The conversion is one
-SQLite transaction: after a crash or on a full disk, the file is still in the old format.
-The hash by which replicas compare their states does not change.
+SQLite transaction: after a crash or on a full disk, the file is still in the old format. The hash by which replicas
+compare their states does not change.
 """
 
 import logging
@@ -51,7 +51,7 @@ def migrate(connection: sqlite3.Connection) -> None:
         while moved := _move_rows(connection, table):
             count += moved
         table.flush()
-        # The `progress` table holds the database's counters. Every id from 1 to its `next_row_id` - 1 once had a row,
+        # The `progress` table holds the database's counters. Every id from 1 to `next_row_id` - 1 once had a row,
         # so the rows that are missing were garbage-collected after a compaction.
         write_garbage_collected_count(connection, read_progress(connection).next_row_id - 1 - count)
         connection.execute("DROP TABLE old_revisions")
@@ -65,7 +65,7 @@ def _move_rows(connection: sqlite3.Connection, table: HistoryTable) -> int:
         for row, revision, key, value, created, version, lease, previous, milestone, ordinal in cursor:
             # The rows of one key form a skip list. `previous` is the id of the key's preceding row. `milestone` is the
             # id of the row that a read can jump back to: the key's last earlier row whose `skip_count` is 0.
-            # `ordinal` is this row's number among the key's rows.
+            # `ordinal` is this row's number among the key's rows, so `skip_count` returns to 0 at regular intervals.
             skip_count = ordinal % KEY_CHANGES_PER_SKIP_LINK
             header = RowHeader(row, revision, created, version, lease, previous, len(value), milestone, skip_count)
             table.append(key, header, encode_record(key, value, created, revision, version, lease))

@@ -192,7 +192,7 @@ class KeepAlive:
         """Return an exception that explains why the lease was lost."""
         failure = self._failure
         message = f"lease {self.lease_id:x} (TTL {self.ttl_s} s) was lost: {failure.message}"
-        # The failure names a new cluster id if the cluster was replaced, for example by restoring a backup.
+        # The failure contains a new cluster id if the cluster was replaced, for example by restoring a backup.
         error_type = ClusterChangedLeaseLost if parse_new_cluster_id(failure) else LeaseLost
         return error_type(code=failure.code, message=message, endpoint=failure.endpoint)
 
@@ -242,9 +242,10 @@ class KeepAlive:
         self._revocation_wait_deadline = deadline
 
     async def _revoke(self, timeout_s: float) -> None:
-        """Keep trying for one TTL, so that an abandoned lock does not block others once an outage is over."""
+        """Retry the revocation for one TTL, so that an abandoned lock does not block others once an outage is over."""
         deadline = clock() + self.ttl_s
-        with suppress(KvError, asyncio.CancelledError):  # a traceback in the task would keep connections alive
+        # A task stores its exception, whose traceback would keep the connections from being garbage-collected.
+        with suppress(KvError, asyncio.CancelledError):
             while clock() < deadline:
                 with suppress(Unavailable, DeadlineExceeded, UnknownOutcome):
                     await self._connections.run_unary(_revoke_call(self.lease_id), timeout_s, is_idempotent=True)
@@ -262,7 +263,7 @@ class KeepAlive:
         return scope is not None and await scope.exit(exc_type)
 
     async def run_while_held(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """Await `coroutine`. If the lease is lost, cancel it and raise `LeaseLost`."""
+        """Await `coroutine`. If the lease is lost, cancel the coroutine and raise `LeaseLost`."""
         self.enter_scope()
         try:
             result = await coroutine
@@ -276,7 +277,7 @@ class KeepAlive:
         return result
 
     async def _renew_loop(self) -> None:
-        with suppress(asyncio.CancelledError):  # a traceback in the task would keep connections alive
+        with suppress(asyncio.CancelledError):  # for the same reason as in `_revoke`
             while (now := clock()) < self._deadline.expires_at and not self.is_inherited:
                 if now < self._deadline.renew_at:
                     await asyncio.sleep(min(CLOCK_CHECK_S, self._deadline.renew_at - now))
@@ -288,7 +289,7 @@ class KeepAlive:
         self._mark_lost()
 
     def _on_cluster_changed(self, failure: Failure) -> None:
-        """Give up the lease: the cluster was restored from a backup, which rolled back the data that it guarded."""
+        """Give up the lease: the cluster was restored from a backup, which rolled back the data under the lease."""
         assert self._task is not None, "the listener is registered after the task starts"
         self._failure = failure
         self._task.cancel()
@@ -323,7 +324,7 @@ async def write_with_ttl(
 ) -> T:
     """Grant a lease that is never renewed and execute `write(lease_id)`.
 
-    A result of False (a failed compare-and-swap) revokes the unused lease. After an error it is left to expire.
+    A result of False (a failed compare-and-swap) revokes the unused lease. An error leaves the lease to expire.
 
     Returns:
         The result of the write.
@@ -395,7 +396,7 @@ class AsyncLeaseHolder:
     async def acquire(self) -> bool:
         """Grant the lease and start renewing it. See `Lease.acquire` for errors.
 
-        Unlike in `async with`, a later loss does not cancel the task.
+        Losing the lease later does not cancel the calling task, as it would inside `async with`.
 
         Returns:
             Always True.

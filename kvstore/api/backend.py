@@ -1,7 +1,9 @@
 """The interface between the API handlers and the replica. `kvstore.server.node.Node` implements it.
 
-All methods are called on the event loop that owns the store, between two iterations of the node's main loop. A
-*session* deduplicates a client's writes by sequence number.
+All methods are called on the event loop that owns the store, between two iterations of the node's main loop.
+
+A *session* is unrelated to leases. It is the store's record of one client's writes, which carry sequence numbers so
+that a retried write is applied only once.
 """
 
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
@@ -19,7 +21,7 @@ from kvstore.state import Result, Store
 from kvstore.state.limits import REQUEST_BYTES_MAX, TXN_OPERATIONS_MAX
 
 SessionResultsCallback = Callable[[Sequence[tuple[int, Result]]], None]
-"""Receives a session's (sequence, result) pairs, once per iteration. It must not raise or block."""
+"""Receives a session's (sequence, result) pairs, once per loop iteration. The callback must not raise or block."""
 
 
 class HeaderFields(NamedTuple):
@@ -112,7 +114,7 @@ class Backend(StateBackend, Protocol):
         """Return the lease's remaining time in whole seconds, or -1 if it does not exist."""
 
     async def open_session(self, token_hash: bytes) -> int:
-        """Open a session and return its id. `token_hash` is the hash of the secret that is needed to resume it."""
+        """Open a session and return its id. `token_hash` is the hash of the secret needed to resume the session."""
 
     def attach_session(self, session: int, callback: SessionResultsCallback) -> None:
         """Deliver the session's results to `callback`, replacing any previous callback."""
@@ -133,7 +135,7 @@ class Backend(StateBackend, Protocol):
         """Call `callback` whenever the leader may have changed. Return a function that unsubscribes."""
 
     def add_apply_listener(self, callback: Callable[[], None]) -> Callable[[], None]:
-        """Call `callback` after each iteration that applied a slot. Return a function that unsubscribes.
+        """Call `callback` after each loop iteration that applied a slot. Return a function that unsubscribes.
 
         The callback runs before responses are sent and before compacted rows are deleted. It must not block.
         """
@@ -148,7 +150,10 @@ class Backend(StateBackend, Protocol):
         """Return the newest configuration (member list) that this node knows to be decided."""
 
     async def change_members(self, change: Change) -> ChangeOutcome:
-        """Send `change` to the leader and wait until it is in effect or refused. If cancelled, it may still happen."""
+        """Send `change` to the leader and wait until it is in effect or refused.
+
+        The change may still take effect if the call is cancelled.
+        """
 
     def snapshot(self) -> AbstractAsyncContextManager[SnapshotData]:
         """Copy the current state without blocking writes. The copy occupies disk space until the context exits."""

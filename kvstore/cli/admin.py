@@ -107,8 +107,8 @@ def check(ctx: click.Context, *, directory: Path, output: Literal["text", "json"
 def dump_log(*, directory: Path, from_slot: int | None, to_slot: int | None, output: Literal["text", "json"]) -> None:
     """Print the acceptor log in DIR, in write order.
 
-    Records are promises, accepted values and learned values. A slot's last record supersedes its earlier ones, and an
-    accepted value was not necessarily chosen. Corrupt records are preceded by a CORRUPT line and cause exit status 1.
+    Records are promises, accepted values (not necessarily chosen) and learned values (known to be chosen). A slot's
+    last record supersedes its earlier ones. Corrupt records are preceded by a CORRUPT line and cause exit status 1.
     """
     # Verification yields the log's metadata or an error. An error is raised only after the records are printed.
     with copy_and_verify_log(directory) as (log, metadata_or_error):
@@ -376,7 +376,7 @@ def _progress() -> Progress:
 
 def main() -> None:
     """Run `kv-admin`."""
-    os.umask(0o077)  # backups and data directories hold every key
+    os.umask(0o077)  # keep new files private: backups and data directories hold all of the store's data
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that temporary files are removed
     cli(prog_name="kv-admin")
 

@@ -1,8 +1,8 @@
 """Peer handshakes that are backed by the acceptor log. The server and the simulator both use them.
 
 A node cannot tell that its whole data directory was restored from an old copy, but its peers can. A handshake carries
-the random id of the sender's log (*storage id*), its number of starts (*incarnation*) and the number of its last log
-record (*log sequence*). Peers remember the highest numbers that they have seen, and reject lower ones.
+the random id of the sender's log (*storage id*), how often the sender has started (*incarnation*) and the number of
+its last log record (*log sequence*). Peers remember the highest numbers that they have seen, and reject lower ones.
 """
 
 from kvstore.paxos.types import AcceptorId, Configuration
@@ -28,7 +28,7 @@ class LogHandshaker:
 
     @property
     def cluster(self) -> ClusterInfo:
-        """The node's cluster, with the newest configuration that it has stored."""
+        """The node's cluster, with the newest configuration (member list) that the node has stored."""
         assert self._log.cluster_info is not None, "the node has no cluster yet"
         return self._log.cluster_info
 

@@ -64,8 +64,8 @@ class Effects:
         log_write: Records to append to the log and then acknowledge with `Paxos.on_persisted`.
         messages: Safe to send immediately, even before `log_write` is durable.
         decided: Slots to apply, in order and without gaps.
-        proposals_lost: Local proposals that will never appear in `decided`. Either another value won their slot, or a
-            snapshot covered the slot and the outcome is unknown.
+        proposals_lost: Local proposals that will never appear in `decided`. Either another value won their slot, or
+            this node skipped the slot by installing a snapshot and does not know the outcome.
         reads_failed: Reads that no quorum confirmed before leadership was lost. Retry them with the new leader.
     """
 
@@ -103,18 +103,18 @@ class Status:
 
 
 class MemberReport(NamedTuple):
-    """A member's latest `HeartbeatReply`, and how far it was behind the leader when the reply arrived."""
+    """A member's latest `HeartbeatReply`, and how far the member was behind the leader when the reply arrived."""
 
     sent_at: float  # when the leader sent the heartbeat
     decided_end: Slot  # the member's first undecided slot
     lag_slots: int
     durable_epoch: int  # epoch of the configuration in effect in the member's state machine, as saved on disk
-    version: int  # the highest cluster version that the member supports
+    version: int  # the highest version of the message and command formats that the member supports
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterProgress:
-    """The leader's reports from all members that have replied to it, and from itself."""
+    """The leader's view of the cluster: a report for itself and for each member that has replied to a heartbeat."""
 
     reports: Mapping[AcceptorId, MemberReport]
     leader_since: float

@@ -1,4 +1,4 @@
-"""Request routing: the leader proposes writes and confirms reads itself, and a follower forwards them to it.
+"""Request routing: the leader proposes writes and confirms reads itself, and a follower forwards them to the leader.
 
 A follower sends only while its link to the leader is up, backs off after a rejection, and retries on timeout.
 
@@ -81,7 +81,8 @@ class Router:
         """Mark a peer as reachable."""
         self._reachable[acceptor_id] = None
         if acceptor_id == self._paxos.leader:
-            # Resend the forwarded writes, which may have been lost with the old connection, but no Paxos proposals.
+            # Resend the forwarded writes, which may have been lost with the old connection. This node is a follower,
+            # so it has no proposals to resend.
             self._writes.resend(proposals=())
 
     def link_lost(self, acceptor_id: AcceptorId) -> None:
@@ -94,7 +95,7 @@ class Router:
         Lease requests go before reads, because the leader queues a read to confirm its leadership for each of them.
         """
         self._expire_backoff(now)
-        self._leases.tick(now)  # postpones lease expiry if this node has just stalled
+        self._leases.tick(now)  # after a stall of this node, postpones lease expiry to serve waiting keep-alives
         if self._awaits_reply:
             self._reads.requeue_timed_out(now, self._retry_timeout_s)
             self._leases.requests.retry(now, self._retry_timeout_s)
@@ -205,9 +206,9 @@ class Router:
 
     @property
     def _retry_timeout_s(self) -> float:
-        """Timeout of read index and lease requests, which includes the leader's round trip to a quorum.
+        """How long to wait for the leader's reply to a read index or lease request.
 
-        It uses Paxos's current estimate of that round trip, not the estimate when the request was sent, so that retries
-        speed up when the network does. The factor of 3 allows for the trip to the leader and back, plus a margin.
+        The factor of 3 allows for a round trip to the leader, the leader's round trip to a quorum, and a margin. The
+        timeout is recomputed even for requests already sent, so that retries speed up as soon as the network does.
         """
         return max(self._config.request_to_leader_retry_s, 3 * self._paxos.round_trip_timeout_s)

@@ -61,7 +61,7 @@ class FaultKind(enum.Enum):
     POWER_LOSS = "power loss"
     CLUSTER_POWER_LOSS = "cluster power loss"
     LEADERSHIP_TRANSFER = "leadership transfer"
-    # The administrator
+    # Actions of the administrator
     MEMBERSHIP = "membership"  # a node is added, promoted or removed
     REPLACEMENT = "replacement"  # a node with an empty disk takes the place of a member
     # Disks and clocks
@@ -77,7 +77,7 @@ class FaultKind(enum.Enum):
     TRUNCATED_LOG = "truncated log"
     LOST_WRITE = "lost write"  # the drive loses records that it reported as synced
     LOG_ROLLBACK = "log rollback"  # the log file is restored from an old copy
-    DIRECTORY_ROLLBACK = "directory rollback"  # the log and the file that records its length are both restored
+    DIRECTORY_ROLLBACK = "directory rollback"  # the log and the file that records its length both revert to old copies
 
 
 MEMBERSHIP_FAULTS: Final = (FaultKind.MEMBERSHIP, FaultKind.REPLACEMENT)
@@ -240,7 +240,7 @@ def draw_fixed_count(
         sorted(rng.uniform(election_timeout_s, 0.95 * end_s) for _ in range(count)), first_id
     ):
         kind = rng.choices(kinds, [_WEIGHTS.get(kind, 1.0) for kind in kinds])[0]
-        # A node is replaced only after it has been silent for an election timeout.
+        # Replacements last longer, because a node can be replaced only after being silent for an election timeout.
         length_s = election_timeout_s * (
             rng.uniform(0.5, 4.0) if kind is FaultKind.REPLACEMENT else rng.uniform(0.01, 0.5)
         )

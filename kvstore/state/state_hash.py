@@ -49,8 +49,8 @@ class StateHash:
         self.digest = digest
         self.start_slot = start_slot
         self._parts: list[bytes] = []
-        # The total length of a slot's effects is hashed first, so they cannot be hashed as they occur. Once a slot has
-        # filled the buffer, only the ids of its rows are kept, and `end_slot` reads those rows back.
+        # The total length of a slot's effects is hashed first, so the effects are buffered until the slot ends. Once
+        # the buffer is full, only the ids of further rows are kept, and `end_slot` reads those rows from the database.
         self._buffered_bytes = 0
         self._deferred: list[tuple[bytes, range]] = []  # row ids, each range with the effects that precede it
         self._deferred_bytes = 0
@@ -100,7 +100,10 @@ class StateHash:
         self.add_event("leases attached", struct.pack(f"<{len(leases)}q", *leases))
 
     def add_cached_responses(self, session: int, sequence: int, count: int) -> None:
-        """Record that `count` responses were cached for a client's retries, starting at request number `sequence`."""
+        """Record that `count` responses were cached to answer retries.
+
+        `session` identifies the client, and `sequence` is the number that the client gave the first of the requests.
+        """
         self._parts.append(_RESPONSES.pack(_RESPONSES_TAG, session, sequence, count))
 
     def add_event(self, kind: str, *fields: int | bytes | str) -> None:

@@ -1,12 +1,12 @@
 """Startup of the acceptor log: initialize a new one, verify an existing one, or reset a corrupt one.
 
 Each log has a unique *storage id*, by which peers detect a replaced disk, and an *incarnation*, which counts how often
-it has been opened. A node that cannot verify its log must not vote: it may have forgotten votes. A reset gives it an
-empty log with a new storage id, with which it joins the cluster again as a new acceptor (`kvstore.membership.join`).
+the log has been opened. A node that cannot verify its log must not vote: it may have forgotten votes. A reset gives the
+node an empty log with a new storage id. The node then rejoins as a new acceptor (`kvstore.membership.join`).
 
-The *high-water mark* records the log's end in a separate file, to detect lost commits. A *sequence* numbers a record in
-append order, and its *chain hash* covers all records up to it. The *truncated prefix* summarizes the old records
-that have been deleted from the start of the log.
+The *high-water mark* records the log's end in a separate file, to detect lost SQLite commits. A record's *sequence* is
+its number in append order, and its *chain hash* covers that record and all earlier ones. The *truncated prefix*
+summarizes the old records that have been deleted from the start of the log.
 """
 
 import secrets
@@ -172,7 +172,7 @@ def verify_log(rows: Iterable[LogRow], *, truncated_prefix: TruncatedPrefix, mar
         raise LogIntegrityError(
             "records were lost", in_mark=f"sequence {mark.sequence}", in_database=f"sequence {index.sequence}"
         )
-    if hash_at_mark is None:  # Truncation never passes the durable mark.
+    if hash_at_mark is None:  # An intact log is never truncated beyond the mark that is on disk.
         raise LogIntegrityError(
             "the log begins after the mark",
             in_mark=f"sequence {mark.sequence}",
@@ -213,7 +213,7 @@ def read_rows(
 
 
 def reset_log(directory: Path, *, node_id: NodeId | None = None) -> bool:
-    """Replace the log with an empty one that has a new storage id. The old one is kept as `acceptor.db.damaged`.
+    """Replace the log with an empty one that has a new storage id. The old log is kept as `acceptor.db.damaged`.
 
     Returns:
         False, with nothing changed, if the remaining files do not identify a node or contradict `node_id`.
@@ -248,8 +248,8 @@ def build_reset_meta(
 ) -> LogMetadata | None:
     """Return the metadata of a reset log, or None if the old `mark` and `meta` do not identify this node.
 
-    Its `replaced_log` keeps what the node needs from the old log to rejoin. In it, `was_member` says whether the node
-    had finished bootstrapping or joining a cluster.
+    The result's `replaced_log` keeps what the node needs from the old log to rejoin. `replaced_log.was_member` says
+    whether the node had finished bootstrapping or joining a cluster.
     """
     sources = [source for source in (mark, None if meta is None else meta.identity) if source is not None]
     if not sources:

@@ -17,11 +17,12 @@ from kvstore import platform
 from kvstore.storage.directory import translate_os_errors
 from kvstore.storage.errors import DiskFull, PragmaRejected, UnknownFormat, UnreadableLog
 
-# Version 2 has the same tables as version 1. It only keeps out older releases, which would ignore membership changes.
+# Version 2 has the same tables as version 1. The number was raised so that older releases, which would ignore
+# membership changes, refuse to open the log.
 FORMAT_VERSION = 2
 # Page size of a new log. Compared with 4 KiB pages, large appends take a third less CPU time, and small ones the same.
 PAGE_BYTES = 16384
-# WAL size that triggers a checkpoint. Frequent checkpoints cost three syncs each; rare ones delay an append longer.
+# WAL size that triggers a checkpoint. Each checkpoint costs three syncs, but a larger one delays appends for longer.
 CHECKPOINT_BYTES = 4 << 20
 # SQLite's error messages can quote corrupt bytes, which the sqlite3 module then fails to decode.
 SQLITE_READ_ERRORS: Final = (sqlite3.Error, UnicodeDecodeError)
@@ -51,7 +52,7 @@ def connect(path: Path) -> sqlite3.Connection:
         connection.execute("PRAGMA locking_mode = EXCLUSIVE")
         platform.enable_full_fsync(connection)
         connection.execute(f"PRAGMA page_size = {PAGE_BYTES}")
-        if is_empty:  # On an existing file this pragma would only cause a write.
+        if is_empty:  # On an existing file this pragma would cause a needless write.
             connection.execute("PRAGMA auto_vacuum = INCREMENTAL")
         connection.execute("PRAGMA wal_autocheckpoint = 0")
         connection.execute("PRAGMA journal_size_limit = -1")

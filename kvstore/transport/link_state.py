@@ -39,7 +39,7 @@ class LinkState(Generic[PeerId]):
 
     Args:
         on_up: Called when a peer becomes usable.
-        on_lost: Called when a peer stops being usable, and whenever its inbound consensus connection closes.
+        on_lost: Called when a peer stops being usable, and whenever the consensus connection from that peer closes.
     """
 
     def __init__(self, *, on_up: Callable[[PeerId], None], on_lost: Callable[[PeerId], None]) -> None:
@@ -61,7 +61,7 @@ class LinkState(Generic[PeerId]):
         if connection in _REQUIRED - missing:
             was_usable = not missing
             missing.add(connection)
-            # A follower that loses its leader starts an election early, but a heartbeat still in flight cancels that.
-            # So report the loss again when the connection that carries heartbeats closes.
+            # A follower that loses its leader schedules an early election, but a heartbeat that arrives afterwards
+            # cancels the election. So report the loss again when the connection that carries heartbeats closes.
             if was_usable or connection == _HEARTBEATS:
                 self._on_lost(peer)

@@ -34,7 +34,7 @@ _FIRST_CHUNK_BYTES: Final = 4 << 10
 _CHUNK_WAIT_FACTOR: Final = 3  # extra wait for a chunk, as a multiple of the recent time between chunks
 _CHUNK_TIMEOUT_S: Final = 60.0
 _CREATE_TIMEOUT_S: Final = 900.0
-"""How long the sender may take to create its snapshot. Giving up early would make another peer create one as well."""
+"""How long the sender may take to create its snapshot. Generous, since a retry makes another peer create one too."""
 
 
 class Throttle:
@@ -85,7 +85,7 @@ class SnapshotDestination(Protocol):
         """The number of bytes received."""
 
     def begin(self, header: SnapshotHeader) -> None:
-        """Prepare for a chunk of this snapshot, restarting at offset 0 if its id is new."""
+        """Prepare for a chunk of this snapshot, restarting at offset 0 if earlier chunks were of another snapshot."""
 
     async def write(self, data: bytes) -> None:
         """Append a chunk."""

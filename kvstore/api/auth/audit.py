@@ -1,7 +1,7 @@
 """The audit log: one JSON object per line for each login, denial and administrative call that this node handles.
 
 Only the request fields in `_FIELDS` are recorded, so passwords, tokens and values never are. Events that any client can
-cause are rate-limited, each kind separately; administrative calls never are.
+cause are rate-limited, each kind separately. Administrative calls are always recorded.
 """
 
 import json

@@ -1,4 +1,4 @@
-"""The reads of a session stream, which is kvclient's RPC for pipelined requests.
+"""The reads of a session stream, which is the streaming RPC on which kvclient sends requests in batches.
 
 The linearizable reads of a batch share one ReadIndex request. *Gets* are single-key reads in a compact encoding. The
 client gives each read a `read_id`, by which it recognizes the response.
@@ -64,7 +64,7 @@ class SessionReads:
         self._tasks: dict[asyncio.Task[None], int] = {}  # maps each task to its batch's size in bytes
         self._request_bytes = 0
         self.failure: BaseException | None = None
-        """An unexpected exception of a read. The stream must end with it, or reads would stay unanswered."""
+        """A read's unexpected exception. The stream must fail with this exception, or reads stay unanswered."""
 
     def start(self, batch: ClientBatch) -> None:
         """Start serving the reads and gets of `batch`."""
@@ -202,8 +202,8 @@ class SessionReads:
         """Run the read that `start` returns: a generator that does the work in steps.
 
         The service's `pacer` runs such generators and lets other tasks run between their steps. If concurrent reads use
-        too much memory, it discards this one and restarts it later. Permissions and the buffer's capacity are therefore
-        checked each time the read starts.
+        too much memory, the pacer may abandon this read and restart it later. Permissions and the buffer's capacity are
+        therefore checked each time the read starts.
 
         Returns:
             The generator's return value.

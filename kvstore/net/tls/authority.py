@@ -1,7 +1,7 @@
 """A small certificate authority (CA) that issues node and client certificates, with ECDSA P-256 keys.
 
 A node certificate names its node id and hosts, and is valid for both ends of a connection. A client certificate names a
-user and is valid only for the client's end, which is why the peer port does not accept it.
+user and is valid only for the client's end, so it cannot pass for a node certificate on the peer port.
 """
 
 import ipaddress

@@ -22,7 +22,7 @@ _SLOW_READ_CHANCE: Final = 0.1
 
 
 class WatchEvent(NamedTuple):
-    """A change to a key. `value` is None for a deletion, and `prev_value` for a creation."""
+    """A change to a key. `value` is None for a deletion, and `prev_value` is None for a creation."""
 
     revision: int
     key: bytes

@@ -28,8 +28,8 @@ KEY_CHANGES_PER_SKIP_LINK = 64  # the most rows of one key that a read of an old
 class RowHeader(NamedTuple):
     """A row without its key and value. A `version` of 0 marks a tombstone.
 
-    A historical read walks back along `previous`. As in a skip list, every 64th row of a key is the target of the
-    `skip_link` of the rows that follow it, so passing n changes takes at most n/64 + 64 steps.
+    A historical read walks back along `previous`. As in a skip list, `skip_link` is a shortcut that leads through
+    every 64th row of the key, so going back n changes takes at most n/64 + 64 steps.
     """
 
     row: int  # id in the `revisions` table
@@ -65,7 +65,8 @@ class Change(NamedTuple):
 
 _make_change: Final = partial(tuple.__new__, Change)
 
-# These repeat fields of the packed header for SQL queries. No response depends on them; `check_rows` verifies them.
+# Header fields that also have their own columns, for SQL queries. Only `check_rows` verifies these copies, because
+# responses are not built from them.
 _SQL_FIELDS: Final = RowHeader._fields[1:7]
 # The record comes last, because SQLite has to pass over a long column to reach those behind it.
 # The column `head` holds the packed `RowHeader`.
@@ -315,7 +316,7 @@ def _read_garbage_collected_count(connection: sqlite3.Connection) -> int:
 
 def _verify_headers(cursor: sqlite3.Cursor) -> Iterator[tuple[int, bytes, bytes]]:
     for row, checksum, header, key in cursor:
-        # A flipped bit in SQLite's header of a row changes the types of its columns.
+        # A flipped bit in SQLite's own encoding of a row can change the types of the row's columns.
         if not (type(header) is type(key) is bytes and crc32(key, crc32(header, row)) == checksum):
             raise _mismatch(row)
         yield row, header, key

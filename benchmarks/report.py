@@ -145,7 +145,7 @@ def _draw_workloads(axes: Any, results: Mapping[str, Json]) -> None:
 def _draw_keys(axes: Any, results: Mapping[str, Json]) -> None:
     """Draw put throughput by key count, relative to a baseline run of kvstore with few keys.
 
-    `small_keys` is that run's key count, and `times_better` is the throughput divided by that run's.
+    `small_keys` is the baseline's key count. Here, `times_better` compares with the baseline instead of with etcd.
     """
     points: dict[int, float] = {}
     for name, benchmark in keys.SUITE.benchmarks.items():

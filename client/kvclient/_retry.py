@@ -194,8 +194,9 @@ def _not_proposed(failure: Failure) -> bool:
 
 def _is_rejection(failure: Failure) -> bool:
     if failure.code in (Code.RESOURCE_EXHAUSTED, Code.PERMISSION_DENIED):  # proxies use them too
-        # The server's gRPC layer discards oversized requests. The client has no receive limit, so the size error
-        # cannot refer to the response to an applied write. gRPC libraries differ in whether they capitalize "received".
+        # The size error means that the server discarded an oversized request. It cannot refer to the response to an
+        # applied write, because the client has no receive limit. The "r" is left out because some gRPC libraries
+        # capitalize it.
         return failure.message.startswith("etcdserver: ") or "eceived message larger than max" in failure.message
     if failure.code is Code.UNAVAILABLE:
         return failure.message.startswith(NO_QUORUM_AFTER_CHANGE)

@@ -1,7 +1,7 @@
 """A mirror: a local, read-only copy of the keys under a prefix, kept current by a watch, like a Kubernetes informer.
 
 A silent watch can mean that nothing changed, or that its server is cut off. To tell which, the mirror periodically
-reads the store's revision linearizably, and requests progress notifications until the watch has reached it.
+reads the store's revision linearizably, and requests progress notifications until the watch has reached that revision.
 """
 
 import asyncio
@@ -125,7 +125,7 @@ class MirrorUpdater:
                     await self._follow()
                 except ClientClosed:
                     raise
-                except KvError as error:  # such as Compacted, or ClusterChanged after a restore
+                except KvError as error:  # such as Compacted, or ClusterChanged after a restore from backup
                     self._record_error(error)
                 must_list = True
                 await asyncio.sleep(self._connections.context.rng.uniform(*_RELIST_DELAY_RANGE_S))
@@ -137,7 +137,7 @@ class MirrorUpdater:
         revision = cluster_id = 0
         while scan.next_page_call is not None:
             timeout_s = min(self._timeout_s, remaining_s(deadline, clock()))
-            # Any cluster may serve the first page (id 0), but the other pages must come from the same cluster.
+            # Any cluster may serve the first page (`cluster_id` is 0), but the rest must come from the same cluster.
             page = await self._connections.run_unary(scan.next_page_call, timeout_s, cluster_id=cluster_id)
             revision, cluster_id = revision or page.revision, self._connections.context.cluster.id
             values.update((self._relative_key(kv.key), kv.value) for kv in scan.consume_page(page))
@@ -328,7 +328,8 @@ class Mirror(_MirrorBase):
         """Wait until the mirror reflects `revision`, for example to read your own write.
 
         Args:
-            revision: The revision of a write. Noticing a write outside the prefix takes up to `check_interval`.
+            revision: The revision of a write. A write outside the prefix causes no watch event, so the mirror takes up
+                to `check_interval` to notice it.
             timeout: Maximum seconds to wait; None for the mirror's timeout.
 
         Returns:

@@ -110,7 +110,8 @@ class LocalCluster:
         last_port = base_port + PORTS_PER_NODE * (nodes - 1) + 1
         if base_port < 1 or last_port > 65535:
             raise ClusterError(f"ports {base_port} to {last_port} are not all between 1 and 65535")
-        # `kvstore.net.ports.free_base_port` returns an int subclass that reserves the ports while it is referenced.
+        # Keep this very object: if it came from `free_base_port`, it is an int subclass that reserves the ports for as
+        # long as it is referenced.
         self._base_port = base_port
         data_dir = data_dir.absolute()  # the state file is read from other working directories too
         self._file = StateFile(data_dir)
@@ -535,7 +536,7 @@ def _spawn_node(node: NodeState, environment: Mapping[str, str] | None = None) -
 
 
 def _check_ports_free(node: NodeState) -> None:
-    """Fail if a port is in use, because the other server would respond to health checks in the node's place."""
+    """Fail if a port is in use, because a server listening there would answer health checks in the node's place."""
     for address in (node.client, node.peer):
         if not is_free(address):
             raise ClusterError(f"node {node.node_id} cannot use {address}: another process listens there")

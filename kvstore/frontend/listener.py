@@ -59,7 +59,7 @@ class _ProtocolSniffer(asyncio.Protocol):
     """Reads the first bytes of a connection, then replaces itself with the gRPC or HTTP/1.1 protocol.
 
     `release` tells the `Listener` that the connection has closed. At its connection limit, the `Listener` uses
-    `idle_since` and `evict` to close an idle one.
+    `idle_since` and `evict` to close an idle connection.
     """
 
     def __init__(
@@ -229,7 +229,7 @@ class Frontend:
             # The path and the message types are placeholders. `Policy.PUBLIC` means that no login is needed.
             return Method("/suspended", Empty, Empty, handler=reject, stream_handler=reject, policy=Policy.PUBLIC)
 
-        self._dispatcher.fallback = rejecting_method  # handles every path that is not in its `methods`
+        self._dispatcher.fallback = rejecting_method  # handles every path missing from the dispatcher's `methods`
         for path in self._methods:
             self._dispatcher.methods.pop(path, None)
 

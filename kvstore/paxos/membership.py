@@ -6,13 +6,14 @@ A member goes through these states, one configuration per step:
 
 A configuration lists its members by *acceptor id*: the node id (etcd's member ID) plus a *generation*, which counts
 replacements of the node's disk. An added member has an address but no disk yet. Joining permanently binds its acceptor
-id to the *storage id* that identifies the log on its disk, so that an acceptor can never forget its votes. A leaving
-member is a learner that stays until the remaining voters no longer need its copy of the log.
+id to the *storage id* that identifies the log on its disk, so that a node that has lost the log, and with it its votes,
+cannot return as the same acceptor. A leaving member is a learner that stays until the remaining voters no longer need
+its copy of the log.
 
 A change refers to a member by its node id. `kvstore.replica.reconfiguration` decides when a change is safe to make.
 
 A configuration's `epoch` is its sequence number, and its `version`, the *cluster version*, is the protocol version that
-all members support. Its `promoting` field lists the learners that become voters automatically once they have caught up.
+all members support. The `promoting` field lists the learners that become voters automatically once they have caught up.
 """
 
 import enum
@@ -274,7 +275,7 @@ def _replace_member(current: Configuration, member: AcceptorId, join: Join) -> C
             f"node {join.node_id} is already a member, with another data directory; "
             "choose another id, or use --replace if that directory is lost",
         )
-    # The leader handles this request, so a sole voter is evidently still running.
+    # The leader handles this request, and a sole voter must be the leader, so that voter is still running.
     if current.voters == (member,):
         return Refusal(
             RefusalReason.STILL_ALIVE, f"node {join.node_id} is running and is the only voter; choose another id"

@@ -43,8 +43,8 @@ CLUSTER_VERSION_WITH_AUTH: Final = 4
 CLUSTER_VERSION_WITH_OPTIONAL_ENTRY_FIELDS: Final = 4
 """The version that added three optional fields to log entries.
 
-They hold the --max-txn-ops limit, the lease ids of a batch of puts, and a flag that permits an alarm with member ID 0,
-which stands for no member in particular.
+They hold the --max-txn-ops limit to enforce on a transaction, the lease ids of a batch of puts, and a flag that lets
+an etcd Alarm request use member ID 0, which stands for no member in particular.
 """
 
 
@@ -64,7 +64,7 @@ def generation_of(acceptor_id: AcceptorId) -> int:
 
 
 class Ballot(NamedTuple):
-    """A proposal number. The acceptor id keeps the proposers' numbers disjoint ("Paxos Made Simple", §2.5)."""
+    """A proposal number. Including the proposer's own acceptor id makes it unique ("Paxos Made Simple", §2.5)."""
 
     round: int
     acceptor_id: AcceptorId
@@ -84,14 +84,16 @@ class Noop:
 
 @dataclass(frozen=True, slots=True)
 class Payload:
-    """Opaque bytes for the state machine. Callers keep them unique, so that equal bytes mean the same proposal."""
+    """Opaque bytes for the state machine. They identify a proposal, so no two proposals may have the same bytes."""
 
     data: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class Configuration:
-    """Cluster membership. A configuration decided in slot s takes effect at slot s + `reconfig_delay_slots`.
+    """The members of the cluster and the settings that they share.
+
+    A configuration decided in slot s takes effect at slot s + `reconfig_delay_slots`.
 
     Attributes:
         epoch: One more than the epoch of the configuration that this one was derived from.

@@ -1,8 +1,9 @@
 """Lease keep-alive and time-to-live requests, which the leader serves from its timers (`lease_expiry`).
 
 Each node, the leader included, batches its clients' requests into `LeaseTtl` messages and retries them on rejection or
-timeout. The leader replies after a linearizable read that started after the message arrived. If a command in flight may
-end a lease, the reply for that lease waits until the command is applied.
+timeout. Before replying, the leader confirms its leadership with a linearizable read that starts after the message
+arrived. If a command in flight may end a lease, the reply for that lease waits until the command is applied. An
+*expiry* is an `ExpireLeases` command, which the leader proposes to end the leases whose timers have run out.
 
 A renewal does not wait for the *apply backlog*, the slots that are decided but not yet applied. Once leadership is
 confirmed, the leader renews every lease that exists and that no slot in the backlog may end: applying those slots could
@@ -266,9 +267,9 @@ class LeaseManager:
 
     def on_applied(self, now: float) -> None:
         """Update the timers with the leases that this iteration granted or ended."""
-        # The highest ballot of any decided batch of commands, applied or not, tells the timers whether a batch that
-        # this leader proposed has been decided yet. Renewals wait for such a batch, because the store ignores any
-        # expiry from a former leader that comes after it in the log.
+        # A new leader must not renew a lease that a former leader's expiry could still end. The store ignores such an
+        # expiry once it has applied a batch of commands from a higher ballot, so renewals wait until one of this
+        # leader's batches is decided. The timers detect that from the highest ballot of any applied or backlogged one.
         round_, acceptor_id = max(self._store.highest_ballot, self._applier.highest_ballot_ever_backlogged)
         self._timers.on_applied(
             self._store.take_lease_changes(), highest_ballot=Ballot(round_, AcceptorId(acceptor_id)), now=now
@@ -282,11 +283,11 @@ class LeaseManager:
         """Return when to call `take_due_expiry` next."""
         if self._timers.needs_own_batch:
             # A new leader cannot renew leases until a batch of commands that it proposed itself is decided.
-            # `take_due_expiry` supplies a command for that purpose, so it must not be delayed.
+            # `take_due_expiry` supplies a command for that purpose, so that call must not be delayed.
             return self._timers.next_deadline()
         if self._applier.has_backlog:
-            # A slot may now be partly applied. The timers would include the leases that it has granted so far, but an
-            # expiry spares every lease whose slot was not fully applied when the expiry was proposed.
+            # Wait, because a slot may be partly applied. The leases that it has granted already have timers, but an
+            # expiry proposed now could not end them: it affects only leases from slots that are fully applied by now.
             return inf
         return max(self._timers.next_deadline(), self._grace_end)
 

@@ -191,7 +191,7 @@ class HttpConnection(asyncio.Protocol):
         self._parse_request()
 
     def eof_received(self) -> bool:
-        """Stay open after a half-close only to send a unary response. A stream might never end."""
+        """Stay open after a half-close to send a unary response, but not for a stream, which might never end."""
         self._http.receive_data(b"")
         self._parse_request()
         return self._handler_task is not None and not self._is_streaming
@@ -418,8 +418,8 @@ def _is_cross_origin(request: h11.Request) -> bool:
     """Return whether a browser sent the request for a page that this node did not serve.
 
     Any page can make a browser POST to any address, with the user's client certificate (cross-site request forgery).
-    Pages can forge neither `Sec-Fetch-Site` nor `Origin`. Browsers send the former only over TLS or loopback, but it
-    stays meaningful behind a proxy that rewrites `Host`.
+    Pages can forge neither `Sec-Fetch-Site` nor `Origin`. `Sec-Fetch-Site` is preferred, because it works behind a
+    proxy that rewrites `Host`, but browsers send it only over TLS or loopback.
     """
     headers = dict(request.headers)
     if (site := headers.get(b"sec-fetch-site")) is not None:

@@ -112,14 +112,14 @@ def _timeout_s(text: str | None) -> float:
     """Parse `grpc-timeout`, rounding down to two significant digits.
 
     Clients send the remaining time in microseconds. Rounding makes the headers of calls that were sent together equal,
-    so that they can be batched.
+    which lets the server handle those calls as one batch.
 
     Returns:
         Seconds, or infinity if the header is absent.
 
     Raises:
         Http2StreamError: If the value is malformed.
-    """  # noqa: DOC501 - ruff takes the factory function for an exception class
+    """  # noqa: DOC501 - ruff mistakes `_malformed` for an exception class
     if text is None:
         return math.inf
     if not re.fullmatch(r"[0-9]{1,8}[HMSmun]", text):

@@ -1,10 +1,10 @@
 """Checks of read leases, which let a leader read without a quorum round trip and make safety depend on clocks.
 
-A *grant* is an acceptor's commitment to the leader (the *holder*) not to help elect another one for some time. It
-starts when its HeartbeatReply leaves the acceptor, runs on that acceptor's clock, and survives restarts.
+A *grant* is an acceptor's commitment to the leader (the *holder*) not to help elect another leader for some time. The
+grant starts when the acceptor sends a HeartbeatReply, is timed by that acceptor's clock, and survives restarts.
 
 - During a grant, the grantor neither promises nor campaigns in a higher ballot, unless the holder has begun a
-  leadership transfer. It may accept in a higher ballot, because that leader was elected by other nodes' promises.
+  leadership transfer. The grantor may accept in a higher ballot, because other nodes elected that ballot's leader.
 - A leader that reads without a quorum round trip has received unexpired grants from a quorum, and has not begun a
   leadership transfer.
 
@@ -57,7 +57,10 @@ class ReadLeaseChecker:
             grants[sender] = max(until, grants.get(sender, until))
 
     def shorten_grants(self, acceptor_id: AcceptorId, *, lease_s: float) -> None:
-        """End a restarted node's grants within `lease_s`, because the cluster has switched to that shorter duration."""
+        """End a restarted node's grants within `lease_s`, after the cluster has lowered its lease duration to that.
+
+        The node does not remember its grants, so it honors them by waiting for the duration that is configured now.
+        """
         limit = self._elapsed_s(acceptor_id) + lease_s
         self._grants[acceptor_id] = {
             holder_ballot: min(until, limit) for holder_ballot, until in self._grants.get(acceptor_id, {}).items()

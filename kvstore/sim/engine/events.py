@@ -40,8 +40,8 @@ MachineId = int
 """Numbers the simulated machines, starting at 1.
 
 A node also has a node id (its `--id`) and an acceptor id (the node id combined with a count of disk replacements). For
-an initial member, all three ids are equal. A node that joins later can have any node id, so that an old node and its
-replacement can run at the same time on different machines.
+an initial member, all three ids are equal. The node id of a node that joins later is independent of its machine id, so
+that an old node and its replacement, which share a node id, can run at the same time on different machines.
 """
 
 AnyMessage = Message | ReplicaMessage
@@ -153,7 +153,7 @@ class LogWritePersisted(_NodeEvent):
 
 @dataclass(frozen=True, slots=True)
 class LogWriteLost(_NodeEvent):
-    """A crash lost a write. With `reached_disk`, the write was complete but an earlier one was not."""
+    """A crash lost a write. With `reached_disk`, it is on disk but unusable, because an earlier write is missing."""
 
     write: LogWrite
     reached_disk: bool
@@ -168,7 +168,7 @@ class LogReset(_NodeEvent):
 
 @dataclass(frozen=True, slots=True)
 class TimerFired(_NodeEvent):
-    """A node ran an iteration with an empty inbox."""
+    """A node ran an iteration because its timer was due; its inbox was empty."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -309,7 +309,7 @@ class ClientCalled(_Event):
 
 @dataclass(frozen=True, slots=True)
 class ClientReturned(_Event):
-    """A call completed or timed out. For session, lease and lock calls, `outcome` is the node's `Reply` as is."""
+    """A call completed or timed out. For `OpenSession`, lease and lock calls, `outcome` is the node's `Reply`."""
 
     client: str
     call_id: int

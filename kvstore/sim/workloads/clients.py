@@ -4,8 +4,8 @@ A client runs a script: a generator that yields a `Sleep` or an `Attempt` (one r
 reply. Operations are recorded in a history for the linearizability checker. A `Reply` is whatever ends an attempt,
 including a failure or a timeout; a `Response` is a successful result in the checker's model.
 
-A session is unrelated to etcd's lease-based one: it numbers a client's writes with a *sequence*, and the store caches
-their responses, so that a retry is not applied twice.
+A *session* deduplicates writes and has nothing to do with leases. The client gives each write a `sequence` number, and
+the store caches the response, so that a retry is not applied twice.
 
 A worker without a session retries only writes that definitely failed. A worker with a session retries the same sequence
 number at any node, and sometimes resends a completed write to check that it is applied only once.

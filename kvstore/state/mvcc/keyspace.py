@@ -106,8 +106,8 @@ class Keyspace:
     def bump_revision_to(self, revision: int) -> None:
         """Advance to `revision` and mark all earlier history compacted.
 
-        Watches and verification rely on every readable revision having a row. The new revision gets a tombstone of
-        the empty key, which no request can address and the next compaction removes.
+        Watches and integrity checks rely on every readable revision having a row. The new revision therefore gets a
+        tombstone of the empty key. No request can address that key, and the next compaction removes the tombstone.
         """
         assert revision >= self.revision, f"revision {self.revision} cannot go back to {revision}"
         if revision > self.revision:
@@ -169,7 +169,7 @@ class Keyspace:
         return keys, headers, rest
 
     def _walk_back(self, headers: list[bytes], row_id_end: int) -> Resumable[list[bytes]]:
-        """Replace each packed header by its key's last one below `row_id_end`, or by empty bytes for an absent key."""
+        """Replace each header by its key's last header before row `row_id_end`, or by empty bytes for an absent key."""
         positions: Sequence[int] = range(len(headers))
         while positions:
             older: dict[int, int] = {}  # position -> the row to look at next
@@ -219,7 +219,8 @@ class Keyspace:
     def lease_keys(self, lease_id: int) -> Resumable[list[bytes]]:
         """List the keys attached to a lease as of the revision at which the work starts.
 
-        The index knows only current leases, so keys that change during the scan are taken from their previous rows.
+        The index has only each key's current lease. If a key changes during the scan, its lease is therefore read from
+        the last row that it had before the scan.
 
         Yields:
             The units of work done in each step.

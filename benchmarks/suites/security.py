@@ -28,7 +28,7 @@ def _compare(
 
 def _measure_memory(harness: Harness) -> Json:
     clusters = _clusters(harness)
-    key_count = harness.settings.listed_keys  # the number of keys that the benchmarks of Range requests list
+    key_count = harness.settings.listed_keys  # as many keys as the range benchmarks read
     for cluster in clusters.values():
         harness.write_keys(cluster, key_count)
     rss_bytes = {name: max(cluster.rss_bytes().values()) for name, cluster in clusters.items()}

@@ -32,7 +32,7 @@ def _measure_file_sizes(harness: Harness) -> Json:
     for _ in range(passes):
         harness.write_keys(cluster, settings.keys)
     harness.show_progress("compacting and vacuuming")
-    # A physical compaction waits only for the node that receives the request.
+    # A physical compaction waits only for the node that receives the request, so send one to each node.
     for endpoint in cluster.endpoints_leader_first():
         with Client(endpoint) as client:
             # The put creates a new revision to compact at, since no revision can be compacted twice.
@@ -153,7 +153,7 @@ def _measure_high_water(harness: Harness) -> Json:
         # These nodes run a variant of the server that never updates the file.
         "without": harness.start_load_generator(harness.start_cluster(module="benchmarks.no_high_water")),
     }
-    # Run the same puts on both clusters in turn. Use extra rounds, because the difference is smaller than the noise.
+    # Run the same puts on both clusters in turn. Use extra rounds, because a single round is too noisy.
     return harness.run_on_each_generator(
         generators, harness.settings.client_library_workload("put"), rounds=3 * harness.settings.rounds
     )

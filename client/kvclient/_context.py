@@ -114,7 +114,8 @@ class ClientContext:
     def allowed_addresses(self, urls: Iterable[str]) -> list[str]:
         """Return the `host:port` of each advertised URL that the client may connect to.
 
-        With TLS, each server proves its name in the handshake. Without it, only configured endpoints get credentials.
+        With TLS, each server proves its name in the handshake. Without TLS, an advertised server could be an impostor,
+        so a client that sends a password keeps to its configured endpoints.
         """
         scheme = "https" if self.uses_tls else "http"
         addresses = [

@@ -78,7 +78,7 @@ class ResetAfterFork(Protocol):
     """An object with state that a forked child must not use."""
 
     def reset_after_fork(self) -> object:
-        """Start afresh without I/O, and return the old state, which is kept so that its finalizers do not run."""
+        """Start afresh without I/O. Return the old state, which the caller keeps so that no finalizers run."""
 
 
 objects_to_reset_after_fork: "weakref.WeakSet[ResetAfterFork]" = weakref.WeakSet()
@@ -104,7 +104,10 @@ def closed_in_forked_children(sock: socket.socket) -> Iterator[None]:
 
 
 def reset_clients_if_forked() -> None:
-    """Reset all clients if the process has forked. Servers written in C, such as uWSGI, skip Python's fork hooks."""
+    """Reset all clients if the process has forked.
+
+    Clients also call this directly, because servers written in C, such as uWSGI, fork without running Python's hooks.
+    """
     global _pid  # noqa: PLW0603
     if _pid == os.getpid():
         return

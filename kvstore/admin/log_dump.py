@@ -46,8 +46,8 @@ _SEQUENCE_MAX: Final = (1 << 63) - 1
 def dump_records(log: Path, *, from_slot: int | None, to_slot: int | None) -> Iterator[dict[str, Any]]:
     """Yield the log's records in write order, optionally only those of the slots in [from_slot, to_slot).
 
-    Errors are reported regardless of the bounds, in a `corruption` field. If a record is missing or unreadable, that
-    is the item's only field.
+    Errors are reported regardless of the bounds, in a `corruption` field. A missing or unreadable record yields a
+    dictionary with only that field.
     """
     meta = try_read_meta(log)
     # The preceding record, or None if it is corrupt or unknown. For the first row, `TruncatedPrefix` supplies the

@@ -1,8 +1,8 @@
 """Backup files: writing one, and restoring it into a new data directory.
 
-A backup is a complete `state.db`, optionally followed by its SHA-256, as `etcdctl snapshot save` downloads it from a
-node. Every node of a new cluster is restored from the same backup, and the cluster gets a new id when it bootstraps.
-`kvstore.state.restore` explains how the new cluster's first revision is chosen.
+A backup is a node's complete key-value database, `state.db`, optionally followed by its SHA-256. This is the format
+that `etcdctl snapshot save` downloads. Every node of a new cluster is restored from the same backup, and the cluster
+gets a new id when it bootstraps. `kvstore.state.restore` explains how the new cluster's first revision is chosen.
 """
 
 import hashlib
@@ -79,7 +79,7 @@ def restore(
         with backup.open("rb") as source, incoming.open("xb") as target:
             sha256_prefix = _extract_database(source, target, backup, progress)
         with closing(sqlite3.connect(incoming)) as connection:
-            if not connection.execute("SELECT 1 FROM sqlite_master").fetchall():  # `Store` would initialize it
+            if not connection.execute("SELECT 1 FROM sqlite_master").fetchall():  # `Store` accepts an empty file
                 raise AdminError(f"{backup} is not a valid backup: it is empty; use another one")
         with closing(open_state(incoming)) as connection:
             if (page_error := find_page_error(connection, with_indexes=True)) is not None:

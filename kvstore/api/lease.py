@@ -65,8 +65,8 @@ class LeaseService(Service):
     ) -> AsyncIterator[LeaseKeepAliveResponse]:
         """Renew leases until the client closes its side. Requests that arrive together are renewed together.
 
-        Responses keep the order of the requests, except that others overtake a slow renewal. If a lease is being
-        revoked, its renewal waits for the outcome, which can take longer than the TTL of the stream's other leases.
+        Responses keep the order of the requests, except that a slow renewal can be overtaken. Otherwise the stream's
+        other leases could expire while one renewal waits to learn whether its lease has been revoked.
 
         Yields:
             One response per request, with a TTL of 0 if the lease is gone.
@@ -132,7 +132,8 @@ class LeaseService(Service):
         remaining_s = await self._with_deadline(self._backend.time_to_live(request.ID), context)
         await self.wait_for_read_index(context)
         try:
-            # The pacer runs the steps in turns with other requests. It may start over if responses use too much memory.
+            # The pacer interleaves the steps of `_describe` with other requests. If the responses being built use too
+            # much memory in total, the pacer discards this one and calls `_describe` again later.
             return self._fill_header(
                 await self.pacer.run_with_memory_limit(lambda: self._describe(request, remaining_s, context))
             )

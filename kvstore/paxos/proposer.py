@@ -7,8 +7,9 @@ proposer reaches the local acceptor only through messages, like any other accept
 A value is *chosen* once a quorum has accepted it; the leader then *decides* the chosen values in slot order, and
 `decided_end` is the first undecided slot. Every Accept and Heartbeat *announces* `decided_end` to the followers.
 
-A configuration (member list) takes effect `reconfig_delay_slots` after the slot that holds it, so several can be
-*active*, that is, apply to undecided slots. A *joint quorum* is a majority of each of them.
+A configuration holds the member list and cluster-wide settings, such as the duration of read leases. It takes effect
+`reconfig_delay_slots` after the slot that holds it, so several configurations can be *active*, that is, apply to
+undecided slots. A *joint quorum* is a majority of each of them.
 """
 
 from math import inf
@@ -252,7 +253,7 @@ class Proposer:
             sent_at=inf,  # The leader's report on itself is never out of date.
             decided_end=self._learner.decided_end,
             lag_slots=0,
-            # The sequence number of the configuration that is in effect in the state saved on this node's disk.
+            # Epochs number the configurations. This is the epoch in effect in the state saved on this node's disk.
             durable_epoch=self._learner.durable_epoch,
             version=self._config.version,  # The highest cluster version that this node supports.
         )
@@ -307,8 +308,9 @@ class Proposer:
         decided_end, timeout_s = self._learner.decided_end, self._timeouts.election_timeout_s
         if now - leader_state.last_quorum_contact(decided_end, now=now) >= timeout_s:
             return True  # CheckQuorum (Raft thesis, §6.2)
-        # Slots that a promise reported as decided must be learned, but the only node that decided them may be down.
-        # A new phase 1 can recover them from the votes of the remaining acceptors.
+        # The leader must fetch the slots that a promise reported as decided, but the only node that decided them may be
+        # down. Stepping down leads to a new phase 1, which can recover those slots from the votes of the remaining
+        # acceptors.
         return (
             decided_end < leader_state.phase_one.reported_decided_end
             and now - leader_state.last_decided_at >= 2 * timeout_s
@@ -319,8 +321,9 @@ class Proposer:
         leader_state = self._leader_state
         if leader_state is None or message.ballot != leader_state.ballot:
             return
-        # By granting a read lease, the follower undertakes to ignore other candidates for `message.lease_s`. The
-        # configured duration may have been shortened since, and a restarted follower may honor only the shorter one.
+        # By granting a read lease, the follower undertakes to ignore other candidates for `message.lease_s`. A follower
+        # that restarts forgets the grant and waits for the duration in its configuration instead. A newer configuration
+        # may have shortened that duration, so rely only on the shorter of the two.
         lease_s = min(message.lease_s, self._configurations.read_lease_s(self._learner.decided_end))
         lag_slots = max(0, self._learner.decided_end - message.decided_end)
         leader_state.record_heartbeat_reply(

@@ -7,16 +7,17 @@ renewal. If the leader of ballot b acknowledged a renewal, no leader can expire 
 - A later leader was elected after the renewal arrived, because a quorum confirmed b after that (as for a linearizable
   read). A new leader restarts every lease with its full TTL.
 - An earlier leader may have left an `ExpireLeases` on one acceptor. Renewals occupy no slot, so a third leader could
-  recover that value at any later time. To make it harmless, each batch (the commands in one slot) records the ballot
+  recover that value at any later time. As a safeguard, each batch (the commands in one slot) records the ballot
   that first proposed it, and a leader renews only after a batch of its own ballot is decided. All values recovered in
-  its phase 1 precede that batch, and after it the state machine ignores expiries from lower ballots. A leader that has
-  nothing else to propose uses an empty `ExpireLeases` as its first batch.
+  its phase 1 precede that batch, and in later slots the state machine ignores expiries from lower ballots. A leader
+  that has nothing else to propose uses an empty `ExpireLeases` as its first batch.
 
 A leader with a backlog of decided but unapplied slots starts renewing as soon as its first batch is in that backlog.
-It then renews only the leases that no slot in the backlog revokes or expires.
+The leader then renews only the leases that no slot in the backlog revokes or expires.
 
-An expiry is proposed as soon as it is computed, and is never queued, retried or forwarded. A node that loses and
-regains leadership within one iteration of its main loop has a new ballot, so it also restarts every lease.
+An expiry is proposed as soon as it is computed, and is never queued, retried or forwarded, because it is valid only
+under the ballot whose timers produced it. A node that loses and regains leadership within one iteration of its main
+loop has a new ballot, so it also restarts every lease.
 """
 
 import heapq
@@ -44,7 +45,7 @@ class LeaseTimers:
         self._ballot: Ballot | None = None
         self._ttls: dict[int, int] = {}
         self._deadlines: dict[int, float] = {}  # as promised to clients, without the drift margin
-        # (due time, lease id). A renewal does not update it: an entry that is popped too early is pushed again.
+        # (due time, lease id). A renewed lease keeps its old entry, which is popped and pushed again when due.
         self._heap: list[tuple[float, int]] = []
         self._own_batch_decided = False  # whether any batch of this leader's ballot is decided
         self._own_batch_proposed = False  # whether an empty `ExpireLeases` is in flight as the first such batch
@@ -154,8 +155,9 @@ class LeaseTimers:
     def _drift_margin_s(self, ttl_s: int) -> float:
         """Return how far the client's and the leader's clocks can diverge during one TTL.
 
-        Their rates differ by up to `clock_drift_max` while NTP slews one of them, which corrects at most one second.
-        Otherwise they differ by at most 0.1 %, twice the frequency error that NTP tolerates.
+        Their rates differ by up to `clock_drift_max` while NTP slews (gradually corrects) one clock, which shifts that
+        clock by at most one second. Otherwise the rates differ by at most 0.1 %, twice the frequency error that NTP
+        tolerates.
         """
         return min(self._drift_ratio * ttl_s, _SLEW_MAX_S + _LONG_TERM_DRIFT * ttl_s)
 

@@ -44,7 +44,7 @@ async def publish_member(config: ServerConfig, node: Node) -> None:
 
 
 async def publish_peer_address(config: ServerConfig, node: Node, acceptor_id: AcceptorId) -> None:
-    """Update this node's peer address in the member list if its settings ask for that, retrying until it is done.
+    """Update this node's peer address in the member list if `config` asks for that, retrying on failure.
 
     `acceptor_id` identifies this node in the member list, which `node.configuration()` returns.
     """

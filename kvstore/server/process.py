@@ -30,8 +30,9 @@ async def serve(config: ServerConfig) -> None:
 
     With `--auto-join`, the node asks its peers whether to create a new cluster or join an existing one.
 
-    If the key-value database (state.db) is corrupt, or the acceptor log turns out to be an old copy, the process
-    restarts and repairs the damage at start-up. After any other failure of a running node, it exits with status 1.
+    If the key-value database (state.db) is corrupt, or the acceptor log (the Paxos log) has lost its latest records,
+    the process restarts and repairs the damage at start-up. After any other failure of a running node, it exits with
+    status 1.
 
     Raises:
         ConfigError: If a port cannot be bound.
@@ -55,7 +56,7 @@ async def serve(config: ServerConfig) -> None:
             if not config.auto_join:
                 logger.warning("no longer a member; exiting", extra={"reason": removal})
                 return
-            if server.has_been_member:  # if not, it was removed before this start, and the next pass joins again
+            if server.has_been_member:  # a node that was removed before this start joins again in the next iteration
                 logger.warning("no longer a member; idling until stopped")
                 await _idle(config, stop)
 

@@ -3,9 +3,10 @@
 A rejected command changes nothing except the session that caches the rejection. An unknown command type comes from a
 newer release and stops the replica, because skipping it would make the replicas diverge.
 
-A *session* caches the responses to a client's numbered writes, so that a retried write is applied only once. A *put
-batch* is one entry with several puts. A client no longer needs the responses numbered below `acknowledged_below`.
-An entry's `credential` is a number that identifies its sender for authorization.
+A *session* (unrelated to etcd's lease-based sessions) caches the responses to a client's numbered writes, so that a
+retried write is applied only once. The client no longer needs the responses numbered below `acknowledged_below`. A
+*batch* holds the entries of one slot, whereas a *put batch* is one entry with several puts. An entry's `credential` is
+a number that identifies its sender for authorization.
 
 Methods that return `Resumable` are generators that yield the cost of each step, so that the caller can pause them.
 These costs are estimates, in which writing a small row counts as 1. `CostBudget` is separate: it rejects commands that
@@ -64,7 +65,8 @@ def decode_batch(data: bytes) -> CommandBatch:
     """Decode the value of a slot.
 
     Earlier releases logged a request's unknown protobuf fields. These can nest so deeply that the entry parses alone,
-    but exceeds protobuf's depth limit inside its batch. The leader may have acknowledged it, so it has to be applied.
+    but exceeds protobuf's depth limit inside its batch. The leader may have acknowledged such an entry, so it has to be
+    applied.
 
     Returns:
         The batch. If its entries had to be parsed one by one, their unknown fields are dropped.
@@ -130,7 +132,7 @@ class Executor:
             self._sessions.record(session, sequence, executed)
             result = _decoded(executed)
             if not self._budget.enforced:  # the batch was logged by a release that had no `CostBudget`
-                # The response's size was not checked in advance. If the slot's unchecked responses are too large in
+                # The response's size was not measured in advance. If the slot's unmeasured responses are too large in
                 # total, this one is dropped, but the write stays applied.
                 try:
                     self._budget.count_unmeasured_response(logical_size(result))
@@ -184,7 +186,7 @@ class Executor:
                 yield from self._auth.authorize(entry)
             if self._alarms.active:
                 self._alarms.check(entry)  # raises if an alarm blocks this command
-            # Puts and transactions are handled here because every level of generators slows them down measurably.
+            # Puts and transactions bypass `_dispatch`, because every nested generator slows them down measurably.
             if not entry.HasField("put"):
                 if entry.HasField("txn"):
                     return (yield from self._txn(entry.txn, entry.txn_operations_max))

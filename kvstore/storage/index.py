@@ -1,10 +1,10 @@
 """The in-memory index of the acceptor log (a node's Paxos promises and votes), for SQLite and in-memory logs alike.
 
-It is rebuilt from verified records at every start. An index on disk would cost an extra page write per append, and a
-flipped bit in it could silently hide a vote.
+The index is rebuilt from verified records at every start. An index on disk would cost an extra page write per append,
+and a flipped bit in it could silently hide a vote.
 
-A record's `sequence` is its number in append order, and its `chain_hash` covers it and all earlier records. A slot can
-have several records. The *high-water mark* stores the log's end in a separate file, to detect lost records.
+A record's `sequence` is its number in append order, and its `chain_hash` is a hash of that record and all earlier ones.
+A slot can have several records. The *high-water mark* stores the log's end in a separate file, to detect lost records.
 A `LEARN` record holds a value that a peer reported as decided.
 """
 
@@ -30,7 +30,8 @@ RowReader: TypeAlias = Callable[[int], LogRow | None]
 class SlotIndex:
     """Maps each slot to the sequence number of its latest record, using eight bytes per slot.
 
-    Slots are dense except for the jump after a snapshot install, so they are stored in fixed-size blocks.
+    Slot numbers are consecutive, except that installing a snapshot skips many. The map is therefore an array split into
+    fixed-size blocks, of which only those in use are allocated.
     """
 
     def __init__(self, first_slot: Slot = Slot(0)) -> None:
@@ -151,7 +152,8 @@ class LogIndex:
         """Return the last sequence that can be deleted when the log is truncated to `first_slot`.
 
         The hash chain allows deleting only a prefix in append order. That prefix must not contain the latest record of
-        a retained slot, nor extend past the last synced high-water mark, which a restart may have to verify.
+        a retained slot, nor extend past `durable_mark_sequence`, the high-water mark on disk, because a restart
+        compares that mark with the log's chain hash at the same sequence.
         """
         assert first_slot >= self.truncated_prefix.first_slot, (
             f"the log begins at {self.truncated_prefix.first_slot}, not at {first_slot}"

@@ -48,9 +48,10 @@ def list_members(settings: Settings) -> None:
 def add(settings: Settings, peer_address: str, *, member_id: int | None, learner: bool) -> None:
     """Register a member and print its id.
 
-    PEER_ADDRESS is the HOST:PORT at which other members reach it. Start its node with kv-server --join. Registering
-    it first is required only if the node's TLS certificate names a host but no node id. The member does not vote until
-    it has caught up.
+    PEER_ADDRESS is the HOST:PORT at which other members reach the new one. Start its node with kv-server --join. A
+    joining node normally registers itself. This command is required only if the node's TLS certificate names a host but
+    no member id, because such a certificate is accepted only from known members. The member does not vote until it has
+    caught up.
 
     \b
     Example:

@@ -4,12 +4,13 @@ A *selection* is a watch's key range, event filters and `prev_kv` option. Its *f
 
 **Synced watches.** `WatchHub.queue_new_changes` puts applied changes in an *inbox*, and `WatchHub.step` appends them
 to feeds. A change is one row of the MVCC history, and has version 0 if it is a deletion. All watches with the same
-selection share one feed, so the cost of matching does not depend on their number. A watch receives its pending events
-in one response, so an overloaded hub sends larger responses instead of falling behind. A large revision is matched over
-several steps, and becomes visible only when it is complete.
+selection share one feed, so the cost of matching does not depend on how many watches share it. A watch receives its
+pending events in one response, so an overloaded hub sends larger responses instead of falling behind. A large revision
+is matched over several steps, and becomes visible only when it is complete.
 
-**Unsynced watches.** Feeds keep only recent events. A watch that starts earlier or reads too slowly catches up from
-the store's history, one page at a time. It delays no other watch, and only one response is buffered for its client.
+**Unsynced watches.** Feeds keep only recent events. A watch that starts before those events or reads too slowly catches
+up from the store's history, one page at a time. It delays no other watch, and only one response is buffered for its
+client.
 
 **Budget.** A step may build a limited number of responses, its *budget*. Other delivery work is charged to the budget
 as an equivalent number of responses.
@@ -17,8 +18,9 @@ as an equivalent number of responses.
 **Ordering.** Control responses (created, canceled) overtake undelivered events, so no event precedes the creation of
 its watch or follows its cancellation.
 
-**Header revision.** Clients resume after this revision. In event and progress responses it is therefore the revision
-up to which the watch has received everything, not the store's revision, which may be ahead.
+**Header revision.** A client that reconnects resumes after the revision in the last header. Event and progress
+responses therefore carry the revision up to which the watch has received everything, not the store's revision, which
+may be ahead.
 """
 
 from bisect import bisect_left, bisect_right
@@ -254,7 +256,7 @@ class WatchStream:
             self._enqueue_if_ready()
 
     def serve(self) -> None:
-        """Deliver the next responses, or queue the stream again if this step's budget produced none."""
+        """Deliver the next responses, or queue the stream again if none was completed within this step's budget."""
         self._is_queued = False
         responses, self._control_responses = self._control_responses, []
         hub, scheduled, size = self._hub, self._scheduled_watches, 0
@@ -439,7 +441,7 @@ class WatchHub:
         return WatchStream(self, deliver)
 
     def queue_new_changes(self) -> None:
-        """Copy newly applied changes to the inbox, up to its limit.
+        """Copy newly applied changes to the inbox, as far as they fit.
 
         Call this right after applying, so that a compaction cannot remove a change before synced watches receive it.
         """
@@ -450,7 +452,7 @@ class WatchHub:
         rows_max = len(self._inbox) + _COPY_ROWS_MAX
         while self._has_changes_to_copy and self._inbox_bytes < self.limits.inbox_bytes_max:
             if len(self._inbox) >= rows_max:
-                # Later steps read the rest. Until they have, a compaction must not remove it.
+                # Keep compaction from removing the remaining changes until later steps have read them.
                 self._pin, self._pinned_until = store.pin(self.revision), store.revision
                 return
             self._queue_next_page_of_changes()
@@ -574,7 +576,7 @@ class WatchHub:
                 if complete and size >= bytes_max:
                     end = (revision, 0)
                     break
-            elif size >= _STEP_BYTES_MAX:  # previous values can be far larger than the page
+            elif size >= _STEP_BYTES_MAX:  # with `prev_kv`, the events can be far larger than the page
                 end = (revision, change.row)
                 break
             event = encode_event(change, store.encoded_prev_kv(change) if prev_kv else b"")
@@ -655,7 +657,7 @@ class WatchHub:
         for feed, first in feeds_to_wake.items():
             self._watches_to_schedule += feed.wake(revision=first)
         self._recent_feeds.update(dict.fromkeys(feeds_to_wake))
-        # Drop compacted events sooner, but not at once: a watch that is only just behind must survive a compaction.
+        # Drop compacted events sooner than others, but not at once, which would cancel watches that lag only slightly.
         has_compacted_events = self._recent_start <= store.compacted_revision
         if self._recent_bytes > self.limits.feed_bytes_max // (_COMPACTED_TRIM_DIVISOR if has_compacted_events else 2):
             self._trim_feeds()

@@ -22,7 +22,7 @@ _WAL_BYTES = 5 << 20
 _SYNCHRONOUS_NORMAL = 1  # what `PRAGMA synchronous` reads back for NORMAL
 _INCREMENTAL_VACUUM = 2  # the `PRAGMA auto_vacuum` mode that can release free pages in steps
 _BUSY_TIMEOUT_MS = 5000  # the default of `sqlite3.connect`
-# Vacuuming keeps one free page for this many used ones, since new rows would otherwise grow the file again.
+# Vacuuming keeps one free page for this many used ones, so that the next writes need not grow the file again.
 _USED_PAGES_PER_FREE_PAGE = 4
 
 
@@ -102,14 +102,14 @@ class Database:
         self.failure: StateUnusable | None = None
 
     def on_error(self, error: sqlite3.Error) -> StateUnusable:
-        """Translate an SQLite error. Unless it is corruption, close the connection, so that all later use fails too.
+        """Translate an SQLite error. Unless it reports corruption, close the connection, so that later use fails.
 
         On a full disk or an I/O error, SQLite rolls back the open transaction, even if the failing statement is a read.
         Only the reading client would see that error, so if the connection stayed open, a later commit would record the
         rolled-back slots as applied.
 
         Returns:
-            The error to raise. Once the connection is closed, it is always the one that closed it.
+            The error to raise. Once the connection is closed, this is always `self.failure`.
         """
         failure = self.failure or translate_error(error)
         if not isinstance(failure, StateCorrupt):

@@ -3,12 +3,14 @@
 The key index supplies the keys and their *headers*: the revisions, version, lease and value length. Counts, filters and
 `keys_only` need nothing else. Key-value pairs are stored as *records* (encoded `KeyValue` messages), which are
 concatenated into a response without being parsed. A *row* is one stored change of one key; row ids increase with
-revisions. Methods that return `Resumable` yield the estimated cost of each step, in units of about one small row write,
-so that the caller can pause them. Counts of cheaper operations are therefore divided by a constant.
+revisions.
+
+Methods that return `Resumable` yield the estimated cost of each step, in units of about one small row write, so that
+the caller can pause them. Reading or filtering a key costs only a fraction of a unit.
 
 `count` is the number of keys in the range, regardless of `limit` and the revision filters. There are two differences
 from etcd. Ties in the sort order are broken by key, so that all replicas agree. And the limit always applies after
-sorting, whereas etcd applies it first if a request has a sort target but no sort order.
+sorting, whereas etcd applies the limit first if a request has a sort target but no sort order.
 """
 
 import struct
@@ -82,7 +84,7 @@ class RangeScan:
         self._count = 0
 
     def run(self, *, with_count: bool = True) -> Resumable[None]:
-        """Read the range. Without `with_count`, the response counts only its own pairs."""
+        """Read the range. Without `with_count`, `count` is only the number of pairs returned."""
         request, keyspace = self._request, self._keyspace
         has_filters = has_revision_filters(request)
         # A single key can be read directly if nothing was written after the requested revision.
@@ -156,7 +158,7 @@ class RangeScan:
                     held_bytes -= sort()
                 if held_bytes > RANGE_BYTES_MAX and self._bytes_max is None:
                     held_bytes -= sort()
-                    # Add a margin of an eighth: just under the size limit, every further row would cause another sort.
+                    # Fail unless there is room to grow by an eighth, or every further row could cause another sort.
                     self._check_size(held_bytes + held_bytes // 8)
                 if not field:
                     yield 1 + size // BYTES_PER_WORK_UNIT

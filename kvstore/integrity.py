@@ -8,7 +8,7 @@ left a marker with the file's current size and mtime.
 
 The marker does not rule out bit rot. The scrub finds that by re-reading both databases, at about 2% of one core.
 Nothing is repaired here: a node with a corrupt state still votes, but serves no clients until the state is rebuilt.
-A corrupt log stops the node from voting, since it may have forgotten earlier votes.
+A node with a corrupt log stops voting, since it may have forgotten earlier votes.
 """
 
 import asyncio
@@ -32,7 +32,7 @@ T = TypeVar("T")
 
 _SHUTDOWN_MARKER: Final = "state-closed"
 _ROWS_PER_STEP: Final = 5000  # amortizes opening the database and switching threads
-_SCRUB_ROWS_PER_STEP: Final = 500  # a step competes with requests for the GIL
+_SCRUB_ROWS_PER_STEP: Final = 500  # small, because a step competes with client requests for the GIL
 _LOG_READ_BYTES: Final = 64 << 10
 _LOG_READ_PAUSE_S: Final = 0.1
 _SCRUB_CPU_SHARE: Final = 0.0125  # for the state's rows; checking its pages and the log costs extra
@@ -47,7 +47,7 @@ def mark_clean_shutdown(state_db: Path) -> None:
 
 
 def consume_shutdown_marker(state_db: Path) -> bool:
-    """Delete the clean-shutdown marker, and return whether `state_db` can skip verification. Call before opening it."""
+    """Delete the shutdown marker, and return whether verification can be skipped. Call before opening `state_db`."""
     marker = state_db.with_name(_SHUTDOWN_MARKER)
     fingerprint = marker.read_bytes() if marker.exists() else None
     marker.unlink(missing_ok=True)
@@ -65,7 +65,7 @@ async def verify_state(
     """Check a state database's pages, row checksums and cross-table references, in a worker thread.
 
     Args:
-        state_db: The database file. Its owner may keep writing to it.
+        state_db: The database file. The node may keep writing to it during the check.
         cpu_share: Fraction of one core to spend on the rows.
         rows_per_step: Number of rows to check in one read transaction.
         with_history: Whether to check the key revisions and SQLite's page structure too. Pass False if they were
@@ -109,7 +109,7 @@ class _OpenFailed(StateFailed):
 
 
 async def _run_check(check: Callable[..., T], *arguments: Any) -> tuple[T, float]:
-    """Run `check` in a thread, retrying until the database opens. Return its result and the last attempt's seconds."""
+    """Run `check` in a thread, retrying until the database opens. Return the last attempt's result and duration."""
     while True:
         start_time = time.monotonic()
         try:

@@ -72,7 +72,7 @@ async def _download(connections: ConnectionManager, file: BinaryIO, progress: Pr
     reported = None
     while isinstance(result := await _download_from(connections, selector.endpoint, file, progress), Failure):
         reported = more_informative_failure(reported, result)
-        backoff_s = selector.on_failure(selector.endpoint)  # selects the next endpoint; 0 until all have been tried
+        backoff_s = selector.on_failure(selector.endpoint)  # moves to the next endpoint; no backoff until all fail
         if backoff_s and (reported.code is not Code.UNAVAILABLE or time.monotonic() + backoff_s >= deadline):
             raise to_error(reported)
         await asyncio.sleep(backoff_s)
@@ -86,7 +86,8 @@ async def _download_from(
 ) -> int | Failure:
     size, digest = 0, TrailingDigest()
     pool, connect_timeout_s = connections.pool(), connections.context.connect_timeout_s
-    # A stream marked as safe to retry is abandoned sooner if the server goes silent, which would waste the download.
+    # Retrying would be safe, but the pool gives up sooner on a silent server if `is_safe_to_retry` is set, and the
+    # download would then have to start over.
     stream = await pool.open(
         endpoint, f"{_SERVICE}/Snapshot", REQUIRE_LEADER, connect_timeout_s=connect_timeout_s, is_safe_to_retry=False
     )

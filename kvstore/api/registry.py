@@ -1,6 +1,7 @@
 """The table of RPC methods: maps each gRPC path to its handler and message classes.
 
 Besides etcd's methods it has the *session stream*, through which kvclient pipelines requests and retries writes safely.
+A session numbers a client's writes so that each is applied once; it is unrelated to etcd's lease-based sessions.
 """
 
 from collections.abc import Callable

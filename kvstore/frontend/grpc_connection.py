@@ -168,7 +168,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         self._is_throttled = False  # reading is paused after too many logins
         self._tasks = _CallTasks()
         self._admission = ConnectionAdmission(dispatcher)  # enforces this connection's share of the server's quotas
-        self._groups: dict[int, _CallGroup] = {}  # by id(headers): calls with equal headers share one object
+        self._groups: dict[int, _CallGroup] = {}  # by id(headers): equal headers are parsed to the same object
         self._last_request_at = 0.0
         self._stall_timer = self._loop.call_later(
             STALL_CHECK_S, self._check_stalled, self._connection.partly_received()
@@ -316,7 +316,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         """Run the calls as a batch, or individually if together they exceed the quota for requests in progress."""
         count, size = len(batch.requests), batch.size
         if self._admission.try_acquire(count, size):
-            key = batch if count > 1 else batch.stream_ids[0]  # a lone call can be cancelled
+            key = batch if count > 1 else batch.stream_ids[0]  # cancellation finds a lone call by its stream id
             task = self._tasks.start(key, self._run_batch(key, batch))
             task.add_done_callback(lambda _: self._admission.release(count, size))
             return

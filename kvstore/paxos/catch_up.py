@@ -72,7 +72,7 @@ class CatchUpScheduler:
 
     def next_peer_to_poll(self, peers: tuple[AcceptorId, ...]) -> AcceptorId | None:
         """Return the next peer, round-robin, to query when no slots are known to be missing."""
-        # A non-voter that hears from no leader does this to find out whether it has been promoted.
+        # A non-voter that hears from no leader polls its peers to find out whether it has been promoted.
         self._poll_count += 1
         return peers[self._poll_count % len(peers)] if peers else None
 

@@ -5,7 +5,8 @@ once it is on disk.
 
 A value is *chosen* once a quorum has accepted it, even if no node knows that yet. A node has *learned* a slot once it
 knows the chosen value. It *decides* learned slots in order, without gaps, and they can then be applied; `decided_end`
-is its first undecided slot. Each member list, or *configuration*, is numbered by its *epoch*.
+is its first undecided slot. A *configuration* holds the member list and cluster-wide settings, such as the duration of
+read leases. Its *epoch* is its number in the sequence of configurations.
 """
 
 from random import Random
@@ -81,7 +82,8 @@ class Paxos:
             accepted={slot: stored for slot, stored in recovered.accepted.items() if slot >= recovered.decided_end},
             first_slot=recovered.first_slot,
         )
-        # A read lease lets the leader read without asking a quorum. One granted before the restart may still be valid.
+        # A read lease is this node's pledge to elect no other leader for a while, which lets the leader read without
+        # asking a quorum. Grants are not stored, so assume that the longest possible one was made just before startup.
         self._read_leases = ReadLeaseGrants(
             self._barrier, pre_restart_grants_until=now + recovered.longest_read_lease_s
         )
@@ -163,7 +165,7 @@ class Paxos:
         return self._proposer.confirm_leadership()
 
     def announce_decided(self, now: float) -> None:
-        """Send `decided_end` to the followers in the next `take_effects`, without the usual short delay."""
+        """Send `decided_end` to the followers in the next `take_effects`, instead of with a later message."""
         self._advance_clock(now)
         self._proposer.announce_decided(self._now)
 
@@ -212,7 +214,7 @@ class Paxos:
         self._make_progress()
 
     def on_configuration_durable(self, epoch: int) -> None:
-        """Report that the state machine durably contains every slot before the configuration `epoch` took effect."""
+        """Report that the state machine has durably applied all slots before configuration `epoch`'s first slot."""
         self._learner.durable_epoch = epoch
 
     def on_log_truncated(self, *, first_slot: Slot) -> None:
@@ -396,7 +398,7 @@ class Paxos:
         self._learner.decide_learned()
         self._proposer.release_confirmed_reads(self._now)
         self._proposer.send_transfer_if_ready()
-        # The first slot whose chosen value is unknown. `decided_end` lags behind it while slots wait for a log write.
+        # Fetch from the first slot not yet learned. Undecided slots below that one are only waiting for a log write.
         learned_end = self._learner.learned_end
         if not self._catch_up.is_idle(learned_end):
             source = self._catch_up.start_request(learned_end=learned_end, peers=self._catch_up_peers, now=self._now)
@@ -421,7 +423,8 @@ class Paxos:
     def _on_slot_decided(self, slot: Slot, value: Value) -> None:
         self._proposer.on_decided(slot, value, self._now)
         if isinstance(value, Configuration):
-            # A configuration may change the duration of read leases, which this node must still know after a restart.
+            # The new configuration may set a longer read lease. After a restart, this node waits out its earlier grants
+            # using the durations that it finds on disk, so it must grant no lease until this configuration is there.
             self._read_leases.suspend_grants_until_durable()
 
     def _on_catch_up(self, sender: AcceptorId, message: CatchUp) -> None:

@@ -10,7 +10,7 @@ from kvstore.replica.log_truncation import LOG_BYTES_MAX, LOG_SLOTS_MAX
 from kvstore.state.resumable import WORK_PER_ITERATION
 
 APPLY_WORK_MAX = 4 * WORK_PER_ITERATION
-"""Four times the usual work budget of an event loop iteration, so that a full batch of ordinary writes fits in one."""
+"""Large enough that a full batch of ordinary writes is applied in one event loop iteration."""
 
 
 class Overloaded(Exception):
@@ -39,7 +39,7 @@ class ReplicaConfig:
         incarnation: Number that increases with every start of this node.
         request_to_leader_retry_s: Minimum wait before an unanswered read index, lease or membership request is sent to
             the same leader again. It is also the backoff after the leader rejects a request.
-        forwarded_write_timeout_s: Time after which a write forwarded to the leader is sent again if it has no result.
+        forwarded_write_timeout_s: How long to wait for the result of a write forwarded to the leader before resending.
         session_ttl_s: Minimum time before an unused session expires.
         sessionless_writes_max: Limit on pending writes from clients without a session.
         pending_requests_max: Limit that applies separately to local writes, forwarded writes, reads and lease requests.

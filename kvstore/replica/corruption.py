@@ -1,12 +1,12 @@
 """Corruption check: replicas compare their state hashes (digests) at the same slots.
 
 Equal logs produce equal states, so a replica whose hash differs from that of a majority of voters is corrupt and must
-stop serving. If all voters report and no hash has a majority, each raises its CORRUPT alarm.
+stop serving. If all voters report and no hash has a majority, each voter raises its CORRUPT alarm.
 
-A check runs every `CHECK_INTERVAL_SLOTS` slots and at every slot that activates a CORRUPT alarm. A replica with an
-alarm can therefore trigger a check by activating it again, and clears the alarm if its own hash matches the majority's.
-This removes an outdated alarm: one whose activation was committed only after the replica had replaced its corrupt
-state, or one whose cause an operator has repaired.
+A check runs every `CHECK_INTERVAL_SLOTS` slots and at every slot that activates a CORRUPT alarm. An alarm can be
+outdated: an operator may have repaired its cause, or the replica may have replaced its corrupt state before the
+activation was committed. A replica with an alarm therefore activates the alarm again to trigger a check, and clears the
+alarm if the local hash matches the majority's.
 
 A hash covers the slots from its `start_slot` up to, but excluding, its `end`. Hashes with different algorithm versions
 or start slots, as after a rolling upgrade, are not compared (`kvstore.state.state_hash`).
@@ -34,7 +34,7 @@ _RECHECK_MAX_S = 60.0
 
 
 class DigestTable:
-    """The state hashes of the most recent checks, by slot. Only those of that slot's voters count."""
+    """The state hashes of the most recent checks, by slot. Only the hashes of voters count toward a majority."""
 
     def __init__(self, acceptor_id: AcceptorId) -> None:
         self._acceptor_id = acceptor_id
@@ -92,7 +92,7 @@ def _evict_oldest(by_slot: dict[Slot, Any]) -> None:
 
 def corrupt_alarm_entry(acceptor_id: AcceptorId, *, deactivate: bool = False) -> Entry:
     """Return the idempotent entry that activates or deactivates a node's CORRUPT alarm."""
-    # The credential marks it as the node's own request, which passes every permission check.
+    # The credential marks the entry as the node's own request, which passes every permission check.
     action = AlarmRequest.DEACTIVATE if deactivate else AlarmRequest.ACTIVATE
     return Entry(
         credential=INTERNAL_CREDENTIAL,

@@ -1,8 +1,8 @@
 """What a user may do: the one place that maps a request to the permissions it needs.
 
 The rules are etcd's. A range must be permitted as a whole, whichever keys exist in it. A transaction needs the
-permissions of its comparisons and of both branches, and `prev_kv` makes a write a read too. Whatever no rule permits
-is denied.
+permissions of its comparisons and of both branches. A write with `prev_kv` also needs read permission, because it
+returns the old value. Anything that no rule permits is denied.
 """
 
 from bisect import bisect_right
@@ -63,7 +63,7 @@ class KeySet:
         return key <= range_end and (end is None or (key < end and range_end <= end))
 
     def covers_all(self, keys: Sequence[bytes]) -> bool:
-        """Return whether the set contains all `keys`, of which there is at least one."""
+        """Return whether the set contains all `keys`. At least one key must be given."""
         return self.covers(min(keys), max(keys) + b"\0") or all(map(self.covers, keys))
 
 
@@ -76,7 +76,7 @@ class Permissions:
         self.writable = KeySet(interval(key, end) for key, end, kind in grants if kind != rpc.Permission.READ)
 
     def allows(self, request: Any) -> bool:
-        """Return whether the keys that `request` names are permitted. Unlisted request types need the root role.
+        """Return whether the keys in `request` are permitted. Request types not handled here need the root role.
 
         Lease requests name no keys. `kvstore.state.auth` checks the keys that are attached to a lease.
         """

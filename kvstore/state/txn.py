@@ -4,9 +4,9 @@ As in etcd, a transaction is fully checked before it writes. First its compares,
 against the state before the transaction. Then the operations of the selected branches are checked. A rejection
 therefore needs no rollback. Ranges see the transaction's earlier writes, and all writes share one revision.
 
-Each change of a key is stored as a row. Its `RowHeader` holds the revisions, version and lease. Its *record* is the
-`KeyValue`, encoded as the protobuf field `PutResponse.prev_kv`; `as_prev_kv` changes the field number to that of
-`DeleteRangeResponse.prev_kvs`.
+Each change of a key is stored as a row. The row's `RowHeader` holds the revisions, version and lease. The row's
+*record* is the `KeyValue`, already encoded as the protobuf field `PutResponse.prev_kv` so that it can be merged
+straight into a response. `as_prev_kv` changes the field number to that of `DeleteRangeResponse.prev_kvs`.
 
 `keyspace.visible_revision`, unlike `keyspace.revision`, counts the write in progress. `keyspace.live_header` returns
 the header of a key's newest row, or None if the key is absent or deleted.
@@ -136,7 +136,8 @@ def plan_txn(
     """
     plan = yield from _choose_branches(keyspace, request, budget, pinned_revision)
     operations = list(_operations(plan)) if plan.nested else plan.operations
-    # `budget` is not charged if the response is small and all operations are puts that do not read the existing key.
+    # A plain put does not read the existing key, and adds only a fixed overhead to the response. A transaction of plain
+    # puts is not charged to `budget`, provided that its response is small enough to be exempt from the limits.
     only_plain_puts = len(operations) * ITEM_OVERHEAD_BYTES <= SMALL_COMMAND_BYTES
     # etcd checks all puts before any range, which determines the error if both are invalid.
     for kind, operation in operations:
@@ -285,7 +286,7 @@ def execute_txn(
 
 
 def execute_puts(keyspace: Keyspace, plan: Plan) -> Resumable[EncodedTxnResponse]:
-    """Run a plan with `only_puts`. Their responses are all the same, so only one is encoded."""
+    """Run a plan with `only_puts`. The puts all have the same response, so only one is encoded."""
     count = len(plan.operations)
     if count < BULK_ROWS_MIN:  # too few puts for a bulk write to be faster
         for _, put in plan.operations:

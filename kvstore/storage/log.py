@@ -35,7 +35,7 @@ class AcceptorLog(ABC):
 
     @property
     def identity(self) -> Identity:
-        """The owner of this log."""
+        """The ids of the node, data directory and cluster that this log belongs to."""
         return self._meta.identity
 
     @property
@@ -103,19 +103,19 @@ class AcceptorLog(ABC):
             raise WrongCluster("bootstrap configuration", stored=str(stored), given=str(cluster_info))
 
     def store_configuration(self, configuration: Configuration) -> None:
-        """Durably store a decided configuration in `cluster_info`, if it is newer. Raises like `append`."""
+        """Durably store a decided configuration if it is newer than the one in `cluster_info`. Raises like `append`."""
         assert self.cluster_info is not None, "the node has not joined a cluster"
         if configuration.epoch > self.cluster_info.configuration.epoch:
             cluster_info = replace(self.cluster_info, latest_configuration=configuration)
             self._commit_cluster_info(replace(self._meta, cluster_info=cluster_info))
 
     def record_peer_log_sequence(self, peer: AcceptorId, *, log_sequence: int) -> None:
-        """Remember the number of a peer's last durable record. It is persisted with a later commit or on `close`."""
+        """Remember the sequence number of a peer's last durable record. A later commit or `close` stores the number."""
         if log_sequence > self.peer_log_sequence(peer):
             self._peer_log_sequences[peer] = log_sequence
 
     def peer_log_sequence(self, peer: AcceptorId) -> int:
-        """Return the highest record number that `peer` has reported, or 0. A peer that reports less has lost data."""
+        """Return the highest sequence number that `peer` has reported, or 0. A peer that reports less has lost data."""
         return self._peer_log_sequences.get(peer, 0)
 
     @abstractmethod
@@ -140,7 +140,7 @@ class AcceptorLog(ABC):
 
 
 def _check_storage_id(cluster_info: ClusterInfo, identity: Identity) -> None:
-    """Raise `WrongCluster` unless the cluster has recorded the random id of this data directory for this node."""
+    """Raise `WrongCluster` unless the cluster knows this node by the unique storage id of its data directory."""
     acceptor_id = make_acceptor_id(identity.node_id, cluster_info.generation)
     storage_id = cluster_info.configuration.storage_ids.get(acceptor_id)
     if storage_id != identity.storage_id:

@@ -1,12 +1,12 @@
 """An in-memory acceptor log for the simulator and tests.
 
+The acceptor log holds a node's Paxos promises and votes, like etcd's WAL. A record's *sequence* is its number in append
+order, and its *chain hash* covers that record and all earlier ones. A *commit* here is one atomic write to the disk.
+The *high-water mark* records the log's end in a separate file, to detect lost commits. A log's `identity` includes a
+random *storage id*, by which peers detect a replaced disk, and an *incarnation*, which counts the openings of the log.
+
 `MemoryDisk` holds the same rows, metadata and high-water mark as a data directory, so it can be corrupted in the same
 ways and is verified by the same code. To simulate a crash, drop the log and open its disk again.
-
-The acceptor log holds a node's Paxos promises and votes, like etcd's WAL. The *high-water mark* records the log's end
-in a separate file, to detect lost commits. A record's *sequence* is its number in append order, and its *chain hash*
-covers it and all earlier records. A *commit* here is one atomic write to the disk. A log's `identity` includes a
-random *storage id*, by which peers detect a replaced disk, and an *incarnation*, which counts how often it was opened.
 """
 
 from dataclasses import dataclass, field, replace
@@ -127,7 +127,7 @@ class MemoryAcceptorLog(AcceptorLog):
         return LogStats(commits=self._commits, records=self._index.records, bytes_on_disk=size)
 
     def close(self) -> None:
-        """Store the highest sequence that each peer has reported for its own log, and close this log."""
+        """Close the log after storing how far each peer's log has reached, which reveals if a peer later loses data."""
         if not self._closed:
             self._closed = True
             self._store_peer_sequences()

@@ -46,10 +46,10 @@ class ClusterInfo:
         peers: Peer address (`host:port`) of each initial member.
         storage_ids: The `Identity.storage_id` of each initial member.
         reconfig_delay_slots: Number of slots after which a decided configuration takes effect.
-        read_lease_ms: Read lease duration; 0 disables lease reads.
+        read_lease_ms: How long a quorum's heartbeat replies let the leader serve reads on its own; 0 disables this.
         version: The initial cluster version, which determines the commands and formats that members may use.
-        generation: How many earlier logs had this node's `--id`. The node votes under an id that combines its
-            `--id` with this number.
+        generation: How many times this node's log has been replaced. The node votes under an *acceptor id* that
+            combines its `--id` with this number, so that a new log is not mistaken for the one with the earlier votes.
         latest_configuration: The newest configuration known to be decided, if the membership has changed. It is
             kept here because a node that has lost its state database must still find its peers.
     """
@@ -96,10 +96,11 @@ class ClusterInfo:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReplacedLog:
-    """What is known of a corrupt log that was replaced by an empty one, which must now rejoin the cluster.
+    """What is known of a corrupt log that was replaced by an empty one. The node must now rejoin the cluster.
 
     Attributes:
-        storage_ids: The cluster knows the node by one of these. There are several after repeated corruption.
+        storage_ids: The storage ids of the node's earlier logs, one of which the cluster has on record. There are
+            several after repeated corruption.
         cluster_id: Empty if unknown.
         addresses: Peer addresses of the members.
         was_member: Whether the node had finished bootstrapping or joining.

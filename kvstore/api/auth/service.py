@@ -45,7 +45,8 @@ class AuthService(Service):
         await self._check_leader_and_cluster_id(context)
         user = await self._with_deadline(self._verify_login(request, context), context)
         try:
-            # The token stands for the password's id rather than the user's, so a new password invalidates it.
+            # A caller's `credential` is the id that identifies it in permission checks. Each new password gets a new
+            # id, so a password change invalidates the tokens issued before it.
             token = await self._tokens.issue(replace(context, credential=user.password_id))
         except ApiError as error:
             if error.message == InvalidToken.message:  # the password has changed meanwhile
@@ -88,13 +89,14 @@ class AuthService(Service):
     async def _hash_password(
         self, request: rpc.AuthUserAddRequest | rpc.AuthUserChangePasswordRequest, context: Context
     ) -> None:
-        """Replace the password by its hash. As in etcd, changing it to an empty one makes every login fail."""
+        """Replace the password by its hash. As in etcd, a change to an empty password blocks the user's logins."""
         if request.hashedPassword:
             raise ApiError(Code.INVALID_ARGUMENT, "kvstore: hashedPassword is not supported; send the password")
         password, request.password = request.password, ""
         is_unusable = request.options.no_password if isinstance(request, rpc.AuthUserAddRequest) else not password
         if not is_unusable:
-            # Queue under an empty user name, so that attempts to guess this user's password cannot delay the change.
+            # Hashing is queued per user name. Use an empty name, so that the change does not wait behind attempts to
+            # guess this user's password.
             async with self._passwords.wait_in_queue(context.caller.address, ""):
                 request.hashedPassword = await self._passwords.hash(password)
 

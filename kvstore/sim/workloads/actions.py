@@ -1,11 +1,11 @@
 """Conversions between the linearizability checker's model and the replica's protobuf messages.
 
-A put batch is one log entry that holds several puts. It is expanded into single puts, so the checkers also verify that
-it behaves like them.
+A put batch is one log entry that holds several puts. The checkers receive it as single puts, and so also verify that a
+batch has the same effect as its puts would have one by one.
 
 A *session* keeps a retried write from being applied twice: each write carries a session id and a sequence number, under
-which the store caches its response. It is unrelated to etcd's lease-based sessions. Each node has a session of its own,
-which it uses for the writes of clients that have not opened one.
+which the store caches its response. These sessions are unrelated to etcd's lease-based ones. Each node has a session of
+its own, which it uses for the writes of clients that have not opened one.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -81,7 +81,7 @@ def expand_put_batch_results(results: Iterable[Result]) -> Iterator[CommandResul
 def entry_of(action: Write, *, session: int, sequence: int, prev_kv: bool = True) -> Entry:
     """Build the log entry for a write. `prev_kv` applies to puts; other writes always request previous values."""
     match action:
-        # Use a put batch where possible. It needs a session, and cannot return previous values.
+        # Use a put batch where possible. A batch needs a session, and cannot return previous values.
         case Put(key, value, lease=0) if session and not prev_kv:
             return Entry(session=session, sequence=sequence, put_batch=PutBatch(keys=[key], values=[value]))
         case Put(key, value, lease):

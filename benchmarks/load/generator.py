@@ -1,4 +1,4 @@
-"""Control of load generator subprocesses. Each client library gets its own, so that none competes for a GIL."""
+"""Runs load generators in worker subprocesses, one per client library, so that they do not compete for a GIL."""
 
 import json
 import math

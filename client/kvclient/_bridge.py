@@ -68,7 +68,7 @@ class Bridge:
         inherited = vars(self).copy()
         self.pid = os.getpid()
         self._main_thread = threading.main_thread().ident
-        self._lock = _new_reentrant_lock()  # a signal handler or finalizer may interrupt its holder
+        self._lock = _new_reentrant_lock()  # a signal handler or finalizer may re-enter while the lock is held
         self._loop: asyncio.AbstractEventLoop | None = None
         self._tasks: dict[_Waiter, asyncio.Task[Any]] = {}
         self._inbox: deque[PendingCall] = deque()  # calls not yet submitted to the pipeline
@@ -248,7 +248,8 @@ class Bridge:
 class _Selector(getattr(selectors, "PollSelector", selectors.SelectSelector)):  # type: ignore[misc]
     """Waits with `poll`, which unlike epoll has no kernel state for a child to inherit.
 
-    The loop's thread holds `fork_lock` except while it waits. A fork takes that lock, so it finds the thread idle.
+    The loop's thread holds `fork_lock` except while it waits. The lock is taken before each fork, so that the process
+    forks only while that thread is idle.
     """
 
     if hasattr(selectors, "PollSelector"):
@@ -300,7 +301,8 @@ class _Waiter:
             self.lock.acquire()
 
     def wait(self) -> None:
-        # A caller with `wakes_next` is neither the main thread nor a greenlet, so it needs no timeout (-1).
+        # A caller with `wakes_next` is neither the main thread nor a greenlet, so it need not wake up to check for
+        # signals or forks. -1 means no timeout.
         while not self.lock.acquire(timeout=-1 if self.wakes_next else _SIGNAL_POLL_S):
             if self.pid != os.getpid():  # unlike threads, greenlets keep running in a forked child
                 message = "the process forked during the call, which continues in the parent"

@@ -32,7 +32,7 @@ class Credentials:
     """The security arguments of `Client`, which documents them.
 
     Raises:
-        ValueError: If an argument lacks its counterpart, or a file cannot be used.
+        ValueError: If `key` lacks `cert`, only one of `user` and `password` is given, or a file cannot be used.
     """
 
     def __init__(

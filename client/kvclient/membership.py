@@ -34,7 +34,7 @@ class AsyncMembership:
     async def add(
         self, peer_address: str, *, learner: bool = False, member_id: int = 0, timeout: float | None = None
     ) -> Member:
-        """Register a member whose node is started afterwards. See `Membership.add`."""
+        """Register a member before starting its node. See `Membership.add`."""
         url = _to_url(peer_address, self._connections)
         request = rpc.MemberAddRequest(peerURLs=[url], isLearner=learner, ID=member_id)
         method = f"{_SERVICE}/MemberAdd"
@@ -77,12 +77,12 @@ class Membership:
     def add(
         self, peer_address: str, *, learner: bool = False, member_id: int = 0, timeout: float | None = None
     ) -> Member:
-        """Register a member whose node is started afterwards. `kv-server --join` does this by itself if necessary.
+        """Register a member before starting its node. A node started with `kv-server --join` can register itself.
 
         Args:
             peer_address: The `host:port` or URL at which other members reach the node.
             learner: Keep the member a non-voting replica. Otherwise it starts to vote once it has caught up.
-            member_id: The new member's id; 0 lets the cluster choose. etcd always chooses.
+            member_id: The new member's id; 0 lets the cluster choose. An etcd server ignores this argument.
             timeout: Time limit in seconds.
 
         Returns:

@@ -127,7 +127,7 @@ def run_node(node: Coroutine[Any, Any, None]) -> None:
     Raises:
         ConfigError: If the hard limit on open files is too low.
     """
-    os.umask(0o077)  # the data directory itself may be a volume that others can read
+    os.umask(0o077)  # keep new files private, because other users may be able to read the data directory
     if (limit := platform.raise_open_file_limit()) < _OPEN_FILES_MIN:
         node.close()
         raise ConfigError(f"the open file limit is {limit}, but {_OPEN_FILES_MIN} is required; raise ulimit -n")

@@ -1,12 +1,12 @@
 """Background maintenance of a replica, run by `MaintenanceScheduler`.
 
 Every replica commits its state machine's SQLite transaction, collects garbage, checks its quota and truncates its log.
-The leader also expires unused sessions and compacts MVCC history. Its clock decides when, but both take effect through
-the log, so that all replicas agree whatever their own clocks say.
+The leader also expires unused sessions and compacts MVCC history. It times these two tasks with its own clock and
+proposes them as log entries, so that all replicas agree whatever their clocks say.
 
-A *session* numbers a client's writes so that retries are applied once. The store's `applied_end` is the first slot that
-it has not applied, and its `durable_end` is the first slot whose effects it has not synced to disk. Entries
-with `INTERNAL_CREDENTIAL` are authorized as coming from the node itself rather than from a user.
+A *session* numbers a client's writes so that retries are applied once; it is unrelated to leases. The store's
+`applied_end` is the first slot not yet applied, and `durable_end` is the first whose effects are not yet synced to
+disk. Entries with `INTERNAL_CREDENTIAL` are authorized as coming from the node itself rather than from a user.
 """
 
 from collections import deque
@@ -166,7 +166,7 @@ class GarbageCollectionScheduler:
         store = self._store
         if store.compacted_revision != self._compacted_revision:
             self._compacted_revision, self._key_change_count = store.compacted_revision, store.key_change_count
-            # Delay the first step, because watchers have yet to read the changes that were just applied.
+            # Delay the first step, which could delete just-applied changes that watchers have yet to read.
             self.next_deadline = now + _GC_INTERVAL_S
         if now < self.next_deadline:
             return
@@ -218,7 +218,7 @@ class MaintenanceScheduler:
         self.log_retention.on_applied(Slot(self._store.applied_end), size_bytes=size_bytes)
 
     def prepare_truncation(self) -> Slot | None:
-        """Return the log's new first slot, if any, after making the state below it durable."""
+        """Return the log's new first slot, if any, after making the effects of all earlier slots durable."""
         target = self.log_retention.first_slot  # the oldest slot to keep
         if target == self._truncation_target:
             return None
@@ -235,7 +235,7 @@ class MaintenanceScheduler:
         return alarm
 
     def next_deadline(self) -> float:
-        """Return when the next task is due if nothing is applied."""
+        """Return the time at which the next task is due, assuming that no more slots are applied."""
         return min(
             self._slot_sampler.next_deadline,
             self._compactor.next_deadline,

@@ -1,9 +1,9 @@
 """The I/O actions (*steps*) that `Replica.run_loop_iteration` yields for its caller to perform, and client responses.
 
-A *session* numbers a client's writes so that retries are applied once. It is *attached* to the node that serves the
-client's stream. *Sessionless* writes come from clients without their own session, such as etcd's.
+A *session* numbers a client's writes so that retries are applied once. It is unrelated to leases. A session is
+*attached* to the node that serves its client. *Sessionless* writes come from clients that open none, such as etcdctl.
 
-The classes that are created for every request are not frozen, because that makes creating them much slower.
+The classes that are created for every request are not frozen, because frozen dataclasses are much slower to create.
 """
 
 import enum
@@ -62,7 +62,7 @@ class FetchSnapshot:
 class StateQuarantined:
     """Stop serving clients and restart to rebuild the corrupt state machine.
 
-    The step is yielded a second time once the CORRUPT alarm is decided, which requires a quorum.
+    The replica also proposes a CORRUPT alarm. Once that is decided, the step is yielded again with `alarm_decided` set.
     """
 
     reason: StateCorrupt
@@ -156,7 +156,8 @@ class ReportLeadership:
 class MembershipChanged:
     """Store `configuration` with the log and connect to its members.
 
-    Exit if it shows that this node was removed or replaced, or runs a release that is too old for the cluster.
+    A configuration holds the member list and the cluster version. Exit if this node was removed or replaced, or does
+    not support that version.
     """
 
     configuration: Configuration

@@ -110,7 +110,7 @@ class ClientRequests:
         Raises:
             TooManyRequests: If the node is overloaded.
             asyncio.CancelledError: If the call is cancelled after an entry may have been proposed.
-            NotProposed: If it is cancelled before that, so that a client that timed out knows it can retry.
+            NotProposed: If the call is cancelled earlier. This tells a client that timed out that a retry is safe.
             NoLeader: In place of `NotProposed`, if the node knows no leader.
         """
         request_ids: list[int] = []

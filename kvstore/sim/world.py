@@ -49,7 +49,7 @@ class WorldConfig:
 
     Attributes:
         nodes: Number of machines.
-        initial_members: Number of machines that form the cluster, or None for all. Nodes can join on the others later.
+        initial_members: Number of machines that form the cluster, or None for all. The others can join later.
         reconfig_delay_slots: Number of slots after which a decided membership change takes effect.
         page_entries_max: Limit on the log entries in one Promise or catch-up message.
         cached_slots_max: Limit on the decided slots that a node keeps in memory for lagging peers.
@@ -58,13 +58,13 @@ class WorldConfig:
         latency_s: Mean one-way network latency.
         log_write_s: Mean latency of a log write.
         blocks_on_log_writes: Whether a node's main loop blocks on each log write, instead of running on meanwhile.
-        thrifty_leader: Whether a busy leader delays messages to members outside its fastest majority.
+        thrifty_leader: Whether a busy leader delays messages to members outside the majority that replies fastest.
         read_lease_ms: Duration of the lease under which a leader reads without asking a quorum; 0 disables it.
-        clock_drift: Largest relative difference between two clocks' rates, even under injected faults. With 0, there is
-            no such bound: clocks are exact unless a fault changes them.
+        clock_drift: Largest relative difference between two clocks' rates, even under injected faults. The value 0 is
+            special: clocks are normally exact, but an injected fault may change them by any amount.
         clock_drift_max: The drift that the nodes are configured to tolerate.
         state_checkpoint_chance: Probability that SQLite syncs the state database after a transaction.
-        log_slots_max: Number of decided slots that a node keeps in its log when it truncates it.
+        log_slots_max: Number of decided slots that a node keeps when truncating its log.
         session_ttl_s: How long the store remembers an idle client, to deduplicate its retries.
         compaction_retention_s: MVCC compaction retention; None keeps all history.
     """
@@ -98,19 +98,23 @@ class WorldConfig:
     def recovery_timeout_s(self) -> float:
         """The time allowed for recovery: four maximal election timeouts and one read lease, on the slowest clock.
 
-        A read lease delays only the first election, because it is shorter than the election timeout.
+        A new leader must wait for the old leader's read lease to expire. The lease is shorter than the election
+        timeout, so it delays only the first election.
         """
         # Election timeouts are randomized, up to twice the configured value.
         return (4 * 2 * self.election_timeout_s + self.read_lease_ms / 1000) / (1 - self.clock_drift / 2)
 
     def lease_lifetime_s(self, ttl_s: int) -> float:
-        """Return how long a leader keeps an unrenewed client lease (etcd's kind), on its own clock."""
+        """Return how long a leader keeps an unrenewed client lease (etcd's kind), on its own clock.
+
+        The leader waits longer than the TTL in case its clock runs fast.
+        """
         return ttl_s / (1 - self.clock_drift_max)
 
     def lease_expiry_timeout_s(self, ttl_s: int) -> float:
         """Return the longest true time from the last renewal or election until a client lease is deleted.
 
-        This assumes the slowest clock, and allows one election timeout to decide the expiry.
+        This assumes the slowest clock, and allows one election timeout to replicate the deletion.
         """
         return self.lease_lifetime_s(ttl_s) / (1 - self.clock_drift / 2) + self.election_timeout_s
 
@@ -375,7 +379,7 @@ class World:
             if machine.state is ProcessState.STARTING:
                 remaining.append(f"node {machine_id} is starting")
             elif member is None:
-                # A removed node can find out only if it knows the address of a member.
+                # A removed node learns of its removal only if it knows the address of a member.
                 if machine.is_up and any(peer in members for peer in machine.process.peer_machines.values()):
                     remaining.append(f"node {machine_id} has not exited")
             elif (

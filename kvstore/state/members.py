@@ -20,7 +20,8 @@ class MemberSet(NamedTuple):
 
     Attributes:
         voters: The voting members.
-        generations: For every member, a counter that is 0 for an initial member and changes when it is replaced.
+        generations: A counter for each member. It is 0 for an initial member, and changes when a node with a new disk
+            takes over the member's node id.
     """
 
     voters: Sequence[int]
@@ -57,7 +58,7 @@ class Members:
         return MemberPublished(member.node_id)
 
     def voters(self) -> Sequence[int]:
-        """Return the node ids of the voters. Until the membership first changes, these are all published members."""
+        """Return the node ids of the voters. Until the membership first changes, every published member votes."""
         current = self._member_set()
         return [member.node_id for member in self.all()] if current is None else current.voters
 

@@ -1,10 +1,8 @@
 """Storage errors. Each message is one line for the operator: what happened, the values involved and what to do.
 
-The acceptor log converts every `sqlite3.Error` and `OSError` into one of these.
-
-The acceptor log holds a node's Paxos promises and votes, like etcd's WAL. The *high-water mark* records the log's end
-in a separate file, to detect lost writes. A *reset* replaces a corrupt log with an empty one, with which the node
-joins the cluster again.
+The acceptor log holds a node's Paxos promises and votes, like etcd's WAL. It converts every `sqlite3.Error` and
+`OSError` into one of these errors. The *high-water mark* records the log's end in a separate file, to detect lost
+writes. A *reset* replaces a corrupt log with an empty one, after which the node joins the cluster again.
 """
 
 from pathlib import Path

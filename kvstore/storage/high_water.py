@@ -63,8 +63,8 @@ class HighWaterFile:
     """Writes marks to an existing file and syncs them on a background thread.
 
     Attributes:
-        durable_sequence: The `sequence` of the last synced mark. A power failure can revert the file to that mark. A
-            restart then compares it with the log, so the log must not be truncated beyond this record.
+        durable_sequence: The `sequence` of the last synced mark. A power failure can revert the file to that mark,
+            which is then checked against the log. The log must therefore not be truncated beyond this record.
     """
 
     def __init__(self, path: Path, *, fdatasync: Callable[[int], None] = platform.fdatasync) -> None:

@@ -119,7 +119,7 @@ class WatchService(Service):
     def _step(self) -> None:
         cpu_start_s = self._cpu_clock()
         try:
-            self._enforce_revocations()  # a step can run while a log entry is only partly applied
+            self._enforce_revocations()  # `_on_applied` may not have run yet, if a log entry is partly applied
             self._hub.step()
         except Exception as error:  # corruption or a bug: end all streams, so that clients resume elsewhere
             self._hub = WatchHub(self._backend)

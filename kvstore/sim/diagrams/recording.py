@@ -1,8 +1,8 @@
 """Converts simulator events into the arrows, marks and fault spans that the renderers draw.
 
 The recording attributes each state change to the message that caused it: a promise to its Prepare, an acceptance to its
-Accept, a decision to the message that completed the quorum or announced it. Promises and acceptances are recorded when
-they become durable.
+Accept, a decision to the message that completed the quorum or announced the result. Promises and acceptances are
+recorded when they become durable.
 """
 
 import enum
@@ -238,7 +238,7 @@ class Recording:
         match event:
             case events.ProcessStarted():
                 self._acceptors[event.node] = event.acceptor
-                if event.at == 0:  # The initial members run from the top of the diagram.
+                if event.at == 0:  # A node that runs from the beginning needs no start mark.
                     return
                 # `incarnation` counts the starts of the node's process, and `decided_end` is its first undecided slot.
                 verb = "starts" if event.incarnation == 1 else "restarts"

@@ -25,10 +25,10 @@ def bootstrapped_cluster(
     """Return what the initial members agree on when they form a cluster.
 
     Args:
-        initial_members: A random number generator for each initial member. It draws the member's storage id, which
-            identifies its data directory.
+        initial_members: A random number generator for each initial member, used to draw the storage id that identifies
+            the member's data directory.
         reconfig_delay_slots: Number of slots after which a decided membership change takes effect.
-        read_lease_ms: Duration of the leader's read lease; 0 disables it.
+        read_lease_ms: Duration of the lease under which a leader reads without asking a quorum; 0 disables it.
     """
     return ClusterInfo(
         cluster_id=b"simulate",

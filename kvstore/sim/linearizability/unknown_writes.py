@@ -373,7 +373,7 @@ class _Search:
         return delete_by if group.is_delete and current is not None else unlikely
 
     def _snapshot_affected_entries(self) -> tuple[KeyValue | None, ...]:
-        """Return the entries that unknown writes can affect. The revision determines all others."""
+        """Return the entries that unknown writes can affect. The others do not depend on how gaps are filled."""
         keys = [group.key for group in self._groups.values() if group.key is not None]
         return self._model.snapshot() if len(keys) < len(self._groups) else tuple(map(self._model.get, keys))
 

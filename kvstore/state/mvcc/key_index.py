@@ -7,8 +7,8 @@ The index holds the *header* of each key's newest row: its id, revisions, versio
 `history_table.RowHeader`). Headers are kept packed into bytes: an object per key would triple the memory and
 lengthen the pauses of Python's garbage collector.
 
-A deleted key stays in the index until compaction removes its tombstone, but in a list of its own. Counting live keys
-and finding a page of them therefore take O(log n), however many were deleted.
+A deleted key stays in the index until compaction removes its tombstone, but is listed apart from the live keys.
+Counting live keys and finding a page of them therefore take O(log n), however many were deleted.
 """
 
 from bisect import bisect_left, bisect_right
@@ -24,7 +24,7 @@ _KEY_OVERHEAD_BYTES: Final = 210
 """Memory per key in addition to its length: two bytes objects, a dict entry and a list entry."""
 
 _LEASE_OVERHEAD_BYTES: Final = 60
-"""Additional memory for a key that has a lease, not counting the second copy of the key that it also needs."""
+"""Additional memory for a key that has a lease, not counting the copy of the key in `KeyIndex._leased`."""
 
 _SHARDS: Final = 64  # growing a single dict of millions of keys would stall the node for longer than a heartbeat
 _PAGE_KEY_BYTES = 1 << 20  # approximate limit on the total length of the keys in a page

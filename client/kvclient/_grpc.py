@@ -44,10 +44,10 @@ STREAMS_MAX: Final = 128  # per connection, because h2 visits all streams whenev
 # and otherwise after `IDLE_PROBE_AFTER_S`.
 LIVENESS_TICK_S: Final = 0.25
 PROBE_AFTER_S: Final = 0.75
-IDLE_PROBE_AFTER_S: Final = 10.0  # a connection without any stream is closed instead
+IDLE_PROBE_AFTER_S: Final = 10.0  # a connection without any stream is closed instead of probed
 PROBE_TIMEOUT_S: Final = 1.0  # if a probe is unanswered this long, the calls that are safe to retry fail early
 DEAD_AFTER_S: Final = 10.0  # the other calls fail this long after the probe timed out; also the connect timeout
-SLOW_LINK_BYTES_PER_S: Final = 100_000  # a probe gets extra time for the data ahead of it
+SLOW_LINK_BYTES_PER_S: Final = 100_000  # a probe's timeout allows for uploading earlier data at this rate
 
 _FRAME_HEADER: Final = struct.Struct(">BHBBL")  # length (high byte, low bytes), type, flags, stream id
 _FRAME_HEADER_BYTES: Final = _FRAME_HEADER.size
@@ -334,7 +334,7 @@ class Connection(asyncio.BufferedProtocol):
             self.close("timed out connecting")
 
     def _check_liveness(self) -> None:
-        """Probe a silent server. Counts ticks instead of time, so that a pause of this process does not count."""
+        """Probe a silent server. Silence is counted in ticks, so that a pause of this process does not add to it."""
         if self.failure is not None or not self.handshake.done():
             return
         self._silent_s += LIVENESS_TICK_S
@@ -357,7 +357,7 @@ class Connection(asyncio.BufferedProtocol):
         upload_s = self._bytes_sent_since_receive / SLOW_LINK_BYTES_PER_S
         extra_ticks = (latency_s + upload_s) // LIVENESS_TICK_S
         self._probe_timeout_at_s = self._silent_s + PROBE_TIMEOUT_S + extra_ticks * LIVENESS_TICK_S
-        # Servers must acknowledge even empty settings. etcd would disconnect a client that sent PINGs so often.
+        # The probe is an empty SETTINGS frame, because etcd would disconnect a client that sent PINGs so often.
         self._h2.update_settings({})
         self._flush()
 
@@ -401,7 +401,7 @@ class Connection(asyncio.BufferedProtocol):
                 h2.send_data(stream.id, chunk, end_stream=stream.is_request_complete and not unsent)
                 self._bytes_sent_since_receive += len(chunk)
                 unflushed_bytes += len(chunk)
-                if unflushed_bytes >= FRAME_BYTES_MAX:  # small buffers are reused, and stay in the CPU's cache
+                if unflushed_bytes >= FRAME_BYTES_MAX:  # keep h2's output buffer small enough for the CPU's cache
                     unflushed_bytes = 0
                     self._flush()
         # Deferring the flush gains nothing if few calls are running. Nor does it for a stream with `on_message`,
@@ -494,7 +494,7 @@ class Connection(asyncio.BufferedProtocol):
                 stream.fail(Code.UNKNOWN, "the response has no gRPC status")
 
     def _on_goaway(self, last_stream_id: int, detail: str) -> None:
-        """Drain the connection. The server guarantees that it ignores later streams (RFC 9113, section 8.7)."""
+        """Drain the connection. The server ignores the streams above `last_stream_id` (RFC 9113, section 8.7)."""
         reason = "the server is closing the connection" + (f": {' '.join(detail.split())}" if detail else "")
         for stream in [stream for stream in self._streams.values() if stream.id > last_stream_id]:
             stream.fail(Code.UNAVAILABLE, reason, maybe_processed=False)

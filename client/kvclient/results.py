@@ -147,8 +147,8 @@ class Member:
         peer_urls: Where other members reach the node.
         client_urls: Where clients reach the node; empty until it has started.
         is_learner: Whether the member is meant to replicate data without voting.
-        role: "leader", "voter", "learner", "joining" (votes once it has caught up) or "leaving". etcd and
-            `Membership.add` report only "voter" and "learner".
+        role: "leader", "voter", "learner", "joining" (votes once it has caught up) or "leaving". Only "voter" and
+            "learner" occur if the server is etcd, or in the result of adding a member.
         is_reachable: Whether the member answers the leader; None if unknown.
         lag_slots: How many log entries (slots) the member is behind the leader; None if unknown.
     """

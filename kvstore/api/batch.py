@@ -76,7 +76,7 @@ class BatchService(Service):
         return entries
 
     def _txn_entries(self, requests: Sequence[TxnRequest]) -> list[Entry]:
-        limit = self.txn_operations_max_for_log_entry()  # logged so that all replicas enforce it; 0 means the default
+        limit = self.txn_operations_max_for_log_entry()  # all replicas must enforce the same limit; 0 is the default
         entries = [Entry(txn_operations_max=limit) if limit else Entry() for _ in requests]
         for entry, request in zip(entries, requests, strict=True):
             entry.txn.CopyFrom(request)  # the constructor would encode and decode it

@@ -83,7 +83,7 @@ class KvService(Service):
         # Unlike in a Range response, a page's `count` covers only the keys in that page.
         revision, count = page.header.revision, page.count
         request.revision = request.revision if request.revision > 0 else revision
-        request.serializable = True  # this node has that revision now
+        request.serializable = True  # later pages need no read index, because this node already has that revision
         while page.more:
             request.key = page.kvs[-1].key + b"\0"
             if request.limit == page.count:  # the limit is reached, but `count` must cover the whole range
@@ -167,7 +167,7 @@ class KvService(Service):
 
 
 def _with_capacity_check(work: Resumable[T], context: Context) -> Resumable[T]:
-    """Reject a read if too many responses are unsent when it starts: small requests can have huge responses."""
+    """Run the read `work`, unless too many responses are already waiting in memory to be sent."""
     if not context.can_buffer_response():
         raise TooManyRequests
     return (yield from work)

@@ -67,7 +67,7 @@ class MaintenanceService(Service):
         self._fill_header(response)
         response.raftTerm = response.header.raft_term
         if request.with_caller:
-            # If the caller's login is not yet known here, catch up with the leader and try again.
+            # Logins are replicated through the log, so a lagging node may not know the caller's token yet.
             await self._authorize_or_catch_up_and_retry(
                 lambda: self._describe_caller(response.caller, context), context
             )
@@ -85,10 +85,10 @@ class MaintenanceService(Service):
         await self._check_leader_and_cluster_id(context)
         if request.action != AlarmRequest.GET:
             # Older releases reject an alarm for member 0 (no member in particular). All replicas must reach the same
-            # result, so the entry allows it only once the whole cluster is upgraded.
+            # result, so the entry allows such an alarm only once the whole cluster is upgraded.
             is_upgraded = self._backend.configuration().version >= CLUSTER_VERSION_WITH_OPTIONAL_ENTRY_FIELDS
             return await self._write(Entry(alarm=request, allows_member_zero=is_upgraded), AlarmResponse, context)
-        # Listing bypasses the log, because `etcdctl endpoint health` does it with every probe.
+        # Listing bypasses the log, because `etcdctl endpoint health` lists the alarms each time it runs.
         await self.wait_for_read_index(context)
         response = AlarmResponse()
         for alarm in self._backend.store.alarms():
@@ -176,7 +176,7 @@ class MaintenanceService(Service):
 
     async def _wait_for_slot_boundary(self) -> None:
         """Wait until no log slot is partly applied. Applying a large one takes several event loop passes."""
-        # Check on every pass, because the gap between two slots may last only one.
+        # Check on every pass, because the gap between two slots may last only a single pass.
         while self._backend.store.is_slot_partly_applied:  # noqa: ASYNC110
             await asyncio.sleep(0)
 

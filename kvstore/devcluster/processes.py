@@ -40,7 +40,7 @@ def spawn(command: Sequence[str], *, log: Path, environment: Mapping[str, str]) 
     )
     try:
         pid = start(setsid=True)
-    except NotImplementedError:  # conda builds Python for an old C library; a process group also escapes Ctrl-C
+    except NotImplementedError:  # conda's Python lacks `setsid` here; a new process group also escapes Ctrl-C
         pid = start(setpgroup=0)
     process = find_process(pid)
     assert process is not None, f"child process {pid} disappeared before it was reaped"

@@ -1,6 +1,6 @@
 """Leader election: failure detection, randomized timers and pre-vote ("Paxos Made Simple", §2.4).
 
-A node campaigns only after a quorum has confirmed that it has no live leader either (pre-vote; Raft thesis, §9.6). A
+A node campaigns only after a quorum of nodes confirm that they see no live leader (pre-vote; Raft thesis, §9.6). A
 node returning from a partition therefore cannot depose a healthy leader, and a flapping link cannot inflate ballots.
 This module affects only liveness: clocks decide when to campaign, never what is chosen.
 
@@ -84,7 +84,7 @@ class Election:
     # Election timer
 
     def set_first_election_timer(self, now: float) -> None:
-        """Wait just long enough for a heartbeat. If it is late, pre-vote still protects the existing leader."""
+        """At startup, wait just long enough for a heartbeat. Timing out early is harmless, thanks to pre-vote."""
         self.deadline = now + self._config.heartbeat_s * self._rng.uniform(1.5, 3.0)
 
     def reset_timer(self, now: float) -> None:
@@ -98,7 +98,7 @@ class Election:
     # Pre-vote
 
     def start_pre_vote(self, acceptor_id: AcceptorId, now: float) -> int:
-        """Start a pre-vote that only the local `acceptor_id` has granted so far, and return its id."""
+        """Start a pre-vote that only the local `acceptor_id` has granted so far, and return `pre_vote_id`."""
         self.pre_vote_id += 1
         self._has_postponed_pre_vote = False
         self.pre_votes = {acceptor_id: None}

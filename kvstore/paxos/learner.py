@@ -8,8 +8,10 @@ A node learns that a value is chosen in one of three ways:
 
 A value is *chosen* once a quorum has accepted it. A slot (log position) is *decided* once this node knows its chosen
 value and all earlier ones; `decided_end` is the first slot that is not. A stored value is marked `learned` if it is
-known to be chosen. If it replaces a different value, its slot is decided only once that log write is durable,
-which `Acceptor.is_safe_to_decide` checks.
+known to be chosen.
+
+If a chosen value overwrites a different one in the log, the slot is decided only once that write is durable, which
+`Acceptor.is_safe_to_decide` checks. Otherwise, after a crash, the node could serve the old value as the decided one.
 """
 
 from collections.abc import Callable
@@ -25,8 +27,8 @@ from kvstore.paxos.types import AcceptorId, Ballot, Configuration, PaxosConfig, 
 class Learner:
     """Decides slots in order and without gaps, calling `on_decided` for each, and serves them to lagging peers.
 
-    Local proposals are tracked here rather than in the leader, so that their outcome is reported even after it steps
-    down.
+    Local proposals are tracked here rather than in the leader, so that their outcome is reported even after this
+    node stops leading.
     """
 
     def __init__(
@@ -39,14 +41,14 @@ class Learner:
         self._config = config
         self._acceptor = acceptor
         self._on_decided = on_decided
-        # A decided configuration takes effect `reconfig_delay_slots` slots later.
+        # A decided configuration (member list) takes effect `reconfig_delay_slots` slots later.
         self.configurations = ConfigurationSchedule(
             recovered.configurations, reconfig_delay_slots=config.reconfig_delay_slots
         )
         self.configurations.drop_superseded(recovered.decided_end)
         self.decided_end = recovered.decided_end
         self.first_cached_slot = recovered.decided_end  # first decided slot still in memory
-        # Configurations (member lists) are numbered by epoch. This is the one in effect in the state machine on disk.
+        # The epoch (sequence number) of the configuration that is in effect in the state machine on disk.
         self.durable_epoch = 0
         self._cached_bytes = 0
         self._snapshot_end = Slot(0)  # first slot after the last installed snapshot
@@ -84,7 +86,7 @@ class Learner:
     def decide_chosen(self, value: Value, *, ballot: Ballot) -> bool:
         """Decide the next slot, in which a quorum accepted `value`. Return False if a log write must finish first."""
         stored = self._acceptor.accepted.get(self.decided_end)
-        if stored is None or stored.value != value:  # The leader is not a voter of this slot.
+        if stored is None or stored.value != value:  # This node leads, but is not a voter for this slot.
             self._acceptor.learn(DecidedEntry(self.decided_end, ballot, value))
         if not self._acceptor.is_safe_to_decide(self.decided_end):
             return False

@@ -175,7 +175,7 @@ class ServerConfig:
     join: tuple[Address, ...] = ()  # client endpoints of the running cluster to join
     learner: bool = False
     replace: bool = False  # take the place of the failed member with this id
-    auto_join: bool = False  # choose between bootstrap, join and replace by asking `peers`
+    auto_join: bool = False  # ask `peers` whether a cluster exists, then bootstrap, join or replace accordingly
     peer_addresses: dict[NodeId, Address] = field(default_factory=dict)  # override the addresses in the member list
     name: str = ""  # member name; "node<id>" if empty
     extra_listen_client: tuple[Address, ...] = ()
@@ -184,7 +184,7 @@ class ServerConfig:
     peer_tls: TlsConfig | None = None
     plaintext_addresses: frozenset[Address] = frozenset()  # client and metrics addresses exempt from `client_tls`
     cluster_token: str = ""  # must be equal on all nodes
-    read_lease_ms: int = 0  # duration of the leader's read lease; with 0, a quorum confirms every read
+    read_lease_ms: int = 0  # how long the leader may serve reads without asking a quorum again; 0 to always ask
     log_retention_slots: int = LOG_SLOTS_MAX
     log_retention_mib: int = LOG_BYTES_MAX >> 20
     auto_compaction: HistoryRetention = RETAIN_ALL
@@ -414,7 +414,7 @@ def _parse_listen_client(text: str | None, *, peer: Address) -> Address:
 def _advertised_urls(urls: str, *, peer_host: str) -> str:
     """Replace the wildcard hosts in comma-separated URLs, because a remote client cannot connect to one.
 
-    The replacement is the host by which peers reach this node, unless that is only meaningful on this machine.
+    The replacement is the host by which peers reach this node, unless that is a loopback or wildcard address.
 
     Returns:
         The comma-separated URLs, without duplicates.

@@ -1,6 +1,6 @@
 """Snapshot creation: consistent copies of the live state database, for backups and lagging peers.
 
-A worker thread runs `VACUUM INTO` on a separate read-only connection. Its read transaction sees exactly one commit
+A worker thread runs `VACUUM INTO` on a separate read-only connection. Its read transaction sees one fixed state
 while the node keeps writing. That connection never checkpoints, because SQLite 3.7.0 to 3.51.2 can corrupt a WAL
 database that two connections write and checkpoint. SQLite releases the GIL during the copy. The WAL cannot be reset
 until the copy is finished, so it grows by whatever is written meanwhile.
@@ -145,7 +145,7 @@ class CachedSnapshot:
 class SnapshotCache:
     """Keeps one snapshot of `node` for a while, so that peers can share it and resume interrupted transfers.
 
-    Log truncation stops at the cached snapshot, because its receiver needs the following slots next.
+    The log keeps the slots that follow the cached snapshot, because a peer needs them after installing the snapshot.
     """
 
     def __init__(self, node: SnapshotProvider) -> None:
@@ -156,7 +156,7 @@ class SnapshotCache:
 
     @asynccontextmanager
     async def acquire(self, snapshot_id: bytes) -> AsyncIterator[CachedSnapshot]:
-        """Yield the snapshot `snapshot_id` if it is still cached, or else one whose next slot is still in the log.
+        """Yield the snapshot `snapshot_id` if it is cached, or else one after which the log continues without a gap.
 
         Raises:
             Quarantined: If the node has found its state corrupt.

@@ -182,7 +182,8 @@ class SnapshotFetcher:
         with closing(open_state(self._incoming.path)) as connection:
             # With `in_background`, building the key index takes longer but lets other threads run.
             store = Store(connection, self._store.limits, in_background=True)
-            # If the node crashes just after the rename, this mark tells it to drop the snapshot's slots from its log.
+            # In the slots that the snapshot covers, the Paxos log may hold values that were never chosen. If the node
+            # crashes before it has truncated those slots, this mark makes it do so at the next start.
             mark_as_installed_snapshot(connection)
             is_closed = store.try_checkpoint_and_close()
             assert is_closed, "the downloaded snapshot has another reader"

@@ -37,7 +37,7 @@ _OWN_PREFIXES = (
     "old-cluster",  # the files that `kv-admin force-new-cluster` replaced
     "reserve",  # disk space that is released when the disk is full
     "state.db",
-    "state-",  # markers that state.db is corrupt or was closed cleanly
+    "state-",  # marker files that record whether state.db is corrupt or was closed cleanly
 )
 _STATE_SWAP_LOCK = threading.Lock()
 
@@ -132,7 +132,7 @@ def open_state_read_only(state: Path) -> sqlite3.Connection:
     with _STATE_SWAP_LOCK:
         connection = sqlite3.connect(f"{state.absolute().as_uri()}?mode=ro", uri=True, isolation_level=None)
         try:
-            # The first read opens the -wal and -shm files. After that, a swap cannot affect this connection.
+            # The first read opens the -wal and -shm files. Replacing the database after that is harmless.
             connection.execute("SELECT count(*) FROM sqlite_master").fetchone()
         except BaseException:
             connection.close()

@@ -1,10 +1,11 @@
 """A call on the session stream: its state, its encoding in a batch, and the errors that it can end with.
 
+The session stream is kvstore's streaming RPC for batched calls. A *session* is unrelated to leases: it is the cluster's
+record of which of a client's numbered writes have been applied, so that a resent write is not applied twice.
+
 *Plain* puts and gets, which have one key and no options, are the hot path. They are stored as bytes and encoded in flat
 lists, without a protobuf message per call. Every other request carries a `Call`: its protobuf message and the parser
 for its response.
-
-The session stream is kvstore's RPC for batched calls. Its session deduplicates writes by sequence number.
 """
 
 import enum
@@ -21,9 +22,9 @@ from kvclient._retry import Failure, to_error
 from kvclient.errors import Code, KvError
 
 OVERHEAD_BYTES: Final = 64  # upper bound on the encoding overhead per request
-# The largest request for the session stream, from the server's default limit of 1.5 MiB. Larger ones use unary RPCs.
+# Larger requests use unary RPCs instead of being pipelined on the stream. 1.5 MiB is the server's default limit.
 PIPELINED_BYTES_MAX: Final = 3 * 512 * 1024 - OVERHEAD_BYTES
-PUT_BATCH_MAX: Final = 512  # the server's limit
+PUT_BATCH_MAX: Final = 512  # the most puts that the server accepts in one entry
 
 
 class Kind(enum.Enum):
@@ -131,7 +132,7 @@ class PendingCall:
 
 
 def can_pipeline(call: Call[Any], *, is_stream_open: bool) -> bool:
-    """Return whether `call` may use the stream. Serializable reads never open one, because that needs a leader."""
+    """Return whether `call` may use the stream. Opening one needs a leader, so serializable reads never do so."""
     return (is_stream_open or call.needs_leader) and call.request.ByteSize() <= PIPELINED_BYTES_MAX
 
 
@@ -253,7 +254,7 @@ def abort_error(call: PendingCall, failure: Failure, override: KvError | None) -
 
 
 def session_expired_error(message: str, endpoint: str) -> KvError:
-    """Return the error for an in-doubt write whose session no longer exists."""
+    """Return the error for an in-doubt write that cannot be resent safely, because its session has expired."""
     return errors.SessionExpired(code=Code.NOT_FOUND, message=message, endpoint=endpoint)
 
 

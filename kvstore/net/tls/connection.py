@@ -31,7 +31,7 @@ class TlsError(ConnectionError):
 
 
 def client_common_name(transport: asyncio.BaseTransport) -> str | None:
-    """Return the common name (CN) of a connection's verified client certificate, if it may identify a user."""
+    """Return the common name (CN) of the verified client certificate, if the port treats it as a user name."""
     return cast("str | None", transport.get_extra_info("common_name"))
 
 
@@ -45,8 +45,9 @@ def warn_if_tls_on_plaintext_port(first_bytes: bytes, transport: asyncio.BaseTra
 class TlsTransport(asyncio.Transport, asyncio.Protocol):
     """The protocol of a socket, and the transport of the application. Call `handshake`, then `start`.
 
-    If the other side has presented a certificate, `get_extra_info` also knows `certificate` (a `Certificate`),
-    `common_name` (if that identifies a user) and `has_server_certificate` (whether a server could use it too).
+    If the other side has presented a certificate, `get_extra_info` also accepts the names `certificate` (a
+    `Certificate`), `common_name` (set only if this port treats common names as user names) and `has_server_certificate`
+    (whether the certificate is also valid for server authentication).
     """
 
     _socket: asyncio.Transport
@@ -72,7 +73,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         """Perform the handshake. If this fails or is cancelled, the caller must close the connection.
 
         Args:
-            check: Applied to the other side's certificate once it is verified and known not to be revoked.
+            check: Given the other side's verified, unrevoked certificate, returns a reason to reject it, or None.
             server_name: The host that was dialed, or None for an accepted connection.
             pace: Returns a context manager that wraps each CPU-heavy step of the handshake and may delay it.
 
@@ -181,7 +182,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self._socket = cast("asyncio.Transport", transport)
 
     def data_received(self, data: bytes) -> None:
-        """Decrypt all complete records, and deliver them in one piece so that the application can batch."""
+        """Decrypt all complete records, and deliver them in one piece so that they can be handled as a batch."""
         self._incoming.write(data)
         if self._protocol is None:
             self._first_bytes = self._first_bytes or data[: len(_HTTP2_PREFACE_START)]
@@ -214,7 +215,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             self._protocol.resume_writing()
 
     def connection_lost(self, error: Exception | None) -> None:
-        """Tell the application, or end the handshake."""
+        """Tell the application, or wake a pending `handshake` so that it fails."""
         self._has_input.set()
         protocol, self._protocol = self._protocol, None  # break the reference cycle to free OpenSSL's buffers now
         if protocol is not None:
@@ -287,7 +288,8 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
 def _encode_refusal(reason: str, *, is_http2: bool) -> bytes:
     """Return a reply that gives the reason for refusing a connection.
 
-    For HTTP/2 this is a GOAWAY frame without the usual SETTINGS frame, so that gRPC clients back off before they retry.
+    For HTTP/2 this is a GOAWAY frame. The usual SETTINGS frame is left out, so that gRPC clients count the connection
+    attempt as failed and back off before they retry.
     """
     text = reason.encode()[:1000]
     if is_http2:

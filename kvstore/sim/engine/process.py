@@ -1,8 +1,8 @@
 """A simulated node from start to crash: the production replica in a loop that mirrors `kvstore.server.node`.
 
 The replica (Paxos plus the state machine) does no network or log I/O. It yields *steps*, such as "send these messages",
-for the loop to perform. An iteration of the loop drains the inbox and performs the steps in order. It starts shortly
-after an input arrives, or when the replica's next timer is due on the node's clock.
+for the loop to perform. An iteration of the loop drains the inbox and performs the steps in order. An iteration starts
+shortly after an input arrives, or when the replica's next timer is due on the node's clock.
 
 Everything that survives a crash belongs to the `Machine`, the simulated host. An *acceptor id* is a node id plus a
 count of the replacements of that node's disk, so one machine can host different acceptors over time.
@@ -243,7 +243,7 @@ class SimulatedProcess:
     # Membership
 
     def accept_handshake(self, handshake: Handshake) -> HandshakeRejection | None:
-        """Verify a peer's handshake, and if it is accepted, learn the configuration (member list) in it."""
+        """Verify a peer's handshake. If it is accepted, learn the configuration (member list) that the peer sent."""
         rejection = self.handshaker.verify(handshake, self.handshaker.cluster.configuration)
         if rejection is None:
             self.handshaker.record_accepted_handshake(handshake)
@@ -386,7 +386,7 @@ class SimulatedProcess:
         self._hit_failpoint("send.before")
         for envelope in messages:
             self._consensus.on_send(self._acceptor_id, envelope.message)
-        if self._thrifty:  # The checker treats a message that waits here like one that the network delays.
+        if self._thrifty:  # Messages held back here already count as sent, as if the network delayed them.
             messages = self._thrifty.messages_to_send_now(messages, self._clock.now())
         for envelope in messages:
             if envelope.to in self.peer_machines:

@@ -18,7 +18,7 @@ _MACOS_PERSIST_TIMEOUT: Final = 0x40
 _MACOS_TCP_RXT_CONNDROPTIME: Final = 0x80
 _MACOS_OPEN_MAX: Final = 10_240
 
-# CLOCK_MONOTONIC includes the time that the machine was suspended on macOS, but not on Linux.
+# The clock that keeps counting while the machine is suspended is CLOCK_BOOTTIME on Linux and CLOCK_MONOTONIC on macOS.
 _CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 

@@ -122,7 +122,7 @@ class ClusterService(Service):
         return self._fill_header(MemberUpdateResponse(members=members))
 
     async def member_promote(self, request: MemberPromoteRequest, context: Context) -> MemberPromoteResponse:
-        """Make a learner that has caught up a voter."""
+        """Turn a learner that has caught up into a voter."""
         await self._check_leader_and_cluster_id(context)
         members = await self._change(PromoteMember(_parse_member_id(request.ID, context)), context)
         return self._fill_header(MemberPromoteResponse(members=members))
@@ -206,6 +206,6 @@ def _parse_peer_urls(urls: Sequence[str], scheme: str, context: Context) -> str:
 
 
 def _etcd_error(code: Code, text: str, details: str, context: Context) -> ApiError:
-    """Build one of etcd's errors. Its clients compare the whole message, so details are added only on request."""
+    """Build an etcd error. etcd's clients compare the whole message, so details are added only on request."""
     wants_details = ("kvstore-error-details", "true") in context.metadata
     return ApiError(code, f"etcdserver: {text}: {details}" if wants_details else f"etcdserver: {text}")

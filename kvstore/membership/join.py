@@ -1,14 +1,14 @@
 """Joining a running cluster, as a new node or in place of a lost disk. Free of I/O, so that the simulator runs it too.
 
+A *storage id* identifies one acceptor log (a node's WAL) and changes if that log is recreated. An *acceptor id* is the
+id under which that log votes: it combines the node id with a *generation*, which counts that node's earlier logs.
+
 The node creates its log first, and then asks any member to bind the log's storage id to an acceptor id. The request is
 idempotent, so the node can be interrupted anywhere. It stores the reply, fetches a snapshot and runs as a learner until
 the leader promotes it.
 
 A node that has *reset* its corrupt log, that is, replaced it with an empty one, joins in the same way. It is a new
 acceptor, so the promises that it has lost belong to an id that never votes again.
-
-A *storage id* identifies one acceptor log (a node's WAL) and changes if that log is recreated. An *acceptor id* is the
-id under which that log votes: it combines the node id with a *generation*, which counts that node's earlier logs.
 """
 
 import itertools
@@ -64,7 +64,7 @@ class Joiner:
         replace: Take over from the member with the same node id.
         auto_join: Take over from the member with the same node id if there is one. Otherwise join as a new member,
             even if this node was removed earlier. A member that has reset its log can replace only its own old log.
-        version: Highest cluster version that the node supports.
+        version: The newest version of the cluster's message and command formats that the node supports.
 
     Attributes:
         waiting_for: Why the last attempt did not succeed.
@@ -196,7 +196,9 @@ class Joiner:
 
 
 def store_reported_membership(log: AcceptorLog, reply: pb.JoinReply) -> None:
-    """Store the configuration from a member's reply to an empty `JoinRequest`, if it is newer.
+    """Store the configuration in `reply` if it is newer than the stored one.
+
+    `reply` answers an empty `JoinRequest`, which only asks for the members.
 
     An invalid reply is ignored. So is one from another cluster, which may have taken over a former member's address.
     """

@@ -3,9 +3,10 @@
 Every node runs this code. A leader's own Prepare and Accept messages are handled here like any peer's.
 
 `Learner` is the Paxos role that tracks decided slots on every node, not etcd's non-voting member. By granting a *read
-lease*, a follower undertakes to ignore other candidates for a while. A *joint quorum* is a majority of each
-configuration (member list) that applies to an undecided slot. `decided_end` is a node's first undecided slot, and
-`first_slot` is the oldest slot that its log still holds.
+lease*, a follower undertakes to ignore other candidates for a while, so that the leader can serve reads on its own.
+A *configuration* holds the member list and cluster-wide settings, such as the duration of read leases. A *joint quorum*
+is a majority of each configuration that applies to an undecided slot. `decided_end` is a node's first undecided slot,
+and `first_slot` is the oldest slot that its log still holds.
 """
 
 from kvstore.paxos.acceptor import Acceptor
@@ -73,14 +74,14 @@ class Follower:
             transferred_from=message.transferred_from, now=now, ballot=message.ballot
         ):
             return  # The candidate will retry. A Nack would only make it raise its ballot.
-        self._read_leases.on_promise(message.ballot)  # makes this ballot the holder of any unexpired lease
+        self._read_leases.on_promise(message.ballot)  # lower ballots get no further read lease
         if message.ballot > self._acceptor.promised:
             if sender != self._acceptor_id:
                 self._proposer.step_down_if_preempted(message.ballot, now)
                 self._election.set_leader(None, message.ballot)
             self._acceptor.prepare(message.ballot)
         if sender != self._acceptor_id and self._election.leader is None:
-            # The candidate sends a Prepare for each page. Each one shows progress, so give it more time.
+            # Each Prepare asks for one page of the promise and so shows progress. Give the candidate more time.
             self._election.end_pre_vote()
             self._election.reset_timer(now)
         entries, next_page_start = self._acceptor.read_page(
@@ -136,12 +137,12 @@ class Follower:
         lease_s = self._learner.configurations.read_lease_s(decided_end)
         if lease_s and not self._read_leases.grant(message.ballot, now=now, until=now + lease_s):
             lease_s = 0.0
-        # The reply reports this node's epoch, the number of the newest configuration in effect on its disk, and the
-        # newest protocol version that it supports.
+        # `epoch` is the sequence number of the configuration that is in effect according to this node's disk.
+        # `version` is the newest protocol version that this node supports.
         epoch, version = self._learner.durable_epoch, self._config.version
         if self._read_leases.blocks_candidate(transferred_from=None, now=now, ballot=message.ballot):
-            # The leader promotes a non-voter only if it reports the current epoch. Report 0 instead, because
-            # writes would stall if this node became a voter while it ignores the leader's Prepare.
+            # An earlier read lease makes this node ignore the leader's Prepare, so writes would stall if this node
+            # became a voter now. Report 0, because the leader promotes only non-voters that report the current epoch.
             epoch = 0
         reply = HeartbeatReply(
             message.ballot, message.heartbeat_number, message.sent_at, decided_end, lease_s, epoch, version

@@ -1,8 +1,8 @@
 """The node's own deduplication session, for writes from clients that have none, such as etcd clients.
 
 A session numbers its writes, and the state machine remembers the result of each number. This lets the node resend a
-write after a leader change without applying it twice. The session is opened through the log on first use.
-If it expires, writes that were certainly not applied move to a new one.
+write after a leader change without applying it twice. The session is opened through the log on first use. If the
+state machine expires the session, the writes that were certainly not applied move to a new one.
 """
 
 from collections import deque

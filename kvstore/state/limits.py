@@ -1,6 +1,7 @@
 """Limits on requests, responses and the response cache.
 
-A *session* caches the responses to a client's numbered writes, so that a retried write is applied only once.
+A *session*, unrelated to etcd's lease sessions, caches the responses to a client's numbered writes, so that a retried
+write is applied only once.
 """
 
 from dataclasses import dataclass
@@ -9,8 +10,8 @@ from typing import Final
 COST_LIMITS_VERSION: Final = 1
 """Version of the limits below, and of how `cost_budget.py` measures a command (a request in the log) against them.
 
-The leader records it in every batch of commands that it proposes, so that a later release replays the batch with the
-same result.
+The leader records this version in every batch of commands that it proposes, so that a later release with other limits
+still replays the batch with the same result.
 """
 
 READ_KEYS_MAX: Final = 100_000
@@ -20,7 +21,10 @@ READ_BYTES_MAX: Final = 64 << 20
 """Bytes of keys and values that one command may read, whether or not it returns them."""
 
 RESPONSE_BYTES_MAX: Final = 16 << 20
-"""Logical size of one command's response: its keys and values, plus `ITEM_OVERHEAD_BYTES` per pair and operation."""
+"""Logical size of one command's response.
+
+The logical size is that of the keys and values, plus `ITEM_OVERHEAD_BYTES` for each key-value pair and each operation.
+"""
 
 ITEM_OVERHEAD_BYTES: Final = 32
 
@@ -28,7 +32,7 @@ TXN_TOTAL_OPERATIONS_MAX: Final = 40_000
 """Compares and operations in one transaction, counting all branches and nested transactions."""
 
 SMALL_COMMAND_BYTES: Final = 64 << 10
-"""Reads and responses up to this size are exempt from limits on the total of many commands, such as a batch."""
+"""Reads and responses up to this size are exempt from limits that many commands share, such as those of a batch."""
 
 RESPONSE_CACHE_BYTES_MAX: Final = 256 << 20
 """Logical size of the responses cached by all sessions. Beyond it, the least recently used sessions lose theirs."""
@@ -52,8 +56,9 @@ class StateLimits:
     """Operations per branch. A nested transaction gets what its parent leaves unused, as in etcd."""
 
     txn_depth_max: int = 16
-    """Nesting depth, kept far below protobuf's limit of 100 levels. A request that parsed at the API but not inside a
-    `CommandBatch` would stop every replica permanently.
+    """Nesting depth, kept far below protobuf's limit of 100 levels.
+
+    The log wraps each request in further levels. If these exceeded protobuf's limit, no replica could parse the log.
     """
 
     sessions_max: int = 10_000

@@ -1,12 +1,12 @@
 """The stored format of log records: value encoding, checksums and the hash chain.
 
-Each row has a CRC-32 over its content and sequence number, which detects corrupt and misplaced rows. It guards against
-faulty disks, not attackers, and is about four times faster than BLAKE2b on large values.
+Each row has a CRC-32 over its content and sequence number, which detects corrupt and misplaced rows. The CRC guards
+against faulty disks, not attackers, and is about four times faster than BLAKE2b on large values.
 
 A checksum cannot detect missing rows, so each row also has a chain hash keyed by the previous row's. Two logs with the
-same hash in a row are equal up to that row. The last hash is also kept in a separate file, and thus exposes a lost
-tail, a restored copy or another node's rows. The chain hash covers a row's checksum instead of its value, so each value
-is read only once.
+same hash in a row are equal up to that row. The last hash is also kept in a separate file. Comparing the log with
+that file reveals whether the log has lost its last rows, or was replaced by an older copy or by another node's log. The
+chain hash covers a row's checksum instead of its value, so each value is read only once.
 """
 
 import hashlib
@@ -77,7 +77,7 @@ def decode_value(encoded: bytes) -> Value:
 def configuration_to_json(configuration: Configuration) -> dict[str, Any]:
     """Return the stored form of a configuration.
 
-    All replicas must compute the same hash of it, so the format may change only with `configuration.version`.
+    All replicas must compute the same hash of this form, so it may change only with `configuration.version`.
     """
     return {
         "epoch": configuration.epoch,  # increases with each configuration change
@@ -89,7 +89,7 @@ def configuration_to_json(configuration: Configuration) -> dict[str, Any]:
         "storage_ids": {str(member): storage_id.hex() for member, storage_id in configuration.storage_ids.items()},
         "promoting": configuration.promoting,  # learners that become voters once they have caught up
         "leaving": configuration.leaving,  # former voters that are being removed
-        "removed": configuration.removed,
+        "removed": configuration.removed,  # former members
         "version": configuration.version,  # of the message and command formats that the cluster uses
         "change_ids": configuration.change_ids,  # request ids of the most recent configuration changes
     }
@@ -126,7 +126,7 @@ class LogRow(NamedTuple):
 
     @property
     def ballot(self) -> Ballot:
-        """The ballot stored in `round` and `node`."""
+        """The row's ballot. The `node` column holds the acceptor id of the ballot's proposer."""
         return Ballot(self.round, AcceptorId(self.node))
 
     @property
@@ -173,9 +173,9 @@ def verify_checksum(row: LogRow) -> None:
 class TruncatedPrefix:
     """The start of the hash chain, and a summary of the truncated records up to and including `sequence`.
 
-    `was_reset_in_place` is set only in logs written by old kvstore releases. Those releases emptied a corrupt
-    log and let the node continue as the same acceptor, whereas it now rejoins as a new one. Such a node has forgotten
-    its votes, unless a RECOVERY_DONE record shows that it has since recovered them from its peers.
+    `was_reset_in_place` is set only in logs written by old kvstore releases. Those releases emptied a corrupt log and
+    let the node continue as the same acceptor, instead of making it rejoin as a new one. Such a node has forgotten its
+    votes, unless a RECOVERY_DONE record shows that it has since recovered them from its peers.
     """
 
     sequence: int

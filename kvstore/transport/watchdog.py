@@ -19,8 +19,8 @@ from kvstore.transport.wire import HELLO_TIMEOUT_S, IDLE_TIMEOUT_S, KEEPALIVE_S
 _PROBE_AFTER_S: Final = 2.5 * KEEPALIVE_S
 """Silence after which the peer is probed.
 
-The watchdog wakes once per keepalive interval, so it probes after three silent intervals. If the probe is answered, it
-reports the stall one interval later, before the default election timeout has passed.
+The watchdog wakes once per keepalive interval, so it probes after three silent intervals. If the probe is answered, the
+stall is reported one interval later, before the default election timeout has passed.
 """
 
 
@@ -44,7 +44,10 @@ class Watchdog:
         self.address = address
         self._send_keepalive = send_keepalive
         self._silent_s = 0.0
-        """How long the peer has been silent. It is a sum of bounded waits, so a pause of this process adds little."""
+        """How long the peer has been silent.
+
+        Each wait adds at most its intended length, so that a pause of this process is not blamed on the peer.
+        """
         self._probe_answered = False
         self._progressed = False  # whether the watched connection has responded since the latest probe began
 

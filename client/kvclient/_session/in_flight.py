@@ -106,7 +106,7 @@ class SendWindow:
 
 
 class InFlightReads:
-    """Reads awaiting a response, including abandoned ones, by sequence number. Numbers are never reused."""
+    """Reads awaiting a response, including abandoned ones, by a unique sequence number (the protocol's read id)."""
 
     __slots__ = ("by_sequence", "next_sequence")
 
@@ -149,10 +149,10 @@ class InFlightWrites:
     A write gets its sequence number when first sent and keeps it for the whole session, so the server applies it at
     most once.
 
-    A write that is in flight, or in doubt because its stream was lost, may be applied at any moment; no other write
-    can be. A rejection covers only the attempt on the current stream. A rejected write that is not in doubt was
-    therefore not applied, and may be retried even in a new session. An in-doubt write is retried in its own session
-    until a response reveals the outcome or its deadline passes.
+    A write that is in flight, or in doubt because its stream was lost, may be applied at any moment. A rejection shows
+    only that the attempt on the current stream was not applied. If the rejected write is not in doubt from an earlier
+    stream, it was never applied and may be retried even in a new session. An in-doubt write is retried in its original
+    session until a response reveals the outcome or the write's deadline passes.
 
     Attributes:
         session: The session id, or 0 until a server has opened one.
@@ -202,7 +202,10 @@ class InFlightWrites:
         self.retries = deque(self.by_sequence.values())
 
     def drop_retries_near_deadline(self, now: float) -> None:
-        """Stop retrying writes that are near their deadline and not in doubt, so they fail with a known outcome."""
+        """Stop retrying writes that are near their deadline and not in doubt.
+
+        They then fail as certainly not applied, whereas a retry that timed out in flight would have an unknown outcome.
+        """
         if self.retries:
             min_deadline = now + WRITE_RETRY_MARGIN_S
             self.retries = deque(call for call in self.retries if call.in_doubt or call.deadline >= min_deadline)
@@ -226,7 +229,7 @@ class InFlightWrites:
 
 
 class BackoffQueue:
-    """Calls rejected as UNAVAILABLE, which are retried together after an exponential backoff.
+    """Calls rejected as UNAVAILABLE, such as for lack of a leader, to retry together after an exponential backoff.
 
     Args:
         single_endpoint: Whether there is no other server to fail over to if rejections continue.

@@ -1,7 +1,8 @@
 """One session stream, kvclient's RPC for pipelined requests: validation, submission of writes and flow control.
 
-The client gives each write a sequence number, by which the state machine recognizes a retry. Writes are authorized
-after that deduplication, so a retry gets its first result even if access was revoked since.
+Within a *session*, which is unrelated to etcd's lease sessions, the client gives each write a sequence number, by which
+the state machine recognizes a retry. Writes are authorized after that deduplication, so a retry gets the result of the
+first attempt even if access was revoked since.
 
 A client that exceeds the in-flight limits loses its stream. While the replica is overloaded, the stream stops reading
 and HTTP/2 flow control blocks the client.
@@ -62,7 +63,7 @@ class SessionStream:
         self._writes_in_flight = 0
         self._write_bytes_in_flight = 0
         self._pending: dict[int, _PendingWrite] = {}  # by sequence number
-        # `consensus_s` is the time spent on consensus, which is logged for slow requests. `inf` means all of the time.
+        # With `consensus_s=inf`, the slow-request log attributes a write's whole duration to waiting for consensus.
         self._write_context = Context(caller=context.caller, user=context.user, consensus_s=math.inf)
         self._has_sent_leader_urls = False
 
@@ -261,7 +262,7 @@ class SessionStream:
             case "txn":
                 # The entry carries this node's --max-txn-ops, which the state machine checks after deduplication.
                 entry.txn_operations_max = self._service.txn_operations_max_for_log_entry()
-                # Only the fixed upper limit is checked here, so that a retry still gets its first result.
+                # Only the fixed upper limit is checked here, so that a retry still gets the first attempt's result.
                 check_txn(entry.txn, self._backend.store.limits, operations_max=TXN_TOTAL_OPERATIONS_MAX)
                 check_size(entry.txn, bytes_max)
             case other:

@@ -7,8 +7,8 @@ Most calls consist of a cached header block and one DATA frame with a single mes
 each, and emits one `UnaryCallReceived` for the whole call. All other frames take the general path.
 
 A stream's receive window fits the largest message and is replenished as messages are consumed. The connection's window
-is replenished unconditionally, because partial messages that exhausted it would deadlock. Memory is bounded by
-`BufferQuota` instead, which rejects calls.
+is replenished unconditionally: otherwise partial messages could use it up, and none of them could be completed. Memory
+is bounded instead by rejecting the calls that exceed the `BufferQuota`.
 """
 
 from collections.abc import Callable, Hashable
@@ -102,7 +102,7 @@ class ServerConnection:
         """
         if self.closed:
             return []
-        # Both elapsed time and sent DATA frames refill the limiter's token bucket.
+        # The limiter's token bucket refills with time and with sent DATA frames, as clients may ping after each one.
         self._flood_limiter.now, self._flood_limiter.data_frames_sent = now, self._sender.data_frames_sent
         self._received_bytes += len(data)
         if self._unparsed:
@@ -134,7 +134,7 @@ class ServerConnection:
         self._sender.write_frame(frame(GOAWAY, 0, 0, last + code.to_bytes(4, "big") + text.encode("utf-8")))
 
     def partly_received(self) -> set[Hashable]:
-        """Identify everything that the client has begun to send and that flow control does not keep it from finishing.
+        """Identify everything that the client has sent only in part, unless flow control may be blocking the rest.
 
         Returns:
             Identifiers that stay the same while more bytes arrive, so comparing two results detects a slow sender.

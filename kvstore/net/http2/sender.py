@@ -69,7 +69,7 @@ class Sender:
         self.data_frames_sent = 0
         self._parts: list[bytes | memoryview] = []
         self._awaiting_connection_window: dict[int, Stream] = {}
-        # Sets the size of HPACK's dynamic table to zero. It precedes the first header block and is empty afterwards.
+        # The HPACK instruction that disables the dynamic table. It is sent with the first header block, then cleared.
         self._table_size_update = DISABLE_DYNAMIC_TABLE
 
     def take_output(self, *, limit_size: bool = False) -> bytes:

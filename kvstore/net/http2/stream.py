@@ -1,7 +1,7 @@
 """Per-stream state, gRPC message framing, and the events that `ServerConnection.receive` returns.
 
 A gRPC message is prefixed by a one-byte compression flag and a four-byte length. Message boundaries are independent of
-DATA frame boundaries. Each gRPC call is one HTTP/2 stream; the class `Calls` holds those of one connection.
+DATA frame boundaries. Each gRPC call is one HTTP/2 stream; the class `Calls` holds one connection's streams.
 """
 
 import zlib
@@ -15,7 +15,7 @@ from kvstore.net.http2.headers import RequestHeaders
 MESSAGE_PREFIX_BYTES: Final = 5
 
 _PIECES_MAX: Final = 1024
-"""Fragments of an incomplete message are joined at this count, to bound their per-object overhead."""
+"""The pieces of an incomplete message are joined once there are this many, to bound their per-object overhead."""
 
 _WINDOW_BITS: Final = {"gzip": zlib.MAX_WBITS | 16, "deflate": zlib.MAX_WBITS}
 
@@ -33,7 +33,7 @@ class CallRejected(Exception):
 
 
 class MessageReader:
-    """Reassembles the messages of one call. Fragments are joined at the end, which avoids repeated copying."""
+    """Reassembles the messages of one call. A message's pieces are joined at the end, to avoid repeated copying."""
 
     __slots__ = ("_bytes_max", "_encoding", "_is_compressed", "_missing", "_pieces", "_prefix", "_size")
 
@@ -41,7 +41,7 @@ class MessageReader:
         self._encoding = encoding
         self._bytes_max = bytes_max
         self._prefix = b""  # an incomplete length prefix
-        self._pieces: list[bytes] = []  # fragments of the incomplete message that the next fields describe
+        self._pieces: list[bytes] = []  # of the incomplete message, which the next fields describe
         self._size = self._missing = 0
         self._is_compressed = False
 

@@ -68,7 +68,7 @@ class Certificate:
 
     @property
     def is_server_certificate(self) -> bool:
-        """Whether the certificate allows server authentication and names a host or node id, as a node's must."""
+        """Whether the certificate allows server authentication and names a host or node id. A node needs both."""
         return self.allows_server_auth and bool(self.node_ids or self.dns_names or self.ip_addresses)
 
     def host_mismatch_reason(self, hosts: Collection[str]) -> str | None:
@@ -81,8 +81,8 @@ class Certificate:
     def node_mismatch_reason(self, node_id: int | None, addresses: Collection[str]) -> str | None:
         """Return why the certificate does not belong to a node, or None if it does.
 
-        A certificate that names a node id belongs to that node wherever it runs. Any other belongs to the nodes on the
-        hosts that it names.
+        A certificate that names a node id belongs to that node on any host. Any other certificate belongs to the nodes
+        on the hosts that it names.
 
         Args:
             node_id: The node's `--id`, or None for any node.

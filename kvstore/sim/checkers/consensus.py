@@ -2,7 +2,7 @@
 
 The checker observes durable writes and the messages that nodes send and receive. From these alone, never from a node's
 internal state, it computes which values are *chosen*: durably accepted by a quorum in one ballot, perhaps without any
-node knowing. It validates each message, decision and read index against them.
+node knowing. It validates each message, decision and read index against the chosen values.
 
 A *vote* is an acceptance in phase 2. A `LearnRecord` is not a vote, but a decided value copied from a peer. A long
 promise is sent in several *pages*. A *read lease* lets a leader serve reads without a heartbeat round, because a quorum
@@ -161,8 +161,8 @@ class ConsensusChecker:
         node.decided_end = decided_end
         node.acked_rounds.clear()
         node.reads.clear()
-        # A restarted node has forgotten the read leases that it granted. It waits out the lease duration configured
-        # now, even if an earlier configuration had a longer one.
+        # A restarted node has forgotten the read leases that it granted. It honors them by ignoring candidates for one
+        # lease duration, which it takes from the current configuration even if an earlier one set a longer duration.
         read_lease_ms = self.configuration_at(decided_end).read_lease_ms
         if any(
             entry.configuration.read_lease_ms > read_lease_ms
@@ -380,7 +380,8 @@ class ConsensusChecker:
     def _check_value_selection(self, node: _Node, accept: Accept) -> None:
         """Check that a quorum of complete promises permits this slot and value.
 
-        The promises are added one by one in order of arrival, because the leader may have proposed before it had all.
+        The promises are added one by one in order of arrival, because the leader may have proposed before the last
+        one arrived.
         """
         self._checks["Value selection"] += 1
         slot, ballot, value = accept.slot, accept.ballot, accept.value

@@ -5,8 +5,8 @@ across replicas and with the values that Paxos decided. A *commit* is always a S
 `applied_end` is the first slot that is not yet applied, and `decided_end` the first that is not yet decided.
 
 A *session*, unrelated to etcd's lease sessions, gives each of a client's writes a sequence number. The store caches
-their responses, so that a retry is not applied twice. A *leadership confirmation* is the check that a node is still the
-leader, which it makes before it returns a read index or renews a lease.
+their responses, so that a retry is not applied twice. A *leadership confirmation* is the check by which a node makes
+sure that it is still the leader before it returns a read index or renews a lease.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -68,7 +68,7 @@ class StateChecker:
         self._sessions = SessionModel(limits)
         self.leases = LeaseChecker(tracker, read_clocks)
         self._renewals: dict[int, int] = {}
-        """For each pending renewal, by call id: how many confirmations had started before it arrived."""
+        """For each pending renewal, by call id: how many confirmations had started before the renewal arrived."""
         self._confirmations_started = 0
         self._latest_successful_confirmation = 0
         self._node_sessions: set[int] = set()
@@ -236,7 +236,7 @@ class StateChecker:
         node.sqlite_committed_end = applied_end
 
     def applied_end(self, machine_id: MachineId) -> int:
-        """Return the node's `applied_end`, even if it is down."""
+        """Return the node's `applied_end`, even if the node is down."""
         return self._nodes[machine_id].applied_end
 
     @property
@@ -262,7 +262,7 @@ class StateChecker:
         )
 
     def on_read_allowed(self, machine_id: MachineId, request_id: int, *, applied_end: int) -> None:
-        """Check that a read sees a recent enough state, and that leadership was confirmed after it arrived."""
+        """Check that a read sees a recent enough state, and that leadership was confirmed after the read arrived."""
         read = self._nodes[machine_id].reads.pop(request_id, None)
         self._checks["Linearizable reads"] += 1
         if read is None:

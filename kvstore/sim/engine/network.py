@@ -1,7 +1,7 @@
 """The simulated network between nodes.
 
 Each ordered pair of nodes has a link. As in `kvstore.transport`, a link carries two connections, both dialed by the
-sender: *bulk* for messages that can be large, and *consensus* for the rest. They are ordered and lossless until a fault
+sender: *bulk* for messages that can be large, and *consensus* for the rest. Both are ordered and lossless until a fault
 applies. Link faults may overlap.
 
 A connection can be reset, half-closed or stalled on its own. A broken connection loses the messages in flight, and is
@@ -52,7 +52,7 @@ class LinkFault:
 
 @dataclass(frozen=True, slots=True)
 class Packet:
-    """A message in flight. It is lost if `connection.resets` has grown beyond `resets_when_sent` when it arrives."""
+    """A message in flight. It is lost if its connection is reset before the message arrives."""
 
     message_id: int
     sender: MachineId

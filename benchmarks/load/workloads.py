@@ -80,7 +80,7 @@ def run(workload: Callable[["Runner"], Awaitable[T]], cluster: Cluster, settings
         return uvloop.run(connect_and_run())
     except (BenchmarkError, OSError) as error:
         for node_id in cluster.node_ids:
-            cluster.check_alive(node_id)  # A crash explains more than the lost connection.
+            cluster.check_alive(node_id)  # If a node crashed, report that instead of the lost connection.
         raise BenchmarkError(f"{cluster.name}: {str(error) or 'timed out'}") from error
 
 
@@ -125,7 +125,7 @@ class Runner(ExitStack):
         if (existing := self.cluster.key_counts[data.prefix]) < data.count:
             await self.write(data, range(existing, data.count))
             self.cluster.key_counts[data.prefix] = data.count
-            self.cluster.wait_serving()  # A follower may need longer to catch up than one request can wait.
+            self.cluster.wait_serving()  # Let followers catch up, or the next read from one could time out.
         return data
 
     async def wait_until_nodes_caught_up(self) -> int:
@@ -345,7 +345,7 @@ async def full_lists(runner: Runner) -> Json:
 
 
 async def counts(runner: Runner) -> Json:
-    """Count a prefix, starting at one of its first 100 keys."""
+    """Count the keys under a prefix, starting at one of the first 100."""
     data = await _prepare_objects(runner)
 
     async def count(channel: Channel) -> None:
@@ -403,8 +403,8 @@ class _WatchStream:
 
 async def watch_fan_out(runner: Runner) -> Json:
     """Put a key that has many watches. Each put waits for the previous one's events, to prevent event batching."""
-    data, watches = replace(await _unused_keys(runner), count=1), runner.settings.keys // _WATCH_STREAMS
     # `settings.keys` serves here as the total number of watches, which are divided evenly among the streams.
+    data, watches = replace(await _unused_keys(runner), count=1), runner.settings.keys // _WATCH_STREAMS
     streams = [_WatchStream(runner.channels[i % _CONNECTIONS], data, watches=watches) for i in range(_WATCH_STREAMS)]
     await asyncio.gather(*(stream.wait(0) for stream in streams))
     put_counts = itertools.count(1)
@@ -419,7 +419,7 @@ async def watch_fan_out(runner: Runner) -> Json:
 
 
 async def watch_replay(runner: Runner, *, prev_kv: bool = False) -> Json:
-    """Watch from an old revision: the creation of many keys or, with `prev_kv`, one update of every 2 kB object."""
+    """Replay past events to a watch: the creation of many keys or, with `prev_kv`, an update of every 2 kB object."""
     if prev_kv:
         data = await _prepare_objects(runner)
         start = await runner.wait_until_nodes_caught_up() + 1

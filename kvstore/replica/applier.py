@@ -82,7 +82,7 @@ class Applier:
         A batch's ballot is the one in which it was first proposed. Once a batch is applied, the store ignores lease
         expiries with lower ballots. A new leader therefore renews no lease until a batch with its own ballot is
         decided: before that, an expiry that a former leader proposed could still end the renewed lease. This field
-        lets the leader see that such a batch is decided without waiting for it to be applied.
+        lets the leader see that such a batch is decided while the batch is still in the backlog.
         """
         self.load_configurations(configurations)
 
@@ -97,6 +97,8 @@ class Applier:
 
     def persist_configuration(self) -> None:
         """Sync the store to disk up to the slot at which the newest configuration takes effect, and tell `Paxos`.
+
+        The leader holds back the next membership change until a quorum reports having done this.
 
         An open read transaction, such as a backup's, can block SQLite's checkpoint. A later call then tries again.
         """

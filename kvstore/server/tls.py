@@ -36,8 +36,8 @@ class NodeTls(Collector):
             Certificate.node_mismatch_reason, node_id=config.node_id, addresses=[str(config.advertise_peer)]
         )
         self.peer = TlsCredentials(config.peer_tls, check_own_names=check_peer) if config.peer_tls else None
-        # A failure of `check_own_names` only logs a warning, which is enough for a wrong host. A wrong node id must be
-        # an error, so the check is repeated here with no addresses, which skips the comparison of hosts.
+        # `TlsCredentials` only logs a warning if `check_own_names` fails, which is enough for a wrong host. A wrong
+        # node id must be an error, so repeat the check without addresses, which skips the comparison of hosts.
         if self.peer and (problem := self.peer.current.certificate.node_mismatch_reason(config.node_id, addresses=())):
             raise TlsConfigError(f"{self.peer.config.cert_file}: {problem}")
         self._by_port = {port: tls for port, tls in (("client", self.client), ("peer", self.peer)) if tls}

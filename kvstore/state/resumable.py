@@ -4,8 +4,8 @@ An operation whose duration depends on the stored data is a generator. It yields
 returns its result. The caller adds up the costs and suspends the generator when its budget for one event loop iteration
 is spent. Where an operation is suspended never affects its result, so replicas may use different budgets.
 
-One unit is about the cost of writing one small row, roughly 10 microseconds. A generator must not keep an SQLite cursor
-open across a `yield`, because other code uses the connection in between.
+One work unit is about the cost of writing one small row, roughly 10 microseconds. A generator must not keep an SQLite
+cursor open across a `yield`, because other code uses the connection in between.
 """
 
 from collections.abc import Generator
@@ -19,7 +19,7 @@ BYTES_PER_WORK_UNIT: Final = 2048
 """Reading or writing this many bytes of keys and values costs one unit."""
 
 WORK_PER_ITERATION: Final = 512
-"""Default budget for one event loop iteration: a fraction of the default heartbeat interval."""
+"""Default budget for one event loop iteration: about 5 ms, short enough not to hold up heartbeats."""
 
 
 def finish(work: Resumable[T]) -> T:

@@ -3,9 +3,9 @@
 Each `append` is one transaction with one fsync, followed by an update of the high-water file. That file records
 how far the log has been written (the *mark*), so that the next start can detect lost records.
 
-The log holds a node's Paxos promises and votes, like etcd's WAL. A *sequence* numbers a record in append order, and its
-*chain hash* covers all records up to it. The database also stores the *peer sequences*: the highest sequence that each
-peer has reported for its own log. A peer that later reports a lower one has lost data.
+The log holds a node's Paxos promises and votes, like etcd's WAL. A record's *sequence* is its number in append order,
+and its *chain hash* covers that record and all earlier ones. The database also stores the *peer sequences*: the highest
+sequence that each peer has reported for its own log. A peer that later reports a lower one has lost data.
 """
 
 import sqlite3
@@ -54,11 +54,11 @@ _PEER_SEQUENCE_INTERVAL = 64  # in commits; storing the peers' sequences makes a
 
 
 class SqliteAcceptorLog(AcceptorLog):
-    """An `AcceptorLog` in a data directory. Create it with `open` and use it only on that thread."""
+    """An `AcceptorLog` in a data directory. Create it with `open`, and use it only on the thread that opened it."""
 
     @classmethod
     def open(cls, directory: Path, *, node_id: NodeId, read_lease_ms: int | None = None) -> Self:
-        """Lock the directory, initialize or verify its log, and increment its incarnation (the count of opens).
+        """Lock the directory, initialize or verify its log, and increment the log's incarnation (count of opens).
 
         A log that fails these checks is left unchanged.
 
@@ -148,7 +148,7 @@ class SqliteAcceptorLog(AcceptorLog):
             self._checkpoint()
 
     def truncate(self, *, first_slot: Slot) -> None:
-        """Discard the slots below `first_slot`, keeping only a summary of their records."""
+        """Discard the slots below `first_slot`, keeping the promise and the last deleted sequence and chain hash."""
         index, connection = self._index, self._connection
         # Records after the last synced mark must stay, because a restart may have to verify the log against that mark.
         end = index.last_deletable_sequence(
@@ -238,7 +238,7 @@ class SqliteAcceptorLog(AcceptorLog):
 
     @contextmanager
     def _transaction(self) -> Iterator[None]:
-        """Commit the body. `DiskFull` rolls it back; after `LogWriteFailed`, every later write fails too."""
+        """Run the `with` block as a transaction. Writing can resume after `DiskFull`, but not `LogWriteFailed`."""
         if self._failure is not None:
             raise LogWriteFailed(self.directory.acceptor_db, reason=f"an earlier write failed: {self._failure}")
         try:

@@ -1,13 +1,13 @@
 """Matches a verified peer certificate with the member that its holder claims to be.
 
-A certificate from `kv-admin certs` names its node id. Any other must be valid for the host of the member's peer
+A certificate from `kv-admin certs` names its node id. Any other certificate must match the host of the member's peer
 address. That address comes from this node's own member list or flags, never from the message being checked.
 
-A matching host does not prove that the holder is a node, since a CA may also sign for clients and for other servers.
+A matching host does not prove that the holder is a node, since the CA may also certify clients and other servers.
 Proof is a node id in the certificate, or a name that `--peer-cert-allowed-cn` or `--peer-cert-allowed-hostname` lists.
 Only with such proof may a caller claim an id that is not in the member list, or replace a member from another host.
-Without it, an administrator must add the member first. A node that has missed the addition refuses the new member until
-another member sends it the updated list.
+Otherwise an administrator must add the member first. A node that has missed the addition refuses the new member until
+the updated list arrives from another member.
 
 Every node is a TLS server for its peers, so `Certificate.node_mismatch_reason` accepts only server certificates.
 
@@ -28,7 +28,7 @@ class PeerCertificateChecker:
     """Checks certificates against the members' ids and addresses. Each check returns why it failed, or None.
 
     Args:
-        initial: Peer addresses by `--id`, which apply until `set_members`.
+        initial: Peer addresses by node id, used until `set_members` is called.
         overrides: Addresses from `--peer-addresses`. Each is accepted in addition to the address in the member list,
             until the listed address changes.
         has_name_allowlist: Whether a `--peer-cert-allowed-` flag is set, so that only certificates with an allowed
@@ -80,7 +80,7 @@ class PeerCertificateChecker:
         return None if problem is None else HandshakeRejection(problem)
 
     def check_hello(self, certificate: Certificate, request: pb.HelloRequest) -> str | None:
-        """Check the caller of `Hello`, which gives no address. A liveness probe has node id 0."""
+        """Check the caller of `Hello`. The request has no address, and its node id is 0 if it only probes liveness."""
         if request.node_id in self._listed_addresses:
             return self.check_member(certificate, request.node_id)
         return certificate.node_mismatch_reason(request.node_id or None, addresses=())

@@ -10,9 +10,9 @@ which Paxos tolerates.
 An idle link sends empty frames as keepalives. The peer acknowledges incoming bytes, and a `Watchdog` replaces the
 connection when the acknowledgements stop.
 
-A node's *log sequence* is the number of its last durable log record. The handshake reports it, and is sent again
-(*refreshed*) on the open consensus connection as the log grows. A peer that later sees a lower number knows that this
-node's log was restored from an old copy.
+A node's *log sequence* is the number of its last durable log record. The handshake carries this number, and is sent
+again (*refreshed*) on the open consensus connection as the log grows. A peer that later sees a lower number knows that
+this node's log was restored from an old copy.
 """
 
 import asyncio
@@ -197,8 +197,9 @@ class _Stream:
 class PeerLink:
     """Keeps one stream to a peer open and sends queued messages on it.
 
-    The callbacks run on the event loop and must not raise. `make_handshake` must report only durable state.
-    `on_rejected` is called when the peer rejects the handshake, but not when it merely repeats its last rejection.
+    The callbacks run on the event loop and must not raise. `make_handshake` must report only durable state, or a crash
+    could look to the peer like a restore from an old copy. `on_rejected` is called when the peer rejects the handshake,
+    unless the rejection is the same as the last one.
 
     Attributes:
         address: The address that was dialed last.
@@ -253,7 +254,7 @@ class PeerLink:
         self._task = spawn(self._run(), name=f"{self.channel.value} link to {node_id_of(self.peer)}")
 
     def send(self, encoded: bytes) -> None:
-        """Queue a result of `codec.encode` for the next `flush`. Never blocks, but may drop messages."""
+        """Queue an encoded message for the next `flush`. Never blocks, but may drop messages."""
         if len(encoded) > FRAME_BYTES_MAX - _OVERHEAD_BYTES:
             self.queue.dropped += 1
             logger.error("dropped oversized peer message", extra=self._log_fields | {"size_bytes": len(encoded)})
@@ -404,8 +405,8 @@ class PeerLink:
             or time.monotonic() - stream.refreshed_at < _HANDSHAKE_REFRESH_INTERVAL_S
         ):
             return None
-        # Report the sequence as of the previous refresh. The current one could overtake a slightly older handshake on
-        # the bulk channel, which the peer would then mistake for a log restored from an old copy.
+        # Send the handshake built at the previous refresh. A new one could overtake a handshake in transit on the bulk
+        # channel. The peer would then see the log sequence drop, as if the log had been restored from an old copy.
         due, stream.next_handshake = stream.next_handshake, self._make_handshake()
         stream.refreshed_at = time.monotonic()
         if due.log_sequence <= stream.last_handshake.log_sequence:

@@ -5,8 +5,8 @@ heartbeat. The other members can therefore get a few milliseconds of Accepts tog
 wake-up and one fsync. Of consecutive delayed heartbeats, they get only the newest. If a voter of the fastest majority
 stalls, the pending requests wait up to `DELAY_MAX_S` longer, until another voter answers and takes its place.
 
-This only delays and drops messages, as any network may, so it cannot affect safety: a reply confirms only the reads
-that arrived before its heartbeat was built, and the leader's lease for local reads starts at that time too.
+This only delays and drops messages, as any network may, so it cannot affect safety. In particular, delaying a heartbeat
+cannot cause a stale read: the reply confirms leadership as of the time when the heartbeat was built, not delivered.
 
 "Thrifty" is from Moraru, Andersen and Kaminsky, "There Is More Consensus in Egalitarian Parliaments", 2013.
 """
@@ -23,14 +23,14 @@ from kvstore.transport.codec import PeerMessage
 
 DELAY_MAX_S: Final = 0.005
 CLIENTS_IDLE_S: Final = 1.0
-"""A follower gets every Accept at once for this long after it passed on a client's read or write."""
+"""For this long after a follower forwards a read or write, Accepts to it are not delayed: its clients wait for them."""
 
 _Position: TypeAlias = tuple[Ballot, int]
 """A ballot, and a slot or heartbeat number within it."""
 
 
 class _FastestMajority:
-    """Tracks the voters that are furthest ahead in answering the leader, and that form a majority with it."""
+    """Tracks the voters whose replies are furthest ahead, just enough to form a majority with the leader."""
 
     def __init__(self) -> None:
         self._answered: dict[AcceptorId, _Position] = {}
@@ -87,7 +87,7 @@ class ThriftySender:
             to, message = envelope.to, envelope.message
             queue = self._delayed.pop(to, [])
             if queue and type(message) is Heartbeat and type(queue[-1].message) is Heartbeat:
-                queue.pop()  # the new heartbeat supersedes it
+                queue.pop()  # the new heartbeat supersedes the delayed one
             queue.append(envelope)
             if self._can_wait(to, message, now):
                 self._delayed[to] = queue

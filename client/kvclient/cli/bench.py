@@ -91,7 +91,7 @@ class Report:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Workload:
-    """A benchmark in which `inflight` workers share `conns` clients, each making one call at a time."""
+    """A benchmark in which `inflight` workers share `conns` clients. Each worker makes one call at a time."""
 
     kind: str
     conns: int
@@ -102,7 +102,7 @@ class Workload:
     make_client: Callable[[], AsyncClient]
 
     async def run(self, report: Report, *, on_preload: Callable[[int], None] | None = None) -> None:
-        """Run the workload, updating `report`. With `on_preload`, first write all keys and report progress to it."""
+        """Run the workload, updating `report`. If `on_preload` is given, first write all keys, calling it for each."""
         value = os.urandom(self.value_size)
         async with AsyncExitStack() as stack:
             clients = [await stack.enter_async_context(self.make_client()) for _ in range(self.conns)]

@@ -1,7 +1,9 @@
 """The unsent responses of a session stream, which is kvclient's RPC for pipelined requests.
 
-Responses accumulate in a single `ServerBatch` until the client is ready for it. The client matches the result of a
-write by its sequence number, and that of a read by its read id.
+A *session* gives a client's writes sequence numbers, so that a retry is not applied twice. It is unrelated to leases.
+
+Responses accumulate in a single `ServerBatch` until the client is ready to receive more. The client matches responses
+to writes by sequence number, and to reads by read id.
 """
 
 import asyncio

@@ -1,6 +1,6 @@
-"""Derives changes of acceptor state from simulator events. The HTML diagram replays them up to the selected step.
+"""Derives changes of acceptor state from simulator events. The HTML diagram replays the changes step by step.
 
-Promises and log entries count once they are on disk.
+Promises and log entries appear in the diagram only once they are on disk.
 """
 
 from typing import Required, TypedDict
@@ -30,7 +30,7 @@ def state_changes(event: events.Event) -> list[StateChange]:
         case events.ProcessStarted(node=node):
             return [
                 StateChange(node=node, acceptor=event.acceptor, role="follower", is_paused=False),
-                # A node that has just started counts only its applied slots as decided.
+                # At startup, only the applied slots are known to be decided, so `decided_end` equals `applied_end`.
                 StateChange(node=node, promised=str(event.promised), applied_end=event.decided_end),
             ]
         case events.LogWritePersisted(node=node):

@@ -7,8 +7,8 @@ the production code that opens the log.
 A record's *sequence* is its number in append order, and its *chain hash* covers it and all earlier records.
 
 The *high-water mark* is a separate file with the latest sequence and the node's *incarnation*, which counts its starts.
-It reveals that the log has lost its end. The *truncated prefix* stands for the records discarded from the log's start,
-and keeps their last sequence and chain hash.
+A log that ends before the mark has lost records. The *truncated prefix* stands for the records discarded from the log's
+start, and keeps their last sequence and chain hash.
 
 Losses beyond the high-water mark are not injected, because the node cannot detect them. The mark is synced a few
 milliseconds late, so a real drive that lost both the latest synced transactions and their marks would go unnoticed.
@@ -89,7 +89,7 @@ class LogFiles:
         self._wal: list[int] = []
         """The first sequence of each commit since the last checkpoint."""
         self._backups: deque[_Backup] = deque(maxlen=_BACKUPS_MAX)
-        """Copies that a rollback fault can restore. One is taken whenever a member opens the log."""
+        """Copies that a rollback fault can restore. One is taken at each `open`, once the node is in a cluster."""
 
     @property
     def first_slot(self) -> Slot:
@@ -97,15 +97,14 @@ class LogFiles:
         return self._meta.truncated_prefix.first_slot
 
     def last_record_number_reported_by(self, peer: AcceptorId) -> int:
-        """Return the highest record number that `peer` has reported for its own log, as stored on this disk, or 0.
+        """Return the highest record number (sequence) that `peer` has reported for its own log, or 0 if none is stored.
 
-        Each node numbers its log records in append order, and tells its peers the latest number. If it later reports a
-        lower one, they know that it has lost records, for example because it was restored from an old copy.
+        A peer that later reports a lower number has lost records, for example by being restored from an old copy.
         """
         return 0 if self._disk.meta is None else self._meta.peer_log_sequences.get(peer, 0)
 
     def bootstrap(self, cluster: ClusterInfo) -> None:
-        """Create the log of one of the cluster's initial members. Its storage id is the unique id of that log."""
+        """Create the log of one of the cluster's initial members. A storage id uniquely identifies a log."""
         node_id, storage_id = self._node_id, cluster.storage_ids[self._node_id]
         self._disk.meta = LogMetadata(
             identity=Identity(node_id=node_id, storage_id=storage_id, incarnation=0, cluster_id=cluster.cluster_id),
@@ -128,7 +127,7 @@ class LogFiles:
         self._backups.clear()
 
     def append(self, log: MemoryAcceptorLog, write: LogWrite) -> None:
-        """Commit a write to the WAL, and checkpoint if it is full."""
+        """Commit a write to the WAL, and checkpoint if the WAL is full."""
         self._wal.append(log.sequence + 1)
         log.append(write)
         if len(self._wal) >= _CHECKPOINT_COMMITS:

@@ -3,8 +3,8 @@
 A *session* gives each of a client's writes a sequence number, under which the store caches the response, so that a
 retry is not applied twice. It is unrelated to etcd's lease-based sessions.
 
-A `Call` is one attempt of a client's request, with an id of its own. A *request id* is assigned by the replica,
-which repeats it in its response.
+A `Call` is one attempt of a client's request, with an id of its own. The replica assigns a separate *request id* to
+a request that it accepts, and includes that id in the response.
 """
 
 import asyncio
@@ -61,7 +61,7 @@ class RequestHandler:
         self._store = store
         self._checker = checker
         self._waiting: dict[Call, int | None] = {}
-        """Calls that await a response, with the request id for writes without a session."""
+        """Calls that await a response. The value is the request id for a write without a session, and else None."""
         self._writes: dict[int, Call] = {}
         self._session_writes: dict[tuple[int, int], list[Call]] = {}  # by (session, sequence number)
         self._session_opens: dict[int, Call] = {}

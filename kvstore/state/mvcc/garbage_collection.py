@@ -1,7 +1,8 @@
 """Deletion of the history that compaction has made unreadable.
 
-Each change of a key is a row of the history table. Its header holds its id (`row`), which increases with each change,
-and the id of the `previous` row of that key. A row with version 0 is a tombstone.
+Each change of a key is a row of the history table. Row ids increase with each change. A row's header holds the row's
+own id (`row`) and the id of the same key's `previous` row. A row with version 0 is a tombstone.
+
 A *pinned* revision is one that a running read still needs.
 """
 
@@ -34,12 +35,12 @@ class GarbageCollector:
 
     Attributes:
         gc_revision: Revision of the last completed pass. A restart repeats an interrupted pass.
-        first_intact_revision: Oldest revision from which no row has been deleted.
+        first_intact_revision: Reads at this revision or a later one still find all the rows that they need.
     """
 
     def __init__(self, keyspace: Keyspace, *, gc_revision: int) -> None:
         self.gc_revision = gc_revision
-        self.first_intact_revision = keyspace.compacted_revision  # a pass may have been interrupted by a restart
+        self.first_intact_revision = keyspace.compacted_revision  # an interrupted pass may have deleted older rows
         self._keyspace = keyspace
         self._pass: _Pass | None = None
 
@@ -61,7 +62,7 @@ class GarbageCollector:
             self._collect(self._pass, rows_max)
 
     def _begin(self) -> _Pass | None:
-        """Start a pass that stops at the oldest pinned revision, or return None if it could not advance."""
+        """Start a pass up to the compacted revision or an older pinned one. Return None if there is nothing to do."""
         keyspace = self._keyspace
         revision = min(keyspace.compacted_revision, keyspace.oldest_pinned_revision())
         if revision <= self.gc_revision:

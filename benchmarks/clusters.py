@@ -82,7 +82,7 @@ class Cluster(ABC):
 
     @abstractmethod
     def replace(self, node_id: int) -> None:
-        """Replace a dead node with an empty one, and wait until that votes and serves reads."""
+        """Replace a dead node with an empty one, and wait until the new node votes and serves reads."""
 
     def remove(self, node_id: int) -> None:
         """Remove a node and delete its data."""
@@ -230,7 +230,7 @@ class Cluster(ABC):
     def _poll_leader(self) -> int | None:
         with self._connect(self.node_ids, timeout_s=1.0) as client:
             statuses = zip(self.node_ids, client.status(), strict=True)
-        # A deposed leader may still report itself as leader, so take the highest ballot.
+        # A deposed leader may still report itself as leader, so take the highest ballot round (in etcd, the term).
         leaders = [(s.ballot_round, i) for i, s in statuses if s.error is None and s.leader == s.member_id]
         return max(leaders)[1] if leaders else None
 

@@ -28,7 +28,7 @@ Rounds = dict[str, list[Json]]
 
 
 class SharedClusters(ExitStack):
-    """The clusters that outlive a benchmark, so that the next one in the suite can reuse their data."""
+    """The clusters that outlive a benchmark, so that the suite's next benchmark can reuse their data."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -80,7 +80,7 @@ class Harness(ExitStack):
         return cluster
 
     def start_load_generator(self, cluster: Cluster, client: str | None = None) -> LoadGenerator:
-        """Start a load generator with the library named `client`, by default the asyncio one for the cluster's type."""
+        """Start a load generator that uses the library named `client`, by default the store's asyncio client."""
         log_path = Path(tempfile.mkdtemp(dir=self.scratch)) / "generator.log"
         generator = LoadGenerator(client or cluster.async_library, cluster.endpoints_leader_first(), log_path=log_path)
         self.callback(generator.close)

@@ -25,7 +25,7 @@ def _summarize_nodes(data: Json) -> Iterator[Row]:
 
 
 def _measure_overload(harness: Harness) -> Json:
-    """Find the concurrency that saturates the cluster, then measure goodput and peak memory at a multiple of it."""
+    """Measure goodput and peak memory at the concurrency that saturates the cluster, and at a multiple of that."""
     settings, cluster = harness.settings, harness.start_cluster()
     generator = harness.start_load_generator(cluster)
     workload = settings.client_library_workload("put", in_flight=_OVERLOAD_IN_FLIGHT_PER_CLIENT)

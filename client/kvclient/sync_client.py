@@ -1,7 +1,7 @@
 """The blocking client. Its I/O runs on a background event loop, using the same code as the asyncio client.
 
-The session stream is kvstore's RPC for batched calls. Its session, unlike etcd's lease-based one, lets servers
-recognize a retried write by its sequence number.
+Pipelined calls are sent in batches on the *session stream*, an RPC that only kvstore has. A session is the servers'
+record of a client's numbered writes, by which they recognize a retry. It is unrelated to etcd's lease-based sessions.
 """
 
 import time
@@ -59,10 +59,10 @@ class Client:
             `http://` prefix is allowed, and `https://` turns TLS on.
         timeout: Default time limit per call in seconds, including retries.
         pipelined: Whether to batch calls on a session stream, which also lets writes be retried after a lost
-            connection. Opening the session costs one write, so False is faster for only a call or two. Against etcd
-            the client falls back to unary RPCs.
+            connection. Opening the session costs one write, so False is faster for a client that makes only one or two
+            calls. Against etcd the client falls back to unary RPCs.
         refresh_members: Update the endpoints from the member list at the first call, and then at this interval in
-            seconds, so that the client outlives the nodes that it was configured with. None keeps them fixed.
+            seconds, so that the client keeps working as nodes are replaced. None keeps the endpoints fixed.
         ca_cert: PEM file with the CAs that sign the servers' certificates. Turns TLS on. Without it, `https://`
             endpoints are verified against the system's CAs.
         cert: PEM file with the client's certificate. Turns TLS on. Replaced files take effect at the next connection.
@@ -277,8 +277,8 @@ class Client:
 
         Args:
             prefix: The key prefix, which is removed from the mapping's keys.
-            check_interval: Seconds between checks that the mapping is up to date, which limit `Mirror.staleness`.
-                Changes arrive independently of these checks.
+            check_interval: Seconds between checks that the mapping is up to date. `Mirror.staleness` normally stays
+                below twice this interval. Changes arrive independently of these checks.
             timeout: Time limit for loading the keys, in seconds.
 
         Returns:

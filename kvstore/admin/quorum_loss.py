@@ -3,9 +3,9 @@
 The new cluster is a restore of the survivor's own data. It has a new cluster id, so it never talks to old members, and
 its revision jumps ahead, so clients notice that writes may be gone.
 
-A data directory can be a mount point, so its files are swapped one by one. The new files are built in a scratch
-directory. Renaming that directory to `DataDirectory.staged_new_cluster` is the point of no return: from then on, the
-node refuses to start until a run of `force_new_cluster` has finished swapping the files.
+A data directory can be a mount point, which cannot be renamed, so its files are swapped one by one. The new files are
+built in a scratch directory. Renaming that directory to `DataDirectory.staged_new_cluster` is the point of no return:
+from then on, the node refuses to start until a run of `force_new_cluster` has finished swapping the files.
 """
 
 import itertools
@@ -47,7 +47,7 @@ class SalvageSummary:
     Attributes:
         replayed_slots: Number of slots that were applied from its acceptor log.
         log_error: Why the log was unusable, or None.
-        configurations: The memberships that the node knew, oldest first.
+        configurations: The configurations (members and cluster-wide settings) that the node knew, oldest first.
     """
 
     replayed_slots: int
@@ -63,7 +63,7 @@ def salvage(data_dir: Path, backup: Path) -> SalvageSummary:
         backup: The file to create.
 
     Returns:
-        How much of the log was applied, and which memberships the node knew.
+        How much of the log was applied, and which configurations the node knew.
 
     Raises:
         AdminError: If the state database is missing, corrupt or of an unsupported format, or `backup` exists.
@@ -183,7 +183,7 @@ def _create_log(directory: Path, node_id: NodeId, configurations: tuple[Configur
             storage_ids={node_id: log.identity.storage_id},  # the random id of this data directory
             peers={node_id: old.addresses[member]},
             reconfig_delay_slots=DEFAULT_RECONFIG_DELAY_SLOTS,  # slots until a decided membership change takes effect
-            read_lease_ms=old.read_lease_ms,
+            read_lease_ms=old.read_lease_ms,  # how long a leader may serve reads without asking a quorum
         )
         log.store_cluster_info(cluster)
 

@@ -142,7 +142,7 @@ class WaitQueues(Service):
             TooManyRequests: If `WAITERS_MAX` calls are already waiting on this node.
             KeyDeleted: If the key is deleted during the wait, for example because its lease expires.
         """
-        # The call's metadata may require that the cluster has a leader, or that it has a particular id.
+        # The call's metadata may require a particular cluster id, or that the cluster has a Paxos leader.
         await self._check_leader_and_cluster_id(context)
         await self._require_permission(_queue_range(name), context)
         if self._waiters + len(self._cleanups) >= WAITERS_MAX:
@@ -186,7 +186,7 @@ class WaitQueues(Service):
                 await self._with_deadline(self._backend.keep_alive([lease]), Context())
 
     async def _wait(self, name: bytes, lease: int, value: bytes, context: Context) -> tuple[LeaderKey, ResponseHeader]:
-        # The put may be applied after the call has ended, so it keeps running: the cleanup needs its response.
+        # The put may be applied after the call has ended, and the cleanup needs its response, so shield the task.
         enqueue = asyncio.create_task(self._enqueue(name, lease, value, Context(credential=context.credential)))
         try:
             entry = await self._with_deadline(asyncio.shield(enqueue), context)
@@ -227,7 +227,7 @@ class WaitQueues(Service):
         return result.header, older[0].key if older else None
 
     async def _wait_for_delete(self, predecessor: bytes, own: bytes, *, after: int, context: Context) -> None:
-        """Wait until either key is deleted, a compaction may have hidden that, or the caller loses a permission."""
+        """Wait until either key is deleted, a compaction cancels the watches, or the caller loses a permission."""
         creates = [
             WatchCreateRequest(key=key, start_revision=after + 1, filters=[WatchCreateRequest.NOPUT])
             for key in (predecessor, own)
@@ -254,7 +254,7 @@ class WaitQueues(Service):
                     interrupt.reschedule(0)
 
     def _clean_up(self, cleanup: Coroutine[None, None, None]) -> asyncio.Task[None]:
-        """Run `cleanup` independently of the call that needs it. It counts towards `WAITERS_MAX` meanwhile."""
+        """Run `cleanup` in a task that can outlive the client's call. The task counts towards `WAITERS_MAX`."""
         task = asyncio.create_task(cleanup)
         self._cleanups.add(task)
         task.add_done_callback(self._cleanups.discard)
@@ -275,7 +275,7 @@ class WaitQueues(Service):
                 await self._dequeue(entry)
 
     async def _dequeue(self, entry: _QueueEntry) -> None:
-        """Delete the entry's key unless another call has overwritten it, even if its user has lost access."""
+        """Delete the entry's key unless another call has overwritten it."""
         key = entry.leader_key.key
         unchanged = Compare(target=Compare.MOD, key=key, mod_revision=entry.revision)
         delete = RequestOp(request_delete_range=DeleteRangeRequest(key=key))

@@ -62,7 +62,7 @@ class ReadPacer:
         self._work_queue = asyncio.Lock()
 
     async def run_with_memory_limit(self, start: Callable[[], Resumable[T]]) -> T:
-        """Run a read whose response may be large, with a bound on the memory of all such reads.
+        """Run the read that `start` creates, with a bound on the memory that unfinished responses hold.
 
         Unfinished reads share an allowance. One read at a time may exceed it and continue. Any other that exceeds it
         discards its partial response and starts again. Restarted reads run one after another, so at most two large
@@ -77,7 +77,7 @@ class ReadPacer:
             return await self.run(start())
 
     def _within_allowance(self, work: Resumable[T]) -> Resumable[T]:
-        """Charge `work` to the shared allowance. The units that it has spent bound the memory that it holds."""
+        """Charge `work` to the shared allowance. A read holds at most as much memory as its work units represent."""
         units = 0
         try:
             while True:
@@ -104,8 +104,8 @@ class ReadPacer:
     async def run(self, work: Resumable[T]) -> T:
         """Run a resumable read to its end.
 
-        All reads share one work budget per event loop iteration. Once it is spent, they wait for a later iteration, so
-        the length of an iteration does not depend on how many reads run at once.
+        All reads share one work budget per event loop iteration. Once the budget is spent, they wait for a later
+        iteration, so the length of an iteration does not depend on how many reads run at once.
 
         Returns:
             The value that `work` returns.

@@ -1,8 +1,8 @@
 """The files through which several terminals share the state of a local cluster.
 
 One terminal may start a node and another may kill it, so `cluster.json` records each node's command and process.
-It is replaced atomically under a lock, and exists only while the cluster runs. `nodes.json` outlives it, so that the
-next start runs the nodes that were added and not those that were removed.
+That file is replaced atomically under a lock, and exists only while the cluster runs. `nodes.json` lists the current
+members and is kept when the cluster stops, so that the next start runs the same nodes.
 """
 
 import contextlib
@@ -32,7 +32,7 @@ class NodeState:
     peer: str  # host:port on which it serves other nodes
     command: tuple[str, ...]
     environment: dict[str, str] = field(default_factory=dict)
-    log: str
+    log: str  # path of the log file
     log_offset: int = 0  # where the output of `process` starts in the log file
     process: Process | None = None
 
@@ -53,7 +53,7 @@ class ClusterState:
 
 @dataclass(frozen=True, slots=True)
 class Layout:
-    """The contents of `nodes.json`. `flags` maps each node id to the flags that tell it how to find the others."""
+    """The contents of `nodes.json`. `flags` maps each node id to the flags by which that node finds its peers."""
 
     base_port: int  # the client port of node 1, from which all other ports are derived
     flags: dict[int, list[str]]

@@ -129,7 +129,7 @@ class Dispatcher:
         request_bytes_max: int = REQUEST_BYTES_MAX,
         on_corruption: Callable[[StateCorrupt], None],
     ) -> None:
-        # Never below the default, because kvclient puts many requests into one message.
+        # A lower request limit does not lower the message limit, because kvclient puts many requests into one message.
         self.message_bytes_max = MESSAGE_BYTES_MAX + max(0, request_bytes_max - REQUEST_BYTES_MAX)
         self.request_bytes_max = request_bytes_max
         self._on_corruption = on_corruption
@@ -156,7 +156,7 @@ class Dispatcher:
         return api_error
 
     def to_api_error(self, error: Exception, path: str) -> ApiError:
-        """Convert an exception raised while serving `path` to a client error, and report it if it is corruption."""
+        """Convert an exception raised while serving `path` to a client error. Pass corruption to `on_corruption`."""
         if isinstance(error, ApiError):
             return error
         if isinstance(error, StateCorrupt):
@@ -167,7 +167,7 @@ class Dispatcher:
 
 
 def identify_caller(transport: asyncio.BaseTransport) -> Caller:
-    """Return a client's address, its certificate's common name, and whether that is also a server certificate."""
+    """Return a client's address, its certificate's common name, and whether the certificate also allows server use."""
     host, port, *_ = transport.get_extra_info("peername") or ("", 0)
     return Caller(
         f"{host}:{port}", client_common_name(transport) or "", bool(transport.get_extra_info("has_server_certificate"))

@@ -99,7 +99,7 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Send the server's initial SETTINGS."""
-        self._transport = cast("asyncio.Transport", transport)  # uvloop's transports do not subclass it
+        self._transport = cast("asyncio.Transport", transport)  # uvloop's transports do not subclass asyncio's
         self._flush()
 
     def pause_writing(self) -> None:

@@ -61,7 +61,8 @@ def logical_size(result: CommandResult) -> int:
     if type(result) is DeleteRangeResponse:
         return sum(map(_pair_size, result.prev_kvs))
     if type(result) is Rejection and result.outcome_unknown:
-        # This rejection replaces a response that was too large. It must cause the same evictions as that response.
+        # The write was applied, but this rejection replaced its oversized response. Count the maximum size, so that
+        # the cache evicts the same entries as if it held that response.
         return RESPONSE_BYTES_MAX
     return 0
 

@@ -1,8 +1,8 @@
 """Conversion of a backup into the initial state of a new cluster.
 
 Keys, leases, users and roles are kept; members, the sessions that deduplicate retries, auth tokens and alarms are
-dropped. Slot numbers continue from the old cluster, so all nodes must restore the same backup. To check this, they
-compare a description of the backup (`origin`) during cluster bootstrap, when they first connect to form the cluster.
+dropped. The new cluster's log replicates only the changes after the backup, so all nodes must restore the same backup.
+To check this, they compare a description of the backup (`origin`) at cluster bootstrap, when they first connect.
 
 Clients may have seen revisions that the backup lacks, so by default the new cluster *bumps* its revision (skips ahead)
 and marks its history compacted. A fixed increment would repeat revisions when one backup is restored twice. Instead,
@@ -43,9 +43,11 @@ def prepare_for_restore(connection: sqlite3.Connection, *, origin: str, bump_rev
     for pattern in (f"{SESSION_TOKEN_ROW_PREFIX}*", AUTH_TOKEN_ROWS_GLOB, MEMBER_SET_ROW, _BUMP_PENDING):
         connection.execute("DELETE FROM meta WHERE name GLOB ?", (pattern,))
     progress = read_progress(connection)
-    # Never start at slot 0: a node would then rebuild its state from the log alone, and lose the revision bump.
+    # Never start at slot 0: an empty node could then catch up by replaying the log instead of fetching a snapshot, and
+    # would miss the revision bump, which is not in the log.
     applied_end = max(progress.applied_end, 1)
     # The new cluster's ballots start again from zero, so forget the highest ballot among the applied log entries.
+    # A ballot consists of a round and the id of the acceptor that proposed it.
     write_progress(
         connection, progress._replace(applied_end=applied_end, highest_ballot_round=0, highest_ballot_acceptor=0)
     )

@@ -75,7 +75,7 @@ class Rejection:
 
 @dataclass(frozen=True, slots=True)
 class PutBatchResult:
-    """Result of `PutBatch`: the revision of each put, or 0 if its index is in `rejections`."""
+    """Result of `PutBatch`: the revision of each put, or 0 for a rejected put. `rejections` is keyed by list index."""
 
     revisions: Sequence[int]
     rejections: Mapping[int, Rejection] = field(default_factory=dict)

@@ -55,8 +55,8 @@ from kvstore.state.state_hash import StateHash
 SESSION_TOKEN_ROW_PREFIX = "session_token_hash/"  # noqa: S105 - a key prefix, not a secret
 """Prefix of the `meta` rows that hold token hashes, one per session. A client needs the token to resume its session.
 
-The rows are checksummed but not part of the state hash, the running hash of applied changes that replicas compare. The
-file format and the state hash therefore stay compatible with versions that had no tokens.
+The rows are left out of the state hash, the running hash of applied changes that replicas compare, so that a release
+without tokens computes the same state hash.
 """
 
 _INTEGER_MAX = 2**63 - 1
@@ -181,8 +181,8 @@ class Sessions:
             return response
         index = bisect_left(session.sizes, (sequence,))
         if index < len(session.sizes) and session.sizes[index][0] == sequence:
-            # The budget limits the response bytes of one slot. It measures a new command's response in advance, but
-            # not a cached one. This call raises `ResponseDropped` if the slot's retries have fetched too many bytes.
+            # The budget limits the response bytes of one slot. Only new commands are measured in advance, so a cached
+            # response is counted here. This raises `ResponseDropped` if the slot's retries fetch too many bytes.
             self._budget.count_unmeasured_response(session.sizes[index][1])
         if (columns := self._unflushed.get((session_id, sequence))) is not None:
             kind, number, _, body = columns
@@ -236,7 +236,7 @@ class Sessions:
         total = 0
         for session in sorted(large, key=lambda session: (session.last_slot, session.id), reverse=True):
             # A response above `RESPONSE_BYTES_MAX` may have been replaced by an error, whose logical size is exactly
-            # that limit. Capping the size here leads to the same evictions in both cases.
+            # that limit. Capping the size here leads to the same evictions whether or not it was replaced.
             total += min(session.cached_bytes, RESPONSE_BYTES_MAX)
             if total > RESPONSE_CACHE_BYTES_MAX:
                 session.evicted_through = max(session.evicted_through, session.sizes[-1][0])
@@ -256,7 +256,8 @@ class Sessions:
             self._sessions[session.id] = self._sessions.pop(session.id)
         if acknowledged_below > session.evicted_through + 1:  # an eviction cannot be undone
             session.evicted_through = max(session.evicted_through, min(acknowledged_below, sequence) - 1)
-        # Stop counting evicted responses now. A replica that restarted after `flush` deleted them would not count them.
+        # Subtract evicted responses at once, so that `cached_bytes` is the same as on a replica that has restarted and
+        # recomputed the sum from the remaining rows.
         while session.sizes and session.sizes[0][0] <= session.evicted_through:
             session.cached_bytes -= session.sizes.pop(0)[1]
 

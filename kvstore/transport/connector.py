@@ -61,7 +61,7 @@ class Connector:
         return replace(self, check=check)
 
     async def connect(self, address: str, protocol: asyncio.Protocol) -> None:
-        """Connect `protocol` to `HOST:PORT`. With TLS, it sees the connection only after the certificate checks.
+        """Connect `protocol` to `HOST:PORT`. With TLS, the certificate is checked before `protocol` is started.
 
         Raises:
             ConnectionRefusedError: If nothing listens at the address.
@@ -99,7 +99,7 @@ class Connector:
         Raises:
             ConnectionError: As for `connect`.
             TlsError: If a call in the block fails because of TLS.
-            grpc.aio.AioRpcError: If it fails for another reason.
+            grpc.aio.AioRpcError: If such a call fails for another reason.
         """
         remote = _Relay()
         with contextlib.closing(remote), contextlib.closing(remote.other):
@@ -163,7 +163,7 @@ class Connector:
 
 
 async def _dial(host: str, port: int, protocol: asyncio.Protocol) -> asyncio.Transport:
-    """Try the host's addresses in turn, so that one that drops packets does not hide the others."""
+    """Try the host's addresses in turn, with a timeout on all but the last in case an address drops packets."""
     loop = asyncio.get_running_loop()
     found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     # IPv4 comes first, because that is what a node binds if its name has addresses of both families.
@@ -228,14 +228,14 @@ class _Relay(asyncio.Protocol):
 
 @contextlib.contextmanager
 def _private_socket() -> Iterator[tuple[socket.socket, str]]:
-    """Yield a listening Unix socket and its gRPC target. On Linux it needs no writable file system."""
+    """Yield a listening Unix socket and its gRPC target. On Linux the socket is abstract, so needs no file."""
     with contextlib.ExitStack() as cleanup:
         listening = cleanup.enter_context(socket.socket(socket.AF_UNIX))
         if sys.platform == "linux":
             name = f"kvstore-{secrets.token_hex(16)}"
             path, target = f"\0{name}", f"unix-abstract:{name}"
         else:
-            path = f"{cleanup.enter_context(tempfile.TemporaryDirectory())}/s"  # closed to other users
+            path = f"{cleanup.enter_context(tempfile.TemporaryDirectory())}/s"  # in an owner-only directory
             target = f"unix:{path}"
         listening.bind(path)
         listening.setblocking(False)

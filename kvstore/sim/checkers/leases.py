@@ -81,7 +81,7 @@ class LeaseChecker:
         self._requests[call_id] = lease_id, self._read_clocks(), lease_at_arrival
 
     def on_granted_or_renewed(self, call_id: int) -> None:
-        """Check a successful response, which may leave a node after the lease has expired."""
+        """Check a successful response, which a node may send when the lease has already expired."""
         lease_id, requested_at, _ = self._requests.pop(call_id)
         lease = self._leases.get(lease_id)
         if lease is not None:  # else it was revoked meanwhile
@@ -89,7 +89,7 @@ class LeaseChecker:
             self._check(lease_id, lease, requested_at)
 
     def on_not_found(self, call_id: int) -> None:
-        """Check that a lease reported as missing was not active throughout the call."""
+        """Check that a lease reported as missing was inactive at some point during the call."""
         lease_id, _, lease_at_arrival = self._requests.pop(call_id)
         self._tracker.checks["Lease lifetime"] += 1
         if lease_at_arrival is not None and lease_id in self.active and self._leases[lease_id] is lease_at_arrival:
@@ -116,9 +116,9 @@ class _Acquisition(NamedTuple):
 class LockChecker:
     """Checks that the lock has one holder at a time and that fencing tokens increase.
 
-    A client holds the lock from the response until it unlocks or its lease may have expired. That depends on clocks, so
-    it is checked only with `bounded_drift`. The check against the log always applies: the holder's key must be the
-    oldest in the wait queue at the revision of the response.
+    A client holds the lock from the response until it unlocks or its lease may have expired. Expiry depends on clocks,
+    so both properties are checked only if clock drift is bounded. A third check always applies: the holder's key must
+    be the oldest in the wait queue at the revision of the response.
     """
 
     def __init__(self, tracker: InvariantTracker, *, bounded_drift: bool) -> None:

@@ -238,6 +238,7 @@ def _wait_for_record(
     cluster: ScriptedCluster, kind: type[PromiseRecord | AcceptRecord], *, nodes: tuple[int, ...], proposer: int
 ) -> None:
     """Run until one of `nodes` persists a promise or acceptance for a ballot of `proposer`."""
+    # Every proposer is also an acceptor, and puts its own acceptor id into its ballots.
     cluster.wait_for_event(
         f"one of the nodes {nodes} to persist a {kind.__name__}",
         lambda event: (
@@ -267,6 +268,7 @@ SCENARIOS: Final = {
     "partition": Scenario(_run_partition),
     "reconfiguration": Scenario(
         _run_reconfiguration,
+        # A membership change takes effect `reconfig_delay_slots` slots after its own. A small delay shortens the trace.
         config=replace(config_for_readable_traces(4), initial_members=3, reconfig_delay_slots=2, inflight_slots_max=2),
     ),
 }

@@ -9,8 +9,11 @@ Use `Client` in blocking code and `AsyncClient` with asyncio:
         print(client.get("greeting").value)
 
 Retries never apply a write twice. If the client cannot determine whether a write was applied, it raises
-`UnknownOutcome`; any other error means that the write was not applied. The `ClusterChanged` errors mean that the
-cluster was replaced or restored from a backup. A `Mirror` is a local, self-updating copy of the keys under a prefix.
+`UnknownOutcome`; any other error means that the write was not applied. `SessionExpired` is an `UnknownOutcome` and is
+unrelated to leases: the servers have discarded the record by which they recognize this client's retried writes.
+The `ClusterChanged` errors mean that the cluster was replaced or restored from a backup.
+
+A `Mirror` is a local, self-updating copy of the keys under a prefix.
 """
 
 from kvclient._calls import RangeOptions

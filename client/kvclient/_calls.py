@@ -1,6 +1,6 @@
 """Builds etcd v3 requests and parses their responses, without I/O.
 
-The same `Call` can be sent as a unary RPC or on the session stream, kvstore's RPC for batched, exactly-once calls.
+The same `Call` can be sent as a unary RPC or on kvstore's own streaming RPC, which batches and deduplicates calls.
 """
 
 from collections.abc import Callable
@@ -27,7 +27,7 @@ from kvclient.transaction import Compare, Comparison, Delete, Get, Operation, Pu
 T = TypeVar("T")
 _Keyed = TypeVar("_Keyed", Comparison, Operation)
 
-# Makes a node without a leader reject the request immediately, before proposing it.
+# gRPC metadata that makes a node without a leader reject the request immediately, before proposing it.
 REQUIRE_LEADER: Final = (("hasleader", "true"), ("kvstore-fail-fast", "true"))
 
 PAGE_BYTES: Final = 1 << 20
@@ -41,7 +41,7 @@ class Call(Generic[T]):
 
     Attributes:
         method: The gRPC method path.
-        parse: Converts the response to the result. Raises ValueError if it does not match the request.
+        parse: Converts the response to the result. Raises ValueError if the response does not match the request.
         is_read: Whether the request leaves the stored data unchanged, so that it is safe to send more than once.
         needs_leader: Whether a node without a leader should reject the request.
         wants_error_details: Whether the server should append specifics to etcd's fixed error messages.
@@ -143,7 +143,7 @@ def members(*, serializable: bool = False, with_details: bool = True) -> Call[tu
 
 
 def parse_member(member: rpc.Member) -> Member:
-    """Convert a member, with or without details."""
+    """Convert a protobuf member to a `Member`. The optional `details` field is a kvstore extension."""
     details, role = member.details, "learner" if member.isLearner else "voter"
     if member.HasField("details") and details.role in rpc.MemberDetails.Role.values():
         role = rpc.MemberDetails.Role.Name(details.role).lower()

@@ -16,9 +16,9 @@ Updater = Callable[[bytes | None], Text | None]
 AsyncUpdater = Callable[[bytes | None], Text | Awaitable[Text | None] | None]
 _Transaction = TypeVar("_Transaction", bound=TransactionBuilder)
 
-# A failed transaction returns the current value. Retrying with it at once takes one round trip, whereas the winner's
-# next update takes two (a read and a write). So a client that updates in a loop cannot starve the others. If the retry
-# fails too, the client waits for a random time to reduce contention, and reads the key again.
+# A failed transaction returns the current value. The client that lost the race can therefore retry in one round trip,
+# whereas the winner's next update takes two (a read and a write). So a client that updates in a loop cannot starve the
+# others. If the retry fails too, the client waits for a random time to reduce contention, and reads the key again.
 ATTEMPTS_PER_READ: Final = 2
 _BACKOFF_STEP_S: Final = 0.01
 _BACKOFF_MAX_S: Final = 0.1

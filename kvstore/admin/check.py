@@ -76,7 +76,7 @@ def open_verified_log(data_dir: Path) -> Iterator[tuple[sqlite3.Connection, LogM
 
     Raises:
         AdminError: If the log is missing or unreadable.
-        StorageError: If it fails verification.
+        StorageError: If the log fails verification.
     """
     with copy_and_verify_log(data_dir) as (log, meta_or_error):
         if not isinstance(meta_or_error, LogMetadata):
@@ -153,7 +153,7 @@ def _verify_copy(copy: Path, data_dir: Path) -> LogMetadata | AdminError | Stora
             if mark is None:
                 return AdminError(f"{data_dir} has no high-water file, so its acceptor log cannot be verified")
             check_files_belong_to_same_log(data_dir, mark, meta.identity)
-            # Also detect a database that is an old copy or has another cluster id.
+            # The mark also stores the cluster id and a count of the node's starts, which exposes an old acceptor.db.
             verify_identity_against_mark(meta.identity, mark)
             rows = read_rows(connection, truncated_prefix=meta.truncated_prefix, path=data_dir / "acceptor.db")
             verify_log(rows, truncated_prefix=meta.truncated_prefix, mark=mark)

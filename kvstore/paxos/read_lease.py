@@ -2,19 +2,19 @@
 
 With each HeartbeatReply an acceptor undertakes to ignore other candidates for the lease duration. While a quorum of
 these grants is unexpired, no other leader can be elected. The leader counts each lease from when it *sent* the
-heartbeat, which is before the acceptor starts counting, and shortens it by the fraction `clock_drift_max`.
+heartbeat, which is before the acceptor starts counting, and shortens the lease by the fraction `clock_drift_max`.
 
 This is the only place where safety depends on clocks, which is why leases are off by default. Clock rates must differ
 by less than `clock_drift_max`, and no clock may stop while its process runs.
 
-The *holder* is the ballot that has this acceptor's lease. Heartbeats do not raise the promised ballot, so grants need
-rules of their own:
+The *holder* is the ballot that has this acceptor's lease. Heartbeats do not raise the promised ballot, so the promised
+ballot does not tell who the holder is. Grants therefore have rules of their own:
 
 - A ballot below the holder's gets no lease. An old leader's delayed heartbeat must not displace a newer grant.
 - A higher ballot gets no lease until the holder's expires or is released by a leadership transfer. After a membership
   change, other voters may have elected the new leader while the old one still relies on this grant.
-- While the lease lasts, another candidate's Prepare is ignored even if its ballot is already the promised one, since an
-  Accept alone can raise the promised ballot.
+- While the lease lasts, another candidate's Prepare is ignored even if its ballot is already the promised one. An
+  Accept also raises the promised ballot, so this acceptor may never have answered a Prepare from that candidate.
 - Grants are not persisted, so a restarted acceptor ignores all candidates for one full lease duration.
 """
 
@@ -40,7 +40,9 @@ class ReadLeaseGrants:
     def suspend_grants_until_durable(self) -> None:
         """Suspend grants until all log records so far are durable.
 
-        Call this when a decided slot may have changed the lease duration, which a restarted acceptor must know.
+        The lease duration is a cluster setting that is replicated through the log. Call this when a decided slot may
+        have changed the setting. A restarted acceptor waits only for the longest duration that it finds on disk, so a
+        longer lease must not be granted until the new duration is there.
         """
         self._required_write_id = self._barrier.latest_write_id
 
@@ -55,15 +57,16 @@ class ReadLeaseGrants:
         return True
 
     def on_promise(self, ballot: Ballot) -> None:
-        """Make `ballot` the holder. The previous lease has expired or been released."""
+        """Make the newly promised `ballot` the holder. The previous lease has expired or been released."""
         self._holder = ballot
 
     def blocks_candidate(self, *, transferred_from: Ballot | None, now: float, ballot: Ballot | None = None) -> bool:
         """Return whether an unexpired lease requires ignoring the candidate with `ballot`.
 
-        The holder itself is exempt, because it resumes phase 1 when the voters change. A candidate to which the holder
-        has transferred leadership is also exempt; it names the holder in `transferred_from`. No candidate is exempt
-        from a lease granted before a restart, because that lease's holder is unknown.
+        The holder itself is exempt, because after a membership change it sends Prepare again to get promises from a
+        quorum of the new voters. A candidate to which the holder has transferred leadership is also exempt, and names
+        the holder in `transferred_from`. No candidate is exempt from a lease granted before a restart, because that
+        lease's holder is unknown.
         """
         return now < self._pre_restart_grants_until or (
             now < self._until and self._holder not in (ballot, transferred_from)

@@ -1,8 +1,8 @@
 """Linearizable reads by read index (Ongaro, "Consensus: Bridging Theory and Practice", section 6.4).
 
 Reads that arrive in one iteration of the node's loop share one confirmation of leadership, which yields their read
-index. The leader gets it from its `Paxos` instance; a follower sends `ReadIndex` to the leader. A read may be served
-once the local state has applied every slot below its index. A retry starts a new confirmation.
+index. The leader gets the index from its `Paxos` instance; a follower sends `ReadIndex` to the leader. A read may be
+served once the local state has applied every slot below the read index. A retry starts a new confirmation.
 
 A *request id* identifies a local read, and a *message id* identifies a `ReadIndex` message. A `ReadId` identifies one
 confirmation of leadership, which may serve many reads.
@@ -71,7 +71,7 @@ class LinearizableReads:
 
     @property
     def has_queued(self) -> bool:
-        """Whether local or remote reads are waiting for a confirmation to start."""
+        """Whether local reads or followers' requests are waiting for a confirmation to start."""
         return bool(self._queued or self._queued_remote)
 
     @property
@@ -81,7 +81,7 @@ class LinearizableReads:
 
     @property
     def has_in_flight(self) -> bool:
-        """Whether a message awaits the leader's reply."""
+        """Whether a `ReadIndex` message awaits the leader's reply."""
         return bool(self._in_flight)
 
     def next_retry_at(self, timeout_s: float) -> float:
@@ -117,7 +117,7 @@ class LinearizableReads:
         return remote
 
     def start_read_index_request(self, now: float) -> int:
-        """Assign all queued local reads to a new `ReadIndex` message, and return its id."""
+        """Assign all queued local reads to a new `ReadIndex` message, and return the message id."""
         message_id = self._next_message_id
         self._next_message_id += 1
         self._in_flight[message_id] = _SentReadIndex(list(self._queued), now)

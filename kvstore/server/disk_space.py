@@ -3,7 +3,7 @@
 When free space falls below a minimum, the node replicates a NOSPACE alarm. While the alarm is active, every replica
 rejects writes that add data, regardless of its own disk. Reads, deletes and compaction continue.
 
-If a write to the Paxos log still hits a full disk, its SQLite transaction rolls back; the node deletes a preallocated
+If a write to the Paxos log still hits a full disk, the SQLite transaction rolls back; the node deletes a preallocated
 reserve file and retries once. If that fails too, the process exits. The next start waits for free space, which avoids a
 crash loop.
 """
@@ -62,13 +62,13 @@ class DiskSpaceMonitor:
         return True
 
     async def run(self, node: Node, *, node_id: int, database_starts_within_quota: bool) -> None:
-        """Raise and clear the alarm until cancelled. An alarm caused by the backend quota is only logged.
+        """Raise and clear the alarm until cancelled. An alarm caused by a size quota is logged, but not cleared.
 
         Args:
             node: The running node.
             node_id: Member id for the alarm.
-            database_starts_within_quota: Whether the database and its key index are within their size quotas at
-                start-up. If so, an alarm that is already active is attributed to low disk space.
+            database_starts_within_quota: Whether the database and the in-memory key index are within their size
+                quotas at start-up. If so, an alarm that is already active is attributed to low disk space.
         """
         alarm = AlarmMember(memberID=node_id, alarm=NOSPACE)
         is_disk_alarm, was_raised = database_starts_within_quota, False

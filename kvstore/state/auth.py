@@ -4,7 +4,8 @@ A *credential* is a number that says who sent a request and how they proved it. 
 for a client certificate, and a second number for the current password. Numbers are never reused, so changing a
 password or deleting a user invalidates every token, open stream and unapplied log entry that carries the old number.
 
-Writes are authorized when they are applied. A node that has not heard of a revocation therefore cannot let one through.
+Writes are authorized when they are applied, in log order. A forbidden write is therefore rejected even if the node that
+received it had not yet heard that the permission was revoked.
 
 All data is held in memory, and stored as JSON in the rows of the `meta` table whose names start with `auth/`. Every
 change of a row is added to the hash by which replicas compare their states. Passwords and tokens are stored only as
@@ -45,7 +46,10 @@ AUTH_TOKEN_ROWS_GLOB: Final = "auth/token/*"  # noqa: S105 - a pattern of row na
 
 _CACHE_MAX: Final = 4096
 _NODE_COMMANDS: Final = frozenset({"publish_member", "open_session", "expire_sessions", "expire_leases"})
-"""Commands that only nodes construct, and that therefore carry no credential."""
+"""Commands that only nodes construct, and that therefore carry no credential.
+
+"publish_member" announces a node's name and URLs. A session is the record that deduplicates a client's retried writes.
+"""
 
 
 class AuthRejected(RequestRejected):
@@ -94,7 +98,7 @@ class User(NamedTuple):
 
 
 class Token(NamedTuple):
-    """The credential that a token stands for, and its expiry in Unix time."""
+    """The credential that a token stands for, and the token's expiry in Unix time."""
 
     credential: int
     expires_at_s: int
@@ -138,7 +142,7 @@ class Auth:
     # Authorization
 
     def user_with_credential(self, credential: int) -> User | None:
-        """Return the user that a credential belongs to, unless it was revoked."""
+        """Return the user that a credential belongs to, or None if the credential is unknown or revoked."""
         return self._owners.get(credential)
 
     def permissions(self, credential: int) -> Permissions:
@@ -224,7 +228,8 @@ class Auth:
 
     def authorize_leases(self, credential: int, leases: set[int]) -> Resumable[None]:
         """Raise `AccessDenied` unless the credential may write all keys of the leases."""
-        # This must run before any key is attached to a lease, so that `_lease_writers` stays correct.
+        # This must run before any key is attached to a lease, because it replaces the lease's entry in
+        # `_lease_writers`. The permissions cached there might not cover the new key.
         permissions = self.permissions(credential)
         for lease_id in sorted(leases):
             yield from self.check_lease(credential, lease_id)
@@ -370,7 +375,7 @@ class Auth:
         tokens, now_s, new_digest = self.tokens, command.now_s, command.token_hash.hex()
         self._drop_tokens([digest for digest, token in tokens.items() if token.expires_at_s <= now_s])
         if len(tokens) >= TOKENS_MAX and new_digest not in tokens:
-            # Evict from the user with the most tokens, so that logging in over and over locks out nobody else.
+            # Evict from the user with the most tokens, so that one user's repeated logins lock out nobody else.
             counts = Counter(token.credential for token in tokens.values())
             most_used = max(sorted(counts), key=counts.__getitem__)
             _, oldest = min((token, digest) for digest, token in tokens.items() if token.credential == most_used)

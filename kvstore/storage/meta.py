@@ -1,7 +1,7 @@
 """The acceptor log's metadata, stored as checksummed JSON rows in the `meta` table.
 
-The `write_*` functions run inside the caller's transaction. `read_meta` scans the whole table, so that it never
-trusts an on-disk index.
+The `write_*` functions run inside the caller's transaction. `read_meta` scans the whole table, so that a damaged
+SQLite index cannot hide a row.
 """
 
 import json
@@ -27,7 +27,7 @@ class LogMetadata:
     """All metadata of a log.
 
     Attributes:
-        identity: The log's owner. Its `storage_id` is unique to this log. Its `incarnation` counts how often the log
+        identity: Which node owns the log. `storage_id` is unique to this log. `incarnation` counts how often the log
             has been opened, and is 0 until initialization finishes.
         truncated_prefix: A summary of the records that truncation has deleted. `sequence` is the number of the last
             one, and `chain_hash` is the running hash of all records up to it. `promised` preserves the promised
@@ -56,7 +56,7 @@ class LogMetadata:
 
 
 def read_meta(connection: sqlite3.Connection) -> LogMetadata | None:
-    """Return the metadata, or None if the log has no identity. Raise `CorruptMeta` if it fails verification."""
+    """Return the metadata, or None if the log has no identity. Raise `CorruptMeta` if a row fails verification."""
     rows: dict[str, Any] = {}
     for name, value, checksum in connection.execute("SELECT name, value, checksum FROM meta").fetchall():
         computed = _checksum(str(name), str(value))
@@ -109,7 +109,7 @@ def write_truncated_prefix(connection: sqlite3.Connection, truncated_prefix: Tru
 
 
 def write_cluster_info(connection: sqlite3.Connection, cluster_info: ClusterInfo) -> None:
-    """Store the result of cluster bootstrap."""
+    """Store the cluster's initial settings and members, and its latest known membership."""
     fields = {
         "cluster_id": cluster_info.cluster_id.hex(),
         _STORAGE_IDS: {str(node): storage_id.hex() for node, storage_id in cluster_info.storage_ids.items()},
@@ -117,7 +117,7 @@ def write_cluster_info(connection: sqlite3.Connection, cluster_info: ClusterInfo
         "alpha": cluster_info.reconfig_delay_slots,  # slots until a membership change takes effect
         "lease_ms": cluster_info.read_lease_ms,
         "version": cluster_info.version,  # the cluster's initial version of the message and command formats
-        "generation": cluster_info.generation,  # how many logs this node had before
+        "generation": cluster_info.generation,  # how many times this node's log has been replaced
         "latest": cluster_info.latest_configuration and configuration_to_json(cluster_info.latest_configuration),
     }
     _write(connection, _CLUSTER_INFO, fields)

@@ -61,7 +61,7 @@ class _LoopThread:
         self._started.wait()
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
-        """Run `work` on the loop and return its result. Cancel it if the caller is interrupted."""
+        """Run `work` on the loop and return its result. Cancel `work` if the caller is interrupted."""
         assert threading.current_thread() is not self._thread, "the loop's own thread would wait for itself"
         future = asyncio.run_coroutine_threadsafe(work, self._loop)
         try:
@@ -92,7 +92,7 @@ class _SpuriousWakeupFilter(logging.Filter):
 
 
 class NodeFailed(ClusterError):
-    """A node hit a fatal error, which is attached as `__cause__`. As a process, it would have exited."""
+    """A node hit a fatal error, which is attached as `__cause__`. A `kv-server` process would have exited."""
 
 
 @dataclass(slots=True)
@@ -244,7 +244,7 @@ class InProcessCluster:
         """Add a node and wait until it has joined.
 
         Args:
-            learner: Add a read replica instead of a voter.
+            learner: Add a non-voting learner instead of a voter.
 
         Returns:
             The new node's id.

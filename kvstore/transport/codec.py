@@ -1,13 +1,13 @@
 """Conversion between the message dataclasses of `kvstore.paxos` and `kvstore.replica` and their protobuf form.
 
 Decoding checks required fields, number ranges and the order of lists, so that a peer cannot trigger an assertion in the
-Paxos algorithm (`kvstore.paxos`), which itself checks ballots and senders.
+Paxos algorithm (`kvstore.paxos`). Stale ballots and unexpected senders are left for the algorithm to handle.
 
 Encoding fills protobufs in place, because constructors copy submessages and an Accept can be large.
 
 `decided_end` is the sender's first undecided slot, and `first_slot` is the oldest slot in its log. A long list of slots
-is sent in *pages*, one per message, each starting at slot `page_start`. A *configuration* is a member list, and its
-`epoch` is its sequence number.
+is sent in *pages*, one per message, each starting at slot `page_start`. A *configuration* holds the member list and
+the cluster-wide settings, and its `epoch` is its sequence number.
 """
 
 import itertools
@@ -163,7 +163,7 @@ def _encode_heartbeat_reply(out: pb.HeartbeatReply, message: HeartbeatReply) -> 
     out.sent_at = message.sent_at
     out.decided_end = message.decided_end
     out.lease_s = message.lease_s  # how long the sender will ignore other candidates
-    out.durable_epoch = message.durable_epoch  # of the configuration in effect in the sender's state on disk
+    out.durable_epoch = message.durable_epoch  # the epoch that the sender has put into effect and saved on disk
     out.version = message.version  # the newest protocol version that the sender supports
 
 
@@ -467,7 +467,7 @@ def _decode_slot(wire: Any, name: str) -> Slot:
 
 
 def _decode_value_slot(wire: Any) -> Slot:
-    """Decode the slot of a value. The slot after it must be in range too."""
+    """Decode the slot of a value. `slot + 1` must fit an SQLite integer too, since `decided_end` will reach it."""
     number = wire.slot
     if number >= SQLITE_INTEGER_MAX:
         raise MalformedMessage(f"slot {number} exceeds {SQLITE_INTEGER_MAX - 1}")
@@ -549,7 +549,7 @@ def configuration_from_wire(wire: pb.Configuration) -> Configuration:
         leaving=tuple(map(AcceptorId, wire.leaving)),
         removed=tuple(map(AcceptorId, wire.removed)),
         version=wire.version,  # the protocol version that every member supports
-        change_ids=tuple(wire.change_ids),  # the request ids of the latest membership changes
+        change_ids=tuple(wire.change_ids),  # the ids of the latest membership changes, to recognize retries
     )
 
 

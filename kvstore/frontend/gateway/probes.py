@@ -29,7 +29,7 @@ _ALARM: Final = re.compile(r"(?:memberID:(\d+) )?alarm:(\w+)")
 """How etcd's `StatusResponse.errors` reports an alarm."""
 
 _Check = Callable[[], Awaitable[None]]
-"""Fails by raising `ApiError` or `_CheckFailed`."""
+"""A check fails by raising `ApiError` or `_CheckFailed`."""
 
 
 class _CheckFailed(Exception):
@@ -107,7 +107,7 @@ class Probes:
         try:
             await self._check_read(serializable=True)
         except (NotReady, Quarantined):
-            return  # the node is verifying or repairing its data, and a restart would only begin that again
+            return  # the node is verifying or repairing its data; a failed probe would get it restarted midway
 
     async def _check_read(self, *, serializable: bool) -> None:
         if not serializable and not (await self._call("Maintenance/Status", StatusRequest())).leader:
@@ -115,7 +115,8 @@ class Probes:
         await self._call("KV/Range", RangeRequest(key=b"health", keys_only=True, serializable=serializable))
 
     async def _check_not_corrupt(self) -> None:
-        """Unlike in etcd, the other members keep serving while a minority is corrupt, so they stay ready."""
+        """Fail if this node, or at least half of the voters, has a CORRUPT alarm."""
+        # Unlike in etcd, healthy members keep serving while a minority is corrupt, so they count as ready.
         status = await self._call("Maintenance/Status", StatusRequest())
         if corrupt := {member_id for member_id, alarm in _alarms(status) if alarm == "CORRUPT"}:
             members = (await self._call("Cluster/MemberList", MemberListRequest())).members

@@ -1,4 +1,4 @@
-"""Subclasses of the production `Paxos` and `Store` classes that report their activity to the checkers."""
+"""Subclasses of the production `Paxos` and `Store` classes that report their activity to invariant checkers."""
 
 from collections.abc import Callable
 from random import Random
@@ -42,7 +42,7 @@ class InstrumentedPaxos(Paxos):
         return proposal_id
 
     def confirm_leadership(self, now: float) -> ReadId:
-        """Start the heartbeat round for a read index, and report it."""
+        """Start the heartbeat round that confirms leadership for a read index request, and report the request."""
         read_id = super().confirm_leadership(now)
         self._on_read_index_requested(read_id)
         return read_id
@@ -99,7 +99,7 @@ class InstrumentedStore(Store):
         return results
 
     def checkpoint(self) -> None:
-        """Checkpoint SQLite's write-ahead log, and tell the simulated database file."""
+        """Checkpoint SQLite's write-ahead log, and record the checkpoint in the simulated database file."""
         super().checkpoint()
         self._file.on_checkpoint()
 
@@ -116,7 +116,7 @@ class InstrumentedStore(Store):
         self._on_iteration_end(self.applied_end, self.state_hash)
 
     def commit_to_sqlite(self) -> None:
-        """Commit to SQLite and report `applied_end` and the state hash, unless a slot is partly applied."""
+        """Commit to SQLite. Then, unless a slot is partly applied, report `applied_end` and the state hash."""
         super().commit_to_sqlite()
         if self.is_slot_partly_applied:
             return

@@ -17,10 +17,10 @@ class Settings:
         warmup_s: Unmeasured time at the start of each round.
         settle_s: Pause that lets a cluster become idle between the phases of a benchmark.
         idle_s: Sampling period for idle CPU usage.
-        keys: Size of the default key space.
+        keys: Number of keys in the default key space.
         listed_keys: Number of keys under the prefix that the range benchmarks read.
         bulk_keys: Keys per bulk load or range delete. The watch replay benchmark reads four times as many events.
-        large_key_count: Size of the large key space.
+        large_key_count: Number of keys in the large key space.
         value_bytes: Size of each value.
         overload_in_flight: Concurrency levels tried in search of the saturation point.
         overload_factor: The overload benchmark runs at this multiple of the concurrency that saturates the cluster.

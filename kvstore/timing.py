@@ -1,7 +1,7 @@
 """Latency histograms that are cheap enough for the request path.
 
-prometheus_client's histogram takes locks and records one value per call. These run on one thread and record a whole
-batch at once. The clock is passed in, so that the state machine and the replica stay deterministic in the simulator.
+prometheus_client's histogram takes locks and records one value per call. The ones here run on one thread and record a
+whole batch at once. The clock is passed in, so that the code being timed stays deterministic in the simulator.
 """
 
 import logging
@@ -41,7 +41,7 @@ class Histogram:
 
 
 class StageTimer(Histogram):
-    """A histogram of the time spent in its `with` blocks, which must not nest. Logs those longer than `slow_s`."""
+    """A histogram of the time spent in its `with` blocks, which must not nest. Logs blocks longer than `slow_s`."""
 
     def __init__(self, stage: str, clock: Callable[[], float], bounds_s: Sequence[float], *, slow_s: float) -> None:
         super().__init__(bounds_s)

@@ -1,9 +1,10 @@
 """Connection management and unary RPCs, shared by `Client` and `AsyncClient`.
 
+The *session stream* is kvstore's RPC for batched, exactly-once calls, and is unrelated to etcd's lease-based sessions.
+A `Pipeline` sends calls on that stream and receives their responses.
+
 Key-value calls use the session stream if the server supports it; otherwise the client permanently falls back to
 standard etcd unary RPCs. All other calls, and requests too large for a batch, are always unary.
-
-The session stream is kvstore's RPC for batched, exactly-once calls. A `Pipeline` drives it.
 """
 
 import asyncio
@@ -31,7 +32,7 @@ T = TypeVar("T")
 
 
 class ConnectionManager:
-    """Owns a client's connections, session pipeline and background tasks.
+    """Owns a client's connections, pipeline and background tasks.
 
     They belong to one event loop. After that loop has closed, and in a forked child, the next call creates new ones.
 
@@ -50,7 +51,7 @@ class ConnectionManager:
         objects_to_reset_after_fork.add(self)
 
     def reset_after_fork(self) -> object:
-        """Forget the connections, the session and the tasks without I/O.
+        """Forget the connections, the pipeline and the tasks without I/O.
 
         Returns:
             The forgotten objects. A forked child keeps a reference to them, so that their finalizers do not run.
@@ -98,7 +99,7 @@ class ConnectionManager:
         return pipeline is not None and pipeline.is_open
 
     async def run(self, call: Call[T], timeout_s: float | None) -> T:
-        """Execute a key-value call, on the session stream if possible. None means the client's default timeout."""
+        """Execute a key-value call, on the session stream if possible. A timeout of None means the client's default."""
         timeout_s = self.context.timeout_or_default(timeout_s)
         pipeline = self.pipeline()
         if pipeline is None or not can_pipeline(call, is_stream_open=pipeline.is_open):
@@ -109,7 +110,7 @@ class ConnectionManager:
         return result
 
     async def run_pipelined(self, pipeline: Pipeline, call: PendingCall) -> Any:
-        """Send `call` on the session stream, falling back to a unary RPC if the server has no session API."""
+        """Send `call` on the session stream, falling back to a unary RPC if the server lacks that stream."""
         pipeline.submit(call)
         try:
             return await call.future
@@ -178,7 +179,7 @@ class ConnectionManager:
                             _parse_cluster_id(response), endpoint=attempt.endpoint, expected=expected
                         )
                     return result
-                # If the server refused the call because it belongs to another cluster, remember that cluster's id.
+                # If the call was refused because the server is in another cluster, remember that cluster's id.
                 cluster.record_and_check_id(parse_new_cluster_id(result), endpoint=attempt.endpoint)
                 attempt = retries.next_attempt(result, now=time.monotonic())
         finally:
@@ -217,7 +218,7 @@ class ConnectionManager:
         """Make one attempt.
 
         With `can_fail_over`, connecting is limited to the connect timeout, which leaves time for another endpoint.
-        `is_safe_to_retry` means that the call is safe to send again, so it may fail early if the server goes silent.
+        With `is_safe_to_retry`, the attempt may be given up early if the server goes silent.
 
         Returns:
             The encoded response, or why the attempt failed.

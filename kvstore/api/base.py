@@ -194,7 +194,7 @@ class Service:
 
     @cached_property
     def _no_leader_monitor(self) -> NoLeaderMonitor:
-        """The monitor that ends streams with etcd's require-leader option."""
+        """The monitor that ends the streams that were opened with etcd's require-leader option."""
         return NoLeaderMonitor(self._backend, waits_for_election=True)
 
     async def _check_leader_and_cluster_id(self, context: Context) -> None:
@@ -263,8 +263,8 @@ class Service:
     async def reject_if_too_expensive(self, entry: Entry, context: Context) -> None:
         """Dry-run a validated write before proposing it, and reject it if it exceeds a limit.
 
-        The state machine enforces the same limits, but later writes have to wait while it finds out.
-        Only the state machine reports the other kinds of rejection.
+        The state machine enforces the same limits, but only while executing the write, which holds up later writes. If
+        the dry run is rejected for another reason, the write is still proposed, and the state machine decides.
 
         Raises:
             LimitExceeded: If the write exceeds a limit on up-to-date state.
@@ -282,7 +282,7 @@ class Service:
             # Permissions come first: a dry run evaluates the comparisons, so its duration could leak stored values.
             return self.authorized_read(request, store.dry_run_txn_in_steps(request), context)
 
-        # `is_cheap` returns whether the dry run ends, within the limits, after only a little work.
+        # `is_cheap` returns whether the dry run ends after only a little work and without exceeding a limit.
         if not txn_may_be_expensive(request) or is_cheap(dry_run()):
             return
         await self.wait_for_read_index(context)
@@ -294,14 +294,14 @@ class Service:
             pass
 
     def authorized_read(self, request: Message, read: Resumable[T], context: Context) -> Resumable[T]:
-        """Check the permissions for `request` at the moment when `read` starts, and run it or raise `AccessDenied`."""
+        """Run `read`, or raise `AccessDenied` if the caller lacks permission for `request` when `read` is to start."""
         self._backend.store.auth.check(context.credential, request)
         return (yield from read)
 
     async def _authorize_or_catch_up_and_retry(
         self, check: Callable[[], Resumable[None] | None], context: Context
     ) -> None:
-        """Run an authorization check, and retry it after catching up if it fails: the permission may be very recent.
+        """Run an authorization check. If it fails, catch up with the leader and retry, as the permission may be new.
 
         Raises:
             ApiError: If access is denied, or catching up fails.

@@ -51,7 +51,7 @@ class _MethodStats:
 class Measurement:
     """Requests to one method that started at the same time.
 
-    As a context manager, it ends those that are still `pending` on exit: as OK, unless there is an exception.
+    As a context manager, it ends the `pending` requests on exit, with the status OK unless there is an exception.
     """
 
     __slots__ = ("_context", "_slow_s", "_started_at", "_stats", "_storage_times_at_start", "_timers", "pending")

@@ -1,4 +1,4 @@
-"""The node loop: performs the I/O for `Replica`, which holds Paxos and the state machine and does none itself.
+"""The node loop: performs the I/O for `Replica`, which holds Paxos and the state machine and does no I/O itself.
 
 One task owns the replica. Peer messages and link events wait in an inbox while an iteration runs, so no lock is needed.
 In each iteration, like raft's Ready cycle, the replica yields *steps* (send, append to the log, respond), which the
@@ -120,7 +120,7 @@ class _WakeupTimer:
 
 
 class Node(ClientRequests):
-    """Runs a replica on the event loop. Implements `kvstore.api.backend.Backend`, which has the full contracts.
+    """Runs a replica on the event loop. Implements `kvstore.api.backend.Backend`, which documents the methods.
 
     Args:
         replica: The recovered replica.
@@ -225,8 +225,8 @@ class Node(ClientRequests):
     def status(self) -> NodeStatus:
         """Return this node's view of the cluster."""
         status = self.replica.status()
-        # A membership change takes effect some slots after it is decided. `configurations()` lists the one in effect
-        # first, followed by those that are still to take effect.
+        # A membership change takes effect some slots after it is decided. `configurations()` lists the configuration in
+        # effect first, followed by those that are still to take effect.
         newest, in_effect = self.configuration().voters, self.replica.configurations()[0].configuration.voters
         leaderless_s = 0.0 if self._leaderless_since is None else monotonic_clock() - self._leaderless_since
         return NodeStatus(
@@ -340,7 +340,7 @@ class Node(ClientRequests):
         return await self._snapshot_offer
 
     async def replace_state(self, install: Callable[[], bool]) -> bool:
-        """Call `install` between two iterations, and resynchronize the replica with the store if it returns True.
+        """Call `install` between two iterations. If `install` returns True, resynchronize the replica with the store.
 
         Returns:
             The result of `install`. False, without calling it, if the node is quarantined or has decided slots that
@@ -402,7 +402,7 @@ class Node(ClientRequests):
                 if type(step) is Respond:
                     await asyncio.sleep(0)
             if now >= self._thrifty_sender.deadline:
-                self._send(())  # sends only the delayed messages
+                self._send(())  # sends only the messages that `_thrifty_sender` has delayed
             if not self.replica.is_quarantined:
                 self._notify_applied()
             if self._awaits_promotion and not self.status().is_learner:
@@ -437,7 +437,7 @@ class Node(ClientRequests):
         await self._has_work.wait()
 
     def _notify_applied(self) -> None:
-        """Notify subscribers of newly applied slots. Runs before any client gets a response for them."""
+        """Notify the listeners of newly applied slots. Runs before any client gets a response for them."""
         applied_end = self.store.applied_end
         if applied_end != self._notified_applied_end:
             self._notified_applied_end = applied_end

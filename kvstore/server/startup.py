@@ -5,7 +5,7 @@ takes. Every step can be interrupted, and the next start with the same settings 
 
 With `--auto-join`, an empty node tries to bootstrap, and joins instead as soon as any peer reports a cluster. A peer
 that does not answer might belong to a cluster, so a bootstrap needs every node in `--peers` to answer and to be empty.
-A member that has discarded its corrupt log never bootstraps: it must *rejoin* its cluster.
+A member that has discarded its corrupt log never bootstraps: it must rejoin its cluster.
 
 A *storage id* is the random id of a member's data directory, which the cluster records when the member first starts.
 An *acceptor id* combines a node's `--id` with the number of times that its disk was replaced.
@@ -107,7 +107,7 @@ class Startup:
         self._log = log
         self._store = store
         self._frontend = frontend
-        # The reasons logged since `_reported_at`. There can be several, because each member may give its own.
+        # The reasons for waiting that were logged since `_reported_at`. Each member may give a different one.
         self._reported: set[str] = set()
         self._reported_at = -math.inf
 
@@ -168,7 +168,7 @@ class Startup:
         return self._log.cluster_info
 
     async def _refresh_membership(self, addresses: Sequence[str]) -> None:
-        """Ask peers for the membership, which a node without peer connections would otherwise never see change."""
+        """Ask peers for the membership, because this node does not yet receive the log entries that change it."""
         for reply in await _describe_cluster(self._connector, addresses):
             store_reported_membership(self._log, reply)
         if (failure := membership_error(self._cluster.configuration, self._log.acceptor_id)) is not None:

@@ -85,9 +85,9 @@ class Administrator:
         return True
 
     def _has_undetected_rollback(self) -> bool:
-        """Return whether a node's data directory was restored from an old copy that no peer has noticed yet.
+        """Return whether a node's data directory was restored from an old copy, and no peer has noticed yet.
 
-        No node may join meanwhile: it has never seen the newer log, so it would accept the old copy.
+        Peers notice by remembering how far that node's log had got. A new node could not, so none may join meanwhile.
         """
         return any(machine.disk.is_rolled_back for machine in self._world.machines.values() if machine.is_in_service)
 

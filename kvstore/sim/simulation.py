@@ -83,7 +83,7 @@ class Simulation:
         self._recovery_timeout_s = self.config.world.recovery_timeout_s
         if any(fault.kind in MEMBERSHIP_FAULTS + CORRUPTION_FAULTS for fault in self.config.plan):
             # A joining node may have to wait for a lost RPC to time out, which takes several election timeouts.
-            # Removing the leader causes another election.
+            # The timeout also doubles, because removing the leader causes another election.
             self._recovery_timeout_s *= 2
             self._recovery_timeout_s += RPC_TIMEOUT_IN_ELECTION_TIMEOUTS * self.config.world.election_timeout_s
         self._healed_at = 0.0
@@ -113,7 +113,7 @@ class Simulation:
         yield from self._require_eventually(self._has_recovered)
         self._recovery_s = world.scheduler.now - self._healed_at
         world.invariant_tracker.checks["Liveness"] += 1
-        # The run may now wait for leases to expire. Each watcher should reconnect a few times during that wait.
+        # Watchers keep reconnecting to test that watches resume. A few times suffice while the leases expire.
         for watcher in world.watchers:
             watcher.reconnect_interval_max_s = LEASE_TTL_S / 4
         yield from self._require_eventually(lambda: not self._awaits_lease_expiry() and self._has_recovered())
@@ -135,10 +135,11 @@ class Simulation:
         return self.config.await_lease_expiry and bool(self.world.state_checker.leases.active)
 
     def _check_deadlines(self) -> None:
-        """Check the deadlines for recovery and lease expiry. Each election restarts all lease TTLs.
+        """Check the deadlines for recovery and lease expiry.
 
         The cluster must recover within the recovery timeout after healing. A run that then waits for leases to expire
-        must meet the same conditions again, within the same timeout after the deadline for that expiry.
+        must satisfy `_has_recovered` again, within the same timeout after the deadline for that expiry. An election
+        postpones that deadline, because a new leader restarts all lease TTLs.
         """
         config, next_event_at = self.config.world, self.world.scheduler.next_at
         recovery_starts_at = self._healed_at
@@ -189,7 +190,7 @@ class Simulation:
             self._workers.append(client)
             worker = Worker(
                 client,
-                uses_session=self._rng.random() < 0.6,  # a session lets the server deduplicate retried writes
+                uses_session=self._rng.random() < 0.6,  # whether it numbers its writes, so retries are deduplicated
                 keys=self.config.keys,
                 think_time_s=self.config.think_time_s,
                 timeout_s=timeout_s * self._rng.uniform(0.3, 2.0),

@@ -7,9 +7,9 @@ Each peer opens one `Link` stream per *channel*: one for consensus messages and 
 by its *acceptor id*, which combines its node id with the number of times that its disk has been replaced. Its
 *incarnation* counts how often it has started.
 
-A `Link` stream delivers messages only after its handshake is accepted. It replaces the peer's previous stream on the
-same channel and all streams of older incarnations, so messages from before a restart never follow newer ones. Invalid
-input ends only the call that sent it.
+A `Link` stream delivers messages only after its handshake is accepted. The stream then replaces the peer's previous one
+on the same channel and all those of older incarnations, so messages from before a restart never follow newer ones.
+Invalid input ends only the call that sent it.
 
 A peer periodically *refreshes* (resends) its handshake to report its *log sequence*, the number of its last durable log
 record. The handshake's `storage_id` is the random id of the peer's data directory.
@@ -58,8 +58,8 @@ class PeerListener:
     """Accepts connections from peers. The callbacks run on the event loop and must not raise.
 
     Args:
-        certificate_checker: With `tls`, matches each caller's certificate with the node that it claims to be, before
-            its request has any effect.
+        certificate_checker: With `tls`, checks that a caller's certificate belongs to the node that the caller claims
+            to be, before the request has any effect.
         verify: Returns a handshake's rejection, or None to accept it.
         handle_join: Answers `Join`. Unlike the other callbacks, it may raise `CallRejected` or `MalformedMessage`.
         on_handshake: Called with every accepted or refreshed handshake.
@@ -125,7 +125,7 @@ class PeerListener:
         self._accepts_cluster_calls = True
 
     def disconnect(self, peer: AcceptorId) -> None:
-        """End the streams of a former member. The rejection of its next handshake tells it why."""
+        """End the streams of a former member, which learns why when its next handshake is rejected."""
         for channel in Channel:
             if (stream := self._streams.get((peer, channel))) is not None:
                 stream.reply.end(Code.ABORTED, "the node is no longer a member")
@@ -261,7 +261,7 @@ def _deny_if(problem: str | None) -> None:
 
 
 def _check_refresh(previous: Handshake, handshake: Handshake) -> None:
-    """Check that a repeated handshake keeps the peer's identity and does not lower its log sequence."""
+    """Check that a refreshed handshake keeps the peer's identity and does not lower its log sequence."""
     for field in _IMMUTABLE_HANDSHAKE_FIELDS:
         old, new = getattr(previous, field), getattr(handshake, field)
         if old != new:

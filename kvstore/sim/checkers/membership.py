@@ -1,9 +1,9 @@
 """Checks of the Stable identity, Log integrity and Reconfiguration invariants (see `invariants`).
 
 A *configuration* is a member list, numbered by its *epoch*. It is *chosen* once a quorum has accepted it, even if no
-node knows that yet. It takes effect at a later slot, `from_slot`. It binds each acceptor to one disk by recording its
-*storage id*, a random id that is created with the acceptor's log. A node whose disk is replaced keeps its node id, but
-gets a new acceptor id.
+node knows that yet. It takes effect at a later slot, `from_slot`. To bind each acceptor to one disk, the list includes
+the acceptor's *storage id*, a random id that is created with the acceptor's log. A node whose disk is replaced keeps
+its node id, but gets a new acceptor id.
 
 The simulated disk tells the checker whenever a fault corrupts or destroys a log, and numbers the logs that it creates
 (`log_generation`). The checks therefore rely neither on a node detecting the loss nor on storage ids being unique.
@@ -121,15 +121,15 @@ class ReconfigurationChecker:
         name = f"configuration {chosen.epoch}"
         if chosen.epoch != previous.epoch + 1 or not self.is_durably_in_effect(previous):
             self._fail("Reconfiguration", f"{name} is chosen before its predecessor is durably in effect")
-        # `change_ids` ends with the id of the request for this change, which is empty if the leader acted on its own.
+        # `change_ids` ends with the id of the request for this change. The id is empty if the leader acted on its own.
         if chosen.change_ids[-1] and chosen.change_ids[-1] in previous.change_ids:
             self._fail("Reconfiguration", f"{name} carries out request {chosen.change_ids[-1]} again")
         for voter in set(chosen.voters) - set(previous.voters):
             self.completed["promotions"] += 1
             if voter not in previous.learners or not self._is_durable(previous, voter):
                 self._fail("Reconfiguration", f"{name} makes acceptor {voter} a voter before it has caught up")
-        # A removal first demotes a voter to a `leaving` learner. Only a replacement drops a voter at once. It adds a
-        # learner that awaits promotion, with a new acceptor id but the same node id.
+        # A removal first demotes a voter to a `leaving` learner. Only a replacement drops a voter at once, and adds
+        # in its place a learner that awaits promotion (`promoting`), with a new acceptor id but the same node id.
         for voter in set(previous.voters) - set(chosen.members):
             if chosen.acceptor_id_of(node_id_of(voter)) not in chosen.promoting:
                 self._fail("Reconfiguration", f"{name} drops the voter {voter} without a successor")

@@ -2,8 +2,8 @@
 
 The log is replayed on the reference model, which shares no code with the store.
 
-A write carries a *session* id and a sequence number, so that it is applied only once even if it is retried. A node
-opens a *node session* on behalf of clients that have no session of their own.
+A write carries a *session* id and a sequence number, so that it is applied only once even if it is retried. These
+sessions are unrelated to leases. A node opens a *node session* on behalf of clients that have no session of their own.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -37,7 +37,7 @@ class PostRunChecker:
 
     def check_history(self, history: History) -> None:
         """Check that the history is linearizable."""
-        verdict = check(history, {"every replica": self._log})  # the key names the log's replica in error messages
+        verdict = check(history, {"every replica": self._log})  # the string labels the log in error messages
         self._tracker.checks["Linearizability"] += len(history.operations)
         if not verdict.ok:
             self._tracker.fail("Linearizability", str(verdict))

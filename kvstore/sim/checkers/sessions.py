@@ -35,8 +35,8 @@ class _Session:
 class SessionModel:
     """Tracks which sessions and cached responses a replica must have.
 
-    A new request must be executed and a retry must get the cached response, unless the limits allowed its eviction. The
-    model shares only `logical_size`, which measures a response, with `kvstore.state.sessions`.
+    A new request must be executed and a retry must get the cached response, unless that response could be evicted. The
+    only logic that the model shares with the store is `logical_size`, which measures a response.
     """
 
     def __init__(self, limits: StateLimits) -> None:
@@ -60,8 +60,8 @@ class SessionModel:
         A node submits writes through a session of its own, so it is that session's client.
 
         Only the limit on cached bytes can evict a response that the node awaits. The limit on the number of responses
-        cannot, because the node's pending requests stay within that limit. Nor can an acknowledgement of receipt,
-        because the node never acknowledges a response that it still awaits.
+        cannot, because the node's pending requests stay within that limit. Responses are also evicted once the client
+        acknowledges them, but the node never acknowledges one that it still awaits.
         """
         state = self._sessions.get(session)
         return state is not None and sequence > state.evicted_for_size_through

@@ -1,8 +1,9 @@
 """A simulated machine: its disk, its clock and the node that runs on it, across restarts and replacements.
 
 The node's process runs a loop, and each *iteration* handles the inputs queued in its inbox.
-Except in `ProcessState` and `Machine.state`, *state* means the key-value database.
-`applied_end` and `decided_end` are the first slots that are not yet applied and not yet decided.
+
+In `StateFile`, `StateChecker` and `state_hash`, *state* means the key-value database. `applied_end` and `decided_end`
+are the first slots that are not yet applied and not yet decided.
 """
 
 import enum
@@ -142,7 +143,7 @@ class Machine:
         self._continue_startup(self._startup)
 
     def erase_and_prepare_join(self, node_id: NodeId, options: JoinOptions) -> None:
-        """Destroy the machine's node, and give it an empty directory and the flags to join as node `node_id`."""
+        """Destroy the machine's node, and set up an empty directory and the flags to join as node `node_id`."""
         self.kill("disk destroyed", power_lost=True)
         self.disk.erase(node_id)
         self._state_file.erase()
@@ -162,7 +163,7 @@ class Machine:
             yield from join(log, Store(self._state_file.connection, self._settings.limits), self.id, options)
         assert log.cluster_info is not None
         while not (reason := reason_node_must_exit(log.cluster_info.configuration, log.acceptor_id)):
-            # No simulated fault destroys the state but keeps the log, so the log must have the next slot to apply.
+            # No simulated fault destroys the database but keeps the log, so the log must have the next slot to apply.
             applied_end = self._state_checker.applied_end(self.id)
             self._state_checker.check_log_start(self.id, self.disk.first_slot, applied_end=applied_end)
             try:
@@ -419,7 +420,7 @@ class Machine:
         # The rejection may carry a newer member list than this node has.
         self.process.learn_configuration(rejection.configuration)
         # A handshake reports the number of the node's last log record (`log_sequence`) and its number of starts
-        # (`incarnation`). These fields are set if the peer has seen higher ones, so our disk must be an old copy.
+        # (`incarnation`). The rejection says if the peer has seen higher ones, in which case our disk is an old copy.
         if rejection.log_sequence_seen or rejection.incarnation_seen:
             self.kill(f"handshake rejected by node {listener.id}")
             self.disk.reset_log_at_next_start(rejection.reason)
@@ -506,7 +507,7 @@ class Machine:
         process.post(lambda _now: handler.handle(call))
 
     def call_watch_server(self, action: Callable[[WatchServer], None]) -> None:
-        """Run a watch stream operation between iterations. A paused process drops it."""
+        """Call `action` on the watch server between iterations, unless the process is paused or not up."""
         if self._process is not None and not self._process.is_paused:
             server = self._process.watch_server
             action(server)

@@ -22,7 +22,7 @@ from kvstore.storage.memory_log import MemoryAcceptorLog
 from kvstore.transport.handshake import Handshake
 
 RPC_TIMEOUT_IN_ELECTION_TIMEOUTS: Final = 5
-"""The time limit of a `PeerRpc`, in election timeouts."""
+"""The time limit of a `PeerRpc`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -2,7 +2,8 @@
 
 - `revisions`: every change of a key, in the order of application. `previous` is the id of the key's preceding row.
 - `leases`: the leases, without their keys. Only an index in memory lists keys by lease or in sorted order.
-- `sessions`, `answers`: the clients' sequence numbers and cached responses, which deduplicate retried writes.
+- `sessions`, `answers`: the clients' sequence numbers and cached responses, which deduplicate retried writes. These
+  sessions are unrelated to etcd's lease-based ones.
 - `members`, `configurations`, `alarms`: cluster metadata.
 - `progress`: one row of counters, updated in the same transaction as the data, so that the two agree after a crash.
 - `meta`: the format version, the limits that all replicas must share (`StateLimits`), a schema fingerprint, users,
@@ -52,10 +53,11 @@ class Progress(NamedTuple):
     gc_revision: int = 0  # revision of the last completed garbage collection
     next_row_id: int = 1  # in the `revisions` table; starts at 1 so that 0 can mean "none"
     sessions_opened: int = 0
-    # The two parts, round and proposer id, of the highest ballot in which any applied commands were first proposed.
+    # The highest ballot in which any applied command was first proposed, kept to recognize lease expiries that a former
+    # leader proposed. A ballot consists of a round and the id of the acceptor (node) that leads the round.
     highest_ballot_round: int = 0
     highest_ballot_acceptor: int = 0
-    state_hash: str = EMPTY_DIGEST.hex()  # running digest of all changes since `state_hash_start_slot`
+    state_hash: str = EMPTY_DIGEST.hex()  # running hash of all changes since `state_hash_start_slot`
     hash_version: int = HASH_VERSION  # identifies the algorithm that computes `state_hash`
     state_hash_start_slot: int = 0
 

@@ -64,7 +64,7 @@ def run_scenario(cluster: LocalCluster) -> None:
 
 
 def put_with_retry(client: Client, key: str, value: str) -> None:
-    """Retry a put until it is acknowledged. A failed attempt may have been applied, but writes the same value."""
+    """Retry a put until it is acknowledged. Applying the put twice is harmless, since the value is the same."""
     deadline = time.monotonic() + RETRY_TIMEOUT_S
     while True:
         try:

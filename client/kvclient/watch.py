@@ -249,7 +249,7 @@ class _WatchTask:
             stream.send(rpc.WatchRequest(progress_request=rpc.WatchProgressRequest()).SerializeToString())
 
     def copy_read_ahead(self, buffer: EventBuffer) -> None:
-        """Add to `buffer` the response, if any, that had been read ahead at the time of the fork."""
+        """Add to `buffer` the response, if any, that had been read ahead when the process forked."""
         if self._batch is not None:
             buffer.add(self._batch.events, complete_revision=self._batch.complete_revision)
 
@@ -282,7 +282,7 @@ class _WatchTask:
         except KvError as error:
             self._error = copy(error)  # drops the traceback, which would keep the connections alive
         except asyncio.CancelledError:
-            pass  # if it were re-raised, the task would store its traceback
+            pass  # re-raising would store a traceback in the task, which would keep the connections alive
 
     def _on_task_done(self, _task: object) -> None:
         self._error = self._error or ClientClosed()
@@ -317,8 +317,7 @@ class _WatchTask:
         with stream:
             stream.send(self._cursor.request())  # without half-closing, which a server may treat as the watch's end
             failure = await self._read_responses(stream, endpoint)
-            # The pool drops the auth token or the connection if it may have caused the failure. It returns the failure,
-            # which it makes retryable if the token was stale.
+            # This returns `failure`, marked as retryable if its cause was a stale auth token.
             return pool.discard_suspect_token_or_connection(stream, failure)
 
     async def _read_responses(self, stream: Stream, endpoint: str) -> Failure:
@@ -334,7 +333,7 @@ class _WatchTask:
                 return Failure(Code.INTERNAL, f"malformed response: {error}", endpoint)
             if response.created:
                 cluster_id = response.header.cluster_id
-                # This raises `ClusterChanged` if the watch's revisions refer to another cluster than this server's.
+                # This raises `ClusterChanged` if the watch's revisions refer to a cluster other than this server's.
                 self._connections.context.cluster.record_and_check_id(
                     cluster_id, endpoint=endpoint, expected=self._cursor.cluster_id
                 )

@@ -41,7 +41,7 @@ def certs() -> None:
 @_certs_dir
 @_days
 def init(*, nodes: tuple[str, ...], certs_dir: Path, days: int) -> None:
-    """Create a CA, node certificates and one for the user root.
+    """Create a CA and certificates for the nodes and the user root.
 
     Give each node's id with the DNS names and IP addresses at which clients reach it. Loopback is always included. The
     default is nodes 1, 2 and 3 on this machine. The CA is valid for ten years.

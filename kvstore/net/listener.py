@@ -1,8 +1,8 @@
 """Listening sockets that keep their connections within a share of the process's file descriptors.
 
-A connection counts from the moment it is accepted, before any TLS handshake. `loop.create_server` cannot do that, and
-may accept a whole backlog before any of our code runs, so the accept loop is our own. At the limit, a new connection
-replaces an idle one, and is closed if all others are in use.
+A connection counts toward the limit from the moment it is accepted, before any TLS handshake. `loop.create_server`
+cannot count that early, and may accept a whole backlog before any of our code runs, so the accept loop is our own. At
+the limit, a new connection replaces an idle one. If none is idle, the new connection is closed.
 
 Unfinished TLS handshakes are limited in number and in CPU time, and they are evicted before any established
 connection. A flood of them therefore delays neither heartbeats nor connected clients.
@@ -169,7 +169,7 @@ class _HandshakePacer:
 
 
 class Spawn(Protocol):
-    """Start a long-lived task, like `asyncio.create_task`. The server passes one that reacts if the task fails."""
+    """Start a long-lived task, like `asyncio.create_task`. The server's version also handles a task's failure."""
 
     def __call__(self, work: Coroutine[Any, Any, None], /, *, name: str) -> asyncio.Task[None]:
         """Run `work` in a new task."""
@@ -308,7 +308,7 @@ class Listener:
                 return False
 
     async def _evict_handshake(self, unfinished: list[_Connection], *, for_host: str, port: int) -> bool:
-        """Abort the oldest handshake of the host that has the most, or wait briefly if it is too young.
+        """Abort the oldest handshake of the host that has the most, or wait briefly if that handshake is too young.
 
         Returns:
             False if the new connection from `for_host` must be refused, or True if the limits should be checked again.

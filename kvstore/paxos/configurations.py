@@ -1,13 +1,15 @@
 """Reconfiguration and quorums ("Paxos Made Simple", §3).
 
+A configuration holds the member list and the settings that all members share. Its *epoch* is its sequence number.
+
 A configuration decided in slot s takes effect at slot s + α. No slot ≥ s + α is proposed before s is decided, so the
 leader always knows the voters of a slot that it proposes in.
 
 A configuration is *active* while it applies to an undecided slot. Phase 1 and leadership confirmation cover all
 undecided slots, so they need a *joint quorum*: a majority of every active configuration.
 
-The paper's α is `reconfig_delay_slots`, which is fixed at cluster bootstrap. A configuration is a member list, and its
-*epoch* is its sequence number. In the methods below, `decided_end` is the first undecided slot.
+The paper's α is `reconfig_delay_slots`, which is fixed at cluster bootstrap. In the methods below, `decided_end` is
+the first undecided slot.
 """
 
 from collections.abc import Collection, Mapping
@@ -75,7 +77,10 @@ class ConfigurationSchedule:
             del self._entries[0]
 
     def read_lease_s(self, decided_end: Slot) -> float:
-        """Return the shortest read lease among the active configurations; 0 disables lease reads."""
+        """Return the shortest read lease that any active configuration sets.
+
+        A read lease lets the leader serve reads without asking a quorum. A duration of 0 disables such reads.
+        """
         return min([configuration.read_lease_ms for configuration in self.active(decided_end)]) / 1000
 
     def is_joint_quorum(self, decided_end: Slot, nodes: Collection[AcceptorId]) -> bool:

@@ -1,7 +1,7 @@
 """Messages between replicas outside the Paxos protocol: forwarded client requests and state hashes.
 
-Any of them may be lost or duplicated. A `message_id` is unique per sender, even across restarts, and a reply repeats
-it.
+Any of them may be lost or duplicated. A request's `message_id` is unique per sender, even across restarts. A reply
+carries the id of its request.
 """
 
 from collections.abc import Mapping
@@ -23,14 +23,14 @@ class Forward:
 
 @dataclass(frozen=True, slots=True)
 class ForwardRejected:
-    """A reply to a `Forward`: the replying node has proposed none of its writes and never will."""
+    """A reply to a `Forward`: the replying node has proposed none of the forwarded writes and never will."""
 
     message_id: int
 
 
 @dataclass(frozen=True, slots=True)
 class ReadIndex:
-    """A follower's request for a read index: it may serve its pending reads once all lower slots are applied."""
+    """A request for a read index. The follower may serve its pending reads once it has applied all lower slots."""
 
     message_id: int
 
@@ -81,7 +81,8 @@ class StateDigest:
 class ChangeRequest:
     """A request for a membership change. The leader makes the change only once, even if the request is repeated.
 
-    `epoch` is the sequence number of the member list that the sender knew when it first sent the request.
+    `epoch` is the sequence number of the member list that the sender knew when it first sent the request. The leader
+    remembers only the ids of recent changes, so it refuses a request whose epoch is too old to rule out a duplicate.
     """
 
     change_id: str

@@ -3,12 +3,13 @@
 Each iteration, like raft's Ready cycle, proposes queued writes, sends messages, appends to the log, applies decided
 slots and responds to clients. It does no network or log I/O itself, but yields each such action as a *step* for its
 caller, the *driver*, to perform. Sending precedes appending so that the followers' disks work in parallel with ours;
-`Paxos` releases only messages that do not depend on a log write still in progress. Messages that had to wait for
-the log are sent before applying, because the leader is waiting for them.
+`Paxos` releases only messages that do not depend on a log write still in progress. Messages that had to wait for the
+log, such as a follower's votes, are sent before applying, so that the leader is not kept waiting.
 
 A *session* numbers a client's writes so that retries are applied once; *sessionless* writes, such as those of etcd
-clients, share the node's session. A replica is *quarantined* once it has found its state machine corrupt.
-`decided_end` is the first slot that this node does not know to be decided, and `applied_end` the first unapplied one.
+clients, share a session that the node opens for itself. A replica is *quarantined* once it has found its state machine
+corrupt. `decided_end` is the first slot that this node does not know to be decided, and `applied_end` the first
+unapplied one.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -283,7 +284,7 @@ class Replica:
         return successor
 
     def run_loop_iteration(self, now: float) -> Iterator[Step]:
-        """Run one iteration. The driver must perform the steps in order and delay other inputs until it ends."""
+        """Run one iteration. The driver must perform the steps in order and delay other inputs meanwhile."""
         iteration = self._iteration
         self._paxos.tick(now)
         try:
@@ -353,8 +354,9 @@ class Replica:
             self._maintenance.on_leadership_changed()
             yield ReportLeadership(leadership)
         if self.store.is_slot_partly_applied:
-            return  # a slot is half applied; the store commits, syncs and collects garbage only between slots
-        # Sync the store once it reaches the slot at which a new configuration takes effect.
+            return  # the store commits, syncs and collects garbage only between slots
+        # Sync the store once it reaches the slot at which a new configuration takes effect. The leader starts no
+        # further membership change until a quorum has done so.
         if self.store.applied_end >= self._applier.unpersisted_configuration_slot:
             self._applier.persist_configuration()
         # If old slots are due for deletion from the log, this first syncs their effects on the store to disk.

@@ -1,9 +1,9 @@
 """The write path: queuing, batching, proposing or forwarding, resending, and collecting results.
 
 Every client write has a *session* id (unrelated to etcd's lease sessions) and a sequence number within that session, so
-the state machine applies it once however often it is proposed. Writes without a result are therefore simply resent when
-the leader changes, the link to it is restored, or a *forward* (a batch that a follower sends to the leader to propose)
-is rejected or times out.
+the state machine applies the write once however often it is proposed. Writes without a result are therefore simply
+resent when the leader changes, the link to the leader is restored, or a *forward* (a batch that a follower sends to the
+leader to propose) is rejected or times out.
 
 A node responds when it applies a write itself, regardless of which node proposed it. Responses thus survive leader
 changes, and clients read their own writes on that node.
@@ -39,7 +39,7 @@ def _add_entries(batch: CommandBatch, entries: Iterable[Entry]) -> None:
 
 
 def _mark_outcome_unknown(result: Result) -> Result:
-    """Adjust the result of a resent write: if its session has expired, an earlier copy may have been applied."""
+    """Flag a resent write's "session expired" rejections: an earlier copy may have been applied before the expiry."""
     if isinstance(result, Rejection):
         return _mark_if_expired(result)
     if isinstance(result, PutBatchResult) and result.rejections:
@@ -290,7 +290,7 @@ class WritePipeline:
                 continue
             submission = attached.pending.get(entry.sequence)
             # A result normally completes one submission. The result of a `PutBatch` does so only if that submission
-            # has the same number of puts. Otherwise, it is split below and matched with pending single puts.
+            # has the same number of puts. Otherwise, the result is split below and matched with pending single puts.
             # `result.revisions` has one item per put.
             if type(result) is not PutBatchResult or (
                 submission and 1 < submission.request_count == len(result.revisions)
@@ -408,7 +408,8 @@ class Proposals:
 
     def propose(self, proposal: ProposedBatch, now: float) -> None:
         """Propose a batch in the next slot. Paxos must have room for another proposal in flight."""
-        # With `origin.acceptor_id`, this records the ballot, so that a deposed leader's lease expiries can be ignored.
+        # The round and `origin.acceptor_id` form the leader's ballot. The state machine uses the ballot to ignore lease
+        # expiries proposed by a deposed leader, which may have missed a renewal.
         proposal.batch.origin.round = self._paxos.ballot.round
         self.in_flight[self._paxos.propose(proposal.batch.SerializeToString(), now)] = proposal
 
@@ -423,7 +424,7 @@ class Proposals:
                 self.in_flight.pop(item.proposal_id, None)  # membership changes are never in `in_flight`
 
     def discard_lost(self, lost: list[ProposalId]) -> None:
-        """Remove proposals that Paxos gave up on, and clear `lost`. Their writes were requeued earlier."""
+        """Remove proposals that Paxos gave up on, and clear `lost`. The leader change requeued their writes."""
         for proposal_id in lost:
             self.in_flight.pop(proposal_id, None)
         lost.clear()

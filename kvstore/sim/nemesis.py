@@ -198,7 +198,7 @@ class Nemesis:
             return None
 
         def flap(*, cut: bool) -> None:
-            # Stop once the fault has ended. The first call, at `fault.at`, comes before it is recorded as active.
+            # Stop once the fault has ended. The first call, at `fault.at`, comes before the fault is in `_active`.
             if fault.id not in self._active and self._world.scheduler.now > fault.at:
                 return
             if cut:
@@ -249,7 +249,7 @@ class Nemesis:
         others = [other for other in self._world.machines.values() if other is not machine and other.is_in_service]
         lost = self._world.consensus_checker.acceptor_log_checker.acceptors_with_lost_log
         # Each peer stores the number of the last record that it knows this node's log to have. A directory rollback
-        # must restore a log that ends before all of those records, so that every peer can detect it.
+        # must restore a log that ends before all of those records, so that every peer can detect the rollback.
         last_record_known_to_peers = min(
             0 if other.acceptor_id in lost else other.disk.last_record_number_reported_by(machine.acceptor_id)
             for other in others
@@ -318,7 +318,7 @@ class Nemesis:
         """Replace a node that only seems dead, and that returns with its old disk when the fault ends."""
         rng = self._rng(fault)
         if not self._administrator.replace_on_spare_machine(machine, rng):
-            return self._lose_disk(machine)  # Without a spare machine, replace it in place.
+            return self._lose_disk(machine)  # Without a spare machine, the replacement runs on the same one.
         kind = rng.choice((FaultKind.CRASH, FaultKind.PAUSE, FaultKind.ISOLATION))
         return self._inject(replace(fault, kind=kind), machine.id) or _no_undo
 

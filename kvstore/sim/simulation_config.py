@@ -102,8 +102,8 @@ class SimulationConfig:
             clock_drift=world.clock_drift,
             mean_fault_count_choices=(5, 8, 14) if membership_profile else (12, 20, 30, 45),
         )
-        # A node that does not block on log writes can apply slots that a crash then drops from its log. Runs with such
-        # nodes always heal the whole cluster.
+        # A node that does not block on log writes can apply slots that a crash then drops from its log. A lagging peer
+        # may then need another node's log to catch up, so runs with such nodes always heal the whole cluster.
         config = cls(
             world=world,
             plan=plan,
@@ -137,7 +137,7 @@ class SimulationConfig:
 def _draw_features(seed: int, world: WorldConfig, *, allow_read_leases: bool) -> WorldConfig:
     """Enable optional features at random. Each has its own generator, so that adding one changes no other draw."""
     if allow_read_leases and seeded_rng(seed, "leases").random() < _READ_LEASE_CHANCE:
-        # As in the server, the lease lasts for half the election timeout.
+        # As in the server, the read lease lasts for half the election timeout.
         world = replace(world, read_lease_ms=round(world.election_timeout_s * 1000) // 2, clock_drift=_CLOCK_DRIFT)
     retention_rng = seeded_rng(seed, "retention")
     if world.blocks_on_log_writes and retention_rng.random() < _LOG_TRUNCATION_CHANCE:

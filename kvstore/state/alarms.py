@@ -1,7 +1,7 @@
 """etcd's NOSPACE and CORRUPT alarms.
 
 Alarms are replicated so that every replica rejects the same commands. NOSPACE blocks commands that add data, but allows
-deletes and compaction. CORRUPT marks one member's database as wrong, and blocks all writes once the unaffected voters
+deletes and compaction. CORRUPT marks one member's database as corrupt, and blocks all writes once the unaffected voters
 are no longer a majority. Neither alarm blocks reads.
 """
 

@@ -3,7 +3,8 @@
 A `RequestRejected` is reported to the client. etcd's Go client compares the messages byte for byte, so those taken from
 etcd must not change. `UnknownCommand` and `StateUnusable` mean that the replica cannot continue.
 
-A *session* caches the responses to a client's numbered writes, so that a retried write is applied only once.
+A *session* caches the responses to a client's numbered writes, so that a retried write is applied only once. Sessions
+are unrelated to leases.
 """
 
 import sqlite3
@@ -168,7 +169,7 @@ class Compacted(RequestRejected):
 
 
 class SessionExpired(RequestRejected):
-    """The session does not exist. Its earlier requests may or may not have been applied."""
+    """The deduplication session does not exist. Its earlier requests may or may not have been applied."""
 
     code = Code.FAILED_PRECONDITION
 
@@ -207,7 +208,7 @@ class StateUnusable(Exception):
 
 
 class StateFormatError(StateUnusable):
-    """The database has an unsupported format or SQLite setting, or was created with other limits than this node's."""
+    """The database has an unsupported format or SQLite setting, or its `StateLimits` differ from this node's."""
 
 
 class StateFull(StateUnusable):

@@ -46,7 +46,7 @@ _STATUS_CHARACTERS_MAX: Final = 1000  # even when percent-encoded, this many fit
 _SMALL_FRAME_BYTES: Final = 1024  # shorter DATA frames count toward the flood limit
 _RESET_FLOOD_TOKENS: Final = 10  # what an aborted call takes from `FloodLimiter`'s token bucket; a small frame takes 1
 _QUOTA_GRANULARITY_BYTES: Final = 1024
-"""Smaller changes in a call's buffers are not charged to the quota. Even an empty call takes about this much."""
+"""Smaller changes in a call's buffers are not charged to the quota. Even an empty call uses about this much memory."""
 
 
 class Calls:
@@ -182,7 +182,7 @@ class Calls:
         RFC 9113, section 6.4, forbids resetting an idle stream. It is tolerated because grpcio does so for a call that
         is cancelled immediately.
         """
-        # Clients use odd ids, so an even one is still an error.
+        # Clients use odd ids, so resetting an even id is still an error.
         if not stream_id & 1:
             self._check_not_idle(stream_id)
         self._flood_limiter.spend(_RESET_FLOOD_TOKENS)

@@ -31,7 +31,7 @@ class Scheduler:
         self._scheduled = 0
 
     def at(self, time: float, callback: Callable[[], None]) -> None:
-        """Run `callback` at `time`, or as soon as possible if that has passed. It cannot be cancelled."""
+        """Run `callback` at `time`, or as soon as possible if that time has passed. There is no way to cancel."""
         self._scheduled += 1
         heapq.heappush(self._queue, (max(time, self.now), self._scheduled, callback))
 

@@ -23,7 +23,7 @@ def key_change_checksum(  # noqa: PLR0917 - the columns of a row
     Returns:
         A CRC-32 of all arguments.
     """
-    mixed = revision ^ create_revision ^ lease  # these exceed the 32 bits of a CRC's initial value
+    mixed = revision ^ create_revision ^ lease  # 64 bits, folded below into the CRC's 32-bit initial value
     return crc32(value, crc32(key, (row ^ version ^ mixed ^ (mixed >> 32)) & 0xFFFFFFFF))
 
 
@@ -81,8 +81,9 @@ LEASES: Final = ChecksummedTable("leases", {"id": int, "ttl_s": int, "granted_in
 ALARMS: Final = ChecksummedTable("alarms", {"member_id": int, "alarm": int}, key_length=2, without_rowid=True)
 MEMBERS: Final = ChecksummedTable("members", {"node_id": int, "name": str, "client_urls": str, "peer_urls": str})
 CONFIGURATIONS: Final = ChecksummedTable("configurations", {"from_slot": int, "configuration": bytes})
-# Sessions deduplicate retried writes. Responses up to the sequence number `floor` have been evicted, and `puts` holds
-# the revisions of recent puts. `last_slot` is the slot in which the session was last used.
+# A session caches the responses to a client's numbered writes, so that a retried write is applied only once. Responses
+# up to the sequence number `floor` have been evicted, and `puts` holds the revisions that recent puts returned.
+# `last_slot` is the slot in which the session was last used.
 SESSIONS: Final = ChecksummedTable(
     "sessions", {"id": int, "last_slot": int, "highest_sequence": int, "floor": int, "puts": bytes}
 )

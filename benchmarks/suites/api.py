@@ -119,7 +119,7 @@ def _measure_compaction(harness: Harness) -> Json:
     workload = harness.settings.client_library_workload("put", in_flight=4, keys=keys)
     client = harness.enter_context(Client(cluster.endpoints_leader_first()))
     before = generator.run(workload)
-    # This call returns at once, and the nodes delete the old revisions in the background.
+    # This call does not wait for the old revisions to be deleted, which the nodes do in the background.
     client.maintenance.compact(client.status()[0].revision)
     during = generator.run(workload)
     start = time.monotonic()

@@ -102,8 +102,6 @@ class SimulationConfig:
             clock_drift=world.clock_drift,
             mean_fault_count_choices=(5, 8, 14) if membership_profile else (12, 20, 30, 45),
         )
-        # A node that does not block on log writes can apply slots that a crash then drops from its log. A lagging peer
-        # may then need another node's log to catch up, so runs with such nodes always heal the whole cluster.
         config = cls(
             world=world,
             plan=plan,

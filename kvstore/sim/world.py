@@ -98,7 +98,7 @@ class WorldConfig:
     def recovery_timeout_s(self) -> float:
         """The time allowed for recovery: four maximal election timeouts and one read lease, on the slowest clock.
 
-        A new leader must wait for the old leader's read lease to expire. The lease is shorter than the election
+        Acceptors ignore candidates until the old leader's read lease expires. The lease is shorter than the election
         timeout, so it delays only the first election.
         """
         # Election timeouts are randomized, up to twice the configured value.

@@ -168,7 +168,7 @@ class LogReset(_NodeEvent):
 
 @dataclass(frozen=True, slots=True)
 class TimerFired(_NodeEvent):
-    """A node ran an iteration because its timer was due; its inbox was empty."""
+    """A node ran an iteration with an empty inbox, usually because its timer was due."""
 
 
 @dataclass(frozen=True, slots=True)

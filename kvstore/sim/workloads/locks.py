@@ -107,7 +107,7 @@ class LeaseHolder:
         response = yield Attempt(self._any_node(self._owner), request, LEASE_TTL_S)
         if not isinstance(response, LockResponse):
             return
-        # `until` is the earliest time at which the lease can expire. Nobody else may hold the lock before then.
+        # `until` is the earliest time at which the lease can expire. The lock is held until then or its release.
         self._lock_checker.on_acquire(
             self._owner.name, response, now=self._owner.scheduler.now, until=self._renewed_at + LEASE_TTL_S
         )

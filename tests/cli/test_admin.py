@@ -1,7 +1,7 @@
 """The `kv-admin` commands, run on real data directories.
 
 A directory holds the Paxos log (`acceptor.db`) and the key-value data (`state.db`). `recover` makes a backup from both
-without a running cluster. `rebuild` deletes `state.db`, and with `--log` also the log, for the node to recreate.
+without a running cluster. `rebuild` deletes `state.db` for the node to recreate. `--log` also empties the log.
 """
 
 import json

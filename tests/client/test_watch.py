@@ -2,7 +2,7 @@
 
 The `revision` of a watch or buffer is the one up to which all events have been consumed. A revision is *complete* once
 all events up to it have been received from the server. A `WatchCursor` turns responses into events and tracks the
-revision from which to resume. It raises an error that is fatal, and returns a `Failure` if the watch can be retried.
+revision from which to resume. If the server ends the watch, the cursor raises an error or returns a `Failure`.
 """
 
 import asyncio

@@ -5,8 +5,8 @@ Each `Edit(function, old, new)` patches source text. The mutant's `test` must th
 A *session* is a client's stream of writes, which it resumes after a reconnect by showing the cluster id and a secret
 token. It is unrelated to etcd's lease-based sessions.
 
-A restore *bumps* (raises) the revision to the Unix time of the new cluster's first start, in microseconds, so that no
-revision seen by a client is reused.
+By default a restore *bumps* (raises) the revision to the Unix time of the new cluster's first start, in microseconds,
+so that no revision seen by a client is reused.
 """
 
 from typing import Final

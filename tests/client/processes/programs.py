@@ -241,7 +241,7 @@ def exit_with_everything_open():
     client = connect()
     client.lock("job").acquire()
     threading.Thread(target=next, args=(client.watch("a").__enter__(),), daemon=True).start()
-    # The interpreter clears `sys` after the other modules, so this object makes its call very late in the shutdown.
+    # `sys` is among the last modules to be cleared, so this object makes its call very late in the shutdown.
     sys.finalized_last = CallsWhenFinalized()
     sys.finalized_last.client = client
 

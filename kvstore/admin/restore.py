@@ -57,7 +57,7 @@ def restore(
         backup: The backup file.
         data_dir: A missing or empty directory, or the root of an empty volume.
         bump_revision: Amount to add to the revision. If None, the new cluster uses the Unix time of its first start, in
-            microseconds, as its revision. That exceeds every revision that clients of the old cluster have seen.
+            microseconds, as its revision. With a correct clock, that exceeds the old cluster's revisions.
         mark_compacted: Mark history compacted even if `bump_revision` is 0. Any bump implies this.
         progress: Called with the size in bytes of each copied chunk.
 

@@ -422,7 +422,7 @@ class Server:
         """
         logger.info("verifying state.db, which was not closed cleanly or has been modified since")
         try:
-            # The history of key revisions was already checked when the store was opened.
+            # Opening the store checked the history's keys and headers. Its values are checked when they are read.
             await verify_state(log.directory.state, with_history=False)
         except StateCorrupt as error:
             node.quarantine(error)

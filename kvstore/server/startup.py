@@ -221,8 +221,9 @@ class Startup:
     def _own_address(self) -> str:
         """Return the peer address to register.
 
-        A rejoining member keeps its stored address, because `--peers` may be stale. Only an entry for this node in
-        `--peer-addresses`, or the flag `--advertise-peer`, overrides the stored address.
+        A rejoining member keeps its stored address, because `--peers` may be stale. That address is overridden by an
+        entry for this node in `--peer-addresses`, by `--advertise-peer` or, without `--peers`, by a `--listen-peer`
+        that is not a wildcard.
         """
         config, stored = self._config, load_configurations(self._store)
         if stored and config.node_id not in config.peer_addresses:

@@ -222,7 +222,7 @@ class Sessions:
             session.cached_bytes += size
         self._on_responses_cached(session, sequence, 1)
         if size:
-            # Responses of up to `SMALL_COMMAND_BYTES` are exempt from the cache limit across all sessions.
+            # Only a response above `SMALL_COMMAND_BYTES` triggers a check of the cache limit across all sessions.
             # `enforced` is false for log entries that were written by releases without that limit.
             if size > SMALL_COMMAND_BYTES and self._budget.enforced:
                 self._evict_large_responses()

@@ -277,7 +277,7 @@ class Store:
                 # `reconfigure` returns the members that were removed or replaced.
                 for node_id in self._members.reconfigure(members):
                     self._alarms.apply(AlarmRequest(action=AlarmRequest.DEACTIVATE, memberID=node_id))
-            # Add the slot's changes to the state hash. The callback reads back the rows that were written.
+            # Add the slot's changes to the state hash. The callback reads back rows that the hash did not buffer.
             yield from self._hash.end_slot(slot, self._keyspace.decoded_row_pages)
         except sqlite3.Error as error:
             raise self._database.on_error(error) from error

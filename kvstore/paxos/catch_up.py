@@ -12,7 +12,7 @@ class CatchUpScheduler:
     """Chooses when and from which peer to fetch missing slots, one request at a time.
 
     `learned_end` is the first slot whose chosen value this node does not know. It is ahead of the node's own
-    `decided_end` while fetched values are still being written to disk.
+    `decided_end` while a chosen value that overwrites a different one is still being written to disk.
     """
 
     def __init__(self, timeouts: AdaptiveTimeouts) -> None:

@@ -13,7 +13,7 @@ NodeId = NewType("NodeId", int)
 AcceptorId = NewType("AcceptorId", int)
 """The identity under which a node takes part in Paxos: a node id, plus a generation in the high bits.
 
-The generation increases whenever that node id joins again with an empty disk, so an acceptor id is never reused.
+The generation increases whenever that node is added again or its log is replaced, so an acceptor id is never reused.
 The acceptor id 0 appears only in `ZERO_BALLOT`.
 """
 

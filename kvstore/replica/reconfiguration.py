@@ -236,7 +236,7 @@ class Coordinator:
             return
         changes: list[Change] = [RemoveMember(node_id_of(member)) for member in current.leaving]
         changes += [PromoteMember(node_id_of(member)) for member in current.promoting]
-        # A member counts as live if it has replied within the last half of an election timeout.
+        # A member counts as live if it has answered a heartbeat sent within the last half of an election timeout.
         since = now - progress.election_timeout_s / 2
         for change in changes:
             target = next_configuration(current, change)

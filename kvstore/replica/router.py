@@ -208,7 +208,7 @@ class Router:
     def _retry_timeout_s(self) -> float:
         """How long to wait for the leader's reply to a read index or lease request.
 
-        The factor of 3 allows for a round trip to the leader, the leader's round trip to a quorum, and a margin. The
+        The reply takes a round trip to the leader and, to confirm leadership, the leader's round trip to a quorum. The
         timeout is recomputed even for requests already sent, so that retries speed up as soon as the network does.
         """
         return max(self._config.request_to_leader_retry_s, 3 * self._paxos.round_trip_timeout_s)

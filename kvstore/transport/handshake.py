@@ -80,7 +80,8 @@ class HandshakeContext:
 class HandshakeRejection:
     """Why a handshake was rejected.
 
-    An optional field is set only if it caused the rejection. It holds the value that the listener checked against.
+    Each optional field holds the listener's own value, and is set only if the corresponding check failed. For
+    `configuration`, those are the checks of version, membership and destination.
     """
 
     reason: str  # gives the expected and actual values, because it is all that the rejected node's operator sees

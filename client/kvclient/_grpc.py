@@ -46,7 +46,7 @@ LIVENESS_TICK_S: Final = 0.25
 PROBE_AFTER_S: Final = 0.75
 IDLE_PROBE_AFTER_S: Final = 10.0  # a connection without any stream is closed instead of probed
 PROBE_TIMEOUT_S: Final = 1.0  # if a probe is unanswered this long, the calls that are safe to retry fail early
-DEAD_AFTER_S: Final = 10.0  # the other calls fail this long after the probe timed out; also the connect timeout
+DEAD_AFTER_S: Final = 10.0  # the other calls fail this long after the probe timed out; also limits connecting
 SLOW_LINK_BYTES_PER_S: Final = 100_000  # a probe's timeout allows for uploading earlier data at this rate
 
 _FRAME_HEADER: Final = struct.Struct(">BHBBL")  # length (high byte, low bytes), type, flags, stream id

@@ -148,7 +148,7 @@ class FutureRevision(OutOfRange):
 
 
 class ResourceExhausted(RequestRejected):
-    """A limit was exceeded: too many requests, the storage quota, or the data one request sends or reads."""
+    """A limit was exceeded: too many requests, the storage quota, or the size or cost of one request."""
 
 
 class PermissionDenied(RequestRejected):

@@ -289,7 +289,7 @@ class KeepAlive:
         self._mark_lost()
 
     def _on_cluster_changed(self, failure: Failure) -> None:
-        """Give up the lease: the cluster was restored from a backup, which rolled back the data under the lease."""
+        """Give up the lease: the cluster was replaced or restored, so the data that the lease guarded may be lost."""
         assert self._task is not None, "the listener is registered after the task starts"
         self._failure = failure
         self._task.cancel()

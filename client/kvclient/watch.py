@@ -53,7 +53,7 @@ class WatchCursor:
     Attributes:
         next_revision: The first revision not yet received; 0 until the server reports its current revision.
         is_created: Whether any server has accepted the watch. After that, a server that refuses to resume it
-            makes the client try another server instead of raising `RequestRejected`.
+            makes the client try another server, unless access is denied or the events are compacted or too large.
         cluster_id: The cluster that the revisions refer to; 0 while unknown.
     """
 

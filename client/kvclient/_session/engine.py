@@ -72,7 +72,7 @@ class SessionEngine:
         self.endpoint = endpoint
         # Limits the requests and bytes in flight on the stream.
         self._window = SendWindow(stall_timeout_s=stall_timeout_s)
-        # Holds calls that were rejected as UNAVAILABLE. If such rejections persist, the server has no leader.
+        # Holds calls that were rejected as UNAVAILABLE. If such rejections persist, the client tries another server.
         self._backoff = BackoffQueue(single_endpoint=single_endpoint, rng=rng)
         self._stream_failure: Failure | None = None  # why the last stream failed; None while one is open
         self._queue: deque[PendingCall] = deque()  # finished calls are removed lazily
@@ -426,7 +426,7 @@ class SessionEngine:
         elif rejection.outcome_unknown and not call.is_read:
             self._fail(call, pending.call_error(failure, maybe_applied=True, is_read=False))
         else:
-            # An invalid or too expensive request was also rejected in every earlier attempt.
+            # An invalid or too expensive request cannot have been applied by an earlier attempt either.
             rejects_every_attempt = failure.code is Code.INVALID_ARGUMENT or failure.message.startswith(
                 TOO_EXPENSIVE_MESSAGE
             )

@@ -149,10 +149,10 @@ class InFlightWrites:
     A write gets its sequence number when first sent and keeps it for the whole session, so the server applies it at
     most once.
 
-    A write that is in flight, or in doubt because its stream was lost, may be applied at any moment. A rejection shows
-    only that the attempt on the current stream was not applied. If the rejected write is not in doubt from an earlier
-    stream, it was never applied and may be retried even in a new session. An in-doubt write is retried in its original
-    session until a response reveals the outcome or the write's deadline passes.
+    A write that is in flight, or in doubt because its stream was lost, may be applied at any moment. A rejection covers
+    only the attempt on the current stream, and one marked `outcome_unknown` leaves even that in doubt. A rejected write
+    that is not in doubt was never applied and may be retried even in a new session. An in-doubt write is retried in its
+    original session until a response reveals the outcome or the write's deadline passes.
 
     Attributes:
         session: The session id, or 0 until a server has opened one.

@@ -1,7 +1,7 @@
 """Password hashing with Argon2id, at a bounded cost to the node.
 
-One thread computes one hash at a time, and after a wrong password it sleeps for as long as the hash took. A flood of
-guesses therefore takes at most half a core and the memory of one hash.
+One thread computes one hash at a time, and after a wrong password it sleeps for the CPU time that the hash took. A
+flood of guesses therefore takes at most half a core and the memory of one hash.
 
 Client hosts take turns at the thread. Within a host the user names take turns, and within a user name the connections
 do. Other logins thus wait for a few hashes rather than for the whole flood.

@@ -46,7 +46,7 @@ class WatchLimits:
     step_matches_max: int = 1000
     """Soft limit on the events matched, and on the watches queued for delivery, in one step of the hub."""
     step_responses_max: int = 256
-    """Limit on the responses produced in one step of the hub."""
+    """Soft limit on the responses produced in one step of the hub. Other delivery work also counts towards it."""
 
 
 class Selection(NamedTuple):

@@ -47,7 +47,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
 
     If the other side has presented a certificate, `get_extra_info` also accepts the names `certificate` (a
     `Certificate`), `common_name` (set only if this port treats common names as user names) and `has_server_certificate`
-    (whether the certificate is also valid for server authentication).
+    (whether the certificate is also valid for server authentication and names a host or node id).
     """
 
     _socket: asyncio.Transport

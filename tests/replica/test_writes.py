@@ -147,7 +147,7 @@ def test_concurrent_writes_share_a_slot(cluster: Cluster) -> None:
 
 
 def test_busy_leader_waits_until_queue_matches_requests_in_flight() -> None:
-    """The leader proposes another batch only once as many writes are queued as are in flight.
+    """The leader proposes a batch that is not full only once as many writes are queued as are in flight.
 
     `run_loop_iteration(1)` runs the main loop of node 1 once. It returns the resulting actions, such as log writes.
     """

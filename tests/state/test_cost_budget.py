@@ -183,7 +183,7 @@ def test_retries_in_one_slot_do_not_multiply_a_large_response(store):
     session = run(store, OpenSession()).session
     large = entry(txn(success=[put(b"marker"), get(b"big/", b"big/15")]), session=session, sequence=1)
     results = apply_batches(store, batch(*[large] * 30))
-    # The first five responses use up the slot's limit.
+    # After the original and four retries, another response would exceed the slot's limit for retries.
     assert all(result.outcome_unknown for result in results[5:])
     assert apply_batches(store, batch(large))[0].header == results[0].header
 

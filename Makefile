@@ -90,15 +90,15 @@ types: setup ## Type-check with mypy
 
 .PHONY: test
 test: setup ## Test every package, including real three-node clusters (a few minutes; needs no other tools)
-	$(PYTEST) -m "not slow and not long" $(ARGS)
+	$(PYTEST) -m "not slow and not soak" $(ARGS)
 
 .PHONY: test-slow
 test-slow: setup ## Run only the slow tests; some need root, `make tools` or `make setup-fuzz`
-	$(PYTEST) -m "slow and not long" $(ARGS)
+	$(PYTEST) -m "slow and not soak" $(ARGS)
 
 .PHONY: test-full
 test-full: setup ## Run the tests of both test and test-slow
-	$(PYTEST) -m "not long" $(ARGS)
+	$(PYTEST) -m "not soak" $(ARGS)
 
 .PHONY: test-versions
 test-versions: setup ## Test the wheel with the oldest and the newest Python and dependencies; ARGS=oldest or newest
@@ -106,7 +106,7 @@ test-versions: setup ## Test the wheel with the oldest and the newest Python and
 
 .PHONY: test-soak
 test-soak: setup ## Run the soak tests: hundreds of kills, power cuts and bit flips (an hour or more)
-	$(BIN)/pytest -m long $(ARGS)
+	$(BIN)/pytest -m soak $(ARGS)
 
 # With --fired-min, the check also fails if some kind of fault was injected too rarely.
 .PHONY: sim
@@ -117,7 +117,7 @@ sim: setup ## Simulate 5,000 seeds with faults, and every five-node network topo
 .PHONY: cover
 cover: setup ## Measure the branch coverage of test-full; writes htmlcov/
 	$(BIN)/coverage erase
-	$(BIN)/coverage run -m pytest -m "not long" $(ARGS)
+	$(BIN)/coverage run -m pytest -m "not soak" $(ARGS)
 	$(BIN)/coverage html --quiet
 	$(BIN)/coverage report --skip-covered
 

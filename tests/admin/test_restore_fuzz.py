@@ -36,7 +36,7 @@ def contents(path: Path) -> tuple:
 
 
 @pytest.mark.parametrize(
-    "count", [pytest.param(150, marks=pytest.mark.slow), pytest.param(1000, marks=pytest.mark.long)]
+    "count", [pytest.param(150, marks=pytest.mark.slow), pytest.param(1000, marks=pytest.mark.soak)]
 )
 def test_damaged_backup(tmp_path, count):
     rng, backup, target = Random(count), tmp_path / "backup", tmp_path / "restored"

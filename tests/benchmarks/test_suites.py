@@ -30,7 +30,7 @@ TINY = Settings(
 )
 # Only one cheap benchmark runs in CI.
 BENCHMARKS = [
-    pytest.param(benchmark, id=name, marks=() if name == "commits" else pytest.mark.long)
+    pytest.param(benchmark, id=name, marks=() if name == "commits" else pytest.mark.soak)
     for suite in SUITES
     for name, benchmark in suite.benchmarks.items()
 ]

@@ -190,7 +190,7 @@ def test_install_restart_scale_lose_volumes_and_back_up(release: Release) -> Non
     release.restore(new)
 
 
-@pytest.mark.long
+@pytest.mark.soak
 def test_empty_pods_never_form_a_second_cluster(release: Release) -> None:
     release.helm_upgrade("replicas=1")
     release.wait_rollout(replicas=1)
@@ -223,7 +223,7 @@ def test_empty_pods_never_form_a_second_cluster(release: Release) -> None:
     release.wait_rollout(replicas=3)
 
 
-@pytest.mark.long
+@pytest.mark.soak
 def test_optional_settings(release: Release) -> None:
     run = release.plane.run
 

@@ -76,7 +76,7 @@ def test_compose_cluster_survives_a_lost_volume(tmp_path: Path) -> None:
         assert hosts["kv1"].run("kv-client", "get", "greeting") == "hello\n"
 
 
-@pytest.mark.long
+@pytest.mark.soak
 def test_build_steps_produce_a_working_server(tmp_path: Path) -> None:
     """This test downloads the dependencies. This machine stands in for the base image."""
     image = tmp_path / "image"

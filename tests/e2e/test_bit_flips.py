@@ -77,7 +77,7 @@ class BitFlipScenario:
 
 
 @pytest.mark.timeout(6 * 3600)
-@pytest.mark.parametrize("flips", [3, pytest.param(500, marks=pytest.mark.long)])
+@pytest.mark.parametrize("flips", [3, pytest.param(500, marks=pytest.mark.soak)])
 def test_bit_flip_is_detected_or_harmless(short_log_retention_cluster: LocalCluster, flips: int) -> None:
     scenario = BitFlipScenario(short_log_retention_cluster, Random(flips))
     for _ in range(5):

@@ -13,7 +13,7 @@ from tests.e2e.kill_loop import FAILPOINTS, KILLS_PER_CYCLE, WRITES_IN_FLIGHT_MI
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 
-@pytest.mark.parametrize("kills", [20, pytest.param(200, marks=[pytest.mark.long, pytest.mark.timeout(3600)])])
+@pytest.mark.parametrize("kills", [20, pytest.param(200, marks=[pytest.mark.soak, pytest.mark.timeout(3600)])])
 def test_acknowledged_writes_survive_kills(tmp_path: Path, kills: int) -> None:
     report = run_kill_loop(tmp_path, kills=kills, seed=kills)
     print(report)

@@ -40,7 +40,7 @@ def watch(channel: grpc.Channel, **options: Any) -> Iterator[rpc.WatchResponse]:
     ("method", "command"),
     [
         ("KV/DeleteRange", delete(*KEY_RANGE)),
-        pytest.param("Lease/LeaseRevoke", revoke(LEASE_ID), marks=pytest.mark.long),
+        pytest.param("Lease/LeaseRevoke", revoke(LEASE_ID), marks=pytest.mark.soak),
     ],
     ids=["delete", "revoke"],
 )

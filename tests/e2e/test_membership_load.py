@@ -152,7 +152,7 @@ def replace_with_kill(cluster: LocalCluster, node_id: int, victim: str, rng: Ran
     return point
 
 
-@pytest.mark.parametrize("count", [6, pytest.param(100, marks=[pytest.mark.long, pytest.mark.timeout(1800)])])
+@pytest.mark.parametrize("count", [6, pytest.param(100, marks=[pytest.mark.soak, pytest.mark.timeout(1800)])])
 def test_replacements_survive_kills(tmp_path: Path, count: int) -> None:
     rng, kills = Random(count), Counter[str]()
     with run_cluster(tmp_path, flags=FAST_FAILOVER) as cluster:

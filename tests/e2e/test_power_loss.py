@@ -64,7 +64,7 @@ def power_cycle(cluster: LocalCluster, node_ids: Sequence[int], load: WriteLoad,
 
 
 @pytest.mark.parametrize(
-    ("outages", "seed"), [(4, 1), pytest.param(200, 2, marks=[pytest.mark.long, pytest.mark.timeout(3600)])]
+    ("outages", "seed"), [(4, 1), pytest.param(200, 2, marks=[pytest.mark.soak, pytest.mark.timeout(3600)])]
 )
 def test_acknowledged_writes_survive_power_loss(tmp_path: Path, outages: int, seed: int) -> None:
     rng, shadow_dir = Random(seed), tmp_path / "synced"

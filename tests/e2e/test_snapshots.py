@@ -64,7 +64,7 @@ def test_node_catches_up_after_admin_rebuild(cluster: LocalCluster) -> None:
     check_test_keys_on_all_nodes(cluster, value=6)
 
 
-@pytest.mark.long
+@pytest.mark.soak
 def test_two_followers_install_snapshots_concurrently(tmp_path: Path) -> None:
     with run_cluster(tmp_path / "cluster", nodes=5, flags=SHORT_LOG_RETENTION) as cluster:
         lagging = kill_followers_and_truncate_log(cluster, test_keys_value=6, count=2)
@@ -74,7 +74,7 @@ def test_two_followers_install_snapshots_concurrently(tmp_path: Path) -> None:
         assert [count_installed_snapshots(cluster, node_id) for node_id in lagging] == [1, 1]
 
 
-@pytest.mark.long
+@pytest.mark.soak
 def test_snapshot_fetch_survives_source_crash(cluster: LocalCluster) -> None:
     set_test_keys_to(cluster, 0)
     lagging = followers_of(cluster)[0]
@@ -93,7 +93,7 @@ def test_snapshot_fetch_survives_source_crash(cluster: LocalCluster) -> None:
     assert count_installed_snapshots(cluster, lagging) == 1
 
 
-@pytest.mark.long
+@pytest.mark.soak
 @pytest.mark.timeout(3600)
 def test_repeated_snapshot_installs_under_load(cluster: LocalCluster) -> None:
     rng = Random(50)
@@ -115,7 +115,7 @@ def test_repeated_snapshot_installs_under_load(cluster: LocalCluster) -> None:
         check_read_back(endpoint, load.writes)
 
 
-@pytest.mark.long
+@pytest.mark.soak
 @pytest.mark.parametrize("point", ["snapshot.fetched", "install.before", "install.after"])
 def test_crash_during_snapshot_install(cluster: LocalCluster, point: str) -> None:
     (lagging,) = kill_followers_and_truncate_log(cluster, test_keys_value=6)
@@ -125,7 +125,7 @@ def test_crash_during_snapshot_install(cluster: LocalCluster, point: str) -> Non
     check_test_keys_on_all_nodes(cluster, value=6)
 
 
-@pytest.mark.long
+@pytest.mark.soak
 @pytest.mark.parametrize("point", ["truncate.before", "truncate.after"])
 def test_crash_during_log_truncation(cluster: LocalCluster, point: str) -> None:
     victim = followers_of(cluster)[0]

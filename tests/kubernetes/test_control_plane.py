@@ -95,7 +95,7 @@ def test_control_plane_survives_leader_kill_replacement_and_compaction(members: 
         assert count_and_revision(members, "/registry/configmaps/test/")["Count"] == 0
 
 
-@pytest.mark.long
+@pytest.mark.soak
 def test_control_plane_moves_from_etcd(members: KubeadmMembers, tmp_path: Path) -> None:
     """Follows the steps of the guide "Migrate from etcd"."""
 

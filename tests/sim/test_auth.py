@@ -94,7 +94,7 @@ def submit_write(world: World, node_id: int, request: Request) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 30))])
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 30))])
 def test_replicas_agree_on_random_writes_and_auth_changes_under_faults(seed: int) -> None:
     """Restarts and snapshots empty a replica's permission caches, which must not change any outcome."""
     world, rng = start_world(seed=seed, **SHORT_LOG), RandomRequests(seed)

@@ -23,7 +23,7 @@ from tests.sim.helpers import collect_events
 
 _SEEDS = 40
 _TEN_SEEDS = pytest.mark.parametrize(
-    "seed", [pytest.param(seed, marks=pytest.mark.slow if seed <= 3 else pytest.mark.long) for seed in range(1, 11)]
+    "seed", [pytest.param(seed, marks=pytest.mark.slow if seed <= 3 else pytest.mark.soak) for seed in range(1, 11)]
 )
 
 
@@ -105,7 +105,7 @@ def test_shortened_plan_gives_same_trace_prefix() -> None:
     assert actual == expected != []
 
 
-@pytest.mark.long
+@pytest.mark.soak
 @pytest.mark.parametrize("first", range(_SEEDS + 1, 301, 10))
 def test_invariants_hold_for_many_seeds(first: int) -> None:
     for seed in range(first, first + 10):

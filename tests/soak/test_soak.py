@@ -3,7 +3,7 @@
 Node 1 is partitioned but never killed, so that a leak has the whole run to show. To follow a run and keep its history,
 resource samples and logs in DIR, which pytest empties first:
 
-    pytest tests/soak -m long -s --soak-minutes 60 --basetemp DIR
+    pytest tests/soak -m soak -s --soak-minutes 60 --basetemp DIR
 """
 
 import asyncio
@@ -39,7 +39,7 @@ SAMPLE_INTERVAL_S = 5
 Sample = dict[int, dict[str, int]]  # by node id and resource
 
 
-@pytest.mark.long
+@pytest.mark.soak
 @pytest.mark.timeout(0)  # every wait has its own limit
 async def test_long_run_is_linearizable_and_does_not_grow(tmp_path: Path, pytestconfig: pytest.Config) -> None:
     duration_s = 60 * pytestconfig.getoption("--soak-minutes")

@@ -112,7 +112,7 @@ async def send_through_other_apis(
 
 
 @pytest.mark.usefixtures("fast_password_hashing")
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 20))])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(1, 20))])
 async def test_responses_hold_only_readable_keys(seed):
     rng, client, model, streams = RandomRequests(seed), DirectClient(), Model(), []
 

@@ -131,7 +131,7 @@ def reason(error: Error) -> str:
 
 
 @pytest.mark.parametrize(
-    ("seed", "count"), [(0, 2500), *(pytest.param(seed, 5200, marks=pytest.mark.long) for seed in range(1, 21))]
+    ("seed", "count"), [(0, 2500), *(pytest.param(seed, 5200, marks=pytest.mark.soak) for seed in range(1, 21))]
 )
 async def test_access_control_differs_from_etcd_only_as_documented(seed, count):
     # `DirectClient` calls kvstore's request handlers in this process.

@@ -13,7 +13,7 @@ from tests.api.auth.helpers import SecuredNode, secured_node
 from tests.fuzzing import NUMBERS, TEXTS, mutate, randomize
 from tests.waiting import WAIT_S
 
-short_and_long = pytest.mark.parametrize("count", [300, pytest.param(10_000, marks=pytest.mark.long)])
+short_and_long = pytest.mark.parametrize("count", [300, pytest.param(10_000, marks=pytest.mark.soak)])
 
 ODD_VALUES = (None, True, [], {}, [None], [[{}]], 0.5, 1e308, float("inf"), float("nan"), 10**400, "1e999", "\ud800")
 ANONYMOUS_ONLY = {"Lock", "Campaign", "Observe", "Watch", "AuthDisable"}

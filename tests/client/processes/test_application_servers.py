@@ -94,7 +94,7 @@ def test_celery_prefork_worker(client, tmp_path):
         assert int(client.get("imported-by").value) == worker.pid, "the parent must use the client before it forks"
 
 
-@pytest.mark.parametrize(("increments", "kills"), [(120, 1), pytest.param(10_000, 5, marks=pytest.mark.long)])
+@pytest.mark.parametrize(("increments", "kills"), [(120, 1), pytest.param(10_000, 5, marks=pytest.mark.soak)])
 def test_eight_preloaded_workers_count_exactly_while_the_leader_is_killed(tmp_path, increments, kills):
     with (
         LocalCluster(tmp_path / "cluster", base_port=free_base_port(nodes=3)) as cluster,

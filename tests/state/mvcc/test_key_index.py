@@ -174,7 +174,7 @@ def test_lost_row_of_compacted_history_is_never_taken_for_an_absent_key():
             detect(store)
 
 
-@pytest.mark.parametrize("flips", [100, pytest.param(10_000, marks=pytest.mark.long)])
+@pytest.mark.parametrize("flips", [100, pytest.param(10_000, marks=pytest.mark.soak)])
 @pytest.mark.parametrize("while_running", [False, True])
 def test_bit_flip_in_the_rows_never_changes_a_response(flips, while_running):
     """The test does not call `verify`, so the flip must be detected while the index is loaded or by a read."""

@@ -129,7 +129,7 @@ def check_state(
                 progress(step, max(step, steps))  # a running node may have added rows since they were counted
                 if is_done:
                     break
-            counters = read_progress(connection)  # how far the state machine has applied the log
+            counters = read_progress(connection)  # `applied_end` is the first log slot that has not been applied
     except (sqlite3.Error, UnicodeDecodeError, StateUnusable) as error:
         cause = error if isinstance(error, StateUnusable) else translate_open_error(error)
         # A database that merely cannot be opened, for example on a read-only disk, may be intact.

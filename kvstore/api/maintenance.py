@@ -55,8 +55,8 @@ class MaintenanceService(Service):
             storageVersion=ETCD_API_VERSION,
             downgradeInfo=DowngradeInfo(enabled=False),
             leader=status.leader or 0,
-            raftIndex=status.decided_end,
-            raftAppliedIndex=store.applied_end,
+            raftIndex=status.decided_end,  # the first slot not known to be decided
+            raftAppliedIndex=store.applied_end,  # the first slot that has not been applied
             isLearner=status.is_learner,
             errors=[NoLeader().message] if status.leader is None else [],
         )

@@ -118,7 +118,7 @@ class LeaseRequests:
                 yield LeaseTtl(message_id, renew, tuple(leases))
 
     def on_reply(self, reply: LeaseTtlReply) -> None:
-        """Handle a reply for some or all leases of a message. An empty one is a rejection. Duplicates are ignored."""
+        """Handle a reply for some or all leases of a message. An empty reply is a rejection. Duplicates are ignored."""
         in_flight = self._in_flight.get(reply.message_id) or self._retried.get(reply.message_id)
         if in_flight is None:
             return
@@ -238,7 +238,7 @@ class LeaseManager:
     def send_replies(self, now: float) -> None:
         """Reply to the requests for which leadership is confirmed."""
         if self._awaiting_read and self._applier.has_backlog:
-            # For these reads, leadership is confirmed. They are only waiting for the backlog to be applied.
+            # `decided_end` is the first slot after the backlog, so these reads wait only for the backlog to be applied.
             for read_id in self._reads.confirmed_reads_needing_only_slots_below(self._applier.decided_end):
                 if (pending := self._awaiting_read.get(read_id)) is not None:
                     # A lease that is unknown so far may be granted in the backlog.
@@ -269,7 +269,8 @@ class LeaseManager:
         """Update the timers with the leases that this iteration granted or ended."""
         # A new leader must not renew a lease that a former leader's expiry could still end. The store ignores such an
         # expiry once it has applied a batch of commands from a higher ballot, so renewals wait until one of this
-        # leader's batches is decided. The timers detect that from the highest ballot of any applied or backlogged one.
+        # leader's batches is decided. The timers detect that from the highest ballot of any batch that has been
+        # applied or is in the backlog.
         round_, acceptor_id = max(self._store.highest_ballot, self._applier.highest_ballot_ever_backlogged)
         self._timers.on_applied(
             self._store.take_lease_changes(), highest_ballot=Ballot(round_, AcceptorId(acceptor_id)), now=now
@@ -277,6 +278,7 @@ class LeaseManager:
 
     def take_due_expiry(self, now: float) -> ExpireLeases | None:
         """Return the expiry to propose immediately, if any. Call only if Paxos can take another proposal."""
+        # `applied_end` is the first slot that has not been applied.
         return self._timers.take_due_expiry(now, applied_end=self._store.applied_end)
 
     def next_expiry_at(self) -> float:
@@ -287,7 +289,7 @@ class LeaseManager:
             return self._timers.next_deadline()
         if self._applier.has_backlog:
             # Wait, because a slot may be partly applied. The leases that it has granted already have timers, but an
-            # expiry proposed now could not end them: it affects only leases from slots that are fully applied by now.
+            # expiry proposed now could not end them: an expiry covers only the slots that are already fully applied.
             return inf
         return max(self._timers.next_deadline(), self._grace_end)
 

@@ -166,7 +166,7 @@ class Node(ClientRequests):
         self._leader_ballot: Ballot | None = None
         self._awaits_promotion = self.status().is_learner
         self._wakeup_timer = _WakeupTimer(self._has_work)
-        self._notified_applied_end = replica.store.applied_end
+        self._notified_applied_end = replica.store.applied_end  # the first slot that has not been applied
         self._stopping = False
         self._leadership_changed = asyncio.Event()
         self._leader_listeners = _Listeners()
@@ -231,7 +231,7 @@ class Node(ClientRequests):
         leaderless_s = 0.0 if self._leaderless_since is None else monotonic_clock() - self._leaderless_since
         return NodeStatus(
             leader=status.leader and node_id_of(status.leader),
-            decided_end=status.decided_end,
+            decided_end=status.decided_end,  # the first slot not known to be decided
             is_learner=status.acceptor_id not in newest or status.acceptor_id not in in_effect,
             pending_voters=() if newest == in_effect else tuple(voter for voter in newest if voter not in in_effect),
             connected=self._connected,

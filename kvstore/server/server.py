@@ -398,6 +398,7 @@ class Server:
             replica = recover(now=monotonic_clock())
         except SnapshotNeeded as needed:
             logger.info("waiting for a snapshot from a peer", extra={"reason": needed})
+            # The snapshot must cover all slots below `min_applied_end`.
             await startup.fetch_state(transport, min_applied_end=needed.min_applied_end)
             self._is_verified = True  # the sender verified the snapshot, and its digest matched
             replica = recover(now=monotonic_clock())

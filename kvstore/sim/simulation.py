@@ -295,11 +295,13 @@ class Simulation:
             f"nodes without a successful write: {[n for n, client in self._probe_clients.items() if not client.done]}",
             f"unfinished membership changes: {self.world.unfinished_membership_changes()}",
             f"watchers behind: {self._watchers_behind()}",
+            # `decided_end` is the first slot that no node has learned to be decided.
             f"a quorum has accepted the slots below {checker.chosen_end}; decided_end is {checker.decided_end}",
         ]
         for machine in self.world.machines.values():
             line = f"node {machine.id} is {machine.state.value} with {machine.pending_requests} pending requests"
             if machine.is_up:
+                # `applied_end` is the first slot that has not been applied.
                 line += f": {machine.status()} applied_end={machine.store.applied_end}"
             lines.append(line)
         return "\n  ".join(lines)

@@ -114,6 +114,7 @@ class ThriftySender:
             has_clients = now < self._has_clients_until.get(to, -inf)
             return not has_clients and now < self._last_accept_at.get(to, -inf) + DELAY_MAX_S
         if type(message) is Heartbeat and self._read_majority.excludes(to) and (last := self._last_heartbeat.get(to)):
+            # A heartbeat announces that the slots below `decided_end` are decided.
             reports_nothing_new = (message.ballot, message.decided_end) == (last.ballot, last.decided_end)
             return reports_nothing_new and message.sent_at < last.sent_at + DELAY_MAX_S
         return False

@@ -172,7 +172,7 @@ class FakeReplica:
     def status(self) -> NodeStatus:
         return NodeStatus(
             leader=1 if self.has_leader else None,
-            decided_end=self.store.applied_end,
+            decided_end=self.store.applied_end,  # the numbers of decided and applied slots are equal here
             is_learner=self.is_learner,
             election_grace_s=self.election_grace_s,
         )

@@ -104,6 +104,7 @@ MUTANTS: Final = (
         "treats all recovered slots as decided",
         Edit(
             Learner.__init__,
+            # `decided_end` is the first slot not known to be decided.
             "self.decided_end = recovered.decided_end",
             "self.decided_end = Slot(max((slot + 1 for slot in recovered.accepted), default=recovered.decided_end))",
         ),
@@ -131,6 +132,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "commits an applied index that is one too low",
+        # `applied_end` is the first slot that has not been applied.
         Edit(Store._progress_to_persist, "applied_end=self.applied_end", "applied_end=self.applied_end - 1"),
     ),
     Mutant(

@@ -60,6 +60,7 @@ MUTANTS: Final = (
         "serves lease reads with a single grant",
         Edit(
             LeaderState.holds_lease,
+            # `decided_end`, the first undecided slot, selects the member lists in which a quorum is needed.
             "self._configurations.highest_reached_by_quorum(decided_end, expiries)",
             'max(self._lease_expiries.values(), default=float("-inf"))',
         ),

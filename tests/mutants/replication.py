@@ -29,6 +29,7 @@ from kvstore.state.store import Store
 from kvstore.transport.link_state import LinkState
 from tests.mutants.mutant import Edit, Mutant
 
+# `applied_end` is the first slot that has not been applied.
 _ORDER_CHECK: Final = "slot == self.applied_end"
 
 MUTANTS: Final = (
@@ -207,6 +208,7 @@ MUTANTS: Final = (
         Edit(
             Router._dispatch_reads,
             "self._reads.track_confirmation(self._paxos.confirm_leadership(now), self._reads.take_all_queued())",
+            # `decided_end` is the first slot not known to be decided.
             "self._reads._awaiting_apply.append((self._paxos.status().decided_end, "
             "self._reads.take_all_queued().request_ids))",
         ),

@@ -1,7 +1,9 @@
 """Lease reads: the leader serves reads without a quorum round trip, yet never serves a stale one.
 
 With each heartbeat reply, a follower *grants* the leader (the *holder*) a lease, during which it ignores other
-candidates. The duration is part of the `Configuration`, which takes effect `reconfig_delay_slots` after it is decided.
+candidates. A `Configuration` holds both the member list and the lease duration, and takes effect
+`reconfig_delay_slots` after it is decided.
+
 Most tests isolate leader 1 while its lease is valid, let the others elect a leader and decide a write, and then check
 that node 1 no longer reads locally. The cluster's checker fails on any stale read.
 """
@@ -267,7 +269,7 @@ def test_transfer_gives_up_lease() -> None:
 
 
 def test_only_holder_can_release_lease() -> None:
-    """A Prepare overrides a lease only if `transferred_from`, the ballot that handed over leadership, holds it."""
+    """A Prepare overrides a lease only if the ballot that gave up leadership (`transferred_from`) is the holder."""
     cluster = leased_cluster()
     ballot = cluster.paxos(1).status().ballot
     for transferred_from in (None, Ballot(ballot.round, AcceptorId(3)), Ballot(ballot.round + 1, AcceptorId(1))):
@@ -293,6 +295,7 @@ def test_delayed_heartbeat_does_not_displace_newer_lease() -> None:
     cluster.isolate(5)
     old = cluster.paxos(1).status().ballot
     cluster.now += LEASE_S
+    # `decided_end` is the first slot not known to be decided.
     late = make_heartbeat(
         old, decided_end=cluster.paxos(1).status().decided_end, heartbeat_number=1000, sent_at=cluster.clock(1)
     )

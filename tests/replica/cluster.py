@@ -127,7 +127,7 @@ class Member(Machine):
         """Results of sessionless writes, by request id."""
         self.failures: dict[int, WriteOutcome] = {}
         self.allowed_reads: dict[int, int] = {}
-        """The number of applied log entries when each read was allowed, by request id."""
+        """The number of applied slots (`applied_end`) when each read was allowed, by request id."""
         self.lease_ttls: dict[int, Mapping[int, int]] = {}
         """Remaining lease TTLs, by request id."""
         self.opened_sessions: dict[int, int] = {}

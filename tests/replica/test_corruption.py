@@ -152,7 +152,7 @@ def test_diverged_replica_is_quarantined_and_clears_alarm_after_repair() -> None
     assert [report.alarm_decided for report in victim.quarantine_reports] == [False, True]
     assert "state hash mismatch" in str(victim.quarantine_reports[0].reason)
     assert alarmed_ids(leader) == alarmed_ids(other) == [victim.node_id]
-    applied_end = victim.store.applied_end
+    applied_end = victim.store.applied_end  # the first slot that has not been applied
     request_id = victim.replica.write(put("key"))
     read = victim.replica.read()
     assert_puts_succeed(cluster, leader)

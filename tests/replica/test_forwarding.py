@@ -57,6 +57,7 @@ def test_follower_responds_to_write_learned_by_catch_up(cluster: Cluster) -> Non
         -1
     ]
     ballot = leader.replica.status().ballot
+    # `decided_end` is the sender's first undecided slot.
     decided = Decided((DecidedEntry(accept.slot, ballot, accept.value),), decided_end=Slot(accept.slot + 1))
     follower.replica.receive(other.node_id, decided, cluster.now)
     cluster.run_until_idle()

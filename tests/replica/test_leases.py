@@ -104,7 +104,7 @@ def test_revoked_lease_is_neither_renewed_nor_expired(cluster: Cluster) -> None:
     grant(cluster, follower, LEASE_ID)
     cluster.write(follower, Entry(lease_revoke=LeaseRevokeRequest(ID=LEASE_ID)))
     assert keep_alive(cluster, leader, LEASE_ID) == NOT_FOUND
-    end = leader.store.applied_end
+    end = leader.store.applied_end  # the first slot that has not been applied
     cluster.run(2 * TTL_S)
     assert leader.store.applied_end == end, "no expiry is proposed"
 

@@ -1,6 +1,8 @@
 """The session that a node opens for clients that have none of their own, such as etcd clients.
 
-A *session* gives each write a sequence number and caches its response, so that a retried write is applied only once.
+A *session* is unrelated to etcd's lease sessions. It gives each write a sequence number and caches the response, so
+that a retried write is applied only once.
+
 The node sends only the writes in its *window*: the `responses_per_session_max` sequence numbers that start at the
 lowest one without a result. A *put batch* is one log entry with several puts.
 
@@ -22,6 +24,7 @@ from tests.replica.cluster import Cluster, Member, forwards_of, lose_forwards, p
 def expire_all_sessions(leader: Member) -> None:
     """Propose to expire the sessions that were last used before a future slot, which is true of all of them."""
     leader.replica.writes.submit_without_deduplication(
+        # `applied_end` is the first slot that has not been applied.
         Entry(expire_sessions=ExpireSessions(unused_since_slot=leader.store.applied_end + 1))
     )
 

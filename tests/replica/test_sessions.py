@@ -229,7 +229,7 @@ def test_leader_change_restarts_session_ttl() -> None:
 def test_no_expiry_is_proposed_without_sessions() -> None:
     cluster = Cluster(session_ttl_s=2.0)
     leader, *_ = cluster.elect()
-    end = leader.store.applied_end
+    end = leader.store.applied_end  # the first slot that has not been applied
     cluster.run(10.0)
     assert leader.store.applied_end == end
 

@@ -60,7 +60,7 @@ def test_proposal_is_resent_when_slot_and_leadership_are_lost_together(cluster: 
     result = cluster.write(follower, put("k", "new"))
     assert isinstance(result, PutResponse)
     cluster.hold_if = lambda packet: packet.to == old.node_id
-    slot = Slot(old.store.applied_end)
+    slot = Slot(old.store.applied_end)  # the first slot that has not been applied
     entries = follower.log.read_decided(slot, Slot(follower.store.applied_end), bytes_max=1 << 20)
     assert isinstance(entries[0], DecidedEntry)
     cluster.heal()

@@ -111,7 +111,7 @@ def test_local_and_forwarded_entries_alternate() -> None:
 
 
 def test_each_batch_has_a_unique_origin() -> None:
-    """The origin is the node, the count of its starts (incarnation) and a counter. It differs even for a resend."""
+    """The origin is the node, the count of its starts (incarnation) and a counter. Even a resend gets a new one."""
     pipeline = make_pipeline()
     pipeline.submit(SESSION, local_puts(1))
     batches = []
@@ -137,7 +137,7 @@ def test_forwards_respect_batch_limits(count: int, sizes: list[int]) -> None:
 
 def test_concurrent_writes_share_a_slot(cluster: Cluster) -> None:
     leader, follower, other = cluster.elect_and_put_via_each_member()
-    before = leader.store.applied_end
+    before = leader.store.applied_end  # the first slot that has not been applied
     request_ids = [leader.replica.write(put(f"a{number}")) for number in range(20)]
     cluster.run_until_idle()
     assert leader.store.applied_end == before + 1

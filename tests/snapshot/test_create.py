@@ -21,6 +21,7 @@ def put_all(store: Store, digit: int) -> None:
     batch = CommandBatch()
     batch.entries.extend(Entry(put=PutRequest(key=b"%d" % key, value=b"%d" % digit * 500)) for key in range(KEYS))
     store.begin_applying()
+    # `applied_end` is the first slot that has not been applied.
     store.apply(store.applied_end, batch)
     store.commit_to_sqlite()
 

@@ -194,6 +194,7 @@ def run_on_both(requests, commit_flags, *, after_commit=lambda _store: None):
             assert read_result(store, request) == model.read(request)
         else:
             slots.append(batch(entry(request)))
+            # `applied_end` is the first slot that has not been applied.
             (result,) = store.apply(store.applied_end, slots[-1])
             assert to_model_format(result) == model.apply(request)
             assert store.revision == model.revision

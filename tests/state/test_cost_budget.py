@@ -285,6 +285,7 @@ def run_and_count_work(store: Store, request):
 
     def apply():
         command = batch(entry(request, session=session, sequence=1))
+        # `applied_end` is the first slot that has not been applied.
         results.extend((yield from store.apply_in_steps(store.applied_end, command)))
 
     store.begin_applying()

@@ -78,6 +78,7 @@ def visible_state(store: Store) -> tuple:
 
 def apply_command_in_steps(store: Store, command):
     store.begin_applying()
+    # `applied_end` is the first slot that has not been applied.
     return store.apply_in_steps(store.applied_end, batch(entry(command)))
 
 

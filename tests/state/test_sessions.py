@@ -4,8 +4,7 @@ A *session* caches the responses to a client's numbered writes, so that a retrie
 are cached in the table `answers`, except those of puts without `prev_kv`, which are packed into the column
 `sessions.puts`. With `acknowledged_below=n`, a client reports that it has the responses to its writes numbered below n.
 
-A `batch` holds the entries of one slot. A *commit* is an SQLite commit; each call of `run` or `apply_batches` ends with
-one.
+A `batch` holds the entries of one slot. A *commit* is an SQLite commit; `run` and `apply_batches` each end with one.
 """
 
 import sqlite3
@@ -68,6 +67,7 @@ def test_mutating_a_result_does_not_affect_the_cache(store):
     session = open_session(store)
     store.begin_applying()
     request = batch(entry(txn(success=[put(b"a")]), session=session, sequence=1))
+    # `applied_end` is the first slot that has not been applied.
     (first,) = store.apply(store.applied_end, request)
     first.header.member_id = 42
     (second,) = store.apply(store.applied_end, request)

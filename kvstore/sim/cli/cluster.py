@@ -69,7 +69,7 @@ class ScriptedCluster:
         """End the setup: persist every node's state, clear the recording and open the trace with `note`."""
         for machine_id in self.world.up_nodes:
             self.world.machines[machine_id].store.commit_to_sqlite()
-        self._setup_slots = self.world.consensus_checker.decided_end
+        self._setup_slots = self.world.consensus_checker.decided_end  # the number of slots decided so far
         self._in_setup = False
         self.recording.reset_timeline()
         self.recording.add_note(note)

@@ -226,7 +226,7 @@ def test_nothing_is_committed_after_a_read_finds_the_disk_full(tmp_path, read):
     connection = open_state(tmp_path / "state.db")
     store = Store(connection)
     run_in_one_slot(store, grant(7), put(b"a"), put(b"b"))
-    sqlite_committed_end = store.applied_end
+    sqlite_committed_end = store.applied_end  # the first slot that has not been applied
     connection.execute("PRAGMA max_page_count = 1")  # stays at the current size
     commands = (revoke(7), put(b"a", bytes(100_000)), *(grant(2**62 + n) for n in range(1000)))
     store.begin_applying()

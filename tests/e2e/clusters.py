@@ -133,6 +133,7 @@ def statuses(cluster: LocalCluster) -> dict[int, rpc.StatusResponse]:
 
 def leader_of(cluster: LocalCluster) -> int:
     """Wait for a leader and return its id. If several nodes claim to lead, the highest ballot wins."""
+    # etcd's `raftTerm` field carries the round number of the ballot.
     ballots = block_until(lambda: {i: s.raftTerm for i, s in statuses(cluster).items() if s.leader == i})
     return max(ballots, key=lambda node_id: (ballots[node_id], node_id))
 
@@ -194,7 +195,7 @@ def check_test_keys_on_all_nodes(cluster: LocalCluster, *, value: int) -> None:
 
 
 def restart_to_drop_send_queues(cluster: LocalCluster) -> None:
-    """Restart the live nodes, so that a dead node cannot catch up later from their send queues."""
+    """Restart the live nodes, so that a dead node cannot later catch up from messages they have queued for it."""
     for node_id in filter(cluster.is_alive, cluster.node_ids):
         cluster.kill(node_id)
         cluster.restart(node_id)

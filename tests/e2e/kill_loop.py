@@ -80,7 +80,7 @@ class _KillLoop:
 
     def run_cycle(self) -> None:
         self._wait_for_writes(*self._cluster.node_ids)
-        # Every node that is restarted armed dies once more, so these make 2 + 2 * 4 + 5 * 2 = 20 kills.
+        # Every node that is restarted armed dies once more, so the patterns make 2 + 2 * 4 + 5 * 2 = 20 kills.
         patterns = [self._kill_all] + [self._kill_two_leaders] * 2 + [self._kill_one] * 5
         self._rng.shuffle(patterns)
         for pattern in patterns:
@@ -95,7 +95,7 @@ class _KillLoop:
     def _kill_two_leaders(self) -> None:
         first = self._pick_leader()
         self._kill(first)
-        # The higher count makes it likely that this node stays up until the second one has been killed.
+        # The higher `crash_at_hit` makes it likely that this node stays up until the second one has been killed.
         self._start(first, crash_at_hit=self._rng.randint(150, 400))
         second = self._pick_leader(exclude=first)
         self._kill(second)

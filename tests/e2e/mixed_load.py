@@ -118,9 +118,9 @@ async def _send(client: AsyncClient, action: Action, lease: int) -> Response:
 def to_linearizability_log(decided: list[Value]) -> list[linearizability.LoggedSlot]:
     """Convert a node's decided log entries to the checker's log format.
 
-    A retried request can appear in the log more than once. Nodes recognize the copies by the client's session id and
-    the request's sequence number. The checker does not know those, so every copy after the first becomes a
-    `NoKeyChange` command, which the checker compares between nodes but does not execute.
+    A retried request can appear in the log more than once. Its copies have the same `session`, which identifies the
+    sender, and the same `sequence` number. Nodes apply only the first copy, so each later one becomes a `NoKeyChange`
+    command, which the checker compares between nodes but does not execute.
     """
     slots = []
     seen: set[tuple[int, int]] = set()

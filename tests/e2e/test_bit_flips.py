@@ -36,7 +36,8 @@ class BitFlipScenario:
                 client.put(key, value)
                 self._expected[key.encode()] = value.encode()
             client.put("temporary", "value")
-            client.delete("temporary")  # adds a row to the table of responses kept for retries, so flips can hit it
+            # Nodes store the response to a delete in case the client retries. This lets flips hit such responses too.
+            client.delete("temporary")
 
     def corrupt(self, node_id: int) -> str:
         """Stop or crash a node (a crash leaves WAL files behind), flip a random bit, and return the file's name."""
@@ -62,7 +63,7 @@ class BitFlipScenario:
         if not self._cluster.is_alive(node_id):
             self._cluster.restart(node_id)
         entries = read_local_test_keys(self._cluster, node_id)
-        for key, value in entries.items():  # they may be stale, but never corrupt
+        for key, value in entries.items():  # the values may be stale, but never corrupt
             embedded_key, _, round_ = value.partition(b" in ")
             assert embedded_key == key
             assert int(round_) <= self._round

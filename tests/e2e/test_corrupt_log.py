@@ -1,8 +1,8 @@
 """A node whose acceptor log is corrupt, missing or rolled back replaces itself and votes again without data loss.
 
-The acceptor log, acceptor.db, holds the node's Paxos promises and votes. A node that cannot trust it discards it and
-rejoins the cluster as its own replacement. In its handshakes with peers, a node reports its *log sequence* (the number
-of its last log record) and its *incarnation* (how often it has started), so that they notice if either decreases.
+The acceptor log, acceptor.db, holds the node's Paxos promises and votes. A node discards a log that it cannot trust and
+rejoins the cluster as its own replacement. In its handshakes, a node reports its *log sequence* (the number of its last
+log record) and its *incarnation* (how often it has started), so that its peers notice if either decreases.
 """
 
 import shutil
@@ -50,7 +50,7 @@ def roll_back_log(node: Path, old_copy: Path) -> None:
 
 def wait_caught_up(cluster: LocalCluster, node_id: int) -> None:
     """Wait until the node has reached the leader and applied every acknowledged write."""
-    # A linearizable read, sent as a unary RPC. The client's pipelined stream would move to the leader.
+    # Send this node a linearizable read. A pipelined (streaming) client would switch to the leader instead.
     with connect(cluster, node_id, pipelined=False) as client:
         retry(client.get, "key/0")
 
@@ -115,14 +115,17 @@ def test_leader_detects_rolled_back_data_directory(cluster: LocalCluster, tmp_pa
 
 @pytest.mark.parametrize("rebuild", [False, True], ids=["restart", "kv-admin rebuild"])
 def test_stale_incarnation_recovers_on_next_start(cluster: LocalCluster, tmp_path: Path, rebuild: bool) -> None:
-    """The node must not restart by itself, because the newer incarnation may still be running elsewhere."""
+    """A node that starts from an old copy is rejected, because its peers have seen a higher incarnation.
+
+    The node must not restart by itself, because the process with that incarnation may still be running elsewhere.
+    """
     put_keys(cluster, 1, value=0)
     leader = leader_of(cluster)
     victim, other = peers_of(cluster, leader)
     copy_data_dir(cluster, victim, tmp_path / "copy")
     put_keys(cluster, leader, value=1)
     wait_caught_up(cluster, victim)
-    cluster.restart(victim)  # the handshake reports its new incarnation and log sequence
+    cluster.restart(victim)  # the handshake reports the node's new incarnation and log sequence
     wait_caught_up(cluster, victim)
     cluster.terminate(victim)
     restart_from_copy(cluster, victim, tmp_path / "copy")

@@ -34,7 +34,7 @@ from tests.waiting import block_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
-# A node verifies state.db after a crash. This server does not finish doing so while a file named "hold" is next to it.
+# A node verifies state.db after a crash. This server blocks in that step while its data directory has a "hold" file.
 DELAYED_VERIFY_SERVER = (sys.executable, str(Path(__file__).with_name("delayed_verify_server.py")))
 
 
@@ -84,7 +84,7 @@ def test_leader_with_minority_state_hash_is_rebuilt(cluster: LocalCluster) -> No
     cluster.wait_serving(victim)
     with connect(cluster, leader_of(cluster)) as client:
         client.maintenance.move_leader(victim)
-    # Each value takes one log entry per test key. Write enough of them to reach the next comparison of hashes.
+    # Each value takes one log entry per test key. Write enough values to reach the next comparison of hashes.
     values = range(1, 1 + CHECK_INTERVAL_SLOTS // TEST_KEY_COUNT)
     set_test_keys_to(cluster, *values)
     check_rebuilt(cluster, victim, value=values[-1])

@@ -76,7 +76,7 @@ def run_requests(node: Node, protocol: str) -> list[Any]:
         outcomes.append((protocol, verb, status, normalize(response)))
         return response
 
-    # etcd derives ids from the URL and the current second, so each protocol needs URLs of its own.
+    # etcd computes a member id from the URL and the time in seconds. Separate URLs per protocol avoid a repeated id.
     own, host = f"http://{node.peer_address}", "127.0.0.2" if protocol == "json" else "127.0.0.3"
     taken, free, other = (f"http://{host}:{port}" for port in (1, 2, 3))
     first_member_id = int(send("List")["members"][0]["ID"])

@@ -26,7 +26,7 @@ def test_full_disk_rejects_puts_until_space_is_freed(small_disk: Path) -> None:
     flags = ("--disk-free-min-mib", "8", "--log-retention-mib", "4")
     with run_cluster(small_disk / "cluster", nodes=1, flags=flags) as cluster, connect(cluster) as client:
         process = cluster.process(1)
-        # The node sets disk space aside in this file, and releases it to keep running when the disk fills up.
+        # The node sets disk space aside in this file, and frees that space to keep running when the disk fills up.
         block_until((small_disk / "cluster" / "1" / "reserve").exists)
         for number in range(3):
             client.put("kept", str(number))
@@ -45,7 +45,7 @@ def test_startup_waits_for_free_space(small_disk: Path) -> None:
         with connect(cluster, 1) as client:
             client.put("key", "value")
         cluster.kill(1)
-        # Remove the disk space that the node has set aside, so that it cannot free any by itself.
+        # Without this file, the node has no disk space that it could free by itself.
         (small_disk / "cluster" / "1" / "reserve").unlink(missing_ok=True)
         filler = small_disk / "filler"
         fill_disk(filler)

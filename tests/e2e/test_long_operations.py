@@ -50,7 +50,7 @@ def test_leader_and_locks_survive(cluster: LocalCluster, method: str, command: A
         channels = {
             n: stack.enter_context(grpc.insecure_channel(cluster.endpoint(n), options)) for n in cluster.node_ids
         }
-        # The keys get a lease only if its revocation is what deletes them.
+        # Only the revoke case attaches the keys to a lease.
         lease = (
             call_rpc(channels[1], "Lease/LeaseGrant", grant(LEASE_ID, 3600)).ID if command == revoke(LEASE_ID) else 0
         )

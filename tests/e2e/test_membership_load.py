@@ -44,7 +44,7 @@ FAILPOINTS = {
 }
 # The victim is killed after the new node has logged one of these texts. The empty one matches at once.
 MILESTONES = ("", "joined the cluster", "ready to serve")
-# "joiner" is the new node, "peer" any other, and "failpoint" lets the new node kill itself.
+# "joiner" is the new node, "peer" is any other node, and "failpoint" makes the new node kill itself.
 VICTIMS = ("failpoint", "leader", "joiner", "peer", "failpoint", "all")
 
 

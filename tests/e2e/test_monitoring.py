@@ -24,7 +24,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.needs("prometheus", "promtool", "moun
 MONITORING = ROOT / "deploy/monitoring"
 RULES = [rule for group in yaml.safe_load((MONITORING / "alerts.yml").read_text())["groups"] for rule in group["rules"]]
 
-# The series that etcd's standard alerts and dashboard (contrib/mixin) select, with what must hold in a busy cluster.
+# Queries for the series that etcd's standard alerts and dashboard (contrib/mixin) use. Each must return data.
 ETCD_QUERIES = """
     etcd_server_has_leader==1 etcd_server_leader_changes_seen_total>0 etcd_server_quota_backend_bytes>0
     etcd_server_proposals_committed_total>0 etcd_server_proposals_applied_total>0

@@ -70,7 +70,7 @@ class ProxiedCluster:
 
     def _live_connections(self, sender: int, to: int, channel: int) -> list[ProxiedConnection]:
         healthy = [c for c in self._proxies[to].connections if not (c in self._failed or c.dialer.is_closing())]
-        # The handshake identifies the dialer. No node is replaced here, so its acceptor id equals its node id.
+        # The handshake carries the dialer's acceptor id, which in this test equals its node id.
         return [c for c in healthy if (c.handshake.acceptor_id, c.handshake.channel) == (sender, channel)]
 
     async def _probe_all_nodes(self) -> None:

@@ -74,7 +74,8 @@ def test_restored_cluster_keeps_history_and_revisions(tmp_path: Path) -> None:
 def test_client_cannot_resume_node_owned_session(single_node: LocalCluster) -> None:
     with connect(single_node, pipelined=False) as client, grpc.insecure_channel(single_node.endpoint(1)) as channel:
         client.put("key", "before")
-        request = ClientBatch(open=Open(session=1)).SerializeToString()  # the node's own, opened for that put
+        # The node has opened session 1 for that put.
+        request = ClientBatch(open=Open(session=1)).SerializeToString()
         with pytest.raises(grpc.RpcError, match="cannot resume session 1"):
             list(channel.stream_stream(STREAM_METHOD)(iter([request]), timeout=WAIT_S))
         client.put("key", "after")
@@ -88,7 +89,7 @@ def test_reused_session_id_does_not_acknowledge_write(single_node: LocalCluster)
         for client in old:
             client.put("old", "lost")
         restore_all(single_node, backup)
-        with connect(single_node) as new:  # reuses the id of an old session
+        with connect(single_node) as new:  # its session gets an id that was in use before the restore
             new.put("new", "1")
             new.put("new", "2")
             for number, client in enumerate(old):
@@ -101,7 +102,10 @@ def test_reused_session_id_does_not_acknowledge_write(single_node: LocalCluster)
 
 @pytest.mark.slow
 def test_write_is_stored_after_a_file_level_rollback(single_node: LocalCluster, tmp_path: Path) -> None:
-    """The cluster id stays the same, so two sessions with one id differ only in the secret needed to resume them."""
+    """The rollback keeps the cluster id, and `new` gets the session id that `old` had.
+
+    Only the secret token needed to resume a session keeps `old` from resuming the session of `new`.
+    """
     back_up(single_node)
     single_node.terminate(1)
     shutil.copytree(single_node.node_dir(1), tmp_path / "copy")

@@ -12,7 +12,7 @@ from tests.e2e.nodes import unstarted_nodes
 pytestmark = [pytest.mark.e2e, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
 
 FS_GROUP = 2000
-# The capability only lets the user read this checkout and pytest's directories, wherever they are.
+# The dac_read_search capability only lets the user read this checkout and pytest's directories, wherever they are.
 AS_POD_USER = (
     "setpriv",
     "--reuid=1000",

@@ -27,7 +27,7 @@ def short_log_retention_cluster(tmp_path: Path) -> Iterator[LocalCluster]:
 
 @pytest.fixture(scope="module")
 def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    """One cluster for all tests of a module, which must not stop its nodes."""
+    """One cluster for all tests of a module. The tests must not stop any node."""
     with run_cluster(tmp_path_factory.mktemp("shared") / "cluster", flags=LONG_ELECTION_TIMEOUT) as cluster:
         yield cluster
 

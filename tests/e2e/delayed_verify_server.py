@@ -1,7 +1,7 @@
 """Runs `kv-server`, but blocks the verification of state.db while the data directory has a file named `hold`.
 
-A starting node verifies the checksums in state.db, its key-value database, before it serves clients. The file lets a
-test keep the node in that phase.
+A starting node verifies the checksums in state.db, its key-value database, before it serves clients. A test creates
+`hold` to keep the node in that phase.
 """
 
 from math import inf

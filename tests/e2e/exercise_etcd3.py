@@ -1,7 +1,7 @@
 """Exercises the whole python-etcd3 API in a loop against the HOST:PORT in the first argument.
 
 `test_etcd_clients.py` runs this script in its own process, because etcd3's old generated modules need protobuf's
-pure-Python implementation. It prints the round number after each round, and exits when standard input closes.
+pure-Python implementation. The script prints the round number after each round, and exits when standard input closes.
 """
 
 import io

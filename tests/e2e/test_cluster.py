@@ -189,7 +189,7 @@ def test_leadership_transfer_causes_no_client_errors(stable_cluster: LocalCluste
 
 @pytest.mark.slow
 def test_paused_follower_catches_up_without_election(tmp_path: Path) -> None:
-    """Pre-vote keeps the resumed follower from deposing the leader, although its election timer has expired."""
+    """Pre-vote keeps the resumed follower, whose election timer has expired, from deposing the leader."""
     flags = ("--election-timeout-ms", "2000")
     with run_cluster(tmp_path / "cluster", flags=flags) as cluster, client_per_node(cluster) as clients:
         leader = leader_of(cluster)

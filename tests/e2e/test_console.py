@@ -88,7 +88,7 @@ def test_failure_tolerance_on_a_follower(page):
         expect(rows.nth(3)).to_contain_text(re.compile(r"learner, no vote\s*responding"))
         expect(rows.nth(4)).to_contain_text(re.compile(r"joining, no vote.*not started"))
 
-        cluster.partition(other, {leader, follower})  # still connected, but no longer voting
+        cluster.partition(other, {leader, follower})  # silently drops the node's peer messages
         expect(health).to_contain_text(re.compile(f"cannot tolerate another failure.*Missing: node{other}"))
         cluster.kill(other)
         client.put("survivor", "2")

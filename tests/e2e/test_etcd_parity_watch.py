@@ -59,7 +59,7 @@ class WatchStream:
     async def send(self, request: rpc.WatchRequest) -> None:
         """Send a request and wait until it is processed.
 
-        Some requests get no response, so create an extra watch after each one and wait for its confirmation.
+        Some requests get no response, so follow every request with a marker watch and wait until that watch is created.
         """
         self._request_count += 1
         start = len(self.control_responses)
@@ -151,7 +151,7 @@ async def check_requested_progress(endpoint: str) -> None:
     for key in (b"watched", b"watched", b"other"):
         await server.write(put(key))
     await server.send(rpc.WatchRequest(create_request={"key": b"watched", "start_revision": start}))
-    # etcd drops the request while a watch is catching up, so repeat it.
+    # etcd drops a progress request while a watch is catching up, so repeat the request.
     async with asyncio.timeout(WAIT_S):
         while server.first_progress is None:
             await server.send(rpc.WatchRequest(progress_request={}))

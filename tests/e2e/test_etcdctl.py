@@ -1,4 +1,4 @@
-"""Whichever node etcdctl connects to, it prints the same output as it does against etcd."""
+"""etcdctl prints the same output against any kvstore node as against etcd."""
 
 import json
 

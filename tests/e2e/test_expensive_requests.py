@@ -1,4 +1,4 @@
-"""Three real nodes reject small requests that would cost gigabytes, and keep serving."""
+"""Three real nodes reject small requests that would read huge amounts of data, and keep serving."""
 
 import json
 from pathlib import Path
@@ -22,8 +22,8 @@ pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 def check_rejected(endpoint: str, prefix: bytes, limit: str) -> None:
     """Check that a transaction that reads `prefix` 127 times fails with an error that names `limit`.
 
-    It is sent over gRPC, as JSON and through kvclient. It also puts the key `marker`, which must never appear. That
-    makes 128 operations, the most that a transaction may have by default.
+    The transaction also puts the key `marker`, which must never appear. That makes 128 operations, the most allowed by
+    default. The transaction is sent over gRPC, as JSON and through kvclient, and then once more without the put.
     """
     request = txn(success=[put(b"marker"), *[get(prefix, prefix + b"\xff")] * 127])
     with grpc.insecure_channel(endpoint) as channel, pytest.raises(grpc.RpcError, match=limit) as caught:

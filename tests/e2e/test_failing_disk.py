@@ -128,12 +128,12 @@ def test_io_error_at_startup_names_the_file(tmp_path: Path, disk: FailingDisk) -
 
 
 def test_rebuild_resumes_after_rename_failure(cluster: LocalCluster, disk: FailingDisk) -> None:
-    """A node replaces its damaged log and state.db. It keeps its id and its data whichever of the renames fails."""
+    """A node replaces its damaged log and state.db. Whichever rename fails, it keeps its id and regains its data."""
     set_test_keys_to(cluster, 0)
     victim = followers_of(cluster)[0]
     cluster.kill(victim)
     (cluster.node_dir(victim) / "high-water").unlink()
-    # Until its first checkpoint the WAL holds every page, and SQLite would never read the overwritten file.
+    # Delete the WAL: until the first checkpoint it holds every page, so SQLite would not notice the damage to state.db.
     (cluster.node_dir(victim) / "state.db-wal").unlink()
     (cluster.node_dir(victim) / "state.db").write_bytes(b"not a database" * 1000)
     # The new log is built as .new and renamed to .reset. It becomes acceptor.db once the old one has moved to .damaged.
@@ -153,7 +153,7 @@ def test_rebuild_resumes_after_rename_failure(cluster: LocalCluster, disk: Faili
 def test_io_error_during_snapshot_install(
     short_log_retention_cluster: LocalCluster, disk: FailingDisk, failure: str
 ) -> None:
-    """A node discards a downloaded snapshot after an I/O error in it, but exits if it cannot replace state.db."""
+    """An I/O error in a downloaded snapshot only discards the download. Failing to replace state.db is fatal."""
     cluster = short_log_retention_cluster
     (lagging,) = kill_followers_and_truncate_log(cluster, test_keys_value=6)
     disk.fail("truncate state.db.incoming")  # the file that a snapshot is downloaded to

@@ -47,10 +47,10 @@ def test_failover_and_rejoin_while_idle_connections_fill_both_ports(tmp_path: Pa
 
 
 def test_read_lease_expires_during_suspend(tmp_path: Path) -> None:
-    """With `--read-mode=lease`, the leader serves reads alone for a while after a quorum has answered a heartbeat.
+    """A read lease lets the leader serve reads alone for a while after a quorum has answered a heartbeat.
 
-    Time spent suspended must count toward that period. To simulate a suspend, CLOCK_BOOTTIME jumps ahead by an hour
-    once the file `resumed` exists.
+    Time spent suspended must count toward that period. CLOCK_BOOTTIME keeps running during a suspend, so the test
+    simulates one by making that clock jump ahead by an hour once the file `resumed` exists.
     """
     resumed = tmp_path / "resumed"
     command = server_with_prelude(

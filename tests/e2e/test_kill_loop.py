@@ -1,7 +1,8 @@
 """No acknowledged write is lost when nodes are killed repeatedly under load.
 
 Half of the kills happen at failpoints, named places in the code at which a node crashes itself. A failpoint is *missed*
-if the test kills the node before it gets there. Once in every `KILLS_PER_CYCLE` kills, all nodes are killed together.
+if the test kills a node that was set to crash there but has not yet done so. Once in every `KILLS_PER_CYCLE` kills, all
+nodes are killed together.
 """
 
 from pathlib import Path

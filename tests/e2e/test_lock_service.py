@@ -18,7 +18,7 @@ pytestmark = pytest.mark.e2e
 
 CONTENDERS = 3
 KILLS = 2
-TTL_S = 3  # how long the lock stays blocked after its holder's node is killed
+TTL_S = 3  # the lease's TTL; expiry frees a lock whose holder failed to unlock it
 _RETRYABLE_CODES = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.FAILED_PRECONDITION, grpc.StatusCode.NOT_FOUND)
 
 

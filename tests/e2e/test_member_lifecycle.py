@@ -71,7 +71,7 @@ def test_join_survives_a_crash_at_every_step(nodes: Nodes) -> None:
     )
     bootstrap(one)
     two.wait_exit(status=-signal.SIGKILL)
-    # It then crashes after downloading a snapshot, and just before and just after installing it.
+    # Node 2 then crashes after downloading a snapshot, and just before and just after installing it.
     for point in ("snapshot.fetched", "install.before", "install.after"):
         two.restart(**crash_at_failpoint(point)).wait_exit(status=-signal.SIGKILL)
         one.put_test_key(point)  # an unfinished join does not count towards the quorum
@@ -111,14 +111,14 @@ def test_wiped_node_prints_the_command_that_replaces_it(nodes: Nodes) -> None:
     spare.wipe()
 
     three.kill()
-    # Node 3 loses its data directory. `spare` later starts from it, as if the old disk had come back.
+    # Node 3 loses its data directory. `spare` later starts from that directory, as if the old disk had come back.
     shutil.move(three.directory, spare.directory)
     advice = three.restart().wait_exit(status=2).rpartition("run: kv-server ")[2]
     assert three.run((*KV_SERVER, *shlex.split(advice))).wait_voting().get_test_key() == "first"
     assert "node 3 was replaced" in spare.start("--id=3", "--listen-peer", spare.peer_address).wait_exit(status=0)
     assert one.peer_addresses() == {1: one.peer_address, 2: two.peer_address, 3: three.peer_address}
 
-    # Clients see the same id, and --replace does nothing on a restart.
+    # The printed command has --replace, which does nothing on a restart. Clients still know the node by id 3.
     assert "joined" not in three.restart().wait_voting().output
     nodes[leader_of(one)].call_rpc("Maintenance/MoveLeader", rpc.MoveLeaderRequest(targetID=3))
     assert leader_of(three) == 3
@@ -253,7 +253,7 @@ def test_joiner_reports_that_peers_cannot_reach_it(nodes: Nodes) -> None:
 
 @pytest.mark.slow
 def test_rolling_upgrade_then_old_nodes_are_refused(nodes: Nodes, tmp_path: Path) -> None:
-    """The next release is a copy of this one with a higher version."""
+    """The test simulates the next release with a copy of the package that has a higher `LATEST_CLUSTER_VERSION`."""
     types = shutil.copytree(Path(kvstore.__file__).parent, tmp_path / "next" / "kvstore") / "paxos" / "types.py"
     types.write_text(
         types.read_text().replace(

@@ -102,7 +102,8 @@ def test_repeated_snapshot_installs_under_load(cluster: LocalCluster) -> None:
             lagging = rng.choice(cluster.node_ids)
             installs = count_installed_snapshots(cluster, lagging)
             cluster.kill(lagging)
-            # The three writers put at most three writes in a slot, so this fills more than the 100 slots a log retains.
+            # Each of the three writers has one write in flight, so a slot holds at most three writes. 600 writes
+            # therefore fill more than the 100 slots that a log retains.
             load.wait_for_progress(requests=600)
             restart_to_drop_send_queues(cluster)
             load.wait_for_progress(requests=600)
@@ -132,7 +133,7 @@ def test_crash_during_log_truncation(cluster: LocalCluster, point: str) -> None:
     cluster.kill(victim)
     # The node crashes the second time that it reaches the failpoint.
     cluster.restart(victim, environment=crash_at_failpoint(point, hit=2))
-    cluster.wait_serving(victim)  # otherwise it catches up in one batch and truncates only once
+    cluster.wait_serving(victim)  # otherwise the node catches up in one batch and truncates only once
 
     def crashes_after_writes() -> bool:
         set_test_keys_to(cluster, 0)

@@ -30,7 +30,7 @@ _LOG_PAGE_BYTES = 1 << 24
 
 
 def check_writes_and_disks(cluster: LocalCluster, writes: Sequence[Write]) -> None:
-    """Run every check in this module. The nodes must be running with untruncated logs; this kills them."""
+    """Run every check in this module, which kills the nodes. They must be running and have untruncated logs."""
     check_revision_order(writes)
     cluster.wait_serving()
     wait_converged(cluster)
@@ -48,9 +48,9 @@ class NodeDisk:
     """A stopped node's data.
 
     Attributes:
-        applied_end: The number of log entries applied to state.db, the key-value database.
+        applied_end: The number of slots applied to state.db, the key-value database.
         state_hash: A running hash of all applied changes.
-        decided: The applied log entries.
+        decided: The decided value of each applied slot.
         rows: Every put in the history, as (revision, key, value).
     """
 
@@ -64,8 +64,8 @@ class NodeDisk:
 def kill_and_read_disks(cluster: LocalCluster) -> list[NodeDisk]:
     """Kill all nodes once they have saved everything decided so far in state.db, and return their disks' contents.
 
-    A node reports a slot as applied before it commits state.db, so this waits on the files. Slots can still be decided
-    after the clients have stopped (by an election, for example), so the disks may end at different slots.
+    A node reports a slot as applied before it commits state.db, so this polls state.db itself. Slots can still be
+    decided after the clients have stopped (by an election, for example), so the disks may end at different slots.
     """
     with connect(cluster) as client:
         # A linearizable read makes the node apply all decided slots first.
@@ -145,7 +145,7 @@ def check_revision_order(writes: Sequence[Write]) -> None:
 
 
 def check_read_back(endpoint: str, writes: Sequence[Write]) -> None:
-    """Check that a node returns every acknowledged write when it is read at its revision."""
+    """Check that reading each acknowledged write's keys from a node, at the write's revision, returns its value."""
     reads = [(write, key) for write in writes if write.outcome is Outcome.ACKNOWLEDGED for key in write.keys]
     with grpc.insecure_channel(endpoint) as channel:
         for start in range(0, len(reads), _OPS_MAX):

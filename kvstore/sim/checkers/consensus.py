@@ -162,7 +162,8 @@ class ConsensusChecker:
         node.acked_rounds.clear()
         node.reads.clear()
         # A restarted node has forgotten the read leases that it granted. It honors them by ignoring candidates for one
-        # lease duration, which it takes from the current configuration even if an earlier one set a longer duration.
+        # lease duration. Each configuration stores that duration along with the member list, and the node uses the
+        # current configuration's duration even if an earlier one was longer.
         read_lease_ms = self.configuration_at(decided_end).read_lease_ms
         if any(
             entry.configuration.read_lease_ms > read_lease_ms
@@ -246,7 +247,7 @@ class ConsensusChecker:
     def on_read_ready(self, acceptor_id: AcceptorId, ready: ReadReady, *, decided_end_at_step_start: Slot) -> None:
         """Check that a read index covers all earlier decisions, and that the node has confirmed its leadership.
 
-        That takes either a read lease, or a quorum's replies to a heartbeat round that began after the read arrived.
+        Confirmation takes a read lease, or a quorum's replies to a heartbeat round that began after the read arrived.
 
         The Paxos step that confirmed the read may also have decided slots, and so changed the voters. A quorum of any
         configuration in effect from `decided_end_at_step_start` to the node's current `decided_end` suffices.
@@ -434,7 +435,7 @@ class ConsensusChecker:
 
     def _count_vote(self, node: _Node, vote: AcceptRecord) -> None:
         slot, ballot, value = vote.slot, vote.ballot, vote.value
-        # A leader's own vote may be durable before it has sent any Accept, so there may be no proposal to compare with.
+        # A leader's own vote may be durable before any Accept is sent, so there may be no proposal to compare with.
         if vote.ballot.acceptor_id != node.id or (slot, ballot) in self.proposals:
             proposed = self.proposals.get((slot, ballot))
             if proposed != value:

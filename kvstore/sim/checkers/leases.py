@@ -118,7 +118,7 @@ class LockChecker:
 
     A client holds the lock from the response until it unlocks or its lease may have expired. Expiry depends on clocks,
     so both properties are checked only if clock drift is bounded. A third check always applies: the holder's key must
-    be the oldest in the wait queue at the revision of the response.
+    be the oldest in the wait queue at the revision of the response. That revision is also the fencing token.
     """
 
     def __init__(self, tracker: InvariantTracker, *, bounded_drift: bool) -> None:
@@ -144,7 +144,7 @@ class LockChecker:
         self._newest_token = token
 
     def on_renew(self, holder: str, *, now: float, until: float) -> None:
-        """Extend the client's ownership if it holds the lock."""
+        """If the client holds the lock, extend its ownership to `until`."""
         if holder in self._held_until:
             self._held_until[holder] = until
             self._check(now)

@@ -1,9 +1,9 @@
 """Checks of the Stable identity, Log integrity and Reconfiguration invariants (see `invariants`).
 
 A *configuration* is a member list, numbered by its *epoch*. It is *chosen* once a quorum has accepted it, even if no
-node knows that yet. It takes effect at a later slot, `from_slot`. To bind each acceptor to one disk, the list includes
-the acceptor's *storage id*, a random id that is created with the acceptor's log. A node whose disk is replaced keeps
-its node id, but gets a new acceptor id.
+node knows that yet. The configuration takes effect at a later slot, `from_slot`. To bind each acceptor to one disk, the
+list includes the acceptor's *storage id*, a random id that is created with the acceptor's log. A node whose disk is
+replaced keeps its node id, but gets a new acceptor id.
 
 The simulated disk tells the checker whenever a fault corrupts or destroys a log, and numbers the logs that it creates
 (`log_generation`). The checks therefore rely neither on a node detecting the loss nor on storage ids being unique.

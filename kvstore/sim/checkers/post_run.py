@@ -23,7 +23,7 @@ from kvstore.sim.workloads.watchers import Watcher, WatchEvent
 
 
 class PostRunChecker:
-    """Checks client observations against the slots that some node had applied when this checker was created."""
+    """Checks client observations against the slots that some node applied before this checker was created."""
 
     def __init__(self, tracker: InvariantTracker, consensus: ConsensusChecker, state_checker: StateChecker) -> None:
         self._tracker = tracker

@@ -57,7 +57,7 @@ class ReadLeaseChecker:
             grants[sender] = max(until, grants.get(sender, until))
 
     def shorten_grants(self, acceptor_id: AcceptorId, *, lease_s: float) -> None:
-        """End a restarted node's grants within `lease_s`, after the cluster has lowered its lease duration to that.
+        """Make a restarted node's grants expire within `lease_s`, the cluster's new and shorter lease duration.
 
         The node does not remember its grants, so it honors them by waiting for the duration that is configured now.
         """

@@ -1,7 +1,7 @@
 """A reference model of write deduplication, with which the simulator checks that each write is applied exactly once.
 
-A *session*, which is unrelated to etcd's lease-based one, numbers a client's writes with a *sequence*. The store caches
-their responses, so that a retry is not applied twice.
+A *session*, unrelated to etcd's lease sessions, gives each of a client's writes a sequence number (`sequence`). The
+store caches the responses to these writes, so that a retry is not applied twice.
 """
 
 import enum

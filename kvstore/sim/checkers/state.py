@@ -1,4 +1,4 @@
-"""Checks of the state machine: apply order, determinism, atomic commits, linearizable reads and sessions.
+"""Checks of the state machine: apply order, determinism, atomic commits, linearizable reads and deduplication.
 
 The checker observes every applied slot, every commit and the state that each starting process finds, and compares them
 across replicas and with the values that Paxos decided. A *commit* is always a SQLite commit of a node's state.
@@ -120,7 +120,7 @@ class StateChecker:
         node.pending_confirmations.clear()
 
     def on_disk_destroyed(self, machine_id: MachineId) -> None:
-        """Record that the machine's next process starts without a state."""
+        """Record that the machine's next process starts with an empty database."""
         self._nodes[machine_id] = _Node()
 
     def check_log_start(self, machine_id: MachineId, slot: Slot, *, applied_end: int) -> None:

@@ -151,14 +151,19 @@ MUTANTS: Final = (
         Edit(Sessions._least_recently_used, "min(candidates, key=lambda session: session.id)", "next(candidates)"),
         test="tests/state/test_sessions.py::test_eviction_ties_are_broken_by_session_id",
     ),
+    # A node opens a session of its own for the writes of clients that have none, such as etcd clients, so that it can
+    # resend those writes after a leader change without any being applied twice.
     Mutant(
         "adopts a session that the node opened before it restarted",
+        # A session is opened by a log entry, whose `incarnation` tells which run of the node requested it.
         Edit(WritePipeline._complete_open_session, " and request.incarnation == self._config.incarnation", ""),
         test="tests/replica/test_write_failover.py"
         "::test_write_of_previous_incarnation_does_not_complete_reused_request_id",
     ),
     Mutant(
         "acknowledges responses that are still pending",
+        # With its writes, the node tells the store which responses it no longer needs, so that the store can evict
+        # them from the cache. `lowest` is the lowest sequence for which the node still awaits a response.
         Edit(
             NodeSession.submit,
             "entries[0].acknowledged_below = lowest",
@@ -326,7 +331,9 @@ MUTANTS: Final = (
     # Peer connections
     Mutant(
         "keeps a peer unusable after only its inbound stream reconnects",
-        # `missing` holds the streams that are not open, and `_HEARTBEATS` is the inbound one that carries heartbeats.
+        # A peer is usable while three one-way streams are open: an outbound one for consensus messages, an outbound one
+        # for bulk data, and the inbound one for consensus messages (`_HEARTBEATS`). `missing` holds those not open.
+        # The mutant reports the peer as usable only when an outbound stream opens, never when the inbound one does.
         Edit(LinkState.opened, "if not missing:", "if direction is Direction.OUTBOUND and missing <= {_HEARTBEATS}:"),
         test="tests/sim/test_scenarios.py::test_follower_serves_after_only_the_leaders_consensus_stream_is_reset",
     ),

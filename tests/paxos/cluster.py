@@ -349,10 +349,10 @@ class Cluster:
         node = self.nodes[node_id]
         for decided in effects.decided:
             self.checker.on_decide(node_id, decided)
-        # The Paxos step that produced `effects` may have changed the voters, and the earlier voters may have confirmed
-        # its reads. The checker therefore needs the node's first undecided slot from before the step.
+        # The decisions in this Paxos output may have changed the voters, and the earlier voters may have confirmed the
+        # reads. The checker therefore needs the node's first undecided slot from before this output.
         for ready in effects.reads_ready:
-            self.checker.on_read_ready(node_id, ready, decided_end_at_step_start=node.applied_end)
+            self.checker.on_read_ready(node_id, ready, decided_end_before_paxos_output=node.applied_end)
             node.reads_ready[ready.read_id] = ready.index
         node.applied_end = self.checker.decided_end_of(node_id)
         node.reads_failed += effects.reads_failed

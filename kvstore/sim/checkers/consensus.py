@@ -244,13 +244,16 @@ class ConsensusChecker:
         node = self._nodes[acceptor_id]
         node.reads[read_id] = (node.newest_round, self.decided_end)
 
-    def on_read_ready(self, acceptor_id: AcceptorId, ready: ReadReady, *, decided_end_at_step_start: Slot) -> None:
+    def on_read_ready(
+        self, acceptor_id: AcceptorId, ready: ReadReady, *, decided_end_before_paxos_output: Slot
+    ) -> None:
         """Check that a read index covers all earlier decisions, and that the node has confirmed its leadership.
 
         Confirmation takes a read lease, or a quorum's replies to a heartbeat round that began after the read arrived.
 
-        The Paxos step that confirmed the read may also have decided slots, and so changed the voters. A quorum of any
-        configuration in effect from `decided_end_at_step_start` to the node's current `decided_end` suffices.
+        Paxos returns its output in batches. The batch that contains `ready` may also contain decisions that change the
+        voters. A quorum of any configuration in effect from `decided_end_before_paxos_output` to the node's current
+        `decided_end` suffices.
 
         The leader's own acceptor counts towards the quorum unless it has promised another node's ballot.
         """
@@ -262,9 +265,9 @@ class ConsensusChecker:
         intermediate = (
             entry.configuration
             for entry in self.configurations
-            if decided_end_at_step_start < entry.from_slot <= node.decided_end
+            if decided_end_before_paxos_output < entry.from_slot <= node.decided_end
         )
-        configurations = (self.configuration_at(decided_end_at_step_start), *intermediate)
+        configurations = (self.configuration_at(decided_end_before_paxos_output), *intermediate)
         confirmed_by = {peer for peer, acked_round in node.acked_rounds.items() if acked_round > arrival_round}
         if node.promised.acceptor_id == acceptor_id:
             confirmed_by.add(acceptor_id)

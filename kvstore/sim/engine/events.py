@@ -56,7 +56,8 @@ class Attempt:
     """A request that a client sends to one node, without retries.
 
     All attempts of one write carry the same `session` id and `sequence` number, so that the store applies it only once.
-    Both are 0 if the client does not number the request. The action `OpenSession` asks for a new session id.
+    Both are 0 if the client does not number the request. The action `OpenSession` asks for a new session id. These
+    sessions are unrelated to leases.
     """
 
     node: MachineId

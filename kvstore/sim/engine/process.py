@@ -428,14 +428,20 @@ class SimulatedProcess:
     # Hooks for the checkers
 
     def _on_effects(self, effects: Effects) -> None:
-        # This is the node's first undecided slot before these effects. Their decisions may change the membership, and
-        # the checker accepts a read that a quorum of either the earlier or the later members has confirmed.
-        decided_end_at_step_start = self._consensus.decided_end_of(self._acceptor_id)
+        """Report the decided slots and confirmed reads in one batch of Paxos output to the checkers.
+
+        `Effects` is such a batch, like `Ready` in etcd's raft library.
+        """
+        # The decisions in this output may change the voters. The consensus checker also accepts a read that the earlier
+        # voters confirmed, and looks those voters up by the node's first undecided slot before this output.
+        decided_end_before_paxos_output = self._consensus.decided_end_of(self._acceptor_id)
         for decided in effects.decided:
             self._consensus.on_decide(self._acceptor_id, decided)
             self._trace.emit(Decided(self._scheduler.now, self._machine_id, decided.slot, decided.value))
         for ready in effects.reads_ready:
-            self._consensus.on_read_ready(self._acceptor_id, ready, decided_end_at_step_start=decided_end_at_step_start)
+            self._consensus.on_read_ready(
+                self._acceptor_id, ready, decided_end_before_paxos_output=decided_end_before_paxos_output
+            )
             self._state_checker.on_read_index_confirmed(self._machine_id, ready.read_id)
 
     def _on_read_index_requested(self, read_id: ReadId) -> None:

@@ -3,8 +3,8 @@
 A failure message starts with the name of the violated invariant. `LOW_BALLOT` is node 1's and `HIGH_BALLOT` is node
 2's. A value is *chosen* once a quorum has accepted it, even if no node knows that yet. `decided_end` and
 `applied_end` are the first slots that a node has not yet decided and applied, respectively.
-`decided_end_at_step_start` is a node's `decided_end` before the Paxos step in which it confirmed a read. The checker
-uses it to look up the voters whose replies count.
+`decided_end_before_paxos_output` is a node's `decided_end` before the batch of Paxos output that reports a read as
+confirmed. The checker uses that slot to look up the voters whose replies count.
 """
 
 from typing import Any
@@ -185,10 +185,12 @@ def test_detects_read_confirmed_by_earlier_round(harness: CheckerHarness) -> Non
     harness.consensus.on_read_index_requested(NODE_1, ReadId(2))
     harness.consensus.on_receive(NODE_1, NODE_2, heartbeat_reply(LOW_BALLOT, number=1))
     with pytest.raises(CheckFailed, match="Linearizable reads"):
-        harness.consensus.on_read_ready(NODE_1, ReadReady(ReadId(1), index=SLOT_0), decided_end_at_step_start=SLOT_0)
+        harness.consensus.on_read_ready(
+            NODE_1, ReadReady(ReadId(1), index=SLOT_0), decided_end_before_paxos_output=SLOT_0
+        )
     harness.consensus.on_send(NODE_1, heartbeat(LOW_BALLOT, number=2))
     harness.consensus.on_receive(NODE_1, NODE_2, heartbeat_reply(LOW_BALLOT, number=2))
-    harness.consensus.on_read_ready(NODE_1, ReadReady(ReadId(2), index=SLOT_0), decided_end_at_step_start=SLOT_0)
+    harness.consensus.on_read_ready(NODE_1, ReadReady(ReadId(2), index=SLOT_0), decided_end_before_paxos_output=SLOT_0)
 
 
 def test_detects_read_confirmed_after_promising_higher_ballot(harness: CheckerHarness) -> None:
@@ -199,7 +201,9 @@ def test_detects_read_confirmed_after_promising_higher_ballot(harness: CheckerHa
     harness.consensus.on_receive(NODE_1, NODE_3, heartbeat_reply(LOW_BALLOT, number=2))
     harness.persist(NODE_1, PromiseRecord(HIGH_BALLOT))
     with pytest.raises(CheckFailed, match="Linearizable reads"):
-        harness.consensus.on_read_ready(NODE_1, ReadReady(ReadId(1), index=SLOT_0), decided_end_at_step_start=SLOT_0)
+        harness.consensus.on_read_ready(
+            NODE_1, ReadReady(ReadId(1), index=SLOT_0), decided_end_before_paxos_output=SLOT_0
+        )
 
 
 def test_detects_stale_read(harness: CheckerHarness) -> None:
@@ -244,4 +248,6 @@ def test_detects_read_index_below_decided_end(harness: CheckerHarness) -> None:
     harness.consensus.on_decide(NODE_2, DecidedValue(SLOT_0, VALUE, proposal_id=None))
     harness.consensus.on_read_index_requested(NODE_1, ReadId(1))
     with pytest.raises(CheckFailed, match="read index 0"):
-        harness.consensus.on_read_ready(NODE_1, ReadReady(ReadId(1), index=SLOT_0), decided_end_at_step_start=SLOT_0)
+        harness.consensus.on_read_ready(
+            NODE_1, ReadReady(ReadId(1), index=SLOT_0), decided_end_before_paxos_output=SLOT_0
+        )

@@ -51,7 +51,7 @@ def serve_read(harness: CheckerHarness, leader: AcceptorId = NODE_1) -> None:
     """Serve a read immediately, without a heartbeat round."""
     harness.consensus.on_read_index_requested(leader, ReadId(1))
     # The last argument is the leader's first undecided slot, from which the checker looks up the voters.
-    harness.consensus.on_read_ready(leader, ReadReady(ReadId(1), index=SLOT_0), decided_end_at_step_start=SLOT_0)
+    harness.consensus.on_read_ready(leader, ReadReady(ReadId(1), index=SLOT_0), decided_end_before_paxos_output=SLOT_0)
 
 
 def promise(harness: CheckerHarness, acceptor_id: AcceptorId, ballot: Ballot) -> None:

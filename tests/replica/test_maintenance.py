@@ -189,6 +189,7 @@ def test_nospace_alarm_blocks_writes_until_disarmed(quota: dict[str, int]) -> No
     no_space = Rejection(Code.RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded")
     cluster = Cluster(**quota)
     members = cluster.elect_and_put_via_each_member()
+    # Record each member in the store, as a server does at start-up. An alarm names the member that raised it.
     for member in members:
         cluster.write(member, Entry(publish_member=PublishMember(node_id=member.node_id)))
     count = 0

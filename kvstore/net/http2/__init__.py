@@ -1,4 +1,8 @@
-"""gRPC over HTTP/2, without I/O. `ServerConnection` is the server side, and `client.ClientCall` the client side."""
+"""gRPC over HTTP/2, without I/O. `ServerConnection` is the server side, and `client.ClientCall` the client side.
+
+A server connection turns received bytes into events, such as `Drained` when a call's send queue has emptied. The
+application responds through `Calls`, which holds the connection's open calls.
+"""
 
 from kvstore.net.http2.calls import Calls
 from kvstore.net.http2.connection import ServerConnection

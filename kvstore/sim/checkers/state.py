@@ -7,6 +7,9 @@ across replicas and with the values that Paxos decided. A *commit* is always a S
 A *session*, unrelated to etcd's lease sessions, gives each of a client's writes a sequence number. The store caches
 their responses, so that a retry is not applied twice. A *leadership confirmation* is the check by which a node makes
 sure that it is still the leader before it returns a read index or renews a lease.
+
+A *machine* is a simulated host, and its node votes under an *acceptor id*. The two ids are equal for the initial
+members. A node that joins later, or whose log is replaced, gets a new acceptor id.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -71,7 +74,7 @@ class StateChecker:
         """For each pending renewal, by call id: how many confirmations had started before the renewal arrived."""
         self._confirmations_started = 0
         self._latest_successful_confirmation = 0
-        self._node_sessions: set[int] = set()
+        self._opened_sessions: set[int] = set()
         self._client_sessions: set[int] = set()
         self._first_positions: dict[_WriteId, tuple[Slot, int]] = {}
         """The slot in which each write first appears, and its index among that slot's requests."""
@@ -176,9 +179,10 @@ class StateChecker:
         # A put batch is one entry that holds several puts. Each put is checked as a request of its own.
         entries = expand_put_batches(batch.entries)
         for index, (entry, result, response) in enumerate(zip(entries, responses, encoded, strict=True)):
-            # `acceptor_id` names the node that requested the session, for itself or for a client.
+            # `acceptor_id` names the node that requested the session, for itself or for a client. It is missing only
+            # in entries that a test has built by hand.
             if isinstance(result, SessionOpened) and entry.open_session.acceptor_id:
-                self._node_sessions.add(result.session)
+                self._opened_sessions.add(result.session)
             if (entry.session, entry.sequence) not in self._responses:
                 self.leases.on_apply(proposer, entry, result)
             error = self._sessions.apply(slot, entry, result)
@@ -194,7 +198,7 @@ class StateChecker:
 
     def is_node_session(self, session: int) -> bool:
         """Return whether a node opened this session itself, for the writes of clients that have no session."""
-        return session in self._node_sessions and session not in self._client_sessions
+        return session in self._opened_sessions and session not in self._client_sessions
 
     def on_client_session_opened(self, session: int) -> None:
         """Record that a session was opened at a client's request."""

@@ -23,11 +23,12 @@ PIP_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check 
 # them, so outside CI it falls back to the ranges in pyproject.toml.
 install = $(PIP_INSTALL) --constraint requirements.lock -e '.[$(1)]' || { [ -z "$$CI" ] && \
   echo "cannot install the versions in requirements.lock; trying others" >&2 && $(PIP_INSTALL) -e '.[$(1)]'; }
-GENERATE_PROTOS := $(BIN)/uv run --quiet --script protos/generate.py
+GENERATE_PROTOS := $(BIN)/uv run --quiet --no-project --isolated --python '>=3.11,<3.14' \
+  --with $(shell grep -o 'grpcio-tools==[0-9.]*' pyproject.toml) protos/generate.py
 
 .PHONY: help
 help: ## List the targets
-	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  %-16s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 .PHONY: setup
 setup: $(STAMP) ## Create .venv and install the project and its development tools
@@ -60,6 +61,10 @@ setup-fuzz: setup ## Install the atheris fuzzer; needs clang on platforms withou
 .PHONY: tools
 tools: ## Install the programs that the slow tests run: etcd, Kubernetes, Helm, Prometheus and Chromium
 	.ci/install-tools
+
+.PHONY: tools-containers
+tools-containers: ## Install the programs that only the soak tests run, such as Podman and Go
+	.ci/install-tools --containers
 
 .PHONY: lock
 lock: ## Update requirements.lock after editing pyproject.toml; ARGS=--upgrade moves to the newest versions
@@ -105,7 +110,7 @@ test-versions: setup ## Test the wheel with the oldest and the newest Python and
 	PATH="$$PATH:$(abspath $(BIN))" .ci/test-versions $(ARGS)
 
 .PHONY: test-soak
-test-soak: setup ## Run the soak tests: hundreds of kills, power cuts and bit flips (an hour or more)
+test-soak: setup ## Run the soak tests: hundreds of kills, power cuts and bit flips (several hours)
 	$(BIN)/pytest -m soak $(ARGS)
 
 # With --fired-min, the check also fails if some kind of fault was injected too rarely.
@@ -128,6 +133,19 @@ docs: $(VENV)/.docs-set-up ## Build the documentation into build/site; warnings 
 $(VENV)/.docs-set-up: $(STAMP)
 	@$(call install,docs)
 	@touch $@
+
+.PHONY: dist
+dist: setup ## Build the wheels and source archives of the server and of the client into dist/
+	$(BIN)/uv build --quiet --out-dir dist
+	$(BIN)/uv build --quiet --out-dir dist client
+
+.PHONY: chart
+chart: ## Package the Helm chart into dist/
+	helm package deploy/helm/kvstore --destination dist
+
+.PHONY: image
+image: ## Build the container image `kvstore` with Docker
+	docker build --file deploy/Dockerfile --tag kvstore $(ARGS) .
 
 .PHONY: protos
 protos: setup ## Regenerate the protobuf modules after editing a .proto file

@@ -15,7 +15,7 @@ from benchmarks import BenchmarkError, report
 from benchmarks.harness import Harness, SharedClusters, Suite
 from benchmarks.settings import FULL, QUICK
 from benchmarks.suites import SUITES
-from kvstore.devcluster.state import ClusterError
+from kvstore.devcluster.base import ClusterError
 
 
 @click.group(invoke_without_command=True)

@@ -1,9 +1,7 @@
 """Local clusters of kvstore and etcd processes behind one interface."""
 
-import os
 import shutil
 import ssl
-import subprocess
 import sys
 import time
 from abc import ABC, abstractmethod
@@ -18,8 +16,9 @@ import psutil
 from kvclient import Client, KvError
 
 from benchmarks import ROOT, BenchmarkError, Json
+from kvstore.devcluster import processes
+from kvstore.devcluster.base import has_joined, next_node_id
 from kvstore.devcluster.cluster import READY_LINE
-from kvstore.devcluster.members import has_joined, next_node_id
 from kvstore.net.ports import HOST, PORTS_PER_NODE, free_base_port
 from kvstore.net.tls.authority import ensure_certificates
 
@@ -69,8 +68,7 @@ class Cluster(ABC):
         self._base_port = free_base_port(nodes=nodes)
         self._flags = flags
         self._round_trip_ms = round_trip_ms
-        self._proxy: subprocess.Popen[bytes] | None = None
-        self._processes: dict[int, subprocess.Popen[bytes]] = {}
+        self._processes: dict[int, processes.Process] = {}  # by node id; the proxy is 0
 
     @abstractmethod
     def _command(self, node_id: int) -> list[str]:
@@ -90,7 +88,7 @@ class Cluster(ABC):
         with self._connect(self.node_ids, _STOP_TIMEOUT_S) as client:
             (member,) = (member for member in client.members() if self._peer_url(node_id) in member.peer_urls)
             client.membership.remove(member.member_id)
-        self._wait_for_exit(node_id)
+        processes.stop([self._processes[node_id]], timeout_s=_STOP_TIMEOUT_S)
         shutil.rmtree(self.node_dir(node_id))
 
     def start(self) -> None:
@@ -99,44 +97,28 @@ class Cluster(ABC):
             # Counted from a node's client port, +1 is its peer port and +2 is the proxy in front of that.
             routes = (f"{self._port(i) + 2}:{self._port(i) + 1}" for i in self.node_ids)
             command = [sys.executable, "-m", "benchmarks.delay_proxy", str(self._round_trip_ms), *routes]
-            self._proxy = subprocess.Popen(command, cwd=ROOT, stderr=subprocess.DEVNULL)
+            self._spawn(0, command)
         for node_id in self.node_ids:
             self.restart(node_id)
 
     def stop(self) -> None:
         """Kill all processes."""
-        for process in filter(None, (*self._processes.values(), self._proxy)):
-            process.kill()
-            process.wait()
+        processes.stop(self._processes.values(), timeout_s=0)
 
     def kill(self, node_id: int) -> None:
         """Kill a node with SIGKILL and wait for it to exit."""
-        self._processes[node_id].kill()
-        self._processes[node_id].wait()
+        processes.stop([self._processes[node_id]], timeout_s=0)
 
     def restart(self, node_id: int) -> None:
         """Stop a node gracefully if it is running, and start it on its existing data without waiting for it."""
         if node_id in self._processes:
-            self._processes[node_id].terminate()
-            self._wait_for_exit(node_id)
-        command = self._command(node_id)
-        environment = {name: value for name, value in os.environ.items() if not name.startswith(("KV_", "ETCD_"))}
-        with self._log_path(node_id).open("ab") as log:
-            self._processes[node_id] = subprocess.Popen(
-                command,
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                cwd=ROOT,
-                env=environment,
-                start_new_session=True,
-            )
+            processes.stop([self._processes[node_id]], timeout_s=_STOP_TIMEOUT_S)
+        self._spawn(node_id, self._command(node_id))
 
     def check_alive(self, node_id: int) -> None:
         """Raise `BenchmarkError` with the end of a node's log if the node has exited."""
-        if self._processes[node_id].poll() is not None:
-            tail = self._log_path(node_id).read_text(errors="replace")[-2000:]
-            raise BenchmarkError(f"{self.name} node {node_id} exited; end of its log:\n{tail}")
+        if not processes.is_alive(process := self._processes[node_id]):
+            raise BenchmarkError(f"{self.name} node {node_id} exited; its log ends:\n{processes.output_tail(process)}")
 
     def pid(self, node_id: int) -> int:
         """Return a node's process id."""
@@ -219,13 +201,9 @@ class Cluster(ABC):
     def _peer_url(self, node_id: int) -> str:
         return f"http://{self._peer_address(node_id)}"
 
-    def _log_path(self, node_id: int) -> Path:
-        return self._directory / f"{node_id}.log"
-
-    def _wait_for_exit(self, node_id: int) -> None:
-        with suppress(subprocess.TimeoutExpired):
-            self._processes[node_id].wait(_STOP_TIMEOUT_S)
-        self.kill(node_id)
+    def _spawn(self, node_id: int, command: list[str]) -> None:
+        log = self._directory / f"{node_id}.log"
+        self._processes[node_id] = processes.spawn(command, log=log, environment={"PYTHONPATH": str(ROOT)})
 
     def _poll_leader(self) -> int | None:
         with self._connect(self.node_ids, timeout_s=1.0) as client:
@@ -258,12 +236,11 @@ class KvStoreCluster(Cluster):
         def is_voter() -> bool:
             self.check_alive(node_id)
             # Connecting earlier would add the client's reconnection delay to the measured time.
-            is_ready = READY_LINE in self._log_path(node_id).read_bytes()
-            return is_ready and has_joined(node_id, self.endpoint(node_id), certs=None)
+            is_ready = READY_LINE in processes.read_output(self._processes[node_id])
+            return is_ready and has_joined(node_id, self.endpoint(node_id))
 
         others = ",".join(self.endpoint(i) for i in self.node_ids if i != node_id)
         self._membership_flags[node_id] = ["--join", others, *flags]
-        self._log_path(node_id).unlink(missing_ok=True)
         self.restart(node_id)
         wait_until(is_voter, f"kvstore node {node_id} to join")
         self.node_ids = tuple(sorted({*self.node_ids, node_id}))
@@ -346,5 +323,6 @@ class EtcdCluster(Cluster):
             *("--initial-advertise-peer-urls", peer_urls[node_id]),
             *("--initial-cluster", ",".join(f"n{i}={url}" for i, url in peer_urls.items())),
             *("--quota-backend-bytes", str(8 << 30)),
+            *("--snapshot-count", "10000"),  # the default since 3.6; ten times as many entries inflate 3.5's memory
             *("--initial-cluster-state", self._cluster_state, *self._flags),
         ]

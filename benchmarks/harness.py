@@ -71,7 +71,7 @@ class Harness(ExitStack):
         return {store.name: self.shared_cluster(store) for store in (KvStoreCluster, EtcdCluster)}
 
     def _start(self, owner: ExitStack, cluster_type: type[Cluster], options: Json) -> Cluster:
-        if cluster_type is EtcdCluster:
+        if issubclass(cluster_type, EtcdCluster):
             options["program"] = self.settings.etcd
         cluster = cluster_type(Path(owner.enter_context(tempfile.TemporaryDirectory(dir=self.scratch))), **options)
         owner.callback(cluster.stop)
@@ -168,10 +168,12 @@ class Suite:
 
 def find_version(name: str, settings: Settings) -> str | None:
     """Return the version of a program or of a Python package, or None if it is not installed."""
-    if program := {"etcd": settings.etcd, "kube-apiserver": name}.get(name):
+    if program := {"etcd": settings.etcd, "kube-apiserver": name, "weed": name}.get(name):
         if shutil.which(program) is None:
             return None
-        version = re.search(r"\d+(\.\d+)+", subprocess.check_output([program, "--version"], text=True, timeout=60))
+        command = [program, "version" if name == "weed" else "--version"]
+        output = subprocess.check_output(command, stderr=subprocess.DEVNULL, text=True, timeout=60)
+        version = re.search(r"\d+(\.\d+)+", output)
         return version[0] if version else "unknown"
     try:
         return importlib.metadata.version(name)

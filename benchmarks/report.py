@@ -1,4 +1,4 @@
-"""Result files, and the tables and charts of docs/performance.md that are generated from them.
+"""Result files, and the tables and charts of docs/performance.md and the README that are generated from them.
 
 Each benchmark has one JSON file with its raw data and the machine, versions and settings of that run, so one benchmark
 can be repeated without affecting the others.
@@ -26,6 +26,24 @@ from benchmarks.suites import SUITES, compare, keys
 
 RESULTS_DIR: Final = ROOT / "benchmarks" / "results"
 PAGE: Final = ROOT / "docs" / "performance.md"
+README: Final = ROOT / "README.md"
+_SUMMARY: Final = {  # the README's rows: a benchmark and the index of one of its rows
+    "Puts, 256 in flight": ("put", 0),
+    "Gets, 256 in flight": ("get", 0),
+    "Lists of 10,000 keys": ("list", 0),
+    "Compare-and-put transactions": ("txn", 0),
+    "Keys loaded in bulk": ("bulk-load", 0),
+    "Keys deleted as one range": ("range-delete", 0),
+    "Puts one at a time, through a follower": ("follower-put", 0),
+    "Round trips of such a put between distant nodes": ("follower-40ms", 0),
+    "Kubernetes creating 2,000 objects": ("apiserver", 0),
+    "Kubernetes deleting them": ("apiserver", 2),
+    "Write outage after the leader is killed": ("killed-leader", 0),
+    "Write outage after its host vanishes": ("vanished-host", 0),
+    "p99 of puts while another caller floods the leader with puts": ("flood-puts", 0),
+    "Memory per node with a million keys": ("footprint", 0),
+    "Replacing a node with a million keys": ("replacement", 0),
+}
 _BETTER_COLOR: Final = "#1b6ca8"
 _WORSE_COLOR: Final = "#d9730d"
 
@@ -69,20 +87,40 @@ def load_results() -> dict[str, Json]:
 
 
 def update_docs() -> None:
-    """Regenerate the page's tables and charts."""
+    """Regenerate the tables and charts."""
     results = load_results()
     PAGE.write_text(render_page(PAGE.read_text(encoding="utf-8"), results), encoding="utf-8")
+    README.write_text(render_readme(README.read_text(encoding="utf-8"), results), encoding="utf-8")
     draw_charts(results, PAGE.parent / "charts")
 
 
 def render_page(page: str, results: Mapping[str, Json]) -> str:
     """Return `page` with the text between each suite's markers replaced by the suite's table."""
     for suite in SUITES:
-        begin, end = f"<!-- begin generated: {suite.name} -->", f"<!-- end generated: {suite.name} -->"
-        if page.count(begin) != 1 or page.count(end) != 1:
-            raise BenchmarkError(f"the page must contain exactly one {begin} and one {end}")
-        page = f"{page.partition(begin)[0]}{begin}\n\n{format_table(suite, results)}\n\n{end}{page.partition(end)[2]}"
+        page = _replace_generated(page, suite.name, format_table(suite, results))
     return page
+
+
+def render_readme(readme: str, results: Mapping[str, Json]) -> str:
+    """Return `readme` with its comparison replaced. Higher rates are better, and lower values of all else."""
+    benchmarks = {name: benchmark for suite in SUITES for name, benchmark in suite.benchmarks.items()}
+    lines = ["| | kvstore | etcd 3.5 |", "| --- | --- | --- |"]
+    for label, (name, index) in _SUMMARY.items():
+        if name in results:
+            row = list(benchmarks[name].summarize(results[name]["data"]))[index]
+            cells = [re.split(r":| \(", side)[0] for side in row.value.split(" vs ")]
+            numbers = [float(re.sub(r"[^\d.]", "", cell)) for cell in cells]
+            best = max(numbers) if cells[0].endswith("/s") else min(numbers)
+            cells = [f"**{cell}**" if number == best else cell for cell, number in zip(cells, numbers, strict=True)]
+            lines.append(f"| {label} | {' | '.join(cells)} |")
+    return _replace_generated(readme, "summary", "\n".join(lines))
+
+
+def _replace_generated(page: str, name: str, text: str) -> str:
+    begin, end = f"<!-- begin generated: {name} -->", f"<!-- end generated: {name} -->"
+    if page.count(begin) != 1 or page.count(end) != 1:
+        raise BenchmarkError(f"the page must contain exactly one {begin} and one {end}")
+    return f"{page.partition(begin)[0]}{begin}\n\n{text}\n\n{end}{page.partition(end)[2]}"
 
 
 def format_table(suite: Suite, results: Mapping[str, Json]) -> str:

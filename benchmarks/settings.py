@@ -17,6 +17,7 @@ class Settings:
         warmup_s: Unmeasured time at the start of each round.
         settle_s: Pause that lets a cluster become idle between the phases of a benchmark.
         idle_s: Sampling period for idle CPU usage.
+        flood_s: Duration of each flood. It must exceed the 5 s TTL of the bystander's lock.
         keys: Number of keys in the default key space.
         listed_keys: Number of keys under the prefix that the range benchmarks read.
         bulk_keys: Keys per bulk load or range delete. The watch replay benchmark reads four times as many events.
@@ -32,6 +33,7 @@ class Settings:
     warmup_s: float = 0.2
     settle_s: float = 1.0
     idle_s: float = 20.0
+    flood_s: float = 12.0
     keys: int = 1_000
     listed_keys: int = 10_000
     bulk_keys: int = 50_000
@@ -61,6 +63,7 @@ QUICK: Final = Settings(
     listed_keys=2_000,
     bulk_keys=5_000,
     idle_s=4.0,
+    flood_s=6.0,
     large_key_count=20_000,
     overload_in_flight=(64, 256, 1024),
 )

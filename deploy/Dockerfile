@@ -7,7 +7,7 @@ COPY client /src/client
 COPY kvstore /src/kvstore
 COPY protos /src/protos
 RUN python3 -m venv /opt/kvstore && \
-    /opt/kvstore/bin/pip install --no-cache-dir --constraint /src/requirements.lock /src
+    /opt/kvstore/bin/pip install --no-cache-dir --constraint /src/requirements.lock "/src[s3]"
 
 FROM ${BASE}
 COPY --from=build /opt/kvstore /opt/kvstore

@@ -1,12 +1,8 @@
-# /// script
-# requires-python = ">=3.11,<3.14"
-# dependencies = ["grpcio-tools==1.71.2"]
-# ///
-"""Generate the kvproto modules from the .proto files, or check that the committed modules are up to date.
+"""Generate the messages and service stubs from the .proto files, or check that they are up to date.
 
 The modules are committed so that users need no protoc. Generated code runs on protobuf releases at least as new as its
-generator, so the generator pinned above matches the oldest protobuf that pyproject.toml allows. It cannot be installed
-beside a recent protobuf, so `make protos` has uv run this script in an environment of its own.
+generator, so pyproject.toml pins grpcio-tools to the release for the oldest protobuf that it allows. That one cannot
+be installed beside a recent protobuf, so `make protos` has uv run this script in an environment of its own.
 """
 
 import argparse
@@ -50,11 +46,14 @@ def generate(target: Path) -> None:
     names = [str(path.relative_to(HERE)) for path in sorted(HERE.rglob("*.proto"))]
     # protoc's own .proto files (google/protobuf/...) come with grpcio-tools.
     include = Path(protoc.__file__).parent / "_proto"
-    status = protoc.main(
-        ["protoc", f"-I{HERE}", f"-I{include}", f"--python_out={target}", f"--pyi_out={target}", *names]
-    )
-    if status != 0:
-        sys.exit(f"protoc exited with code {status}")
+    command = ["protoc", f"-I{HERE}", f"-I{include}"]
+    with_services = [name for name in names if "\nservice " in (HERE / name).read_text()]
+    for arguments in (
+        [f"--python_out={target}", f"--pyi_out={target}", *names],
+        [f"--grpc_python_out={target}", *with_services],
+    ):
+        if (status := protoc.main(command + arguments)) != 0:
+            sys.exit(f"protoc exited with code {status}")
 
 
 def contents(root: Path) -> dict[str, bytes]:

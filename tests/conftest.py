@@ -32,6 +32,14 @@ SLOWEST_FILES = {
 }
 
 
+@pytest.fixture(scope="session")
+def kv_cluster_class() -> type:
+    """Run the nodes of the `kv_cluster` fixture in this process, which is faster."""
+    from kvstore.testing.cluster import InProcessCluster
+
+    return InProcessCluster
+
+
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--fail-on-skip", action="store_true", help="fail the run if any test is skipped")
     parser.addoption("--soak-minutes", type=float, default=60, help="duration of the long run in tests/soak")

@@ -1,14 +1,19 @@
 """The package's requirements and its lock file. `make test-versions` tests real installations."""
 
+import ast
+import sys
 import tomllib
 from importlib.resources import files
 from pathlib import Path
 
+import kvclient
+import yaml
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 ROOT = Path(__file__).parent.parent
-PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+FULL, CLIENT = (tomllib.loads((ROOT / name).read_text()) for name in ("pyproject.toml", "client/pyproject.toml"))
+PROJECT = FULL["project"]
 
 
 def test_runtime_dependencies_have_only_lower_bounds() -> None:
@@ -31,3 +36,34 @@ def test_web_pages_are_installed():
     """`make test-versions` runs this against the wheel, which includes only the data files that are declared."""
     for path in ("frontend/gateway/ui/index.html", "frontend/gateway/ui/main.js", "sim/diagrams/page.html"):
         assert files("kvstore").joinpath(path).is_file()
+
+
+def test_chart_and_changelog_have_the_version() -> None:
+    chart = yaml.safe_load((ROOT / "deploy/helm/kvstore/Chart.yaml").read_text())
+    assert chart["version"] == chart["appVersion"] == PROJECT["version"]
+    assert f"\n## {PROJECT['version']} - " in (ROOT / "CHANGELOG.md").read_text()
+
+
+def test_client_distribution_agrees_with_the_full_one() -> None:
+    client = CLIENT["project"]
+    assert kvclient.__version__ == PROJECT["version"]
+    assert set(client["dependencies"]) < set(PROJECT["dependencies"])
+    assert client["scripts"].items() < PROJECT["scripts"].items()
+    assert (client["requires-python"], client["license"]) == (PROJECT["requires-python"], PROJECT["license"])
+    assert CLIENT["build-system"] == FULL["build-system"]
+    assert CLIENT["tool"]["setuptools"]["package-data"].items() < FULL["tool"]["setuptools"]["package-data"].items()
+
+
+def test_client_distribution_requires_exactly_what_the_client_imports() -> None:
+    modules = set()
+    for path in Path(kvclient.__file__).parent.rglob("*.py"):
+        for node in ast.walk(ast.parse(path.read_bytes())):
+            if isinstance(node, ast.Import):
+                modules |= {alias.name for alias in node.names}
+            elif isinstance(node, ast.ImportFrom):
+                modules |= {node.module, *(f"{node.module}.{alias.name}" for alias in node.names)}
+    assert not [module for module in modules if module.endswith("_pb2_grpc")]  # the stubs import grpcio
+    packages = {module.partition(".")[0] for module in modules} - sys.stdlib_module_names
+    packages -= {"kvclient", "kvproto", "typing_extensions"}  # only type checkers import the last
+    required = {Requirement(text).name for text in CLIENT["project"]["dependencies"]}
+    assert {"protobuf" if package == "google" else package for package in packages} == required

@@ -8,7 +8,7 @@ frames of up to 16 KiB and compresses headers with HPACK's dynamic table.
 import asyncio
 import itertools
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from struct import Struct
 from typing import Any, Final
@@ -36,7 +36,8 @@ class _Call:
 class Channel(asyncio.Protocol):
     """One connection. Methods are named as in "KV/Put", and a failed call raises `BenchmarkError`."""
 
-    def __init__(self) -> None:
+    def __init__(self, metadata: Sequence[tuple[str, str]] = ()) -> None:
+        self._metadata = metadata
         self._loop = asyncio.get_running_loop()
         self._stream_ids = itertools.count(1, 2)
         self._calls: dict[int, _Call] = {}
@@ -175,7 +176,7 @@ class Channel(asyncio.Protocol):
         if block := self._request_headers.get(method):
             return block
         fields = [(":method", "POST"), (":scheme", "http"), (":path", f"/etcdserverpb.{method}"), (":authority", "kv")]
-        fields += [("content-type", "application/grpc"), ("te", "trailers")]
+        fields += [("content-type", "application/grpc"), ("te", "trailers"), *self._metadata]
         block = self._encoder.encode(fields)
         if len(block) == len(fields):  # One byte per field means that none had to be added to the dynamic table.
             self._request_headers[method] = block

@@ -12,7 +12,7 @@ import signal
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, nullcontext, suppress
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Final, TypeVar
@@ -24,6 +24,7 @@ from benchmarks import BenchmarkError, Json
 from benchmarks.clusters import Cluster
 from benchmarks.load.channel import Channel
 from benchmarks.load.loops import summarize_latencies
+from benchmarks.packet_loss import packets_dropped
 from benchmarks.settings import Settings
 
 _CONNECTIONS: Final = 4
@@ -182,6 +183,13 @@ def _check(is_correct: object, request: str) -> None:
 def default_dataset(settings: Settings, count: int | None = None) -> Dataset:
     """Return the keys that plain puts and gets use, by default `settings.keys` of them."""
     return Dataset(b"key-", count or settings.keys, settings.value_bytes)
+
+
+async def through_follower(workload: Callable[[Runner], Awaitable[T]], runner: Runner) -> T:
+    """Run a workload with its `channels` connected to a follower instead of the leader."""
+    follower = await asyncio.to_thread(runner.cluster.find_follower)
+    runner.channels = [await runner.connect(follower) for _ in range(_CONNECTIONS)]
+    return await workload(runner)
 
 
 # Writes
@@ -469,8 +477,11 @@ async def mixed(runner: Runner) -> Json:
 # Failover
 
 
-async def failover(runner: Runner, *, fault: signal.Signals = signal.SIGKILL) -> Json:
-    """Send the leader a signal, and measure the time until a new put through another node succeeds."""
+async def failover(runner: Runner, *, fault: signal.Signals = signal.SIGKILL, drops_packets: bool = False) -> Json:
+    """Send the leader a signal, and measure the time until a new put through another node succeeds.
+
+    With `drops_packets`, which needs `private_loopback`, the leader's kernel falls silent too.
+    """
     cluster, data = runner.cluster, default_dataset(runner.settings)
     leader = cluster.find_leader()
     channels = [await runner.connect(node_id) for node_id in cluster.node_ids if node_id != leader]
@@ -479,7 +490,8 @@ async def failover(runner: Runner, *, fault: signal.Signals = signal.SIGKILL) ->
     os.kill(cluster.pid(leader), fault)
     start = time.perf_counter()
     try:
-        outage_s = await asyncio.wait_for(_wait_writable(channels, data), _FAILOVER_TIMEOUT_S) - start
+        with packets_dropped(cluster.pid(leader)) if drops_packets else nullcontext():
+            outage_s = await asyncio.wait_for(_wait_writable(channels, data), _FAILOVER_TIMEOUT_S) - start
     finally:
         if fault == signal.SIGSTOP:
             cluster.kill(leader)

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from benchmarks.suites import api, compare, keys, kubernetes, membership, scaling, security, storage
+from benchmarks.suites import api, archive, compare, isolation, keys, kubernetes, membership, scaling, security, storage
 
 SUITES: Final = (
     compare.SUITE,
@@ -10,9 +10,11 @@ SUITES: Final = (
     compare.NETWORK_SUITE,
     compare.FAILOVER_SUITE,
     security.SUITE,
+    isolation.SUITE,
     kubernetes.SUITE,
     scaling.SUITE,
     api.SUITE,
+    archive.SUITE,
     storage.SUITE,
     membership.SUITE,
 )

@@ -1,16 +1,18 @@
-"""Benchmarks of leases and MVCC compaction."""
+"""Benchmarks of leases, MVCC compaction, counters and queues."""
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import Any, Final
 
 import grpc.aio
-from kvclient import Client
+from kvclient import Client, Put
 from kvproto.etcd import rpc_pb2 as rpc
 
 from benchmarks import BenchmarkError, Json
-from benchmarks.clusters import Cluster
+from benchmarks.clusters import Cluster, EtcdCluster
 from benchmarks.harness import Benchmark, Harness, Row, Suite, compare_put_p99
 from benchmarks.load.loops import summarize_latencies
 
@@ -139,11 +141,72 @@ def _summarize_compaction(data: Json) -> Iterator[Row]:
     yield Row(f"Physical compaction, requested {data['load_s']:.0f} s later", f"{data['physical_s']:.1f} s")
 
 
+def _calls_per_second(call: Callable[[], object], *, threads: int, seconds: float) -> float:
+    start = time.monotonic()
+
+    def repeat(_: int) -> int:
+        calls = 0
+        while not calls or time.monotonic() < start + seconds:
+            call()
+            calls += 1
+        return calls
+
+    with ThreadPoolExecutor(threads) as pool:
+        return sum(pool.map(repeat, range(threads))) / (time.monotonic() - start)
+
+
+def _measure_counter(harness: Harness) -> Json:
+    """Increment one key from 64 threads, and compare that with puts, and with compare-and-swap on etcd."""
+    client = harness.enter_context(Client(harness.start_cluster().endpoints_leader_first(), timeout=60))
+    rate = partial(_calls_per_second, threads=64, seconds=harness.settings.seconds)
+    etcd = harness.enter_context(Client(harness.start_cluster(EtcdCluster).endpoints_leader_first(), timeout=60))
+    return {
+        "puts": rate(lambda: client.put("key", "1")),
+        "increments": rate(lambda: client.incr("counter")),
+        "etcd": rate(lambda: etcd.incr("counter")),  # falls back to `update`
+    }
+
+
+def _summarize_counter(data: Json) -> Iterator[Row]:
+    ratio = data["increments"] / data["puts"]
+    result = f"{data['increments']:,.0f}/s, {ratio:.2f}× the rate of puts"
+    yield Row("`incr` of one key from 64 threads", result, target="≥ 0.8×", meets_target=ratio >= 0.8)
+    ratio = data["increments"] / data["etcd"]
+    yield Row("The same, against compare-and-swap on etcd", f"{ratio:,.0f}×", target="≥ 10×", meets_target=ratio >= 10)
+
+
+def _measure_queue(harness: Harness) -> Json:
+    """Let 32 workers each add and finish jobs, in a short queue and in a long one."""
+    client = harness.enter_context(Client(harness.start_cluster().endpoints_leader_first(), timeout=60))
+    backlog = harness.settings.large_key_count // 10  # 100,000 in a full run
+    for start in range(0, backlog, 100):  # far faster than `put`, and uses the same keys
+        client.txn().then(*(Put(f"long/jobs/{10**12 + start + n:019}", "job") for n in range(100))).commit()
+
+    def rate(name: str) -> float:
+        queue = client.queue(name)
+
+        def work() -> None:
+            queue.put("job")
+            queue.get().finish()
+
+        return _calls_per_second(work, threads=32, seconds=harness.settings.seconds)
+
+    return {"backlog": backlog, "short": rate("short"), "long": rate("long")}
+
+
+def _summarize_queue(data: Json) -> Iterator[Row]:
+    ratio = data["long"] / data["short"]
+    result = f"{data['long']:,.0f} jobs/s, {ratio:.2f}× the rate when short"
+    yield Row(f"Queue of {data['backlog']:,} jobs with 32 workers", result, target="≥ 0.5×", meets_target=ratio >= 0.5)
+
+
 SUITE: Final = Suite(
     "api",
-    "Measure leases and compaction.",
+    "Measure leases, compaction, counters and queues.",
     {
         "leases": Benchmark(_measure_leases, _summarize_leases),
         "compaction": Benchmark(_measure_compaction, _summarize_compaction),
+        "counter": Benchmark(_measure_counter, _summarize_counter, requires=("etcd",)),
+        "queue": Benchmark(_measure_queue, _summarize_queue),
     },
 )

@@ -6,6 +6,7 @@ A *lone* request is the only one in flight.
 import signal
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
+from statistics import median
 from typing import Final, Literal
 
 from benchmarks import BenchmarkError, Json
@@ -13,12 +14,18 @@ from benchmarks.clusters import Cluster, EtcdCluster, KvStoreCluster
 from benchmarks.harness import Benchmark, Harness, Row, Suite, compare_rounds
 from benchmarks.load import workloads
 from benchmarks.load.generator import LoadGenerator
+from benchmarks.packet_loss import private_loopback
 
+_ROUND_TRIPS_MAX: Final = 1.3
 # Maps each label to a workload and the field of its result to compare.
 _NETWORK_WORKLOADS: Final = {
     "Latency of a lone put": (partial(workloads.puts, in_flight=1), "p50_ms"),
     "Latency of a lone get": (partial(workloads.gets, in_flight=1), "p50_ms"),
     "Puts, 256 in flight": (partial(workloads.puts), "per_second"),
+}
+_LONE_AT_FOLLOWER: Final = {
+    name: partial(workloads.through_follower, partial(workload, in_flight=1))
+    for name, workload in (("put", workloads.puts), ("get", workloads.gets))
 }
 
 
@@ -65,9 +72,14 @@ def _compare_libraries(
     )
 
 
-def _compare_failover(label: str, fault: signal.Signals, target_ratio_max: float | None = None) -> Benchmark:
+def _compare_failover(
+    label: str, fault: signal.Signals, target_ratio_max: float | None = None, *, drops_packets: bool = False
+) -> Benchmark:
     def measure(harness: Harness) -> Json:
-        return harness.compare_clusters(harness.shared_kvstore_and_etcd(), partial(workloads.failover, fault=fault))
+        if drops_packets:
+            harness.enter_context(private_loopback())
+        stores = {store.name: harness.start_cluster(store) for store in (KvStoreCluster, EtcdCluster)}
+        return harness.compare_clusters(stores, partial(workloads.failover, fault=fault, drops_packets=drops_packets))
 
     def summarize(data: Json) -> Iterator[Row]:
         yield compare_rounds(label, data["kvstore"], data["etcd"], "outage_ms", target_ratio_max=target_ratio_max)
@@ -90,6 +102,20 @@ def _compare_with_delay(round_trip_ms: int) -> Benchmark:
     return Benchmark(measure, summarize, requires=("etcd",))
 
 
+def _compare_round_trips(round_trip_ms: int) -> Benchmark:
+    def measure(harness: Harness) -> Json:
+        stores = {s.name: harness.start_cluster(s, round_trip_ms=round_trip_ms) for s in (KvStoreCluster, EtcdCluster)}
+        return {name: harness.compare_clusters(stores, load) for name, load in _LONE_AT_FOLLOWER.items()}
+
+    def summarize(data: Json) -> Iterator[Row]:
+        for name, rounds in data.items():
+            ours, etcd = (median(r["p50_ms"] for r in rounds[store]) / round_trip_ms for store in ("kvstore", "etcd"))
+            label = f"Round trips of a lone {name} at a follower, {round_trip_ms} ms between nodes"
+            yield Row(label, f"{ours:.2f} vs {etcd:.2f}", f"≤ {_ROUND_TRIPS_MAX}", ours <= _ROUND_TRIPS_MAX)
+
+    return Benchmark(measure, summarize, requires=("etcd",))
+
+
 SUITE: Final = Suite(
     "compare",
     "Compare throughput and latency with etcd.",
@@ -98,6 +124,8 @@ SUITE: Final = Suite(
     {
         "put": compare_workload("Puts, 256 in flight", workloads.puts, target_ratio_min=1.5),
         "get": compare_workload("Gets, 256 in flight", workloads.gets, target_ratio_min=1.5),
+        "follower-put": compare_workload("Lone puts at a follower", _LONE_AT_FOLLOWER["put"], target_ratio_min=0.75),
+        "follower-get": compare_workload("Lone gets at a follower", _LONE_AT_FOLLOWER["get"], target_ratio_min=0.9),
         "python-put": _compare_libraries("Puts from Python, 256 in flight", "put", in_flight=256, target_ratio_min=3.5),
         "python-threads": _compare_libraries(
             "Puts from Python, 32 threads", "put", in_flight=32, blocking=True, target_ratio_min=5
@@ -118,16 +146,20 @@ SUITE: Final = Suite(
         "replay-prev-kv": compare_workload(
             "Watch replay with prev_kv, events", partial(workloads.watch_replay, prev_kv=True)
         ),
-        "bulk-load": compare_workload("Bulk load, keys", workloads.bulk_load, target_ratio_min=0.7),
+        "bulk-load": compare_workload("Bulk load, keys", workloads.bulk_load, target_ratio_min=0.9),
         "range-delete": compare_workload("Range delete, keys", workloads.range_delete, target_ratio_min=1),
         "lease-grant": compare_workload("Lease grants", workloads.lease_grants, target_ratio_min=1),
-        "large-put": compare_workload("Puts of 100 kB", workloads.large_puts, target_ratio_min=0.7),
+        "large-put": compare_workload("Puts of 100 kB", workloads.large_puts, target_ratio_min=0.85),
     },
 )
 NETWORK_SUITE: Final = Suite(
     "network",
     "Compare with etcd over a slower network.",
-    {"delay-2ms": _compare_with_delay(round_trip_ms=2), "delay-20ms": _compare_with_delay(round_trip_ms=20)},
+    {
+        "delay-2ms": _compare_with_delay(round_trip_ms=2),
+        "delay-20ms": _compare_with_delay(round_trip_ms=20),
+        "follower-40ms": _compare_round_trips(round_trip_ms=40),
+    },
 )
 FAILOVER_SUITE: Final = Suite(
     "failover",
@@ -135,5 +167,8 @@ FAILOVER_SUITE: Final = Suite(
     {
         "killed-leader": _compare_failover("Write outage, leader killed", signal.SIGKILL, target_ratio_max=0.4),
         "frozen-leader": _compare_failover("Write outage, leader frozen", signal.SIGSTOP),
+        "vanished-host": _compare_failover(
+            "Write outage, leader's host vanished", signal.SIGSTOP, target_ratio_max=0.4, drops_packets=True
+        ),
     },
 )

@@ -4,13 +4,17 @@ Each node has two SQLite files: acceptor.db, the Paxos log, and state.db, the ke
 `settings.keys` and `settings.large_key_count` are the numbers of keys in a small and in a large database.
 """
 
+import sqlite3
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
+from random import Random
+from statistics import median
 from typing import Final
 
 from kvclient import Client, KvError
+from kvproto.command_pb2 import CommandBatch
 
 from benchmarks import Json
 from benchmarks.clusters import Cluster, wait_until
@@ -18,6 +22,7 @@ from benchmarks.harness import MB, Benchmark, Harness, Row, Suite, compare_put_p
 from benchmarks.load.generator import LoadGenerator
 from benchmarks.settings import Settings
 from benchmarks.suites.scaling import sample_idle_cpu
+from kvstore.state import Store, open_state
 
 _TIMEOUT_S: Final = 600.0
 _VACUUM_QUIET_S: Final = 15.0
@@ -164,6 +169,45 @@ def _summarize_high_water(data: Json) -> Iterator[Row]:
     yield compare_rounds(label, data["with"], data["without"], target_ratio_min=0.9)
 
 
+def _measure_stamps(harness: Harness) -> Json:
+    """Fill a state database, look up random times in it, and compare its history with a copy that has no stamps."""
+    revisions, start_ms, path = (
+        harness.settings.large_key_count,
+        time.time_ns() // 1_000_000,
+        harness.scratch / "stamps.db",
+    )
+    with closing(open_state(path)) as connection:
+        store = Store(connection)
+        store.begin_applying()
+        for slot in range(revisions // 10):
+            puts = [{"put": {"key": b"%d" % ((10 * slot + n) % 1000), "value": bytes(100)}} for n in range(10)]
+            store.apply(slot, CommandBatch(origin={"time_ms": start_ms + slot}, entries=puts))
+        store.commit_to_sqlite()
+    with closing(open_state(path)) as connection:
+        store, lookups_ms = Store(connection), []  # reopened, so that its caches are empty
+        for slot in Random(0).sample(range(revisions // 10), 100):
+            began = time.perf_counter()
+            revision = store.revision_at(start_ms + slot)
+            lookups_ms.append((time.perf_counter() - began) * 1000)
+            assert revision == 10 * slot + 11
+    others = "id, revision, create_revision, version, lease, previous, value_length, header_checksum, record_checksum"
+    sizes = []
+    for stamp in ("time_ms, author, stamp_checksum,", ""):
+        with closing(sqlite3.connect("")) as copy:
+            copy.execute("PRAGMA page_size = 65536")  # so that little is lost to rounding
+            copy.execute("ATTACH ? AS state", (str(path),))
+            copy.execute(f"CREATE TABLE copy AS SELECT {others}, {stamp} header, key, record FROM revisions")
+            sizes.append(copy.execute("PRAGMA page_count").fetchone()[0] * 65536)
+    return {"revisions": revisions, "stamp_bytes": sizes[0] - sizes[1], "lookup_ms": median(lookups_ms)}
+
+
+def _summarize_stamps(data: Json) -> Iterator[Row]:
+    size, lookup_ms = data["stamp_bytes"] / data["revisions"], data["lookup_ms"]
+    yield Row("Size of a change's time and author", f"{size:.1f} bytes", target="≤ 16 bytes", meets_target=size <= 16)
+    label = f"Finding the revision for a time among {data['revisions']:,}"
+    yield Row(label, f"{lookup_ms:.2f} ms", target="≤ 10 ms", meets_target=lookup_ms <= 10)
+
+
 SUITE: Final = Suite(
     "storage",
     "Measure file growth, snapshots and integrity checks.",
@@ -172,6 +216,7 @@ SUITE: Final = Suite(
         "snapshot": Benchmark(_measure_snapshot, _summarize_snapshot),
         "catch-up": Benchmark(_measure_catch_up, _summarize_catch_up),
         "scrub": Benchmark(_measure_scrub, _summarize_scrub),
+        "stamps": Benchmark(_measure_stamps, _summarize_stamps),
         "high-water": Benchmark(_measure_high_water, _summarize_high_water),
     },
 )

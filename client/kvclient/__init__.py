@@ -9,15 +9,15 @@ Use `Client` in blocking code and `AsyncClient` with asyncio:
         print(client.get("greeting").value)
 
 Retries never apply a write twice. If the client cannot determine whether a write was applied, it raises
-`UnknownOutcome`; any other error means that the write was not applied. `SessionExpired` is an `UnknownOutcome` and is
-unrelated to leases: the servers have discarded the record by which they recognize this client's retried writes.
+`UnknownOutcome`; any other error means that the write was not applied. `RetrySessionExpired` is an `UnknownOutcome`.
 The `ClusterChanged` errors mean that the cluster was replaced or restored from a backup.
 
 A `Mirror` is a local, self-updating copy of the keys under a prefix.
 """
 
 from kvclient._calls import RangeOptions
-from kvclient.async_client import AsyncClient, AsyncTransaction
+from kvclient.arguments import Duration, LeaseRef
+from kvclient.async_client import AsyncClient, AsyncNamespace, AsyncTransaction
 from kvclient.auth import AuthStatus, Permission
 from kvclient.concurrency import AsyncElection, AsyncLeadership, AsyncLock, Election, Leadership, Lock
 from kvclient.errors import (
@@ -40,23 +40,29 @@ from kvclient.errors import (
     NotFound,
     OutOfRange,
     PermissionDenied,
+    QueueEmpty,
     RequestRejected,
     ResourceExhausted,
+    RetrySessionExpired,
+    RollbackConflict,
+    RollbackTooLarge,
     ServerFailed,
-    SessionExpired,
     TlsError,
     Unauthenticated,
     Unavailable,
     UnknownOutcome,
     Unsupported,
 )
+from kvclient.group import AsyncGroup, AsyncGroupMember, Group, GroupMember
+from kvclient.history import Change, Diff, Difference, Moment, Rollback
 from kvclient.lease import AsyncLease, Lease
 from kvclient.mirror import AsyncMirror, Mirror, MirrorSnapshot
-from kvclient.namespace import AsyncNamespace, Namespace
 from kvclient.options import ClientOptions
 from kvclient.results import (
     Alarm,
+    CallerUsage,
     DeleteResult,
+    EndpointCallers,
     EndpointHash,
     EndpointStatus,
     Event,
@@ -67,24 +73,38 @@ from kvclient.results import (
     RangeResult,
     TxnResult,
 )
-from kvclient.sync_client import Client, Transaction
+from kvclient.semaphore import AsyncReadWriteLock, AsyncSemaphore, ReadWriteLock, Semaphore
+from kvclient.sync_client import Client, Namespace, Transaction
 from kvclient.transaction import Compare, Comparison, Delete, Get, Put
+from kvclient.values import BYTES, JSON, TEXT, Codec, UndecodableValue
 from kvclient.watch import AsyncWatch, Watch
+from kvclient.work_queue import AsyncJob, AsyncQueue, Job, Queue
 
 __all__ = [
+    "BYTES",
+    "JSON",
+    "TEXT",
     "Alarm",
     "AlreadyExists",
     "AsyncClient",
     "AsyncElection",
+    "AsyncGroup",
+    "AsyncGroupMember",
+    "AsyncJob",
     "AsyncLeadership",
     "AsyncLease",
     "AsyncLock",
     "AsyncMirror",
     "AsyncNamespace",
+    "AsyncQueue",
+    "AsyncReadWriteLock",
+    "AsyncSemaphore",
     "AsyncTransaction",
     "AsyncWatch",
     "AuthStatus",
     "AuthenticationFailed",
+    "CallerUsage",
+    "Change",
     "Client",
     "ClientClosed",
     "ClientOptions",
@@ -92,30 +112,40 @@ __all__ = [
     "ClusterChangedLeaseLost",
     "ClusterChangedUnknownOutcome",
     "Code",
+    "Codec",
     "Compacted",
     "Compare",
     "Comparison",
     "DeadlineExceeded",
     "Delete",
     "DeleteResult",
+    "Diff",
+    "Difference",
+    "Duration",
     "Election",
+    "EndpointCallers",
     "EndpointHash",
     "EndpointStatus",
     "Event",
     "FailedPrecondition",
     "FutureRevision",
     "Get",
+    "Group",
+    "GroupMember",
     "InvalidArgument",
+    "Job",
     "KeyValue",
     "KvError",
     "Leadership",
     "Lease",
     "LeaseLost",
+    "LeaseRef",
     "LeaseStatus",
     "Lock",
     "Member",
     "Mirror",
     "MirrorSnapshot",
+    "Moment",
     "Namespace",
     "NoLeader",
     "NotAcquired",
@@ -125,18 +155,28 @@ __all__ = [
     "PermissionDenied",
     "Put",
     "PutResult",
+    "Queue",
+    "QueueEmpty",
     "RangeOptions",
     "RangeResult",
+    "ReadWriteLock",
     "RequestRejected",
     "ResourceExhausted",
+    "RetrySessionExpired",
+    "Rollback",
+    "RollbackConflict",
+    "RollbackTooLarge",
+    "Semaphore",
     "ServerFailed",
-    "SessionExpired",
     "TlsError",
     "Transaction",
     "TxnResult",
     "Unauthenticated",
     "Unavailable",
+    "UndecodableValue",
     "UnknownOutcome",
     "Unsupported",
     "Watch",
 ]
+
+__version__ = "1.0.0"  # not read from metadata, because two distributions ship this package

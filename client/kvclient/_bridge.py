@@ -18,6 +18,7 @@ from contextlib import suppress
 from typing import Any, Final, Protocol, TypeVar
 
 from kvclient import _process
+from kvclient._clock import monotonic
 from kvclient._connection import ConnectionManager
 from kvclient._process import reset_clients_if_forked, unpatched_by_gevent, uses_gevent
 from kvclient._retry import BACKOFF_MAX_S
@@ -135,7 +136,7 @@ class Bridge:
             raise ClientClosed
         if self._loop is None:
             selector = _Selector()
-            loop = asyncio.SelectorEventLoop(selector)
+            loop = _Loop(selector)
             _process.start_thread(lambda: self._run_loop(loop, selector.fork_lock))
             self._loop = loop
         return self._loop
@@ -243,6 +244,11 @@ class Bridge:
         with suppress(ClientClosed):
             if pipeline := self._connections.pipeline():
                 pipeline.abandon(call)
+
+
+class _Loop(asyncio.SelectorEventLoop):
+    def time(self) -> float:
+        return monotonic()
 
 
 class _Selector(getattr(selectors, "PollSelector", selectors.SelectSelector)):  # type: ignore[misc]

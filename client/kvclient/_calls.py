@@ -3,7 +3,7 @@
 The same `Call` can be sent as a unary RPC or on kvstore's own streaming RPC, which batches and deduplicates calls.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final, Generic, TypedDict, TypeVar, Unpack, assert_never
@@ -11,6 +11,7 @@ from typing import Any, Final, Generic, TypedDict, TypeVar, Unpack, assert_never
 from google.protobuf.message import DecodeError, Message
 from kvproto.etcd import rpc_pb2 as rpc
 
+from kvclient.arguments import to_lease_id, to_ttl_s
 from kvclient.keys import KeyRange, Text, single_key, to_bytes
 from kvclient.results import (
     DeleteResult,
@@ -23,9 +24,13 @@ from kvclient.results import (
     TxnResult,
 )
 from kvclient.transaction import Compare, Comparison, Delete, Get, Operation, Put, TransactionBuilder
+from kvclient.values import (
+    Codec,
+    encode_value,
+)
 
 T = TypeVar("T")
-_Keyed = TypeVar("_Keyed", Comparison, Operation)
+_Keyed = TypeVar("_Keyed", Comparison, Operation[Any])
 
 # gRPC metadata that makes a node without a leader reject the request immediately, before proposing it.
 REQUIRE_LEADER: Final = (("hasleader", "true"), ("kvstore-fail-fast", "true"))
@@ -33,6 +38,7 @@ REQUIRE_LEADER: Final = (("hasleader", "true"), ("kvstore-fail-fast", "true"))
 PAGE_BYTES: Final = 1 << 20
 FIRST_PAGE_KEYS: Final = 100
 PAGE_KEYS_MAX: Final = 10_000
+TXN_OPERATIONS_MAX: Final = 128  # the default of --max-txn-ops, here and in etcd
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,7 +101,7 @@ class RangeOptions(TypedDict, total=False):
     descending: bool
 
 
-def range_(key_range: KeyRange, **options: Unpack[RangeOptions]) -> Call[RangeResult]:
+def range_(key_range: KeyRange, namespace: bytes = b"", /, **options: Unpack[RangeOptions]) -> Call[RangeResult]:
     """Build a Range call, raising TypeError for an unknown option."""
     if unknown := options.keys() - RangeOptions.__optional_keys__:
         raise TypeError(f"unexpected keyword argument {min(unknown)!r}; see kvclient.RangeOptions")
@@ -107,7 +113,7 @@ def range_(key_range: KeyRange, **options: Unpack[RangeOptions]) -> Call[RangeRe
     request.serializable = options.get("serializable", False)
     if options.get("descending", False):
         request.sort_order = rpc.RangeRequest.DESCEND
-    return _range_call(request, _parse_range)
+    return _range_call(request, partial(_parse_range, namespace=namespace))
 
 
 def status(endpoint: str) -> Call[EndpointStatus]:
@@ -123,12 +129,13 @@ def status(endpoint: str) -> Call[EndpointStatus]:
             applied=response.raftAppliedIndex,
             size_bytes=response.dbSize,
             version=response.version,
+            release=response.release,
             is_learner=response.isLearner,
             revision=response.header.revision,
         )
 
-    method = "/etcdserverpb.Maintenance/Status"
-    return Call(method, rpc.StatusRequest(), rpc.StatusResponse, parse, is_read=True, needs_leader=False)
+    method, request = "/etcdserverpb.Maintenance/Status", rpc.StatusRequest(with_release=True)
+    return Call(method, request, rpc.StatusResponse, parse, is_read=True, needs_leader=False)
 
 
 def members(*, serializable: bool = False, with_details: bool = True) -> Call[tuple[Member, ...]]:
@@ -156,6 +163,7 @@ def parse_member(member: rpc.Member) -> Member:
         role=role,
         is_reachable=details.is_reachable if details.HasField("is_reachable") else None,
         lag_slots=details.lag_slots if details.HasField("lag_slots") else None,
+        release=details.release,
     )
 
 
@@ -174,13 +182,17 @@ def delete(key_range: KeyRange) -> Call[DeleteResult]:
     return Call("/etcdserverpb.KV/DeleteRange", request, rpc.DeleteRangeResponse, _parse_delete, is_read=False)
 
 
-def transaction(builder: TransactionBuilder) -> Call[TxnResult]:
-    """Build a Txn call, which counts as a read if both branches contain only `Get`."""
+def transaction(builder: TransactionBuilder[Any], ttl_leases: Mapping[int, int] | None = None) -> Call[TxnResult]:
+    """Build a Txn call, which counts as a read if both branches contain only `Get`.
+
+    `ttl_leases` has a lease id for the TTL, in seconds, of each `Put` that has one.
+    """
     namespace = builder.namespace
+    encode = partial(_encode_operation, builder.codec, ttl_leases or {})
     request = rpc.TxnRequest(
-        compare=map(_encode_comparison, _add_namespace(builder.comparisons, namespace)),
-        success=map(_encode_operation, _add_namespace(builder.success, namespace)),
-        failure=map(_encode_operation, _add_namespace(builder.failure, namespace)),
+        compare=map(partial(_encode_comparison, builder.codec), _add_namespace(builder.comparisons, namespace)),
+        success=map(encode, _add_namespace(builder.success, namespace)),
+        failure=map(encode, _add_namespace(builder.failure, namespace)),
     )
     is_read = all(isinstance(operation, Get) for operation in (*builder.success, *builder.failure))
     return Call("/etcdserverpb.KV/Txn", request, rpc.TxnResponse, partial(_parse_txn, namespace), is_read=is_read)
@@ -205,11 +217,6 @@ def strip_namespace(kv: KeyValue, namespace: bytes) -> KeyValue:
     return replace(kv, key=kv.key.removeprefix(namespace)) if namespace else kv
 
 
-def strip_namespace_from_range(result: RangeResult, namespace: bytes) -> RangeResult:
-    """Remove the prefix `namespace` from every key."""
-    return replace(result, kvs=tuple(strip_namespace(kv, namespace) for kv in result)) if namespace else result
-
-
 # Protobuf conversion
 
 
@@ -222,11 +229,11 @@ def _range_call(request: rpc.RangeRequest, parse: Callable[[rpc.RangeResponse], 
     return Call("/etcdserverpb.KV/Range", request, rpc.RangeResponse, parse, is_read=True, needs_leader=needs_leader)
 
 
-def _encode_comparison(comparison: Comparison) -> rpc.Compare:
+def _encode_comparison(codec: Codec[Any], comparison: Comparison) -> rpc.Compare:
     message = rpc.Compare(key=comparison.key, target=comparison.target, result=comparison.relation)
     match comparison.target, comparison.operand:
-        case "VALUE", bytes(value):
-            message.value = value
+        case "VALUE", value:
+            message.value = encode_value(codec, value)
         case "VERSION", int(number):
             message.version = number
         case "CREATE", int(number):
@@ -240,10 +247,12 @@ def _encode_comparison(comparison: Comparison) -> rpc.Compare:
     return message
 
 
-def _encode_operation(operation: Operation) -> rpc.RequestOp:
+def _encode_operation(codec: Codec[Any], ttl_leases: Mapping[int, int], operation: Operation[Any]) -> rpc.RequestOp:
     match operation:
-        case Put(key, value, lease):
-            return rpc.RequestOp(request_put=rpc.PutRequest(key=to_bytes(key), value=to_bytes(value), lease=lease))
+        case Put(key, value, lease, ttl):
+            lease_id = ttl_leases[ttl_s] if (ttl_s := to_ttl_s(ttl)) else to_lease_id(lease)
+            put = rpc.PutRequest(key=to_bytes(key), value=encode_value(codec, value), lease=lease_id)
+            return rpc.RequestOp(request_put=put)
         case Get(key_range=key_range):
             return rpc.RequestOp(request_range=_range_request(key_range))
         case Delete(key_range=key_range):
@@ -266,7 +275,7 @@ def _parse_operation(response: rpc.ResponseOp, namespace: bytes) -> OperationRes
         case "response_put":
             return parse_put(response.response_put)
         case "response_range":
-            return strip_namespace_from_range(_parse_range(response.response_range), namespace)
+            return _parse_range(response.response_range, namespace)
         case "response_delete_range":
             return _parse_delete(response.response_delete_range)
         case kind:
@@ -282,9 +291,10 @@ def _parse_delete(response: rpc.DeleteRangeResponse) -> DeleteResult:
     return DeleteResult(deleted=response.deleted, revision=response.header.revision)
 
 
-def _parse_range(response: rpc.RangeResponse) -> RangeResult:
+def _parse_range(response: rpc.RangeResponse, namespace: bytes) -> RangeResult:
+    kvs = map(parse_key_value, response.kvs)
     return RangeResult(
-        kvs=tuple(map(parse_key_value, response.kvs)),
+        kvs=tuple((strip_namespace(kv, namespace) for kv in kvs) if namespace else kvs),
         count=response.count,
         more=response.more,
         revision=response.header.revision,
@@ -309,6 +319,37 @@ def parse_key_value(message: rpc.KeyValue) -> KeyValue:
     )
 
 
+class MultiGet:
+    """Reads many keys at one revision, in as few transactions as a server accepts by default.
+
+    Attributes:
+        kvs: The result for each key that has been read so far.
+    """
+
+    def __init__(self, keys: Iterable[Text], namespace: bytes, *, revision: int, serializable: bool) -> None:
+        if isinstance(keys, str | bytes):
+            raise TypeError(f"keys must be a collection of keys, not the single key {keys!r}")
+        self.kvs: list[KeyValue | None] = []
+        self._keys = [namespace + to_bytes(key) for key in keys]
+        self._namespace = namespace
+        self._revision = revision
+        self._serializable = serializable
+
+    def next_call(self) -> Call[TxnResult] | None:
+        """Return the request for the next keys, or None once all have been read."""
+        if not (keys := self._keys[len(self.kvs) : len(self.kvs) + TXN_OPERATIONS_MAX]):
+            return None
+        reads = (rpc.RangeRequest(key=key, revision=self._revision, serializable=self._serializable) for key in keys)
+        request = rpc.TxnRequest(success=[rpc.RequestOp(request_range=read) for read in reads])
+        parse, method = partial(_parse_txn, self._namespace), "/etcdserverpb.KV/Txn"
+        return Call(method, request, rpc.TxnResponse, parse, is_read=True, needs_leader=not self._serializable)
+
+    def consume(self, result: TxnResult) -> None:
+        """Record the response to `next_call`."""
+        self._revision = self._revision or result.revision
+        self.kvs += [next(iter(read), None) for read in result.results if isinstance(read, RangeResult)]
+
+
 class Scan:
     """Paginates a range at the revision of its first page, aiming at `PAGE_BYTES` per page.
 
@@ -319,7 +360,7 @@ class Scan:
     def __init__(self, key_range: KeyRange, *, revision: int, keys_only: bool) -> None:
         self._key_range = key_range
         self._revision = revision
-        self._keys_only = keys_only
+        self.keys_only = keys_only
         self._limit = FIRST_PAGE_KEYS
         self.next_page_call: Call[RangeResult] | None = self._next_call()
 
@@ -334,4 +375,4 @@ class Scan:
         return page.kvs
 
     def _next_call(self) -> Call[RangeResult]:
-        return range_(self._key_range, limit=self._limit, revision=self._revision, keys_only=self._keys_only)
+        return range_(self._key_range, limit=self._limit, revision=self._revision, keys_only=self.keys_only)

@@ -1,7 +1,7 @@
 """Connection management and unary RPCs, shared by `Client` and `AsyncClient`.
 
-The *session stream* is kvstore's RPC for batched, exactly-once calls, and is unrelated to etcd's lease-based sessions.
-A `Pipeline` sends calls on that stream and receives their responses.
+The *session stream* is kvstore's RPC for batched, exactly-once calls. A `Pipeline` sends calls on that stream and
+receives their responses.
 
 Key-value calls use the session stream if the server supports it; otherwise the client permanently falls back to
 standard etcd unary RPCs. All other calls, and requests too large for a batch, are always unary.
@@ -9,7 +9,6 @@ standard etcd unary RPCs. All other calls, and requests too large for a batch, a
 
 import asyncio
 import math
-import time
 from collections.abc import Coroutine
 from contextlib import suppress
 from dataclasses import replace
@@ -19,12 +18,15 @@ from kvproto.etcd.rpc_pb2 import LeaseRevokeResponse
 
 from kvclient import _calls
 from kvclient._calls import Call
+from kvclient._clock import monotonic
 from kvclient._context import ClientContext, remaining_s
 from kvclient._pool import ConnectionPool, timeout_header
 from kvclient._process import objects_to_reset_after_fork, start_task
 from kvclient._retry import Attempt, Failure, is_stale_token, parse_new_cluster_id, to_error
-from kvclient._session.pending import PendingCall, can_pipeline
+from kvclient._session.pending import Kind, PendingCall, can_pipeline
 from kvclient._session.pipeline import Pipeline, StreamUnsupported
+from kvclient._update import Contention
+from kvclient.arguments import Duration
 from kvclient.errors import ClientClosed, Code, KvError
 from kvclient.results import EndpointStatus
 
@@ -48,6 +50,7 @@ class ConnectionManager:
         self._pool: ConnectionPool | None = None
         self._tasks: set[asyncio.Task[None]] = set()
         self._closed = False
+        self.contended_keys: dict[bytes, Contention] = {}
         objects_to_reset_after_fork.add(self)
 
     def reset_after_fork(self) -> object:
@@ -60,6 +63,7 @@ class ConnectionManager:
         if self._pool is not None:
             self._pool.is_closed = True
         self._pool, self._pipeline, self._tasks = None, None, set()
+        self.contended_keys = {}
         self.context.cluster.id_change_listeners.clear()
         self.context.rng.seed()  # otherwise all children would retry at the same moments
         return inherited
@@ -98,7 +102,7 @@ class ConnectionManager:
         pipeline = self._pipeline
         return pipeline is not None and pipeline.is_open
 
-    async def run(self, call: Call[T], timeout_s: float | None) -> T:
+    async def run(self, call: Call[T], timeout_s: Duration | None) -> T:
         """Execute a key-value call, on the session stream if possible. A timeout of None means the client's default."""
         timeout_s = self.context.timeout_or_default(timeout_s)
         pipeline = self.pipeline()
@@ -118,13 +122,14 @@ class ConnectionManager:
             pipeline.abandon(call)
             raise
         except StreamUnsupported:
-            pass
+            if call.kind is Kind.INCREMENT:
+                raise  # there is no unary RPC for it
         return await self.run_unary(call.to_unary(), remaining_s(call.deadline, pipeline.loop.time()))
 
     async def run_unary(
         self,
         call: Call[T],
-        timeout_s: float | None,
+        timeout_s: Duration | None,
         *,
         cluster_id: int = 0,
         hedge: bool = False,
@@ -141,9 +146,6 @@ class ConnectionManager:
                 response arrives first.
             is_idempotent: For writes only. Retry even after an attempt that may have been applied.
 
-        Returns:
-            The call's result.
-
         Raises:
             KvError: If the call fails; `ClusterChanged` if it reaches another cluster.
         """
@@ -157,7 +159,7 @@ class ConnectionManager:
                 if attempt.backoff_s:
                     await asyncio.sleep(attempt.backoff_s)
                 if hedge:
-                    until_deadline = replace(attempt, timeout_s=remaining_s(retries.deadline, time.monotonic()))
+                    until_deadline = replace(attempt, timeout_s=remaining_s(retries.deadline, monotonic()))
                     task = asyncio.create_task(self._send(call, until_deadline, cluster_id=required_id))
                     running[task] = attempt.endpoint
                     response, attempt = await _first_response(running, attempt)
@@ -181,7 +183,7 @@ class ConnectionManager:
                     return result
                 # If the call was refused because the server is in another cluster, remember that cluster's id.
                 cluster.record_and_check_id(parse_new_cluster_id(result), endpoint=attempt.endpoint)
-                attempt = retries.next_attempt(result, now=time.monotonic())
+                attempt = retries.next_attempt(result, now=monotonic())
         finally:
             self.context.preferred_endpoint_index = retries.preferred_endpoint_index
             if running:
@@ -200,10 +202,10 @@ class ConnectionManager:
 
     async def call_endpoint(self, call: Call[T], endpoint: str, timeout_s: float) -> T | Failure:
         """Send `call` to one specific endpoint. If the auth token is stale, log in again and retry once."""
-        deadline = time.monotonic() + timeout_s
+        deadline = monotonic() + timeout_s
         response = await self._send(call, Attempt(endpoint, timeout_s=timeout_s))
         if isinstance(response, Failure) and is_stale_token(response):
-            response = await self._send(call, Attempt(endpoint, timeout_s=remaining_s(deadline, time.monotonic())))
+            response = await self._send(call, Attempt(endpoint, timeout_s=remaining_s(deadline, monotonic())))
         return _decode(call, response, endpoint)
 
     async def _send(
@@ -228,7 +230,7 @@ class ConnectionManager:
             metadata += (("kvstore-error-details", "true"),)
         if cluster_id:
             metadata += (("kvstore-cluster-id", f"{cluster_id:x}"),)
-        pool, deadline = self.pool(), time.monotonic() + attempt.timeout_s
+        pool, deadline = self.pool(), monotonic() + attempt.timeout_s
         stream = await pool.open(
             attempt.endpoint,
             call.method,
@@ -238,7 +240,7 @@ class ConnectionManager:
         )
         if isinstance(stream, Failure):
             return stream
-        response = await stream.call(call.request.SerializeToString(), deadline - time.monotonic())
+        response = await stream.call(call.request.SerializeToString(), deadline - monotonic())
         # The pool returns the failure, made retryable if a stale auth token caused it.
         return pool.discard_suspect_token_or_connection(stream, response) if isinstance(response, Failure) else response
 

@@ -1,12 +1,13 @@
 """A client's settings, and the state that its calls share: the endpoints and the cluster id."""
 
 import random
-import time
 from collections.abc import Callable, Iterable
 
+from kvclient._clock import monotonic
 from kvclient._credentials import Credentials
-from kvclient._endpoints import parse_endpoints, split_urls, try_parse_endpoint, url_scheme
+from kvclient._endpoints import UNIX_SCHEME, parse_endpoints, split_urls, try_parse_endpoint, url_scheme
 from kvclient._retry import Failure, RetryState, cluster_change_failure, to_error, validate_timeout
+from kvclient.arguments import Duration, to_seconds
 from kvclient.results import Member
 
 DEFAULT_TIMEOUT_S = 5.0
@@ -44,7 +45,7 @@ class ClusterIdentity:
 
         Raises:
             ClusterChanged: If the response is not from the expected cluster.
-        """  # noqa: DOC501 - ruff takes the factory function for an exception class
+        """
         if not cluster_id:
             return
         old, self.id = self.id, cluster_id
@@ -68,11 +69,12 @@ class ClientContext:
         self,
         endpoints: str | Iterable[str],
         *,
-        timeout_s: float,
-        refresh_interval_s: float | None = None,
+        timeout_s: Duration | None,
+        refresh_interval_s: Duration | None = None,
         credentials: Credentials | None = None,
     ) -> None:
         self.credentials = credentials or Credentials()
+        refresh_interval_s = to_seconds(refresh_interval_s)
         if refresh_interval_s is not None and not refresh_interval_s > 0:
             raise ValueError(f"refresh_members must be a positive number of seconds, got {refresh_interval_s!r}")
         self.refresh_interval_s = refresh_interval_s
@@ -84,11 +86,11 @@ class ClientContext:
         if refresh_interval_s and self.credentials.user and not self.uses_tls:
             raise ValueError("refresh_members with a password needs TLS, to verify the servers that it discovers")
         self._advertised: set[str] = set()
-        self.timeout_s = validate_timeout(timeout_s)
+        self.timeout_s = validate_timeout(DEFAULT_TIMEOUT_S if timeout_s is None else timeout_s)
         self.preferred_endpoint_index = 0  # the endpoint to try first
         self.cluster = ClusterIdentity()
         self.single_endpoint = len(self.endpoints) == 1 and refresh_interval_s is None
-        share_s = timeout_s / (len(self.endpoints) + 1)  # leaves time to try every endpoint, and one of them again
+        share_s = self.timeout_s / (len(self.endpoints) + 1)  # leaves time to try every endpoint, and one of them again
         self.connect_timeout_s = min(CONNECT_TIMEOUT_MAX_S, max(CONNECT_TIMEOUT_MIN_S, share_s))
         self.stall_timeout_s = (
             STALL_TIMEOUT_SINGLE_S
@@ -115,8 +117,10 @@ class ClientContext:
         """Return the `host:port` of each advertised URL that the client may connect to.
 
         With TLS, each server proves its name in the handshake. Without TLS, an advertised server could be an impostor,
-        so a client that sends a password keeps to its configured endpoints.
+        so a client that sends a password keeps to its configured endpoints. So does one that has only Unix sockets.
         """
+        if all(endpoint.startswith(UNIX_SCHEME) for endpoint in self.endpoints):
+            return []
         scheme = "https" if self.uses_tls else "http"
         addresses = [
             address for url in urls if url_scheme(url) in (scheme, "") and (address := try_parse_endpoint(url))
@@ -125,11 +129,11 @@ class ClientContext:
             return [address for address in addresses if address in self.endpoints]
         return addresses
 
-    def timeout_or_default(self, timeout_s: float | None) -> float:
+    def timeout_or_default(self, timeout_s: Duration | None) -> float:
         """Return the validated per-call timeout, or the client's default for None."""
         return self.timeout_s if timeout_s is None else validate_timeout(timeout_s)
 
-    def new_retry_state(self, *, is_read: bool, is_idempotent: bool, timeout_s: float | None) -> RetryState:
+    def new_retry_state(self, *, is_read: bool, is_idempotent: bool, timeout_s: Duration | None) -> RetryState:
         """Create the retry state for a call that starts now."""
         return RetryState(
             is_read=is_read,
@@ -137,7 +141,7 @@ class ClientContext:
             endpoints=self.endpoints,
             first_index=self.preferred_endpoint_index,
             timeout_s=self.timeout_or_default(timeout_s),
-            now=time.monotonic(),
+            now=monotonic(),
             rng=self.rng,
         )
 

@@ -1,6 +1,7 @@
 """Parses endpoints, and chooses the one to connect to next."""
 
 import ipaddress
+import os
 import random
 from collections.abc import Iterable, Sequence
 from typing import Final
@@ -9,6 +10,7 @@ from kvclient._retry import backoff_delay_s
 
 DEFAULT_ENDPOINT = "127.0.0.1:2379"
 DEFAULT_PORT = 2379
+UNIX_SCHEME: Final = "unix://"
 
 BAD_HINT_TTL_S: Final = 30.0  # how long to ignore an advertised leader address that did not work
 BAD_CONFIGURED_HINT_TTL_S: Final = 2.0  # shorter for a configured endpoint, which may just be restarting
@@ -16,7 +18,7 @@ BAD_HINTS_MAX: Final = 64
 
 
 def parse_endpoints(endpoints: str | Iterable[str]) -> tuple[str, ...]:
-    """Normalize comma-separated endpoints to unique `host:port` strings, raising ValueError if one is invalid."""
+    """Normalize comma-separated endpoints to unique `host:port` or `unix:///path` strings, or raise ValueError."""
     parsed = tuple(map(_parse_endpoint, split_urls(endpoints)))
     if not parsed:
         raise ValueError(f"no endpoint in {endpoints!r}; expected host:port, such as {DEFAULT_ENDPOINT}")
@@ -33,9 +35,15 @@ def try_parse_endpoint(url: str) -> str | None:
 
 def _parse_endpoint(endpoint: str) -> str:
     scheme, separator, rest = endpoint.partition("://")
+    if scheme.lower() == "unix" and separator:
+        if not rest:
+            raise ValueError(f"endpoint {endpoint!r} has no path; expected one such as unix:///run/kv.sock")
+        return UNIX_SCHEME + os.path.abspath(rest)
     if separator:
         if scheme.lower() not in ("http", "https"):
-            raise ValueError(f"endpoint {endpoint!r}: only http:// and https:// are supported, not {scheme}://")
+            raise ValueError(
+                f"endpoint {endpoint!r}: only http://, https:// and unix:// are supported, not {scheme}://"
+            )
         endpoint = rest.rstrip("/")
     host, colon, port = endpoint.rpartition(":")
     if not colon or endpoint.endswith("]"):  # "host", "[::1]"
@@ -68,6 +76,8 @@ def split_endpoint(endpoint: str) -> tuple[str, int]:
 
 def is_host_name(endpoint: str) -> bool:
     """Return whether the host in `host:port` needs resolving, in which case it may stand for several servers."""
+    if endpoint.startswith(UNIX_SCHEME):
+        return False
     try:
         ipaddress.ip_address(split_endpoint(endpoint)[0])
     except ValueError:

@@ -28,7 +28,7 @@ from h2.exceptions import H2Error, ProtocolError
 from h2.settings import SettingCodes
 
 from kvclient._credentials import Credentials, explain_tls_error
-from kvclient._endpoints import split_endpoint
+from kvclient._endpoints import UNIX_SCHEME, split_endpoint
 from kvclient._process import closed_in_forked_children, start_task
 from kvclient._retry import CLOSED_DURING_CALL, TLS_FAILED, Failure, to_error_code
 from kvclient.errors import Code
@@ -265,7 +265,7 @@ class Connection(asyncio.BufferedProtocol):
             (b":method", b"POST"),
             (b":scheme", b"https" if self._tls else b"http"),
             (b":path", method.encode()),
-            (b":authority", self.endpoint.encode()),
+            (b":authority", b"localhost" if self.endpoint.startswith(UNIX_SCHEME) else self.endpoint.encode()),
             (b"content-type", b"application/grpc"),
             (b"te", b"trailers"),
         ]
@@ -302,7 +302,8 @@ class Connection(asyncio.BufferedProtocol):
     async def _run(self, family: int) -> None:
         timer = self.loop.call_later(DEAD_AFTER_S, self._check_connected)
         try:
-            sock = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
+            protocol = 0 if self.endpoint.startswith(UNIX_SCHEME) else socket.IPPROTO_TCP
+            sock = socket.socket(family, socket.SOCK_STREAM, protocol)
             with closed_in_forked_children(sock):
                 await self._connect(sock)
                 while not self._closed.done():

@@ -3,7 +3,6 @@
 import asyncio
 import math
 import socket
-import time
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Final
@@ -12,9 +11,10 @@ from google.protobuf.message import DecodeError
 from kvproto.etcd import rpc_pb2 as rpc
 
 from kvclient._calls import REQUIRE_LEADER
+from kvclient._clock import monotonic
 from kvclient._context import ClientContext
 from kvclient._credentials import Credentials
-from kvclient._endpoints import is_host_name, split_endpoint
+from kvclient._endpoints import UNIX_SCHEME, is_host_name, split_endpoint
 from kvclient._grpc import Connection, Metadata, Stream
 from kvclient._process import run_in_thread, start_task, unpatched_by_gevent
 from kvclient._retry import AUTH_DISABLED, AUTH_FAILED, CLOSED_DURING_CALL, TLS_FAILED, Failure, is_stale_token
@@ -37,7 +37,7 @@ class Channel:
     def __init__(self, endpoint: str, tls: Credentials | None) -> None:
         self.connections: list[Connection] = []
         self._endpoint = endpoint
-        self._tls = tls
+        self._tls = None if endpoint.startswith(UNIX_SCHEME) else tls
         self._dialing: asyncio.Task[Failure | None] | None = None
         self._addresses: list[tuple[int, Any]] = []
         self._last_address: Any = None
@@ -45,16 +45,16 @@ class Channel:
 
     async def connect(self, timeout_s: float) -> Connection | Failure:
         """Return a usable connection. Dialing continues after a timeout, so a later call may find it finished."""
-        deadline = time.monotonic() + timeout_s
+        deadline = monotonic() + timeout_s
         while (connection := self._usable()) is None:
             if self._is_closed:
                 raise ClientClosed
-            if time.monotonic() >= deadline:
+            if monotonic() >= deadline:
                 return self._failure("timed out connecting")
             if self._dialing is None or self._dialing.done():
                 self._dialing = start_task(self._dial())
             dialing = self._dialing
-            await asyncio.wait([dialing], timeout=deadline - time.monotonic())
+            await asyncio.wait([dialing], timeout=deadline - monotonic())
             if dialing.done() and not dialing.cancelled() and (failure := dialing.result()):
                 return failure
         return connection
@@ -104,6 +104,8 @@ class Channel:
 
     async def _resolve(self) -> list[tuple[int, Any]]:
         """Return the endpoint's (family, address) pairs, starting after the one that was used last."""
+        if self._endpoint.startswith(UNIX_SCHEME):
+            return [(socket.AF_UNIX, self._endpoint.removeprefix(UNIX_SCHEME))]
         host, port = split_endpoint(self._endpoint)
         if not is_host_name(self._endpoint):
             return [(socket.AF_INET6 if ":" in host else socket.AF_INET, (host, port))]
@@ -155,19 +157,19 @@ class ConnectionPool:
         Raises:
             ClientClosed: If the pool is closed.
         """
-        deadline = time.monotonic() + connect_timeout_s
+        deadline = monotonic() + connect_timeout_s
         while True:
-            connection = await self._channel(endpoint).connect(deadline - time.monotonic())
+            connection = await self._channel(endpoint).connect(deadline - monotonic())
             if isinstance(connection, Failure):
                 return connection
             if self._token is not None:
                 metadata = (*metadata, ("token", self._token)) if self._token else metadata
                 return connection.open(method, metadata, is_safe_to_retry=is_safe_to_retry, on_message=on_message)
-            if self._login is None or (self._login.done() and time.monotonic() >= self._next_login_at):
+            if self._login is None or (self._login.done() and monotonic() >= self._next_login_at):
                 stream = connection.open("/etcdserverpb.Auth/Authenticate", REQUIRE_LEADER, is_safe_to_retry=True)
                 self._login = start_task(self._log_in(stream, endpoint))
             login = self._login  # shared by all calls, and independent of their deadlines
-            await asyncio.wait([login], timeout=deadline - time.monotonic())
+            await asyncio.wait([login], timeout=deadline - monotonic())
             if not login.done():
                 return Failure(Code.UNAVAILABLE, "timed out logging in", endpoint, maybe_processed=False)
             if failure := login.result():
@@ -213,7 +215,7 @@ class ConnectionPool:
         elif response.message.startswith(AUTH_DISABLED) or response.code is Code.UNIMPLEMENTED:
             self._token = ""
         elif response.message.startswith(AUTH_FAILED):
-            self._next_login_at = time.monotonic() + WRONG_PASSWORD_PAUSE_S
+            self._next_login_at = monotonic() + WRONG_PASSWORD_PAUSE_S
             return response
         elif response.code in (Code.RESOURCE_EXHAUSTED, Code.DEADLINE_EXCEEDED):  # too many logins at once
             return replace(response, code=Code.UNAVAILABLE)

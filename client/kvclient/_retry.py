@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from random import Random
 
 from kvclient import errors
+from kvclient.arguments import Duration, to_seconds
 from kvclient.errors import Code, KvError
 
 TIMEOUT_MAX_S = 365 * 86_400.0  # gRPC deadlines are integers; an infinite one would overflow
@@ -208,8 +209,9 @@ def backoff_delay_s(rng: Random, retries: int) -> float:
     return rng.uniform(0.5, 1.0) * min(BACKOFF_MAX_S, BACKOFF_INITIAL_S * 2.0 ** min(retries, 10))
 
 
-def validate_timeout(timeout_s: float) -> float:
-    """Return `timeout_s`, raising ValueError if it is out of range."""
+def validate_timeout(timeout: Duration) -> float:
+    """Return `timeout` in seconds, raising ValueError if it is out of range."""
+    timeout_s = to_seconds(timeout)
     if not 0 < timeout_s <= TIMEOUT_MAX_S:
         raise ValueError(f"timeout must be greater than 0 and at most {TIMEOUT_MAX_S:.0f} seconds, got {timeout_s!r}")
     return timeout_s

@@ -2,57 +2,106 @@
 
 import asyncio
 import random
-import time
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from typing import Final, Generic, TypeVar
 
+from kvclient._clock import monotonic
+from kvclient.arguments import Duration, to_ttl_s
 from kvclient.errors import Code, DeadlineExceeded
 from kvclient.keys import Text, to_bytes, to_printable
-from kvclient.results import KeyValue, RangeResult, TxnResult
+from kvclient.results import KeyValue, RangeResult, TxnResult, V
 from kvclient.transaction import Compare, Delete, Get, Put, TransactionBuilder
+from kvclient.values import (
+    Codec,
+    decode_value,
+    encode_value,
+)
 
 # An updater maps the current value (None if the key is absent) to the new one (None to delete the key).
-Updater = Callable[[bytes | None], Text | None]
-AsyncUpdater = Callable[[bytes | None], Text | Awaitable[Text | None] | None]
+Updater = Callable[[V | None], V | str | None]
+AsyncUpdater = Callable[[V | None], V | str | Awaitable[V | str | None] | None]
+T = TypeVar("T")
 _Transaction = TypeVar("_Transaction", bound=TransactionBuilder)
 
 # A failed transaction returns the current value. The client that lost the race can therefore retry in one round trip,
 # whereas the winner's next update takes two (a read and a write). So a client that updates in a loop cannot starve the
-# others. If the retry fails too, the client waits for a random time to reduce contention, and reads the key again.
+# others. If the retry fails too, the client waits for its turn, and reads the key again.
 ATTEMPTS_PER_READ: Final = 2
-_BACKOFF_STEP_S: Final = 0.01
-_BACKOFF_MAX_S: Final = 0.1
+_WINDOW_MIN_S: Final = 0.002
+_WINDOW_MAX_S: Final = 1.0
+_WINDOW_GROWTH: Final = 1.5  # per conflict
+_WINDOW_DECAY: Final = 0.9  # per success
+_CONTENTION_MEMORY_S: Final = 1.0
 
 
-class UpdateState:
-    """The state of one update across its attempts."""
+class Contention:
+    """A client's updates of one key, from their first conflict until the key has been left alone for a second.
 
-    def __init__(self, key: Text, timeout_s: float, *, endpoint_for_errors: str) -> None:
-        self.current: KeyValue | None = None
-        self.new_value: bytes | None = None
-        self._key = to_bytes(key)
-        self._timeout_s = timeout_s
-        self._deadline = time.monotonic() + timeout_s
-        self._endpoint = endpoint_for_errors
-        self._conflicts = 0
+    They take turns in arrival order, so that they do not conflict with each other. Against other clients, each read
+    first waits a random part of a window that grows with conflicts. A winner's next update waits too: if it did not,
+    the clients that have just lost would lose again.
+    """
+
+    def __init__(self) -> None:
+        self.turn = asyncio.Lock()
+        self.owner: object = None  # the thread or task whose turn it is
+        self.window_s = _WINDOW_MIN_S
+        self.used_at = monotonic()
 
     @property
-    def value(self) -> bytes | None:
-        return None if self.current is None else self.current.value
+    def is_over(self) -> bool:
+        return not self.turn.locked() and monotonic() - self.used_at > _CONTENTION_MEMORY_S
 
-    async def await_before_deadline(self, value: Awaitable[Text | None]) -> Text | None:
+
+class UpdateState(Generic[V]):
+    """The state of one update across its attempts."""
+
+    def __init__(
+        self,
+        key: Text,
+        timeout_s: float,
+        contended: dict[bytes, Contention],
+        *,
+        prefix: bytes,
+        caller: object,
+        endpoint_for_errors: str,
+        values: Codec[V],
+        ttl: Duration | None,
+    ) -> None:
+        self._values = values
+        self._ttl_s = to_ttl_s(ttl)
+        self.current: KeyValue | None = None
+        self.new_value: V | None = None
+        self._key = to_bytes(key)
+        self._timeout_s = timeout_s
+        self._deadline = monotonic() + timeout_s
+        self._endpoint = endpoint_for_errors
+        self._conflicts = 0
+        self._attempted_at = 0.0
+        self._contended = contended
+        self._stored_key = prefix + self._key
+        self._caller = caller
+        self._contention: Contention | None = None  # set while this update has the turn
+
+    @property
+    def value(self) -> V | None:
+        return None if self.current is None else decode_value(self._values, self._key, self.current.value)
+
+    async def await_before_deadline(self, value: Awaitable[T]) -> T:
         try:
-            async with asyncio.timeout(self._deadline - time.monotonic()) as timeout:
+            async with asyncio.timeout(self._deadline - monotonic()) as timeout:
                 return await value
         except TimeoutError:
             if timeout.expired():
                 raise self._timeout_error() from None
             raise
 
-    def build_txn(self, txn: _Transaction, value: Text | None) -> _Transaction:
+    def build_txn(self, txn: _Transaction, value: V | str | None) -> _Transaction:
         revision, lease = (0, 0) if self.current is None else (self.current.mod_revision, self.current.lease)
-        self.new_value = None if value is None else to_bytes(value)
-        write = Delete(self._key) if self.new_value is None else Put(self._key, self.new_value, lease)
+        raw = None if value is None else encode_value(self._values, value)
+        self.new_value = None if raw is None else decode_value(self._values, self._key, raw)
+        write = Delete(self._key) if raw is None else Put(self._key, raw, 0 if self._ttl_s else lease, self._ttl_s)
+        self._attempted_at = monotonic()
         return txn.when(Compare.mod(self._key) == revision).then(write).otherwise(Get(self._key))
 
     def record_result(self, result: TxnResult) -> bool:
@@ -62,13 +111,48 @@ class UpdateState:
             assert isinstance(read, RangeResult)
             self.current = next(iter(read), None)
             self._conflicts += 1
+        if (contention := self._contention) is not None:
+            # Contention slows the attempts down, so their duration is a good first guess at the window that is needed.
+            attempt_s = monotonic() - self._attempted_at
+            window_s = (
+                contention.window_s * _WINDOW_DECAY
+                if result.succeeded
+                else max(contention.window_s, attempt_s) * _WINDOW_GROWTH
+            )
+            contention.window_s = min(max(window_s, _WINDOW_MIN_S), _WINDOW_MAX_S)
         return result.succeeded
 
-    def backoff_s(self) -> float:
-        return random.uniform(0, min(self._conflicts * _BACKOFF_STEP_S, _BACKOFF_MAX_S, self.remaining_s()))  # noqa: S311
+    @property
+    def is_contended(self) -> bool:
+        """Whether the update must `wait_for_turn` and later `end_turn`. Unlike those, this works on any thread."""
+        return self._conflicts > 0 or self._stored_key in self._contended
+
+    async def wait_for_turn(self) -> None:
+        """Wait until the next attempt is due."""
+        if self._contention is None:
+            if self._stored_key not in self._contended or self._contended[self._stored_key].is_over:
+                for key in [key for key, contention in self._contended.items() if contention.is_over]:
+                    del self._contended[key]
+                if not self._conflicts:
+                    return
+            contention = self._contended.setdefault(self._stored_key, Contention())
+            if contention.owner == self._caller:
+                return  # the function of an update that has the turn updates the same key
+            await self.await_before_deadline(contention.turn.acquire())
+            self._contention, contention.owner = contention, self._caller
+        if self._contention.window_s > _WINDOW_MIN_S:
+            window_s = min(self._contention.window_s, self.remaining_s() / 4)
+            await asyncio.sleep(random.uniform(0, window_s))  # noqa: S311
+
+    async def end_turn(self) -> None:
+        """Let the next update go ahead."""
+        contention, self._contention = self._contention, None
+        if contention is not None:
+            contention.owner, contention.used_at = None, monotonic()
+            contention.turn.release()
 
     def remaining_s(self) -> float:
-        remaining_s = self._deadline - time.monotonic()
+        remaining_s = self._deadline - monotonic()
         # A retry at the last moment would time out in flight, turning a certain failure into an unknown outcome.
         if remaining_s > (min(1.0, self._timeout_s / 10) if self._conflicts else 0):
             return remaining_s

@@ -9,6 +9,7 @@ from kvproto.etcd import rpc_pb2 as rpc
 from kvclient._bridge import Runner
 from kvclient._calls import Call
 from kvclient._connection import ConnectionManager
+from kvclient.arguments import Duration
 from kvclient.keys import KeyRange, Text, prefix_range, to_bytes
 
 __all__ = ["Access", "AsyncAuth", "Auth", "AuthStatus", "Permission"]
@@ -55,64 +56,64 @@ class AsyncAuth:
     def __init__(self, connections: ConnectionManager) -> None:
         self._connections = connections
 
-    async def enable(self, *, timeout: float | None = None) -> None:
+    async def enable(self, *, timeout: Duration | None = None) -> None:
         """Require authentication. See `Auth.enable`."""
         await self._call("AuthEnable", rpc.AuthEnableRequest(), timeout)
 
-    async def disable(self, *, timeout: float | None = None) -> None:
+    async def disable(self, *, timeout: Duration | None = None) -> None:
         """Stop requiring authentication. See `Auth.disable`."""
         await self._call("AuthDisable", rpc.AuthDisableRequest(), timeout)
 
-    async def status(self, *, timeout: float | None = None) -> AuthStatus:
+    async def status(self, *, timeout: Duration | None = None) -> AuthStatus:
         """Return whether authentication is enabled. See `Auth.status`."""
         response = await self._call("AuthStatus", rpc.AuthStatusRequest(), timeout, is_read=True)
         return AuthStatus(response.enabled, response.authRevision)
 
-    async def add_user(self, user: str, password: str | None, *, timeout: float | None = None) -> None:
+    async def add_user(self, user: str, password: str | None, *, timeout: Duration | None = None) -> None:
         """Create a user without roles. See `Auth.add_user`."""
         options = rpc.UserAddOptions(no_password=password is None)
         await self._call("UserAdd", rpc.AuthUserAddRequest(name=user, password=password, options=options), timeout)
 
-    async def delete_user(self, user: str, *, timeout: float | None = None) -> None:
+    async def delete_user(self, user: str, *, timeout: Duration | None = None) -> None:
         """Delete a user. See `Auth.delete_user`."""
         await self._call("UserDelete", rpc.AuthUserDeleteRequest(name=user), timeout)
 
-    async def change_password(self, user: str, password: str, *, timeout: float | None = None) -> None:
+    async def change_password(self, user: str, password: str, *, timeout: Duration | None = None) -> None:
         """Set a user's password. See `Auth.change_password`."""
         await self._call("UserChangePassword", rpc.AuthUserChangePasswordRequest(name=user, password=password), timeout)
 
-    async def users(self, *, timeout: float | None = None) -> tuple[str, ...]:
+    async def users(self, *, timeout: Duration | None = None) -> tuple[str, ...]:
         """Return the names of all users. See `Auth.users`."""
         response = await self._call("UserList", rpc.AuthUserListRequest(), timeout, is_read=True)
         return tuple(response.users)
 
-    async def user_roles(self, user: str, *, timeout: float | None = None) -> tuple[str, ...]:
+    async def user_roles(self, user: str, *, timeout: Duration | None = None) -> tuple[str, ...]:
         """Return the names of a user's roles. See `Auth.user_roles`."""
         response = await self._call("UserGet", rpc.AuthUserGetRequest(name=user), timeout, is_read=True)
         return tuple(response.roles)
 
-    async def grant_role(self, user: str, role: str, *, timeout: float | None = None) -> None:
+    async def grant_role(self, user: str, role: str, *, timeout: Duration | None = None) -> None:
         """Give a role to a user. See `Auth.grant_role`."""
         await self._call("UserGrantRole", rpc.AuthUserGrantRoleRequest(user=user, role=role), timeout)
 
-    async def revoke_role(self, user: str, role: str, *, timeout: float | None = None) -> None:
+    async def revoke_role(self, user: str, role: str, *, timeout: Duration | None = None) -> None:
         """Take a role from a user. See `Auth.revoke_role`."""
         await self._call("UserRevokeRole", rpc.AuthUserRevokeRoleRequest(name=user, role=role), timeout)
 
-    async def add_role(self, role: str, *, timeout: float | None = None) -> None:
+    async def add_role(self, role: str, *, timeout: Duration | None = None) -> None:
         """Create a role without permissions. See `Auth.add_role`."""
         await self._call("RoleAdd", rpc.AuthRoleAddRequest(name=role), timeout)
 
-    async def delete_role(self, role: str, *, timeout: float | None = None) -> None:
+    async def delete_role(self, role: str, *, timeout: Duration | None = None) -> None:
         """Delete a role and take it from all users. See `Auth.delete_role`."""
         await self._call("RoleDelete", rpc.AuthRoleDeleteRequest(role=role), timeout)
 
-    async def roles(self, *, timeout: float | None = None) -> tuple[str, ...]:
+    async def roles(self, *, timeout: Duration | None = None) -> tuple[str, ...]:
         """Return the names of all roles. See `Auth.roles`."""
         response = await self._call("RoleList", rpc.AuthRoleListRequest(), timeout, is_read=True)
         return tuple(response.roles)
 
-    async def role_permissions(self, role: str, *, timeout: float | None = None) -> tuple[Permission, ...]:
+    async def role_permissions(self, role: str, *, timeout: Duration | None = None) -> tuple[Permission, ...]:
         """Return a role's permissions. See `Auth.role_permissions`."""
         response = await self._call("RoleGet", rpc.AuthRoleGetRequest(role=role), timeout, is_read=True)
         return tuple(Permission(ACCESS_TYPES[perm.permType], perm.key, perm.range_end) for perm in response.perm)
@@ -125,7 +126,7 @@ class AsyncAuth:
         *,
         prefix: bool = False,
         range_end: Text = b"",
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> None:
         """Give a role access to keys. See `Auth.grant_permission`."""
         if access not in ACCESS_TYPES:
@@ -135,7 +136,7 @@ class AsyncAuth:
         await self._call("RoleGrantPermission", rpc.AuthRoleGrantPermissionRequest(name=role, perm=perm), timeout)
 
     async def revoke_permission(
-        self, role: str, key: Text, *, prefix: bool = False, range_end: Text = b"", timeout: float | None = None
+        self, role: str, key: Text, *, prefix: bool = False, range_end: Text = b"", timeout: Duration | None = None
     ) -> None:
         """Remove a permission. See `Auth.revoke_permission`."""
         start, end = _key_range(key, range_end, prefix=prefix)
@@ -143,7 +144,7 @@ class AsyncAuth:
             "RoleRevokePermission", rpc.AuthRoleRevokePermissionRequest(role=role, key=start, range_end=end), timeout
         )
 
-    async def _call(self, name: str, request: Message, timeout: float | None, *, is_read: bool = False) -> Any:
+    async def _call(self, name: str, request: Message, timeout: Duration | None, *, is_read: bool = False) -> Any:
         response_class = getattr(rpc, type(request).__name__.replace("Request", "Response"))
         call = Call(f"/etcdserverpb.Auth/{name}", request, response_class, lambda response: response, is_read=is_read)
         return await self._connections.run_unary(call, timeout)
@@ -165,7 +166,7 @@ class Auth:
         self._auth = auth
         self._run = run
 
-    def enable(self, *, timeout: float | None = None) -> None:
+    def enable(self, *, timeout: Duration | None = None) -> None:
         """Require authentication.
 
         Args:
@@ -176,7 +177,7 @@ class Auth:
         """
         self._run(self._auth.enable(timeout=timeout))
 
-    def disable(self, *, timeout: float | None = None) -> None:
+    def disable(self, *, timeout: Duration | None = None) -> None:
         """Stop requiring authentication. Users and roles are kept.
 
         Args:
@@ -184,7 +185,7 @@ class Auth:
         """
         self._run(self._auth.disable(timeout=timeout))
 
-    def status(self, *, timeout: float | None = None) -> AuthStatus:
+    def status(self, *, timeout: Duration | None = None) -> AuthStatus:
         """Read the state of access control.
 
         Args:
@@ -195,7 +196,7 @@ class Auth:
         """
         return self._run(self._auth.status(timeout=timeout))
 
-    def add_user(self, user: str, password: str | None, *, timeout: float | None = None) -> None:
+    def add_user(self, user: str, password: str | None, *, timeout: Duration | None = None) -> None:
         """Create a user without roles.
 
         Args:
@@ -208,7 +209,7 @@ class Auth:
         """
         self._run(self._auth.add_user(user, password, timeout=timeout))
 
-    def delete_user(self, user: str, *, timeout: float | None = None) -> None:
+    def delete_user(self, user: str, *, timeout: Duration | None = None) -> None:
         """Delete a user, which also invalidates the user's tokens.
 
         Args:
@@ -220,7 +221,7 @@ class Auth:
         """
         self._run(self._auth.delete_user(user, timeout=timeout))
 
-    def change_password(self, user: str, password: str, *, timeout: float | None = None) -> None:
+    def change_password(self, user: str, password: str, *, timeout: Duration | None = None) -> None:
         """Set a user's password. Clients that were created with the old one lose access.
 
         Args:
@@ -233,33 +234,27 @@ class Auth:
         """
         self._run(self._auth.change_password(user, password, timeout=timeout))
 
-    def users(self, *, timeout: float | None = None) -> tuple[str, ...]:
+    def users(self, *, timeout: Duration | None = None) -> tuple[str, ...]:
         """List all users.
 
         Args:
             timeout: Time limit in seconds.
-
-        Returns:
-            Their names.
         """
         return self._run(self._auth.users(timeout=timeout))
 
-    def user_roles(self, user: str, *, timeout: float | None = None) -> tuple[str, ...]:
+    def user_roles(self, user: str, *, timeout: Duration | None = None) -> tuple[str, ...]:
         """List a user's roles.
 
         Args:
             user: The user's name.
             timeout: Time limit in seconds.
 
-        Returns:
-            The roles' names.
-
         Raises:
             FailedPrecondition: If there is no such user.
         """
         return self._run(self._auth.user_roles(user, timeout=timeout))
 
-    def grant_role(self, user: str, role: str, *, timeout: float | None = None) -> None:
+    def grant_role(self, user: str, role: str, *, timeout: Duration | None = None) -> None:
         """Give a role to a user. The built-in role "root" may do everything.
 
         Args:
@@ -272,7 +267,7 @@ class Auth:
         """
         self._run(self._auth.grant_role(user, role, timeout=timeout))
 
-    def revoke_role(self, user: str, role: str, *, timeout: float | None = None) -> None:
+    def revoke_role(self, user: str, role: str, *, timeout: Duration | None = None) -> None:
         """Take a role from a user.
 
         Args:
@@ -285,7 +280,7 @@ class Auth:
         """
         self._run(self._auth.revoke_role(user, role, timeout=timeout))
 
-    def add_role(self, role: str, *, timeout: float | None = None) -> None:
+    def add_role(self, role: str, *, timeout: Duration | None = None) -> None:
         """Create a role without permissions.
 
         Args:
@@ -297,7 +292,7 @@ class Auth:
         """
         self._run(self._auth.add_role(role, timeout=timeout))
 
-    def delete_role(self, role: str, *, timeout: float | None = None) -> None:
+    def delete_role(self, role: str, *, timeout: Duration | None = None) -> None:
         """Delete a role and take it from all users.
 
         Args:
@@ -309,26 +304,20 @@ class Auth:
         """
         self._run(self._auth.delete_role(role, timeout=timeout))
 
-    def roles(self, *, timeout: float | None = None) -> tuple[str, ...]:
+    def roles(self, *, timeout: Duration | None = None) -> tuple[str, ...]:
         """List all roles.
 
         Args:
             timeout: Time limit in seconds.
-
-        Returns:
-            Their names.
         """
         return self._run(self._auth.roles(timeout=timeout))
 
-    def role_permissions(self, role: str, *, timeout: float | None = None) -> tuple[Permission, ...]:
+    def role_permissions(self, role: str, *, timeout: Duration | None = None) -> tuple[Permission, ...]:
         """List a role's permissions.
 
         Args:
             role: The role's name.
             timeout: Time limit in seconds.
-
-        Returns:
-            One permission per granted key or range.
 
         Raises:
             FailedPrecondition: If there is no such role.
@@ -343,7 +332,7 @@ class Auth:
         *,
         prefix: bool = False,
         range_end: Text = b"",
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> None:
         """Give a role access to keys. This replaces any permission that it has for exactly the same key or range.
 
@@ -361,7 +350,7 @@ class Auth:
         self._run(self._auth.grant_permission(role, access, key, prefix=prefix, range_end=range_end, timeout=timeout))
 
     def revoke_permission(
-        self, role: str, key: Text, *, prefix: bool = False, range_end: Text = b"", timeout: float | None = None
+        self, role: str, key: Text, *, prefix: bool = False, range_end: Text = b"", timeout: Duration | None = None
     ) -> None:
         """Remove a permission. Name its keys exactly as in `grant_permission`.
 

@@ -9,6 +9,7 @@ An election is a lock whose key carries a value.
 import asyncio
 import math
 import os
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Self
@@ -20,12 +21,14 @@ from kvclient._calls import Call, parse_key_value, strip_namespace
 from kvclient._connection import ConnectionManager
 from kvclient._context import remaining_s
 from kvclient._retry import TIMEOUT_MAX_S
+from kvclient.arguments import Duration, to_seconds
 from kvclient.errors import (
     ClientClosed,
     ClusterChanged,
     Code,
     Compacted,
     DeadlineExceeded,
+    FailedPrecondition,
     KvError,
     LeaseLost,
     NotAcquired,
@@ -34,7 +37,7 @@ from kvclient.errors import (
 )
 from kvclient.keys import KeyRange, Text, prefix_range, single_key, to_bytes, to_printable
 from kvclient.lease import AsyncLeaseHolder, LeaseHolder, clock
-from kvclient.results import KeyValue
+from kvclient.results import Event, KeyValue
 from kvclient.watch import AsyncWatch, WatchCursor
 
 __all__ = [
@@ -60,14 +63,30 @@ class _QueuePosition:
     """A contender's place in the queue at `revision`. `create_revision` is 0 if its key was deleted."""
 
     create_revision: int
-    predecessor: KeyValue | None
+    ahead: tuple[KeyValue, ...]  # the nearest first
     revision: int
 
 
-def _queue_range(name: Text, namespace: bytes) -> KeyRange:
+def reserved_range(name: Text, namespace: bytes) -> KeyRange:
+    """Return the keys that belong to the lock, group or queue `name`."""
     if not name:
-        raise ValueError("a lock or election needs a non-empty name")
+        raise ValueError("a lock, election, group or queue needs a non-empty name")
     return prefix_range(namespace + to_bytes(name) + b"/")
+
+
+def _check_is_contender(connections: ConnectionManager, queue: KeyRange, kv: KeyValue, *, may_be_nested: bool) -> None:
+    """Raise if a key in a lock's range is data, which would never be released.
+
+    With `may_be_nested`, a contender for a lock such as NAME/part passes too: that lock will be released.
+    """
+    suffix = b"%x" % kv.lease
+    if kv.lease and (kv.key.endswith(b"/" + suffix) if may_be_nested else kv.key == queue.key + suffix):
+        return
+    message = (
+        f"the key {to_printable(kv.key)} is not a contender, but all keys under {to_printable(queue.key)} are "
+        "reserved for this lock or election; choose a name that is not a prefix of other keys"
+    )
+    raise FailedPrecondition(code=Code.FAILED_PRECONDITION, message=message, endpoint=connections.context.endpoints[0])
 
 
 def _enqueue_call(key: bytes, value: bytes, lease_id: int) -> Call[int]:
@@ -87,20 +106,20 @@ def _enqueue_call(key: bytes, value: bytes, lease_id: int) -> Call[int]:
     return Call(_TXN_METHOD, request, rpc.TxnResponse, parse, is_read=False)
 
 
-def _position_call(queue: KeyRange, key: bytes, create_revision: int) -> Call[_QueuePosition]:
-    """Build a call that atomically reads a contender's key and its predecessor."""
+def _position_call(queue: KeyRange, key: bytes, create_revision: int, *, limit: int) -> Call[_QueuePosition]:
+    """Build a call that atomically reads a contender's key and the `limit` keys just ahead of it, or with 0 all."""
 
     def parse(response: rpc.TxnResponse) -> _QueuePosition:
-        own, predecessor = (result.response_range.kvs for result in response.responses)
+        own, ahead = (result.response_range.kvs for result in response.responses)
         return _QueuePosition(
             create_revision=create_revision if own and own[0].create_revision == create_revision else 0,
-            predecessor=parse_key_value(predecessor[0]) if predecessor else None,
+            ahead=tuple(map(parse_key_value, ahead)),
             revision=response.header.revision,
         )
 
-    predecessor = _first_by_create_revision(queue, "DESCEND")
-    predecessor.max_create_revision = create_revision - 1
-    ranges = (rpc.RangeRequest(key=key), predecessor)
+    ahead = _first_by_create_revision(queue, "DESCEND")
+    ahead.max_create_revision, ahead.limit = create_revision - 1, limit
+    ranges = (rpc.RangeRequest(key=key), ahead)
     request = rpc.TxnRequest(success=[rpc.RequestOp(request_range=read) for read in ranges])
     return Call(_TXN_METHOD, request, rpc.TxnResponse, parse, is_read=True)
 
@@ -130,6 +149,18 @@ def _first_by_create_revision(queue: KeyRange, order: str) -> rpc.RangeRequest:
     )
 
 
+async def wait_for_event(watch: AsyncWatch, is_awaited: Callable[[Event], bool], deadline: float) -> None:
+    """Wait for an event until `deadline` on `clock`, and close `watch`. An outage or compaction also ends the wait."""
+    with suppress(Compacted, Unavailable, DeadlineExceeded):
+        try:  # not `async with`, which would start the watch without regard to the deadline
+            while clock() < deadline:
+                event = await watch.next(timeout=None if deadline == math.inf else max(0.0, deadline - clock()))
+                if event is None or is_awaited(event):
+                    return
+        finally:
+            await watch.close()
+
+
 class AsyncLock(AsyncLeaseHolder):
     """The asyncio version of `Lock`, returned by `AsyncClient.lock`.
 
@@ -144,18 +175,19 @@ class AsyncLock(AsyncLeaseHolder):
         connections: ConnectionManager,
         name: Text,
         *,
-        ttl_s: int,
-        wait_s: float | None,
+        ttl_s: Duration,
+        wait_s: Duration | None,
         timeout_s: float,
         value: Text = b"",
         namespace: bytes = b"",
     ) -> None:
         super().__init__(connections, ttl_s=ttl_s, timeout_s=timeout_s)
-        self._queue = _queue_range(name, namespace)
+        self._queue = reserved_range(name, namespace)
         self._namespace = namespace
         self._name = name
         self._value = to_bytes(value)
-        self._wait_s = wait_s
+        self._wait_s = to_seconds(wait_s)
+        self._lookahead = 1  # how many of the contenders ahead `_blockers` must see; 0 for all
         self._create_revision = 0
         self._is_acquired = False
         # Threads or tasks that share this object take turns, so that it has one lease at a time.
@@ -188,9 +220,9 @@ class AsyncLock(AsyncLeaseHolder):
         """Return whether this object has been acquired and not released. See `Lock.locked`."""
         return self._is_acquired and self._pid == os.getpid()
 
-    async def acquire(self, blocking: bool = True, timeout: float | None = -1) -> bool:
+    async def acquire(self, blocking: bool = True, timeout: Duration | None = -1) -> bool:
         """Take the lock and return whether that succeeded. See `Lock.acquire`."""
-        return await self._acquire(object(), blocking=blocking, wait_s=timeout)
+        return await self._acquire(object(), blocking=blocking, wait_s=to_seconds(timeout))
 
     async def release(self) -> None:
         """Free the lock. See `Lock.release`."""
@@ -273,7 +305,7 @@ class AsyncLock(AsyncLeaseHolder):
 
     async def _wait_until_first(self, create_revision: int, wait_until: float, deadline: float) -> None:
         """Wait for other contenders until `wait_until`, and for the server's answers until `deadline`."""
-        call = _position_call(self._queue, self._stored_key, create_revision)
+        call = _position_call(self._queue, self._stored_key, create_revision, limit=self._lookahead)
         blocker = None
         while blocker is None or clock() < wait_until:
             try:
@@ -284,24 +316,27 @@ class AsyncLock(AsyncLeaseHolder):
                 continue  # the queue position is safe while the lease is alive
             if not position.create_revision:
                 raise self._error(LeaseLost, Code.NOT_FOUND, f"{to_printable(self._stored_key)} was deleted")
-            if position.predecessor is None:
+            for contender in position.ahead:
+                _check_is_contender(self._connections, self._queue, contender, may_be_nested=True)
+            if not (blockers := [contender.key for contender in self._blockers(position.ahead)]):
                 return
-            blocker = position.predecessor.key
+            blocker = blockers[0]
             if clock() < wait_until:
-                await self._wait_for_delete(blocker, since=position.revision, deadline=wait_until)
+                await self._wait_for_delete(blockers, since=position.revision, deadline=wait_until)
         message = f"not acquired within {self._wait_s} s; blocked by {to_printable(blocker)}"
         raise self._error(NotAcquired, Code.DEADLINE_EXCEEDED, message)
 
-    async def _wait_for_delete(self, key: bytes, *, since: int, deadline: float) -> None:
-        """Wait until `key` is deleted or the deadline passes. May return early, so the caller must check again."""
-        # The cursor specifies the watch: only deletions of `key` after revision `since`.
-        cursor = WatchCursor(single_key(key), start_revision=since + 1, prev_kv=False, puts=False)
-        watch = AsyncWatch(self._connections, cursor, timeout_s=self._timeout_s)
-        with suppress(Compacted, Unavailable, DeadlineExceeded):
-            try:  # not `async with`, which would start the watch without regard to the deadline
-                await watch.next(timeout=None if deadline == math.inf else deadline - clock())
-            finally:
-                await watch.close()
+    def _blockers(self, ahead: Sequence[KeyValue]) -> Sequence[KeyValue]:
+        """Return contenders of which at least one must leave before this one's turn, or none if it has come."""
+        return ahead
+
+    async def _wait_for_delete(self, keys: list[bytes], *, since: int, deadline: float) -> None:
+        """Wait until one of `keys` is deleted after revision `since`. May return early, so the caller must check."""
+        key_range = single_key(keys[0]) if len(keys) == 1 else self._queue
+        cursor = WatchCursor(key_range, start_revision=since + 1, prev_kv=False, puts=False)
+        await wait_for_event(
+            AsyncWatch(self._connections, cursor, timeout_s=self._timeout_s), lambda event: event.key in keys, deadline
+        )
 
     def _error(self, kind: type[KvError], code: Code, message: str) -> KvError:
         message = f"{to_printable(to_bytes(self._name))}: {message}"
@@ -324,7 +359,7 @@ class Lock(LeaseHolder):
         self.acquire()
         return self
 
-    def acquire(self, blocking: bool = True, timeout: float | None = -1) -> bool:
+    def acquire(self, blocking: bool = True, timeout: Duration | None = -1) -> bool:
         """Take the lock, like `threading.Lock.acquire`. Threads may share one lock object.
 
         Args:
@@ -340,11 +375,12 @@ class Lock(LeaseHolder):
             ValueError: If `timeout` is negative but not -1, or is combined with `blocking=False`.
             NotAcquired: If no `timeout` was given and the `wait` limit passed to `Client.lock` expired.
             LeaseLost: If the lock's lease was lost while waiting.
+            FailedPrecondition: If an ordinary key lies under the lock's name.
             KvError: If a request fails, for example because the cluster is unreachable.
         """
         owner = object()
         try:
-            return self._run(self._inner._acquire(owner, blocking=blocking, wait_s=timeout))  # noqa: SLF001
+            return self._run(self._inner._acquire(owner, blocking=blocking, wait_s=to_seconds(timeout)))  # noqa: SLF001
         except BaseException:  # after Ctrl-C, leave the queue before the caller closes the client
             with suppress(ClientClosed):
                 self._run(self._inner._leave_queue(owner))  # noqa: SLF001
@@ -359,11 +395,7 @@ class Lock(LeaseHolder):
         super().release()
 
     def locked(self) -> bool:
-        """Check the local state of the lock. `is_held` also checks its lease.
-
-        Returns:
-            Whether this object has been acquired and not released.
-        """
+        """Check the local state of the lock. `is_held` also checks its lease."""
         return self._inner.locked()
 
     @property
@@ -385,22 +417,30 @@ class AsyncElection:
     """The asyncio version of `Election`, returned by `AsyncClient.election`."""
 
     def __init__(
-        self, connections: ConnectionManager, name: Text, *, ttl_s: int, timeout_s: float, namespace: bytes = b""
+        self,
+        connections: ConnectionManager,
+        name: Text,
+        *,
+        ttl_s: Duration,
+        timeout_s: float,
+        wait_s: Duration | None = None,
+        namespace: bytes = b"",
     ) -> None:
+        self._wait_s = wait_s
         self._connections = connections
         self._name = name
         self._ttl_s = ttl_s
         self._timeout_s = timeout_s
-        self._queue = _queue_range(name, namespace)
+        self._queue = reserved_range(name, namespace)
         self._namespace = namespace
 
-    def campaign(self, value: Text, *, wait: float | None = None) -> "AsyncLeadership":
+    def campaign(self, value: Text, *, wait: Duration | None = None) -> "AsyncLeadership":
         """Create a candidacy, for use with `async with`. See `Election.campaign`."""
         return AsyncLeadership(
             self._connections,
             self._name,
             ttl_s=self._ttl_s,
-            wait_s=wait,
+            wait_s=self._wait_s if wait is None else wait,
             timeout_s=self._timeout_s,
             value=value,
             namespace=self._namespace,
@@ -413,6 +453,8 @@ class AsyncElection:
             The leader's key and value, or None if there are no candidates.
         """
         leader, _ = await self._connections.run_unary(_holder_call(self._queue), self._timeout_s)
+        if leader is not None:
+            _check_is_contender(self._connections, self._queue, leader, may_be_nested=False)
         return leader and strip_namespace(leader, self._namespace)
 
     def observe(self) -> "AsyncLeaderObserver":
@@ -460,6 +502,8 @@ class AsyncLeaderObserver:
                 break
             call = _holder_call(self._key_range)
             leader, revision = await self._connections.run_unary(call, self._timeout_s, cluster_id=self._cluster_id)
+            if leader is not None:
+                _check_is_contender(self._connections, self._key_range, leader, may_be_nested=False)
             self._cluster_id = self._connections.context.cluster.id
             if self._watch is None:
                 cursor = WatchCursor(self._key_range, start_revision=revision + 1, prev_kv=False)
@@ -501,15 +545,12 @@ class Election:
         self._election = election
         self._run = run
 
-    def campaign(self, value: Text, *, wait: float | None = None) -> "Leadership":
+    def campaign(self, value: Text, *, wait: Duration | None = None) -> "Leadership":
         """Create a candidacy. Entering it or calling `acquire` blocks until this client is the leader.
 
         Args:
             value: The value that observers see while this client leads, such as its address.
-            wait: Maximum seconds to wait for the leadership; None for no limit.
-
-        Returns:
-            The leadership, not yet acquired.
+            wait: Maximum time to wait for the leadership. It defaults to the `timeout` of `Client.election`, if any.
         """
         return Leadership(self._election.campaign(value, wait=wait), self._run)
 

@@ -30,8 +30,10 @@ __all__ = [
     "PermissionDenied",
     "RequestRejected",
     "ResourceExhausted",
+    "RetrySessionExpired",
+    "RollbackConflict",
+    "RollbackTooLarge",
     "ServerFailed",
-    "SessionExpired",
     "TlsError",
     "Unauthenticated",
     "Unavailable",
@@ -90,11 +92,8 @@ class UnknownOutcome(KvError):
         return f"{self.endpoint}: write outcome is unknown: {self.message or self.code.phrase}"
 
 
-class SessionExpired(UnknownOutcome):
-    """The client's session expired while a write was unanswered, so the write cannot be retried safely.
-
-    A session is the record by which the servers deduplicate a client's retried writes. It is unrelated to leases.
-    """
+class RetrySessionExpired(UnknownOutcome):
+    """The client's session expired while a write was unanswered, so the write cannot be retried safely."""
 
 
 class RequestRejected(KvError):
@@ -118,7 +117,7 @@ class FailedPrecondition(RequestRejected):
 
 
 class OutOfRange(RequestRejected):
-    """A revision or TTL is outside the valid range."""
+    """A revision, a TTL or a counter is outside the valid range."""
 
 
 class Compacted(OutOfRange):
@@ -149,6 +148,14 @@ class FutureRevision(OutOfRange):
 
 class ResourceExhausted(RequestRejected):
     """A limit was exceeded: too many requests, the storage quota, or the size or cost of one request."""
+
+
+class RollbackConflict(RequestRejected):
+    """Keys changed after a rollback was planned, so it wrote nothing."""
+
+
+class RollbackTooLarge(RequestRejected):
+    """A rollback does not fit in one transaction, so it wrote nothing."""
 
 
 class PermissionDenied(RequestRejected):
@@ -193,6 +200,10 @@ class ClusterChangedUnknownOutcome(ClusterChanged, UnknownOutcome):
 
 class NotAcquired(KvError):
     """A lock or leadership was not acquired within the time allowed by the call's `wait` argument."""
+
+
+class QueueEmpty(KvError):
+    """No job became available within the `timeout` of `Queue.get`."""
 
 
 class ClientClosed(KvError):

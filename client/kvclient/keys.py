@@ -19,9 +19,6 @@ class KeyRange(NamedTuple):
 def to_bytes(text: Text) -> bytes:
     """Encode a str as UTF-8 and pass bytes through. Surrogate escapes, as in `sys.argv`, become the original bytes.
 
-    Returns:
-        The key or value as it is sent to the server.
-
     Raises:
         TypeError: If `text` is neither a string nor bytes.
     """
@@ -31,7 +28,10 @@ def to_bytes(text: Text) -> bytes:
         return text.encode("utf-8", "surrogateescape")
     if isinstance(text, bytearray | memoryview):
         return bytes(text)
-    raise TypeError(f"keys and values must be str or bytes, not {type(text).__name__}: {text!r}")
+    raise TypeError(
+        f"keys and values must be str or bytes, not {type(text).__name__}: {text!r}; for other values, create the "
+        "client with values=kvclient.JSON"
+    )
 
 
 def single_key(key: Text) -> KeyRange:
@@ -39,20 +39,20 @@ def single_key(key: Text) -> KeyRange:
     return KeyRange(to_bytes(key), b"")
 
 
-def bounded_range(start: Text, end: Text | None) -> KeyRange:
-    """Return the range [start, end), which has no upper bound if `end` is None.
+def bounded_range(start: Text, end: Text | None, namespace: bytes = b"") -> KeyRange:
+    """Return the range [start, end) within `namespace`. It reaches to the end of the namespace if `end` is None.
 
     Raises:
         ValueError: If `end` is empty or a single zero byte. The range would be empty, but the server would interpret
             it as one key or as unbounded.
     """
-    first = to_bytes(start) or b"\0"  # the smallest valid key
+    first = namespace + to_bytes(start) or b"\0"  # the smallest valid key
     if end is None:
-        return KeyRange(first, _NO_END)
+        return KeyRange(first, prefix_range(namespace).range_end)
     range_end = to_bytes(end)
     if range_end in (b"", b"\0"):
         raise ValueError(f"invalid range end {range_end!r}; for a range without an upper bound pass None")
-    return KeyRange(first, range_end)
+    return KeyRange(first, namespace + range_end)
 
 
 def prefix_range(prefix: Text) -> KeyRange:

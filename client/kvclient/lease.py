@@ -11,18 +11,20 @@ import os
 import secrets
 import sys
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterable
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final, Self, TypeVar
 
 from kvproto.etcd import rpc_pb2 as rpc
 
+from kvclient import _calls
 from kvclient._bridge import Runner
 from kvclient._calls import Call
 from kvclient._connection import ConnectionManager
 from kvclient._context import remaining_s
 from kvclient._retry import Failure, parse_new_cluster_id
+from kvclient.arguments import Duration, LeaseRef, to_lease_id, to_seconds, to_ttl_s
 from kvclient.errors import (
     ClientClosed,
     ClusterChanged,
@@ -35,7 +37,8 @@ from kvclient.errors import (
     Unavailable,
     UnknownOutcome,
 )
-from kvclient.results import LeaseStatus
+from kvclient.results import LeaseStatus, TxnResult
+from kvclient.transaction import Operation, Put, TransactionBuilder
 
 __all__ = ["AsyncLease", "AsyncLeases", "Lease", "Leases"]
 
@@ -339,14 +342,33 @@ async def write_with_ttl(
     return result
 
 
+def ttls_in(operations: Iterable[Operation[Any]]) -> set[int]:
+    """Return the TTLs of the puts among `operations`, in seconds."""
+    return {to_ttl_s(operation.ttl) for operation in operations if isinstance(operation, Put) and operation.ttl}
+
+
+async def commit_with_ttls(connections: ConnectionManager, txn: TransactionBuilder[Any], timeout_s: float) -> TxnResult:
+    """Grant a lease for each TTL in `txn`, commit it, and revoke the leases of the branch that did not run."""
+    deadline = clock() + timeout_s
+    leases = {ttl_s: _new_lease_id() for ttl_s in ttls_in(txn.success + txn.failure)}
+    call = _calls.transaction(txn, leases)
+    for ttl_s, lease_id in leases.items():
+        await _grant_idempotent(connections, lease_id, ttl_s, remaining_s(deadline, clock()))
+    result = await connections.run(call, remaining_s(deadline, clock()))
+    for ttl_s in leases.keys() - ttls_in(txn.success if result.succeeded else txn.failure):
+        with suppress(KvError):
+            await connections.run_unary(_revoke_call(leases[ttl_s]), remaining_s(deadline, clock()))
+    return result
+
+
 class AsyncLeaseHolder:
     """Base class of `AsyncLease` and `AsyncLock`: a resource that is held while its lease is alive."""
 
-    def __init__(self, connections: ConnectionManager, *, ttl_s: int, timeout_s: float) -> None:
-        if ttl_s < 1:
+    def __init__(self, connections: ConnectionManager, *, ttl_s: Duration, timeout_s: float) -> None:
+        if not (to_seconds(ttl_s) or 0) > 0:
             raise ValueError(f"ttl must be at least 1 second, got {ttl_s}")
         self._connections = connections
-        self._ttl_s = ttl_s
+        self._ttl_s = to_ttl_s(ttl_s)
         self._timeout_s = timeout_s
         self._keep_alive: KeepAlive | None = None
 
@@ -360,7 +382,7 @@ class AsyncLeaseHolder:
         """The lease id, for `put(..., lease=...)`. Available once acquired."""
         return self._require_keep_alive().lease_id
 
-    async def wait_until_lost(self, *, timeout: float | None = None) -> bool:
+    async def wait_until_lost(self, *, timeout: Duration | None = None) -> bool:
         """Wait until the lease is lost or released.
 
         Args:
@@ -370,7 +392,7 @@ class AsyncLeaseHolder:
             True once the lease is lost or released, or False on timeout.
         """
         try:
-            async with asyncio.timeout(timeout):
+            async with asyncio.timeout(to_seconds(timeout)):
                 keep_alive = self._require_keep_alive()
                 return keep_alive.is_inherited or await keep_alive.stopped.wait()
         except TimeoutError:
@@ -397,9 +419,6 @@ class AsyncLeaseHolder:
         """Grant the lease and start renewing it. See `Lease.acquire` for errors.
 
         Losing the lease later does not cancel the calling task, as it would inside `async with`.
-
-        Returns:
-            Always True.
         """
         await self._start_lease(self._timeout_s)
         return True
@@ -459,7 +478,7 @@ class LeaseHolder:
         """The lease id, for `put(..., lease=...)`. Available once acquired."""
         return self._inner.lease_id
 
-    def wait_until_lost(self, *, timeout: float | None = None) -> bool:
+    def wait_until_lost(self, *, timeout: Duration | None = None) -> bool:
         """Wait until the lease is lost or released.
 
         Args:
@@ -488,9 +507,6 @@ class LeaseHolder:
 
     def acquire(self) -> bool:
         """Grant the lease and start renewing it.
-
-        Returns:
-            Always True.
 
         Raises:
             RuntimeError: If the lease is already held.
@@ -522,27 +538,27 @@ class AsyncLeases:
     def __init__(self, connections: ConnectionManager) -> None:
         self._connections = connections
 
-    async def grant(self, ttl: int, *, lease_id: int = 0, timeout: float | None = None) -> LeaseStatus:
+    async def grant(self, ttl: Duration, *, lease_id: int = 0, timeout: Duration | None = None) -> LeaseStatus:
         """Create a lease that is not renewed automatically. See `Leases.grant`."""
-        return await self._connections.run_unary(_grant_call(ttl, lease_id=lease_id), timeout)
+        return await self._connections.run_unary(_grant_call(to_ttl_s(ttl), lease_id=lease_id), timeout)
 
-    async def revoke(self, lease_id: int, *, timeout: float | None = None) -> int:
+    async def revoke(self, lease_id: LeaseRef, *, timeout: Duration | None = None) -> int:
         """Revoke a lease and delete its keys. See `Leases.revoke`."""
-        return await self._connections.run_unary(_revoke_call(lease_id), timeout)
+        return await self._connections.run_unary(_revoke_call(to_lease_id(lease_id)), timeout)
 
-    async def keep_alive(self, lease_id: int, *, timeout: float | None = None) -> int:
+    async def keep_alive(self, lease_id: LeaseRef, *, timeout: Duration | None = None) -> int:
         """Renew a lease once and return its new TTL in seconds, or 0 if it does not exist."""
         return await self._connections.run_unary(
-            _keep_alive_call(lease_id), timeout, cluster_id=self._connections.context.cluster.id
+            _keep_alive_call(to_lease_id(lease_id)), timeout, cluster_id=self._connections.context.cluster.id
         )
 
     async def time_to_live(
-        self, lease_id: int, *, keys: bool = False, timeout: float | None = None
+        self, lease_id: LeaseRef, *, keys: bool = False, timeout: Duration | None = None
     ) -> LeaseStatus | None:
         """Return the status of a lease, or None if it does not exist. See `Leases.time_to_live`."""
-        return await self._connections.run_unary(_time_to_live_call(lease_id, keys=keys), timeout)
+        return await self._connections.run_unary(_time_to_live_call(to_lease_id(lease_id), keys=keys), timeout)
 
-    async def all(self, *, timeout: float | None = None) -> tuple[int, ...]:
+    async def all(self, *, timeout: Duration | None = None) -> tuple[int, ...]:
         """Return the ids of all leases."""
         return await self._connections.run_unary(_list_call(), timeout)
 
@@ -554,7 +570,7 @@ class Leases:
         self._leases = leases
         self._run = run
 
-    def grant(self, ttl: int, *, lease_id: int = 0, timeout: float | None = None) -> LeaseStatus:
+    def grant(self, ttl: Duration, *, lease_id: int = 0, timeout: Duration | None = None) -> LeaseStatus:
         """Create a lease that is not renewed automatically.
 
         Args:
@@ -562,15 +578,12 @@ class Leases:
             lease_id: The id to use; 0 lets the server choose.
             timeout: Time limit in seconds.
 
-        Returns:
-            The lease id and the TTL that was granted.
-
         Raises:
             FailedPrecondition: If `lease_id` is already in use.
         """
         return self._run(self._leases.grant(ttl, lease_id=lease_id, timeout=timeout))
 
-    def revoke(self, lease_id: int, *, timeout: float | None = None) -> int:
+    def revoke(self, lease_id: LeaseRef, *, timeout: Duration | None = None) -> int:
         """Revoke a lease and delete its keys atomically.
 
         Args:
@@ -585,7 +598,7 @@ class Leases:
         """
         return self._run(self._leases.revoke(lease_id, timeout=timeout))
 
-    def keep_alive(self, lease_id: int, *, timeout: float | None = None) -> int:
+    def keep_alive(self, lease_id: LeaseRef, *, timeout: Duration | None = None) -> int:
         """Renew a lease once.
 
         Args:
@@ -597,7 +610,9 @@ class Leases:
         """
         return self._run(self._leases.keep_alive(lease_id, timeout=timeout))
 
-    def time_to_live(self, lease_id: int, *, keys: bool = False, timeout: float | None = None) -> LeaseStatus | None:
+    def time_to_live(
+        self, lease_id: LeaseRef, *, keys: bool = False, timeout: Duration | None = None
+    ) -> LeaseStatus | None:
         """Look up a lease without renewing it.
 
         Args:
@@ -610,13 +625,10 @@ class Leases:
         """
         return self._run(self._leases.time_to_live(lease_id, keys=keys, timeout=timeout))
 
-    def all(self, *, timeout: float | None = None) -> tuple[int, ...]:
+    def all(self, *, timeout: Duration | None = None) -> tuple[int, ...]:
         """List all leases.
 
         Args:
             timeout: Time limit in seconds.
-
-        Returns:
-            Their ids.
         """
         return self._run(self._leases.all(timeout=timeout))

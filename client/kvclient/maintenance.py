@@ -3,24 +3,28 @@
 import asyncio
 import hashlib
 import os
-import time
 from collections.abc import Callable
+from dataclasses import fields
 from pathlib import Path
 from typing import BinaryIO, Final, TypeAlias, TypeVar
 
 from google.protobuf.message import DecodeError
+from kvproto.callers_pb2 import CallerListRequest, CallerListResponse
 from kvproto.etcd import rpc_pb2 as rpc
+from kvproto.log_pb2 import LogReadRequest, LogReadResponse
 
 from kvclient._bridge import Runner
 from kvclient._calls import REQUIRE_LEADER, Call, range_
+from kvclient._clock import monotonic
 from kvclient._connection import ConnectionManager
 from kvclient._context import remaining_s
 from kvclient._endpoints import EndpointSelector
 from kvclient._process import run_in_thread
 from kvclient._retry import Failure, decide_retry, more_informative_failure, to_error
+from kvclient.arguments import Duration
 from kvclient.errors import Code, FutureRevision, NoLeader
 from kvclient.keys import single_key
-from kvclient.results import Alarm, EndpointHash
+from kvclient.results import Alarm, CallerUsage, EndpointCallers, EndpointHash
 
 __all__ = ["AsyncMaintenance", "Maintenance"]
 
@@ -68,12 +72,12 @@ async def _download(connections: ConnectionManager, file: BinaryIO, progress: Pr
     context = connections.context
     selector = EndpointSelector(context.endpoints, first_index=context.preferred_endpoint_index, rng=context.rng)
     # The deadline limits only retries. It neither interrupts a download nor keeps an endpoint from being tried once.
-    deadline = time.monotonic() + context.timeout_s
+    deadline = monotonic() + context.timeout_s
     reported = None
     while isinstance(result := await _download_from(connections, selector.endpoint, file, progress), Failure):
         reported = more_informative_failure(reported, result)
         backoff_s = selector.on_failure(selector.endpoint)  # moves to the next endpoint; no backoff until all fail
-        if backoff_s and (reported.code is not Code.UNAVAILABLE or time.monotonic() + backoff_s >= deadline):
+        if backoff_s and (reported.code is not Code.UNAVAILABLE or monotonic() + backoff_s >= deadline):
             raise to_error(reported)
         await asyncio.sleep(backoff_s)
         file.seek(0)
@@ -131,48 +135,64 @@ class AsyncMaintenance:
     def __init__(self, connections: ConnectionManager) -> None:
         self._connections = connections
 
-    async def compact(self, revision: int, *, physical: bool = False, timeout: float | None = None) -> None:
+    async def compact(self, revision: int, *, physical: bool = False, timeout: Duration | None = None) -> None:
         """Discard history older than `revision`. See `Maintenance.compact`."""
         request = rpc.CompactionRequest(revision=revision, physical=physical)
         call = Call("/etcdserverpb.KV/Compact", request, rpc.CompactionResponse, lambda _: None, is_read=False)
         await self._connections.run_unary(call, timeout)
 
-    async def alarms(self, *, timeout: float | None = None) -> tuple[Alarm, ...]:
+    async def alarms(self, *, timeout: Duration | None = None) -> tuple[Alarm, ...]:
         """Return the active alarms."""
         call = Call(f"{_SERVICE}/Alarm", rpc.AlarmRequest(action="GET"), rpc.AlarmResponse, _parse_alarms, is_read=True)
         return await self._connections.run_unary(call, timeout)
 
-    async def disarm(self, alarm: Alarm, *, timeout: float | None = None) -> None:
+    async def disarm(self, alarm: Alarm, *, timeout: Duration | None = None) -> None:
         """Clear an alarm returned by `alarms`. Fix its cause first."""
         request = rpc.AlarmRequest(action="DEACTIVATE", memberID=alarm.member_id, alarm=alarm.name)
         call = Call(f"{_SERVICE}/Alarm", request, rpc.AlarmResponse, _parse_alarms, is_read=False)
         await self._connections.run_unary(call, timeout)
 
-    async def hash_kv(self, revision: int = 0, *, timeout: float | None = None) -> tuple[EndpointHash, ...]:
+    async def hash_kv(self, revision: int = 0, *, timeout: Duration | None = None) -> tuple[EndpointHash, ...]:
         """Return each endpoint's hash of the key history. See `Maintenance.hash_kv`."""
         timeout_s = self._connections.context.timeout_or_default(timeout)
-        deadline = time.monotonic() + timeout_s
+        deadline = monotonic() + timeout_s
         if not revision:  # any read returns the current revision
             cheap_read = range_(single_key(b"\0"), count_only=True)
             revision = (await self._connections.run_unary(cheap_read, timeout_s)).revision
 
         async def fetch_hash(endpoint: str) -> EndpointHash:
             while True:
-                call, left_s = _hash_kv_call(endpoint, revision), remaining_s(deadline, time.monotonic())
+                call, left_s = _hash_kv_call(endpoint, revision), remaining_s(deadline, monotonic())
                 result = await self._connections.call_endpoint(call, endpoint, left_s)
                 if not isinstance(result, Failure):
                     return result
                 error = to_error(result)
-                if not isinstance(error, FutureRevision) or time.monotonic() + 2 * _CATCH_UP_POLL_S >= deadline:
+                if not isinstance(error, FutureRevision) or monotonic() + 2 * _CATCH_UP_POLL_S >= deadline:
                     return EndpointHash(endpoint, error)
                 await asyncio.sleep(_CATCH_UP_POLL_S)  # the endpoint has not applied the revision yet
 
         return tuple(await asyncio.gather(*map(fetch_hash, self._connections.context.endpoints)))
 
-    async def move_leader(self, member_id: int, *, timeout: float | None = None) -> None:
+    async def callers(self, *, timeout: Duration | None = None) -> tuple[EndpointCallers, ...]:
+        """Return what each caller costs each endpoint. See `Maintenance.callers`."""
+        method, request = "/kvstore.callers.v1.Callers/CallerList", CallerListRequest()
+        call = Call(method, request, CallerListResponse, lambda response: response, is_read=True, needs_leader=False)
+        timeout_s = self._connections.context.timeout_or_default(timeout)
+
+        async def fetch(endpoint: str) -> EndpointCallers:
+            result = await self._connections.call_endpoint(call, endpoint, timeout_s)
+            if isinstance(result, Failure):
+                return EndpointCallers(endpoint, to_error(result))
+            names = [field.name for field in fields(CallerUsage)]
+            callers = tuple(CallerUsage(*(getattr(usage, name) for name in names)) for usage in result.callers)
+            return EndpointCallers(endpoint, None, callers, result.memory_max_bytes)
+
+        return tuple(await asyncio.gather(*map(fetch, self._connections.context.endpoints)))
+
+    async def move_leader(self, member_id: int, *, timeout: Duration | None = None) -> None:
         """Transfer leadership to another member. See `Maintenance.move_leader`."""
         timeout_s = self._connections.context.timeout_or_default(timeout)
-        deadline = time.monotonic() + timeout_s
+        deadline = monotonic() + timeout_s
         # One unresponsive node makes `fetch_statuses` use its whole timeout, so keep half of the time for the transfer.
         statuses = await self._connections.fetch_statuses(timeout_s / 2)
         leaders = [status for status in statuses if status.member_id == status.leader != 0]
@@ -182,9 +202,9 @@ class AsyncMaintenance:
         leader = max(leaders, key=lambda status: status.ballot_round)  # the counterpart of Raft's term
         request = rpc.MoveLeaderRequest(targetID=member_id)
         call = Call(f"{_SERVICE}/MoveLeader", request, rpc.MoveLeaderResponse, lambda _: None, is_read=False)
-        await self._call_endpoint(call, leader.endpoint, remaining_s(deadline, time.monotonic()))
+        await self._call_endpoint(call, leader.endpoint, remaining_s(deadline, monotonic()))
 
-    async def defragment(self, *, timeout: float | None = None) -> None:
+    async def defragment(self, *, timeout: Duration | None = None) -> None:
         """Release unused database space on every endpoint. See `Maintenance.defragment`."""
         method, request = f"{_SERVICE}/Defragment", rpc.DefragmentRequest()
         call = Call(method, request, rpc.DefragmentResponse, lambda _: None, is_read=False, needs_leader=False)
@@ -205,6 +225,12 @@ class AsyncMaintenance:
                 raise
         return size
 
+    async def read_log(self, first_slot: int, *, timeout: Duration | None = None) -> LogReadResponse:
+        """Return a page of the log. See `Maintenance.read_log`."""
+        method, request = "/kvstore.log.v1.Log/LogRead", LogReadRequest(first_slot=first_slot)
+        call: Call[LogReadResponse] = Call(method, request, LogReadResponse, lambda page: page, is_read=True)
+        return await self._connections.run_unary(call, timeout)
+
     async def _call_endpoint(self, call: Call[T], endpoint: str, timeout_s: float) -> T:
         result = await self._connections.call_endpoint(call, endpoint, timeout_s)
         if isinstance(result, Failure):
@@ -221,7 +247,7 @@ class Maintenance:
         self._maintenance = maintenance
         self._run = run
 
-    def compact(self, revision: int, *, physical: bool = False, timeout: float | None = None) -> None:
+    def compact(self, revision: int, *, physical: bool = False, timeout: Duration | None = None) -> None:
         """Discard history older than `revision`. Reads and watches of older revisions then raise `Compacted`.
 
         Args:
@@ -235,18 +261,15 @@ class Maintenance:
         """
         self._run(self._maintenance.compact(revision, physical=physical, timeout=timeout))
 
-    def alarms(self, *, timeout: float | None = None) -> tuple[Alarm, ...]:
+    def alarms(self, *, timeout: Duration | None = None) -> tuple[Alarm, ...]:
         """List the active alarms.
 
         Args:
             timeout: Time limit in seconds.
-
-        Returns:
-            One entry per member and kind of alarm.
         """
         return self._run(self._maintenance.alarms(timeout=timeout))
 
-    def disarm(self, alarm: Alarm, *, timeout: float | None = None) -> None:
+    def disarm(self, alarm: Alarm, *, timeout: Duration | None = None) -> None:
         """Clear an alarm. Fix its cause first.
 
         Args:
@@ -255,7 +278,7 @@ class Maintenance:
         """
         self._run(self._maintenance.disarm(alarm, timeout=timeout))
 
-    def hash_kv(self, revision: int = 0, *, timeout: float | None = None) -> tuple[EndpointHash, ...]:
+    def hash_kv(self, revision: int = 0, *, timeout: Duration | None = None) -> tuple[EndpointHash, ...]:
         """Hash the key history on every endpoint.
 
         Hashes that differ at the same compact revision indicate corruption.
@@ -269,7 +292,15 @@ class Maintenance:
         """
         return self._run(self._maintenance.hash_kv(revision, timeout=timeout))
 
-    def move_leader(self, member_id: int, *, timeout: float | None = None) -> None:
+    def callers(self, *, timeout: Duration | None = None) -> tuple[EndpointCallers, ...]:
+        """List the time and memory that each caller costs each endpoint. This needs the root role, and etcd lacks it.
+
+        Returns:
+            One entry per endpoint. A failure sets that entry's `error` instead of raising.
+        """
+        return self._run(self._maintenance.callers(timeout=timeout))
+
+    def move_leader(self, member_id: int, *, timeout: Duration | None = None) -> None:
         """Transfer leadership to another voter.
 
         Args:
@@ -281,7 +312,7 @@ class Maintenance:
         """
         self._run(self._maintenance.move_leader(member_id, timeout=timeout))
 
-    def defragment(self, *, timeout: float | None = None) -> None:
+    def defragment(self, *, timeout: Duration | None = None) -> None:
         """Release unused database space on one endpoint at a time.
 
         An etcd server blocks other requests while it defragments.
@@ -290,6 +321,15 @@ class Maintenance:
             timeout: Time limit per endpoint in seconds.
         """
         self._run(self._maintenance.defragment(timeout=timeout))
+
+    def read_log(self, first_slot: int, *, timeout: Duration | None = None) -> LogReadResponse:
+        """Return a page of the log, for `kv-admin archive`. This needs the root role, and etcd lacks it.
+
+        Args:
+            first_slot: The position of the page's first value.
+            timeout: Time limit in seconds.
+        """
+        return self._run(self._maintenance.read_log(first_slot, timeout=timeout))
 
     def snapshot(self, path: str | os.PathLike[str], *, progress: Progress | None = None) -> int:
         """Save a consistent backup from the first endpoint that can provide one.

@@ -8,6 +8,7 @@ from kvproto.etcd import rpc_pb2 as rpc
 from kvclient._bridge import Runner
 from kvclient._calls import Call, parse_member
 from kvclient._connection import ConnectionManager
+from kvclient.arguments import Duration
 from kvclient.results import Member
 
 __all__ = ["AsyncMembership", "Membership"]
@@ -32,7 +33,7 @@ class AsyncMembership:
         self._connections = connections
 
     async def add(
-        self, peer_address: str, *, learner: bool = False, member_id: int = 0, timeout: float | None = None
+        self, peer_address: str, *, learner: bool = False, member_id: int = 0, timeout: Duration | None = None
     ) -> Member:
         """Register a member before starting its node. See `Membership.add`."""
         url = _to_url(peer_address, self._connections)
@@ -42,21 +43,23 @@ class AsyncMembership:
         call = Call(method, request, rpc.MemberAddResponse, _parse_added, is_read=False, wants_error_details=True)
         return await self._connections.run_unary(call, timeout)
 
-    async def promote(self, member_id: int, *, timeout: float | None = None) -> None:
+    async def promote(self, member_id: int, *, timeout: Duration | None = None) -> None:
         """Make a learner a voter. See `Membership.promote`."""
         await self._change("MemberPromote", rpc.MemberPromoteRequest(ID=member_id), rpc.MemberPromoteResponse, timeout)
 
-    async def update(self, member_id: int, peer_address: str, *, timeout: float | None = None) -> None:
+    async def update(self, member_id: int, peer_address: str, *, timeout: Duration | None = None) -> None:
         """Change a member's peer address. See `Membership.update`."""
         url = _to_url(peer_address, self._connections)
         request = rpc.MemberUpdateRequest(ID=member_id, peerURLs=[url])
         await self._change("MemberUpdate", request, rpc.MemberUpdateResponse, timeout)
 
-    async def remove(self, member_id: int, *, timeout: float | None = None) -> None:
+    async def remove(self, member_id: int, *, timeout: Duration | None = None) -> None:
         """Remove a member. See `Membership.remove`."""
         await self._change("MemberRemove", rpc.MemberRemoveRequest(ID=member_id), rpc.MemberRemoveResponse, timeout)
 
-    async def _change(self, name: str, request: Message, response_class: type[Message], timeout: float | None) -> None:
+    async def _change(
+        self, name: str, request: Message, response_class: type[Message], timeout: Duration | None
+    ) -> None:
         call = Call(
             f"{_SERVICE}/{name}", request, response_class, lambda _: None, is_read=False, wants_error_details=True
         )
@@ -75,7 +78,7 @@ class Membership:
         self._run = run
 
     def add(
-        self, peer_address: str, *, learner: bool = False, member_id: int = 0, timeout: float | None = None
+        self, peer_address: str, *, learner: bool = False, member_id: int = 0, timeout: Duration | None = None
     ) -> Member:
         """Register a member before starting its node. A node started with `kv-server --join` can register itself.
 
@@ -85,16 +88,13 @@ class Membership:
             member_id: The new member's id; 0 lets the cluster choose. An etcd server ignores this argument.
             timeout: Time limit in seconds.
 
-        Returns:
-            The new member.
-
         Raises:
             InvalidArgument: If the address is malformed.
             FailedPrecondition: If the id or the address is in use.
         """
         return self._run(self._membership.add(peer_address, learner=learner, member_id=member_id, timeout=timeout))
 
-    def promote(self, member_id: int, *, timeout: float | None = None) -> None:
+    def promote(self, member_id: int, *, timeout: Duration | None = None) -> None:
         """Make a learner a voter.
 
         Args:
@@ -107,7 +107,7 @@ class Membership:
         """
         self._run(self._membership.promote(member_id, timeout=timeout))
 
-    def update(self, member_id: int, peer_address: str, *, timeout: float | None = None) -> None:
+    def update(self, member_id: int, peer_address: str, *, timeout: Duration | None = None) -> None:
         """Change the address at which other members reach a member. Restart its node on that address afterwards.
 
         Args:
@@ -122,7 +122,7 @@ class Membership:
         """
         self._run(self._membership.update(member_id, peer_address, timeout=timeout))
 
-    def remove(self, member_id: int, *, timeout: float | None = None) -> None:
+    def remove(self, member_id: int, *, timeout: Duration | None = None) -> None:
         """Remove a member. Its node exits, after transferring leadership if it is the leader.
 
         Args:

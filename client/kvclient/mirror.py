@@ -10,16 +10,22 @@ import math
 from collections.abc import ItemsView, Iterator, Mapping, ValuesView
 from contextlib import suppress
 from copy import copy
-from typing import Final, Self
+from typing import Final, Generic, Self
 
 from kvclient import _calls
 from kvclient._bridge import Runner
 from kvclient._connection import ConnectionManager
 from kvclient._context import remaining_s
+from kvclient.arguments import Duration, to_seconds
 from kvclient.errors import ClientClosed, DeadlineExceeded, KvError, Unavailable
 from kvclient.keys import Text, prefix_range, single_key, to_bytes
 from kvclient.lease import clock
-from kvclient.results import Event
+from kvclient.results import Event, V
+from kvclient.values import (
+    Codec,
+    check_codec,
+    decode_value,
+)
 from kvclient.watch import AsyncWatch, WatchCursor
 
 __all__ = ["AsyncMirror", "Mirror", "MirrorSnapshot"]
@@ -33,15 +39,20 @@ _RETRY_INTERVAL_S: Final = 0.1
 _WATCH_STALL_TIMEOUT_S: Final = 2.0  # a watch that is behind and silent for this long is replaced
 
 
-class MirrorSnapshot(Mapping[str, bytes]):
+class MirrorSnapshot(Mapping[str, V]):
     """The unchanging contents of a `Mirror` at one `revision`."""
 
-    def __init__(self, values: dict[str, bytes], revision: int) -> None:
+    def __init__(self, values: dict[str, bytes], revision: int, codec: Codec[V] | None = None) -> None:
         self._values = values
+        self._codec = check_codec(codec)
         self.revision = revision
 
-    def __getitem__(self, key: Text) -> bytes:
-        return self._values[_decode(key) if isinstance(key, bytes) else key]
+    def __getitem__(self, key: Text) -> V:
+        # Decoding at each read gives every reader its own object, and confines a bad value's error to its key.
+        return decode_value(self._codec, to_bytes(key), self._values[_decode(key) if isinstance(key, bytes) else key])
+
+    def __contains__(self, key: object) -> bool:
+        return (_decode(key) if isinstance(key, bytes) else key) in self._values
 
     def __iter__(self) -> Iterator[str]:
         return iter(self._values)
@@ -54,7 +65,7 @@ def _decode(key: bytes) -> str:
     return key.decode("utf-8", "surrogateescape")
 
 
-class MirrorUpdater:
+class MirrorUpdater(Generic[V]):
     """Maintains a mirror's contents on the client's event loop. Other threads may read its attributes.
 
     Attributes:
@@ -63,10 +74,13 @@ class MirrorUpdater:
         error: The latest failure since `confirmed_at`.
     """
 
-    def __init__(self, connections: ConnectionManager, prefix: Text, *, interval_s: float, timeout_s: float) -> None:
+    def __init__(
+        self, connections: ConnectionManager, prefix: Text, *, interval_s: float, timeout_s: float, values: Codec[V]
+    ) -> None:
         if not 0 < interval_s < math.inf:
             raise ValueError(f"check_interval must be a positive number of seconds, not {interval_s}")
-        self.snapshot: MirrorSnapshot | None = None
+        self.snapshot: MirrorSnapshot[V] | None = None
+        self._codec = values
         self.confirmed_at = -math.inf
         self.error: KvError | None = None
         self._connections = connections
@@ -197,7 +211,7 @@ class MirrorUpdater:
 
     def _publish(self, values: dict[str, bytes], revision: int) -> None:
         self._values, self._revision = values, revision
-        self.snapshot = MirrorSnapshot(values, revision)
+        self.snapshot = MirrorSnapshot(values, revision, self._codec)
 
     def _relative_key(self, key: bytes) -> str:
         return _decode(key.removeprefix(self._prefix))
@@ -208,13 +222,13 @@ class MirrorUpdater:
         self.error = copy(error)  # without the traceback
 
 
-class _MirrorBase(Mapping[str, bytes]):
+class _MirrorBase(Mapping[str, V]):
     """The methods that `Mirror` and `AsyncMirror` share."""
 
-    def __init__(self, updater: MirrorUpdater) -> None:
+    def __init__(self, updater: MirrorUpdater[V]) -> None:
         self._updater = updater
 
-    def snapshot(self) -> MirrorSnapshot:
+    def snapshot(self) -> MirrorSnapshot[V]:
         """Get the current contents, for reading several keys at one revision. Nothing is copied.
 
         Returns:
@@ -249,8 +263,11 @@ class _MirrorBase(Mapping[str, bytes]):
         """Why the mirror is failing to update itself, or None. It keeps trying."""
         return self._updater.error
 
-    def __getitem__(self, key: Text) -> bytes:
+    def __getitem__(self, key: Text) -> V:
         return self.snapshot()[key]
+
+    def __contains__(self, key: object) -> bool:
+        return key in self.snapshot()
 
     def __iter__(self) -> Iterator[str]:
         return iter(self.snapshot())
@@ -258,11 +275,11 @@ class _MirrorBase(Mapping[str, bytes]):
     def __len__(self) -> int:
         return len(self.snapshot())
 
-    def items(self) -> ItemsView[str, bytes]:
+    def items(self) -> ItemsView[str, V]:
         """Return the keys and values at one revision."""
         return self.snapshot().items()
 
-    def values(self) -> ValuesView[bytes]:
+    def values(self) -> ValuesView[V]:
         """Return the values at one revision."""
         return self.snapshot().values()
 
@@ -270,7 +287,7 @@ class _MirrorBase(Mapping[str, bytes]):
         raise NotImplementedError
 
 
-class AsyncMirror(_MirrorBase):
+class AsyncMirror(_MirrorBase[V]):
     """The asyncio version of `Mirror`. Start it with `async with` or `start`; reads need no `await`."""
 
     async def __aenter__(self) -> Self:
@@ -284,9 +301,9 @@ class AsyncMirror(_MirrorBase):
         """Load the keys and keep them current."""
         await self._updater.start()
 
-    async def wait_for(self, revision: int, *, timeout: float | None = None) -> bool:
+    async def wait_for(self, revision: int, *, timeout: Duration | None = None) -> bool:
         """Wait until the mirror reflects `revision`. See `Mirror.wait_for`."""
-        return await self._updater.wait_for(revision, timeout)
+        return await self._updater.wait_for(revision, to_seconds(timeout))
 
     async def close(self) -> None:
         """Stop updating. The last contents stay readable."""
@@ -299,13 +316,13 @@ class AsyncMirror(_MirrorBase):
                 self._updater.resume()
 
 
-class Mirror(_MirrorBase):
+class Mirror(_MirrorBase[V]):
     """A thread-safe, read-only mapping of the keys under a prefix, returned by `Client.mirror`.
 
         with client.mirror("config/") as config:
             print(config.get("log-level", b"info"))  # the key config/log-level
 
-    Keys are strings without the prefix, and values are bytes. The mirror loads them when entered or first read, which
+    Keys are strings without the prefix. The mirror loads them when entered or first read, which
     can raise a `KvError`. Later reads are local and succeed even during an outage; `staleness` tells how far to trust
     them. Two reads may see different revisions, so use `snapshot` for keys that belong together.
 
@@ -313,7 +330,7 @@ class Mirror(_MirrorBase):
     parent's contents and resumes updating at the first read. It runs until it or its client is closed.
     """
 
-    def __init__(self, updater: MirrorUpdater, run: Runner) -> None:
+    def __init__(self, updater: MirrorUpdater[V], run: Runner) -> None:
         super().__init__(updater)
         self._run = run
 
@@ -324,7 +341,7 @@ class Mirror(_MirrorBase):
     def __exit__(self, *exc_info: object) -> None:
         self.close()
 
-    def wait_for(self, revision: int, *, timeout: float | None = None) -> bool:
+    def wait_for(self, revision: int, *, timeout: Duration | None = None) -> bool:
         """Wait until the mirror reflects `revision`, for example to read your own write.
 
         Args:
@@ -335,7 +352,7 @@ class Mirror(_MirrorBase):
         Returns:
             Whether the revision was reached.
         """
-        return self._run(self._updater.wait_for(revision, timeout))
+        return self._run(self._updater.wait_for(revision, to_seconds(timeout)))
 
     def close(self) -> None:
         """Stop updating. The last contents stay readable."""

@@ -7,6 +7,10 @@ from typing import Any, Final, TypedDict, cast
 from urllib.parse import parse_qsl, unquote
 
 from kvclient._endpoints import DEFAULT_ENDPOINT
+from kvclient.arguments import Duration
+from kvclient.values import (
+    Codec,
+)
 
 __all__ = ["ClientOptions"]
 
@@ -14,9 +18,10 @@ __all__ = ["ClientOptions"]
 class ClientOptions(TypedDict, total=False):
     """The keyword arguments of `Client` and `AsyncClient`."""
 
-    timeout: float
+    timeout: Duration | None
+    values: Codec[Any] | None
     pipelined: bool  # whether to batch calls on one stream, a kvstore extension
-    refresh_members: float | None  # seconds between updates of the endpoints from the member list
+    refresh_members: Duration | None  # seconds between updates of the endpoints from the member list
     ca_cert: str | os.PathLike[str] | None
     cert: str | os.PathLike[str] | None
     key: str | os.PathLike[str] | None
@@ -78,14 +83,15 @@ def parse_environment(overrides: ClientOptions) -> tuple[str, ClientOptions]:
 def parse_url(url: str, overrides: ClientOptions) -> tuple[list[str], ClientOptions]:
     """Return the endpoints and options in a URL. See `Client.from_url`. Errors never quote the password."""
     scheme, _, rest = url.partition("://")  # urlsplit rejects a list of hosts that includes an IPv6 address
-    if scheme.lower() not in ("http", "https"):
-        raise ValueError("the URL must start with http:// or https://")
+    if scheme.lower() not in ("http", "https", "unix"):
+        raise ValueError("the URL must start with http://, https:// or unix://")
     location, _, query = rest.partition("?")
     if "@" in query:
         raise ValueError("the URL is ambiguous; write ? in the password as %3F, and @ in the query as %40")
-    credentials, _, hosts = location.rpartition("@")
+    is_unix = scheme.lower() == "unix"
+    credentials, _, hosts = ("", "", location) if is_unix and location.startswith("/") else location.rpartition("@")
     addresses = [host.strip().removeprefix(f"{scheme}://").removesuffix("/") for host in hosts.split(",")]
-    if any("/" in address for address in addresses):
+    if not is_unix and any("/" in address for address in addresses):
         raise ValueError("the URL must have one scheme and no path; for a key prefix, use client.namespace(prefix)")
     parameters = dict(parse_qsl(query, keep_blank_values=True))
     if unknown := parameters.keys() - _QUERY_PARAMETERS.keys():

@@ -1,16 +1,20 @@
 """Immutable result types returned by the clients.
 
-Keys and values are bytes. As in etcd, the store's revision increases by one with each transaction that changes a key.
+Keys are bytes, and so are values unless the client has another `Codec`.
+As in etcd, the store's revision increases by one with each transaction that changes a key.
 """
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+from typing import TYPE_CHECKING, Generic
 
 from kvclient.errors import KvError
 
 __all__ = [
     "Alarm",
+    "CallerUsage",
     "DeleteResult",
+    "EndpointCallers",
     "EndpointHash",
     "EndpointStatus",
     "Event",
@@ -23,14 +27,24 @@ __all__ = [
     "TxnResult",
 ]
 
+# The type of values. Only type checkers need its default, which `typing` supports from Python 3.13.
+if TYPE_CHECKING:
+    from typing_extensions import TypeVar
+
+    V = TypeVar("V", default=bytes)
+else:
+    from typing import TypeVar
+
+    V = TypeVar("V")
+
 
 @dataclass(frozen=True, slots=True)
-class KeyValue:
+class KeyValue(Generic[V]):
     """A key and its value at one revision.
 
     Attributes:
         key: The key.
-        value: The value; empty in a keys-only read.
+        value: The value; empty bytes in a keys-only read.
         create_revision: The revision that created the key.
         mod_revision: The revision that last modified the key.
         version: The number of puts since the key was created, starting at 1.
@@ -38,7 +52,7 @@ class KeyValue:
     """
 
     key: bytes
-    value: bytes
+    value: V
     create_revision: int
     mod_revision: int
     version: int
@@ -53,8 +67,10 @@ class PutResult:
 
 
 @dataclass(frozen=True, slots=True)
-class RangeResult:
-    """The result of a range read. Iterating over it yields `kvs`.
+class RangeResult(Generic[V]):
+    """The result of a range read. It is a sequence of `kvs`, and is true if the range has any key.
+
+    `key in result` tells whether that key was returned.
 
     Attributes:
         kvs: The keys returned.
@@ -63,25 +79,44 @@ class RangeResult:
         revision: The store's revision at the time of the read.
     """
 
-    kvs: tuple[KeyValue, ...]
+    kvs: tuple[KeyValue[V], ...]
     count: int
     more: bool
     revision: int
 
-    def __iter__(self) -> Iterator[KeyValue]:
+    def __iter__(self) -> Iterator[KeyValue[V]]:
         return iter(self.kvs)
+
+    def __len__(self) -> int:
+        return len(self.kvs)
+
+    def __getitem__(self, index: int) -> KeyValue[V]:
+        return self.kvs[index]
+
+    def __contains__(self, item: object) -> bool:
+        key = item.encode() if isinstance(item, str) else item
+        return any(key in (kv.key, kv) for kv in self.kvs)
+
+    def __bool__(self) -> bool:
+        return self.count > 0  # also with `count_only`, which leaves `kvs` empty
 
 
 @dataclass(frozen=True, slots=True)
 class DeleteResult:
-    """The result of a delete: the number of keys `deleted` and the store's `revision` afterwards."""
+    """The result of a delete: the number of keys `deleted` and the store's `revision` afterwards.
+
+    It is true if any key was deleted.
+    """
 
     deleted: int
     revision: int
 
+    def __bool__(self) -> bool:
+        return self.deleted > 0
+
 
 @dataclass(frozen=True, slots=True)
-class Event:
+class Event(Generic[V]):
     """A change to one key, delivered by a watch.
 
     Attributes:
@@ -93,11 +128,11 @@ class Event:
 
     key: bytes
     revision: int
-    kv: KeyValue | None
-    prev_kv: KeyValue | None = None
+    kv: KeyValue[V] | None
+    prev_kv: KeyValue[V] | None = None
 
     @property
-    def value(self) -> bytes | None:
+    def value(self) -> V | None:
         """The new value; None if the key was deleted."""
         return None if self.kv is None else self.kv.value
 
@@ -119,12 +154,12 @@ class LeaseStatus:
     keys: tuple[bytes, ...] = ()
 
 
-OperationResult = PutResult | RangeResult | DeleteResult
+OperationResult = PutResult | RangeResult[V] | DeleteResult
 
 
 @dataclass(frozen=True, slots=True)
-class TxnResult:
-    """The result of a transaction.
+class TxnResult(Generic[V]):
+    """The result of a transaction. It is true if the transaction `succeeded`.
 
     Attributes:
         succeeded: Whether all comparisons were true.
@@ -133,8 +168,11 @@ class TxnResult:
     """
 
     succeeded: bool
-    results: tuple[OperationResult, ...]
+    results: tuple[OperationResult[V], ...]
     revision: int
+
+    def __bool__(self) -> bool:
+        return self.succeeded
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,6 +189,7 @@ class Member:
             "learner" occur if the server is etcd, or in the result of adding a member.
         is_reachable: Whether the member answers the leader; None if unknown.
         lag_slots: How many log entries (slots) the member is behind the leader; None if unknown.
+        release: The release of kvstore that the member runs; empty if the node that answered is not connected to it.
     """
 
     member_id: int
@@ -161,6 +200,7 @@ class Member:
     role: str = "voter"
     is_reachable: bool | None = None
     lag_slots: int | None = None
+    release: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -176,9 +216,10 @@ class EndpointStatus:
         decided: The decided log index (etcd's `raftIndex`).
         applied: The applied log index (etcd's `raftAppliedIndex`).
         size_bytes: The database size.
-        version: The server version.
+        version: The version of etcd's API that the node serves.
         is_learner: Whether the node is a non-voting member.
         revision: The node's current revision.
+        release: The release of kvstore that the node runs; empty for etcd.
     """
 
     endpoint: str
@@ -192,6 +233,7 @@ class EndpointStatus:
     version: str = ""
     is_learner: bool = False
     revision: int = 0
+    release: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -206,6 +248,40 @@ class EndpointHash:
     hash: int = 0
     revision: int = 0
     compact_revision: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class CallerUsage:
+    """What one caller has cost a node.
+
+    Attributes:
+        kind: "user", "host" while authentication is disabled, or "anonymous" for all who have not logged in on the
+            port that `name` names.
+        used_s: Total time that the node has spent on the caller.
+        waited_s: Total time during which the caller waited for its turn.
+        held_bytes: Memory that it makes the node hold now.
+        cut_offs: Its connections that were closed to free memory.
+        is_slowed: Whether it has had to wait in the last few seconds.
+    """
+
+    name: str
+    kind: str
+    connections: int
+    used_s: float
+    waited_s: float
+    held_bytes: int
+    cut_offs: int
+    is_slowed: bool
+
+
+@dataclass(frozen=True, slots=True)
+class EndpointCallers:
+    """One endpoint's callers, and its limit on the memory that they hold. If the request failed, `error` is set."""
+
+    endpoint: str
+    error: KvError | None = None
+    callers: tuple[CallerUsage, ...] = ()
+    memory_max_bytes: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,15 +7,21 @@
 """
 
 from dataclasses import dataclass
-from typing import Generic, Literal, Self, TypeVar, cast
+from typing import Any, Generic, Literal, Self, TypeVar, cast
 
+from kvclient.arguments import Duration, LeaseRef, to_lease_id, to_ttl_s
 from kvclient.keys import KeyRange, Text, prefix_range, single_key, to_bytes
+from kvclient.results import V
+from kvclient.values import (
+    Codec,
+    check_codec,
+)
 
 __all__ = ["Compare", "Comparison", "Delete", "Get", "Operation", "Put", "TransactionBuilder"]
 
 Target = Literal["VALUE", "VERSION", "CREATE", "MOD", "LEASE"]
 Relation = Literal["EQUAL", "NOT_EQUAL", "GREATER", "LESS"]
-_Operand = TypeVar("_Operand", bound=Text | int)
+_Operand = TypeVar("_Operand")
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,7 +31,7 @@ class Comparison:
     key: bytes
     target: Target
     relation: Relation
-    operand: bytes | int
+    operand: Any  # a number, or a value that the client has yet to encode
 
     def __bool__(self) -> bool:
         raise TypeError(f"{self} is evaluated by the server and has no truth value; pass it to when()")
@@ -54,7 +60,9 @@ class _Field(Generic[_Operand]):
 
     def _compare(self, relation: Relation, operand: _Operand) -> Comparison:
         if self._target == "VALUE":
-            return Comparison(self._key, "VALUE", relation, to_bytes(cast("Text", operand)))
+            return Comparison(self._key, "VALUE", relation, operand)
+        if self._target == "LEASE":
+            return Comparison(self._key, "LEASE", relation, to_lease_id(cast("LeaseRef", operand)))
         if not isinstance(operand, int):
             raise TypeError(f"{self._target.lower()} must be compared with a number, not with {operand!r}")
         return Comparison(self._key, self._target, relation, operand)
@@ -64,14 +72,11 @@ class Compare:
     """Creates comparisons such as `Compare.version("k") > 3`. The operators are `==`, `!=`, `<` and `>`."""
 
     @staticmethod
-    def value(key: Text) -> _Field[Text]:
+    def value(key: Text) -> _Field[Any]:
         """Compare the key's value. If the key does not exist, every comparison is false, even `!=`.
 
         Args:
             key: The key to examine.
-
-        Returns:
-            The left operand for `==`, `!=`, `<` or `>`.
         """
         return _Field(key, "VALUE")
 
@@ -81,9 +86,6 @@ class Compare:
 
         Args:
             key: The key to examine.
-
-        Returns:
-            The left operand for `==`, `!=`, `<` or `>`.
         """
         return _Field(key, "VERSION")
 
@@ -93,9 +95,6 @@ class Compare:
 
         Args:
             key: The key to examine.
-
-        Returns:
-            The left operand for `==`, `!=`, `<` or `>`.
         """
         return _Field(key, "CREATE")
 
@@ -105,21 +104,15 @@ class Compare:
 
         Args:
             key: The key to examine.
-
-        Returns:
-            The left operand for `==`, `!=`, `<` or `>`.
         """
         return _Field(key, "MOD")
 
     @staticmethod
-    def lease(key: Text) -> _Field[int]:
+    def lease(key: Text) -> _Field[LeaseRef]:
         """Compare the id of the key's lease, which is 0 if it has none.
 
         Args:
             key: The key to examine.
-
-        Returns:
-            The left operand for `==`, `!=`, `<` or `>`.
         """
         return _Field(key, "LEASE")
 
@@ -129,9 +122,6 @@ class Compare:
 
         Args:
             key: The key to examine.
-
-        Returns:
-            A condition for `Transaction.when`.
         """
         return Compare.version(key) > 0
 
@@ -141,20 +131,22 @@ class Compare:
 
         Args:
             key: The key to examine.
-
-        Returns:
-            A condition for `Transaction.when`.
         """
         return Compare.version(key) == 0
 
 
 @dataclass(frozen=True, slots=True)
-class Put:
-    """Sets `key` to `value` and attaches it to `lease` unless that is 0. Produces a `PutResult`."""
+class Put(Generic[V]):
+    """Sets `key` to `value`, with a `lease` or a `ttl` as in `Client.put`. Produces a `PutResult`."""
 
     key: Text
-    value: Text
-    lease: int = 0
+    value: V | str
+    lease: LeaseRef | None = 0
+    ttl: Duration | None = 0
+
+    def __post_init__(self) -> None:
+        if to_lease_id(self.lease) and to_ttl_s(self.ttl):
+            raise ValueError("lease and ttl are mutually exclusive")
 
 
 @dataclass(frozen=True, slots=True)
@@ -183,26 +175,27 @@ class Delete:
         return prefix_range(self.key) if self.prefix else single_key(self.key)
 
 
-Operation = Put | Get | Delete
+Operation = Put[V] | Get | Delete
 
 
-class TransactionBuilder:
+class TransactionBuilder(Generic[V]):
     """Collects the parts of a transaction. Each method appends and returns `self` for chaining."""
 
-    def __init__(self) -> None:
-        self.namespace = b""  # a prefix for every key, set by `Namespace.txn`
+    def __init__(self, namespace: bytes = b"", values: Codec[V] | None = None) -> None:
+        self.codec = check_codec(values)
+        self.namespace = namespace  # a prefix for every key
         self.comparisons: list[Comparison] = []
-        self.success: list[Operation] = []
-        self.failure: list[Operation] = []
+        self.success: list[Operation[V]] = []
+        self.failure: list[Operation[V]] = []
+
+    def __bool__(self) -> bool:
+        raise TypeError("a transaction has no truth value before it has run; test the result of commit()")
 
     def when(self, *comparisons: Comparison) -> Self:
         """Add comparisons. The `then` branch runs if all are true or there are none.
 
         Args:
             *comparisons: Conditions built with `Compare`.
-
-        Returns:
-            This transaction, for chaining.
 
         Raises:
             TypeError: If an argument is not a `Comparison`.
@@ -213,14 +206,11 @@ class TransactionBuilder:
         self.comparisons.extend(comparisons)
         return self
 
-    def then(self, *operations: Operation) -> Self:
+    def then(self, *operations: Operation[V]) -> Self:
         """Add operations to run if all comparisons are true.
 
         Args:
             *operations: `Put`, `Get` and `Delete` operations, which run in order.
-
-        Returns:
-            This transaction, for chaining.
 
         Raises:
             TypeError: If an argument is not an operation.
@@ -228,14 +218,11 @@ class TransactionBuilder:
         self.success.extend(_validate_operations(operations))
         return self
 
-    def otherwise(self, *operations: Operation) -> Self:
+    def otherwise(self, *operations: Operation[V]) -> Self:
         """Add operations to run if any comparison is false.
 
         Args:
             *operations: `Put`, `Get` and `Delete` operations, which run in order.
-
-        Returns:
-            This transaction, for chaining.
 
         Raises:
             TypeError: If an argument is not an operation.
@@ -244,7 +231,7 @@ class TransactionBuilder:
         return self
 
 
-def _validate_operations(operations: tuple[Operation, ...]) -> tuple[Operation, ...]:
+def _validate_operations(operations: tuple[Operation[V], ...]) -> tuple[Operation[V], ...]:
     for operation in operations:
         if not isinstance(operation, Put | Get | Delete):
             raise TypeError(f"a transaction accepts only Put, Get and Delete, not {operation!r}")

@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Iterable
 from contextlib import suppress
 from copy import copy
-from typing import Final, NamedTuple, Self
+from typing import Final, Generic, NamedTuple, Self
 
 from google.protobuf.message import DecodeError
 from kvproto.etcd import rpc_pb2 as rpc
@@ -34,9 +34,15 @@ from kvclient._retry import (
     more_informative_failure,
     to_error,
 )
+from kvclient.arguments import Duration, to_seconds
 from kvclient.errors import ClientClosed, Code, Compacted, KvError, RequestRejected, ResourceExhausted
 from kvclient.keys import KeyRange
-from kvclient.results import Event
+from kvclient.results import Event, V
+from kvclient.values import (
+    Codec,
+    check_codec,
+    decode_event,
+)
 
 __all__ = ["AsyncWatch", "Watch"]
 
@@ -353,12 +359,13 @@ class _WatchTask:
     async def _deliver(self, events: tuple[Event, ...]) -> None:
         self._batch = _EventBatch(events, complete_revision=self._cursor.next_revision - 1)
         self._state_changed.set()
-        while self._batch is not None:
+        # The next batch may replace mere progress, so the cursor keeps up even if the application is not reading.
+        while events and self._batch is not None:
             self._batch_consumed.clear()
             await self._batch_consumed.wait()
 
 
-class AsyncWatch:
+class AsyncWatch(Generic[V]):
     """The asyncio version of `Watch`, returned by `AsyncClient.watch`.
 
     Example:
@@ -369,7 +376,10 @@ class AsyncWatch:
         ```
     """
 
-    def __init__(self, connections: ConnectionManager, cursor: WatchCursor, *, timeout_s: float) -> None:
+    def __init__(
+        self, connections: ConnectionManager, cursor: WatchCursor, *, timeout_s: float, values: Codec[V] | None = None
+    ) -> None:
+        self._values = check_codec(values)
         self._connections = connections
         self._cursor = cursor
         if cursor.next_revision:
@@ -395,17 +405,17 @@ class AsyncWatch:
     def __aiter__(self) -> Self:
         return self
 
-    async def __anext__(self) -> Event:
+    async def __anext__(self) -> Event[V]:
         event = await self.next()
         if event is None:
             raise StopAsyncIteration
         return event
 
-    async def next(self, *, timeout: float | None = None) -> Event | None:
+    async def next(self, *, timeout: Duration | None = None) -> Event[V] | None:
         """Return the next event, or None on timeout or if the watch is closed. See `Watch.next`."""
         event = self.next_nowait()
         with suppress(TimeoutError):
-            async with asyncio.timeout(timeout):
+            async with asyncio.timeout(to_seconds(timeout)):
                 while event is None and not self._is_closed:
                     await self.start()
                     event = self.next_nowait()
@@ -435,12 +445,13 @@ class AsyncWatch:
         if self._task is not None:
             await self._task.request_progress()
 
-    def next_nowait(self) -> Event | None:
+    def next_nowait(self) -> Event[V] | None:
         """Return the next buffered event, or None if there is none."""
-        return None if self._is_closed else self._buffer.take()
+        event = None if self._is_closed else self._buffer.take()
+        return None if event is None else decode_event(self._values, event)
 
 
-class Watch:
+class Watch(Generic[V]):
     """An iterator over changes in revision order, returned by `Client.watch`.
 
         with client.watch("config/", prefix=True) as watch:
@@ -452,7 +463,7 @@ class Watch:
     read at a time.
     """
 
-    def __init__(self, watch: AsyncWatch, run: Runner) -> None:
+    def __init__(self, watch: AsyncWatch[V], run: Runner) -> None:
         self._watch = watch
         self._run = run
 
@@ -474,13 +485,13 @@ class Watch:
     def __iter__(self) -> Self:
         return self
 
-    def __next__(self) -> Event:
+    def __next__(self) -> Event[V]:
         event = self.next()
         if event is None:
             raise StopIteration
         return event
 
-    def next(self, *, timeout: float | None = None) -> Event | None:
+    def next(self, *, timeout: Duration | None = None) -> Event[V] | None:
         """Wait for the next event.
 
         Args:
@@ -494,6 +505,7 @@ class Watch:
             ClusterChanged: If the cluster was restored from a backup or replaced.
             PermissionDenied: If the user may not, or may no longer, read the keys.
             ClientClosed: If the client was closed.
+            UndecodableValue: If the event's value is not in the client's format. The next call continues after it.
         """
         return self._watch.next_nowait() or self._run(self._watch.next(timeout=timeout))
 

@@ -30,6 +30,14 @@ groups:
           summary: "Cluster {{ $labels.job }} stops if one more node fails."
           runbook: docs/guides/runbook.md#kvstorenofailuretolerance
 
+      - alert: KvstoreNodeSteppedAside
+        expr: kvstore_node_state{job=~".*kvstore.*", state="stepped_aside"} == 1
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has stepped aside. Its /readyz gives the reason."
+          runbook: docs/guides/runbook.md#kvstorenodesteppedaside
+
       - alert: KvstoreNodeNotVoting
         expr: |
           kvstore_voting{job=~".*kvstore.*"} == 0
@@ -70,7 +78,7 @@ groups:
         expr: max by (job, namespace) (kvstore_alarm_active{job=~".*kvstore.*", alarm="NOSPACE"}) == 1
         labels: { severity: critical }
         annotations:
-          summary: "Cluster {{ $labels.job }} rejects puts because a disk or a quota is full."
+          summary: "Cluster {{ $labels.job }} rejects puts because a quota is reached or no quorum has disk space."
           runbook: docs/guides/runbook.md#kvstorenospace
 
       - alert: KvstoreDiskSpaceLow

@@ -22,11 +22,7 @@ markdown_extensions:
   - mkdocs-click
   - toc: { permalink: true }
   - pymdownx.highlight
-  - pymdownx.superfences:
-      custom_fences:
-        - name: mermaid
-          class: mermaid
-          format: !!python/name:pymdownx.superfences.fence_code_format
+  - pymdownx.superfences
 
 plugins:
   - search
@@ -53,16 +49,21 @@ nav:
   - Getting started: getting-started.md
   - Guides:
       - Build an application:
+          - guides/embedding.md
           - guides/keys.md
           - guides/watches.md
+          - guides/undo.md
           - guides/locks.md
+          - guides/queues.md
           - guides/recipes.md
           - guides/process-models.md
           - guides/testing-applications.md
           - guides/etcd-tools.md
+          - guides/paxos-library.md
       - Deploy:
           - guides/kubernetes.md
           - guides/systemd.md
+          - guides/three-sites.md
           - guides/docker.md
           - guides/migrate-from-etcd.md
       - Secure:
@@ -74,6 +75,7 @@ nav:
           - guides/runbook.md
       - Maintain:
           - guides/backup.md
+          - guides/point-in-time.md
           - guides/membership.md
           - guides/upgrade.md
           - guides/maintenance.md
@@ -85,9 +87,11 @@ nav:
       - Python API:
           - reference/python/blocking.md
           - reference/python/asyncio.md
+          - reference/python/embedded.md
           - reference/python/types.md
           - reference/python/errors.md
           - reference/python/testing.md
+          - reference/python/paxos.md
       - Commands:
           - kv-server: reference/commands/kv-server.md
           - kv-client: reference/commands/kv-client.md
@@ -97,6 +101,8 @@ nav:
           - kvstore-etcd: reference/commands/kvstore-etcd.md
       - Server:
           - reference/limits.md
+          - reference/stability.md
+          - Glossary: reference/glossary.md
           - reference/metrics.md
           - reference/etcd-compatibility.md
           - performance.md

@@ -1,18 +1,15 @@
 """Read-only verification of a data directory, for `kv-admin check`.
 
-A running node locks its acceptor log exclusively, so the log is verified on a copy. A copy taken during an SQLite
-checkpoint can be inconsistent, so a failed verification is retried while the node is running.
-
-The acceptor log holds a node's Paxos promises and votes, like etcd's WAL. The *high-water mark* records the log's end
-in a separate file, to detect lost records. Records are numbered by `sequence`, and `truncated_prefix` summarizes the
-oldest ones, which have been deleted. A log's *identity* says which node and cluster it belongs to.
+The log is verified on a copy, because SQLite would checkpoint the original, and so change a corrupt one. A copy taken
+during a checkpoint can be inconsistent, so a failed verification is retried while the node is running.
 """
 
 import itertools
+import shutil
 import sqlite3
 import tempfile
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -21,14 +18,15 @@ import psutil
 
 from kvstore.admin.errors import AdminError, require_file
 from kvstore.state.database.schema import check_format, read_progress
-from kvstore.state.database.verification import Verification, count_steps, find_page_error
+from kvstore.state.database.verification import Verification, count_steps
 from kvstore.state.errors import StateCorrupt, StateFormatError, StateUnusable, translate_open_error
-from kvstore.storage.directory import open_state_read_only
+from kvstore.storage.directory import open_state_read_only, pending_replacement
 from kvstore.storage.errors import StorageError
 from kvstore.storage.high_water import read_mark
 from kvstore.storage.meta import LogMetadata, read_meta
-from kvstore.storage.recovery import check_files_belong_to_same_log, read_rows, verify_identity_against_mark, verify_log
+from kvstore.storage.opening import check_files_belong_to_same_log, read_rows, verify_identity_against_mark, verify_log
 from kvstore.storage.schema import SQLITE_READ_ERRORS, format_sqlite_error
+from kvstore.system.sqlite import find_page_error
 
 _COPY_ATTEMPTS: Final = 10
 _PID_MAX: Final = 2**31 - 1
@@ -64,6 +62,9 @@ def copy_and_verify_log(data_dir: Path) -> Iterator[tuple[Path, LogMetadata | Ad
             for name in _LOG_FILES:
                 if (data_dir / name).exists():
                     (copy / name).write_bytes((data_dir / name).read_bytes())
+            with suppress(FileNotFoundError):  # the node may have crashed while moving its log to a new file
+                shutil.copyfile(pending_replacement(data_dir / "acceptor.db"), copy / "acceptor.db")
+                (copy / "acceptor.db-wal").unlink()
             meta_or_error = _verify_copy(copy, data_dir)
             if isinstance(meta_or_error, LogMetadata) or not _is_running(data_dir):
                 break

@@ -9,6 +9,7 @@ built from the copy, and then read back to verify it.
 """
 
 import sqlite3
+import time
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from dataclasses import dataclass
@@ -16,19 +17,21 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
 
-from kvclient import Client, Compacted, KeyValue, RangeResult, Watch
+from kvclient import Client, Compacted, KeyValue, RangeResult, Unsupported, Watch
+from kvproto.command_pb2 import AuthCommand
 from kvproto.etcd import rpc_pb2 as rpc
 
 from kvstore.admin.errors import AdminError
 from kvstore.admin.restore import write_backup
 from kvstore.state import Store, open_state
-from kvstore.state.errors import StateUnusable
+from kvstore.state.auth import INTERNAL_CREDENTIAL, ROOT
+from kvstore.state.errors import RequestRejected, StateUnusable
 from kvstore.state.leases import TTL_MIN_S, Lease
 
 NOT_IMPORTED: Final = (
     "history: older revisions count as compacted",
     "writes that etcd accepts after the imported revision",
-    "users, roles and passwords: the new cluster starts with authentication off",
+    "passwords, which etcd does not reveal: users and roles are imported without them",
     "the remaining time of leases: each starts again with its full TTL",
     "members, alarms and the cluster id",
 )
@@ -59,18 +62,16 @@ class ImportSummary:
     keys: int
     leases: int
     source_changed: bool
+    auth_enabled: bool
 
 
 def import_etcd(source: Client, backup: Path, *, progress: Progress = lambda *_: None) -> ImportSummary:
-    """Write etcd's keys and leases at one revision to a new backup file. After a failure the file does not exist.
+    """Write etcd's keys at one revision, and its leases, users and roles, to a new file. A failure leaves no file.
 
     Args:
         source: A client of etcd that may read all keys.
         backup: The file to create. Its directory temporarily needs twice the size of the data.
         progress: Called as the work advances.
-
-    Returns:
-        A summary of the backup.
 
     Raises:
         AdminError: If `backup` exists or cannot be written, or the copy differs from etcd.
@@ -88,6 +89,7 @@ def import_etcd(source: Client, backup: Path, *, progress: Progress = lambda *_:
             revision = _copy_keys(source, copy, progress)
             leases = _read_leases(source, copy, progress)
             state_db = Path(scratch) / "state.db"
+            auth_enabled = _copy_auth(source, state_db)
             keys = _build_state(state_db, copy, leases, revision, progress)
             source_changed = _current_revision(source) != first_revision
             write_backup(state_db, backup)
@@ -95,7 +97,38 @@ def import_etcd(source: Client, backup: Path, *, progress: Progress = lambda *_:
         raise AdminError(f"cannot write {backup}: {error.strerror or error}") from error
     except (sqlite3.Error, StateUnusable) as error:
         raise AdminError(f"cannot write {backup}: {error}") from error
-    return ImportSummary(revision=revision, keys=keys, leases=len(leases), source_changed=source_changed)
+    except RequestRejected as error:
+        raise AdminError(f"cannot import etcd's users and roles: {error.message}; correct them and retry") from error
+    return ImportSummary(
+        revision=revision, keys=keys, leases=len(leases), source_changed=source_changed, auth_enabled=auth_enabled
+    )
+
+
+def _copy_auth(source: Client, state_db: Path) -> bool:
+    """Copy the users and roles into a new state database, and return whether authentication is enabled."""
+    roles, users = source.auth.roles(), {user: source.auth.user_roles(user) for user in source.auth.users()}
+    try:
+        is_enabled = source.auth.status().enabled
+    except Unsupported:  # etcd 3.4 does not tell, so stay closed if it could be enabled
+        is_enabled = ROOT in users.get(ROOT, ())
+    commands = []
+    for role in roles:
+        commands.append(AuthCommand(role_add={"name": role}))
+        for permission in source.auth.role_permissions(role):
+            grant = {"permType": permission.access.upper(), "key": permission.key, "range_end": permission.range_end}
+            commands.append(AuthCommand(role_grant_permission={"name": role, "perm": grant}))
+    for user, granted in users.items():
+        commands.append(AuthCommand(user_add={"name": user}))  # no password matches an empty hash, but one can be set
+        commands += [AuthCommand(user_grant_role={"user": user, "role": role}) for role in granted]
+    if is_enabled:
+        commands.append(AuthCommand(enable={}))
+    with closing(open_state(state_db)) as connection:
+        store = Store(connection)
+        store.begin_applying()
+        for command in commands:
+            store.auth.apply(command, INTERNAL_CREDENTIAL)
+        store.commit_to_sqlite()
+    return is_enabled
 
 
 def _current_revision(source: Client) -> int:
@@ -187,7 +220,7 @@ def _build_state(
             yield rpc.KeyValue(**dict(zip(_COLUMNS, row, strict=True)))
 
     with closing(open_state(state_db)) as connection:
-        Store(connection).import_keys(pairs("writing"), leases, revision)
+        Store(connection).import_keys(pairs("writing"), leases, revision, time_ms=time.time_ns() // 1_000_000)
     with closing(open_state(state_db)) as connection:
         store = Store(connection)
         count = store.range(rpc.RangeRequest(key=_FIRST_KEY, range_end=b"\0", count_only=True)).count

@@ -3,8 +3,6 @@
 A corrupt log is dumped as far as it is readable. Each record is verified against its checksum and its predecessor's
 chain hash, a running hash of all records so far. The chain check is skipped after a corrupt record, so that one error
 is reported only once.
-
-The acceptor log holds a node's Paxos promises and votes, like etcd's WAL.
 """
 
 import sqlite3
@@ -18,28 +16,23 @@ from google.protobuf.message import Message
 from kvstore.paxos.types import Configuration, Noop, Payload, Value
 from kvstore.state.apply import decode_batch
 from kvstore.storage.errors import MissingRecord, StorageError
+from kvstore.storage.opening import try_read_meta
 from kvstore.storage.records import (
     ACCEPT,
     LEARN,
     PROMISE,
-    RECOVERY_DONE,
     LogRow,
     TruncatedPrefix,
     decode_value,
     verify_checksum,
     verify_row,
 )
-from kvstore.storage.recovery import try_read_meta
 from kvstore.storage.schema import SQLITE_READ_ERRORS, format_sqlite_error
 
-# LEARN stores a decided value without voting for it. RECOVERY_DONE comes from old releases, which emptied a corrupt log
-# and wrote this record once they had recovered its votes from other nodes.
-_KINDS: Final = {PROMISE: "promise", ACCEPT: "accept", LEARN: "learn", RECOVERY_DONE: "recovered"}
-_SELECT: Final = "SELECT sequence, kind, slot, round, node, value, checksum, chain FROM records WHERE sequence"
+_KINDS: Final = {PROMISE: "promise", ACCEPT: "accept", LEARN: "learn"}
+_SELECT: Final = "SELECT * FROM records WHERE sequence"
 _NEXT: Final = f"{_SELECT} > ? ORDER BY sequence LIMIT 1"
 _PREVIOUS: Final = f"{_SELECT} < ? ORDER BY sequence DESC LIMIT 1"
-# Maps a protobuf field that was renamed to its former name, which the JSON output keeps for compatibility.
-_OUTPUT_KEYS: Final = {"acceptor_id": "node_id"}
 _SEQUENCE_MAX: Final = (1 << 63) - 1
 
 
@@ -82,7 +75,7 @@ def _read_rows(log: Path) -> Iterator[LogRow | str]:
     """Yield all readable rows, and an error message for each unreadable range.
 
     Each row has its own query, because `sqlite3` reads ahead and would lose the last good row before an error.
-    """  # noqa: DOC501 - the DatabaseError is caught below
+    """
     last = -1
     with closing(sqlite3.connect(log)) as connection:
         while True:
@@ -140,7 +133,7 @@ def _format_value(value: Value) -> dict[str, Any]:
 
 def _to_json(content: Any) -> Any:
     if isinstance(content, Message):
-        fields = {_OUTPUT_KEYS.get(field.name, field.name): value for field, value in content.ListFields()}
+        fields = {field.name: value for field, value in content.ListFields()}
         return {
             key: "redacted" if "password" in key.lower() and isinstance(value, str) else _to_json(value)
             for key, value in fields.items()

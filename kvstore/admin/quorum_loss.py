@@ -21,19 +21,18 @@ from typing import Final
 
 from kvstore.admin.check import open_verified_log
 from kvstore.admin.errors import AdminError, require_file
-from kvstore.admin.restore import RestoreSummary, restore, verify_rows, write_backup
+from kvstore.admin.restore import RestoreSummary, restore, write_backup
 from kvstore.paxos.types import DEFAULT_RECONFIG_DELAY_SLOTS, Configuration, NodeId, Payload
-from kvstore.recovery import is_state_marked_corrupt, load_configurations
+from kvstore.recovery.replica import is_state_marked_corrupt, load_configurations
 from kvstore.replica.applier import member_set
-from kvstore.snapshot.create import copy_state
 from kvstore.state import Store, open_state
 from kvstore.state.apply import decode_batch
 from kvstore.state.errors import StateCorrupt, StateUnusable
 from kvstore.storage import SqliteAcceptorLog
-from kvstore.storage.directory import DataDirectory, sync_directory
+from kvstore.storage.directory import DataDirectory, open_state_read_only, sync_directory
 from kvstore.storage.errors import StorageError
+from kvstore.storage.opening import read_node_id
 from kvstore.storage.records import decode_value, encode_value
-from kvstore.storage.recovery import read_node_id
 from kvstore.storage.types import ClusterInfo
 
 _CLUSTER_ID_BYTES: Final = 8
@@ -67,7 +66,6 @@ def salvage(data_dir: Path, backup: Path) -> SalvageSummary:
 
     Raises:
         AdminError: If the state database is missing, corrupt or of an unsupported format, or `backup` exists.
-        StorageError: If the state database cannot be copied.
     """
     state_db = require_file(data_dir, "state.db")
     if backup.exists():
@@ -76,16 +74,24 @@ def salvage(data_dir: Path, backup: Path) -> SalvageSummary:
         raise AdminError(f"{state_db} was quarantined as corrupt; use another node's directory or an earlier backup")
     with TemporaryDirectory(prefix="kv-admin-", dir=backup.parent) as scratch:
         copy = Path(scratch) / state_db.name
-        copy_state(state_db, copy)
+        _copy_state(state_db, copy)
         try:
             summary = _update_from_log(copy, data_dir)
-            verify_rows(copy)
+            write_backup(copy, backup)
         except StateCorrupt as error:
             raise AdminError(f"{state_db} is corrupt ({error}); use another node's directory or a backup") from error
         except StateUnusable as error:
             raise AdminError(f"cannot recover from {state_db}: {error}") from error
-        write_backup(copy, backup)
     return summary
+
+
+def _copy_state(state_db: Path, copy: Path) -> None:
+    try:
+        with closing(open_state_read_only(state_db)) as connection:
+            connection.execute("PRAGMA synchronous = OFF")  # the copy need not survive a power loss
+            connection.execute("VACUUM INTO ?", (str(copy),))
+    except sqlite3.Error as error:
+        raise AdminError(f"cannot copy the state database {state_db}: {error}; nothing in it was changed") from error
 
 
 def _update_from_log(copy: Path, data_dir: Path) -> SalvageSummary:
@@ -100,8 +106,7 @@ def _update_from_log(copy: Path, data_dir: Path) -> SalvageSummary:
                 replayed_slots = _replay_log(log, store)
         except (AdminError, StorageError) as error:
             return SalvageSummary(replayed_slots=0, log_error=str(error), configurations=configurations)
-        is_closed = store.try_checkpoint_and_close()
-        assert is_closed, "the private copy has another reader"
+        store.checkpoint()
     return SalvageSummary(replayed_slots=replayed_slots, log_error=None, configurations=configurations)
 
 
@@ -114,9 +119,9 @@ def _replay_log(log: sqlite3.Connection, store: Store) -> int:
     Returns:
         The number of slots applied.
     """
-    first = store.applied_end  # the first unapplied slot
+    first = store.applied_end
     values = dict(log.execute("SELECT slot, value FROM records WHERE slot >= ? ORDER BY sequence", (first,)))
-    # A configuration whose epoch (sequence number) is not above the current one is a no-op.
+    # A configuration whose epoch is not above the current one is a no-op.
     epoch = max((entry.configuration.epoch for entry in load_configurations(store)), default=0)
     store.begin_applying()
     while (encoded := values.get(store.applied_end)) is not None:
@@ -180,7 +185,7 @@ def _create_log(directory: Path, node_id: NodeId, configurations: tuple[Configur
     with closing(SqliteAcceptorLog.open(directory, node_id=node_id)) as log:
         cluster = ClusterInfo(
             cluster_id=os.urandom(_CLUSTER_ID_BYTES),
-            storage_ids={node_id: log.identity.storage_id},  # the random id of this data directory
+            storage_ids={node_id: log.identity.storage_id},
             peers={node_id: old.addresses[member]},
             reconfig_delay_slots=DEFAULT_RECONFIG_DELAY_SLOTS,  # slots until a decided membership change takes effect
             read_lease_ms=old.read_lease_ms,  # how long a leader may serve reads without asking a quorum

@@ -5,7 +5,7 @@ from pathlib import Path
 from kvstore.admin.errors import AdminError, require_file
 from kvstore.paxos.types import node_id_of
 from kvstore.storage.directory import DataDirectory, sync_directory
-from kvstore.storage.recovery import reset_log, try_read_meta
+from kvstore.storage.opening import reset_log, try_read_meta
 
 
 def reset_acceptor_log(data_dir: Path) -> None:
@@ -27,18 +27,20 @@ def reset_acceptor_log(data_dir: Path) -> None:
         raise AdminError(f"cannot reset the log in {data_dir}: the node's identity is unreadable; run kv-admin check")
 
 
-def delete_state(data_dir: Path) -> None:
+def delete_state(data_dir: Path, *, is_log_reset: bool = False) -> None:
     """Delete a stopped node's state database, so that the next start rebuilds it from the log or a snapshot.
 
     Raises:
-        AdminError: If `data_dir` has no acceptor log.
+        AdminError: If `data_dir` has no acceptor log, or one from another timeline that was not reset.
         StorageError: If the node is running or the directory is unusable.
     """
     require_file(data_dir, "acceptor.db")
     directory = DataDirectory(data_dir)
     directory.lock()
     try:
-        for file in (directory.state, *data_dir.glob("state.db-*")):
+        if directory.diverged_marker.exists() and not is_log_reset:
+            raise AdminError(f"the history in {data_dir} has diverged, so its acceptor log must go too; add --log")
+        for file in (directory.state, *data_dir.glob("state.db-*"), directory.diverged_marker):
             file.unlink(missing_ok=True)
         sync_directory(data_dir)
     finally:

@@ -1,7 +1,9 @@
 """Backup files: writing one, and restoring it into a new data directory.
 
-A backup is a node's complete key-value database, `state.db`, optionally followed by its SHA-256. This is the format
-that `etcdctl snapshot save` downloads. Every node of a new cluster is restored from the same backup, and the cluster
+A backup is a snapshot (see `kvstore.snapshot.stream`), padded and followed by its SHA-256, as `etcdctl snapshot save`
+downloads it. A copy of a stopped node's `state.db` can be restored too.
+
+Every node of a new cluster is restored from the same backup, and the cluster
 gets a new id when it bootstraps. `kvstore.state.restore` explains how the new cluster's first revision is chosen.
 """
 
@@ -10,24 +12,31 @@ import os
 import secrets
 import shutil
 import sqlite3
-from collections.abc import Callable
-from contextlib import closing
+from collections.abc import Callable, Iterator
+from contextlib import closing, suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import BinaryIO, Final
 
-from kvstore import platform
 from kvstore.admin.errors import AdminError
+from kvstore.api.maintenance import BackupTrailer
+from kvstore.snapshot.stream import FrameDecoder, FrameKind, InvalidSnapshot, SnapshotReader, SnapshotWriter
 from kvstore.state import Store, open_state
-from kvstore.state.database.verification import Verification, find_page_error
+from kvstore.state.database.connection import create_scratch_state
+from kvstore.state.database.verification import Verification
 from kvstore.state.errors import StateUnusable
+from kvstore.state.limits import StateLimits
+from kvstore.state.mvcc.spilled_headers import SpilledHeaders
 from kvstore.state.restore import prepare_for_restore
 from kvstore.state.validation import Interval
-from kvstore.storage.directory import DataDirectory, sync_directory
+from kvstore.storage.directory import DataDirectory, open_state_read_only, sync_directory
+from kvstore.storage.errors import OlderFormat
+from kvstore.system import platform
+from kvstore.system.sqlite import SNAPSHOT_MAGIC, find_page_error, is_from_development_build
 
 _SCRATCH_PREFIX: Final = "state.db.restoring-"
 _DIGEST_BYTES: Final = 32
-_SQLITE_PAGE_BYTES_MIN: Final = 512  # the size of every SQLite file is a multiple of this
 _BBOLT_MAGIC: Final = (0xED0CDAED).to_bytes(4, "little")  # identifies etcd's database format
 _BBOLT_MAGIC_OFFSET: Final = 16
 _CHUNK_BYTES: Final = 1 << 20
@@ -50,6 +59,7 @@ def restore(
     bump_revision: int | None = None,
     mark_compacted: bool = False,
     progress: Callable[[int], None] = lambda _bytes: None,
+    replay: Callable[[Store], None] | None = None,
 ) -> RestoreSummary:
     """Create the data directory of one node of a new cluster, atomically.
 
@@ -60,32 +70,36 @@ def restore(
             microseconds, as its revision. With a correct clock, that exceeds the old cluster's revisions.
         mark_compacted: Mark history compacted even if `bump_revision` is 0. Any bump implies this.
         progress: Called with the size in bytes of each copied chunk.
-
-    Returns:
-        A summary of the backup.
+        replay: Applies later slots to the verified backup, and commits them.
 
     Raises:
         AdminError: If the backup is corrupt, the directory is unusable or the bump is too large.
     """
+    if is_from_development_build(backup):
+        raise OlderFormat(backup)
     for leftover in data_dir.glob(f"{_SCRATCH_PREFIX}*"):  # from a run that was killed
         shutil.rmtree(leftover, ignore_errors=True)
     if data_dir.exists() and any(path.name != "lost+found" for path in data_dir.iterdir()):
         raise AdminError(f"{data_dir} is not empty; a restored node needs a new directory")
+    existed = data_dir.exists()
     directory = DataDirectory(data_dir)
     scratch = data_dir / f"{_SCRATCH_PREFIX}{secrets.token_hex(8)}"
     incoming = scratch / "state.db"
     try:
         scratch.mkdir(mode=0o700)
-        with backup.open("rb") as source, incoming.open("xb") as target:
-            sha256_prefix = _extract_database(source, target, backup, progress)
+        with backup.open("rb") as source:
+            sha256_prefix = _extract_database(source, incoming, backup, progress)
         with closing(sqlite3.connect(incoming)) as connection:
             if not connection.execute("SELECT 1 FROM sqlite_master").fetchall():  # `Store` accepts an empty file
                 raise AdminError(f"{backup} is not a valid backup: it is empty; use another one")
-        with closing(open_state(incoming)) as connection:
+        with closing(open_state(incoming)) as connection, closing(sqlite3.connect(scratch / "index.db")) as index:
             if (page_error := find_page_error(connection, with_indexes=True)) is not None:
                 raise AdminError(f"{backup} is corrupt: {page_error}")
-            store = Store(connection)
+            store = Store(connection, spilled_headers=SpilledHeaders(index))
             verify_rows(incoming)
+            if replay is not None:
+                replay(store)
+                sha256_prefix = hashlib.sha256(b"%d %b" % (store.revision, store.state_hash)).hexdigest()[:16]
             keys = store.key_index.count(Interval(b"", None))  # all keys
             summary = RestoreSummary(revision=store.revision, keys=keys, sha256_prefix=sha256_prefix)
             options = _apply_revision_options(store, bump_revision, mark_compacted=mark_compacted)
@@ -104,6 +118,9 @@ def restore(
         raise AdminError(f"{backup} is not a valid backup: {error}") from error
     finally:
         shutil.rmtree(scratch, ignore_errors=True)
+        if not existed:
+            with suppress(OSError):
+                data_dir.rmdir()  # fails unless it is empty
     return summary
 
 
@@ -128,31 +145,53 @@ def verify_rows(state_db: Path) -> None:
 
 
 def write_backup(state_db: Path, backup: Path) -> None:
-    """Turn a closed, temporary database into the file `backup` on the same file system, atomically."""
-    with state_db.open("r+b") as file:
-        file.write(hashlib.file_digest(file, "sha256").digest())
+    """Verify a closed, temporary database and save it as the file `backup` on the same file system, atomically."""
+    partial_backup, trailer = state_db.with_suffix(".backup"), BackupTrailer()
+    with closing(open_state(state_db)) as connection, partial_backup.open("xb") as file:
+        reader, frame = SnapshotReader(Store(connection), partial(open_state_read_only, state_db)), None
+        while frame is None or frame.kind is not FrameKind.END:
+            frame = reader.read()
+            for chunk in (frame.header(), frame.payload):
+                trailer.update(chunk)
+                file.write(chunk)
+        file.writelines(trailer.finish())
         file.flush()
         platform.fsync(file.fileno())
-    state_db.rename(backup)
+    partial_backup.rename(backup)
     sync_directory(backup.parent)
 
 
-def _extract_database(source: BinaryIO, target: BinaryIO, backup: Path, progress: Callable[[int], None]) -> str:
-    """Copy the database out of a backup, verify the trailing digest if present, and return a prefix of the digest."""
+def _extract_database(source: BinaryIO, target: Path, backup: Path, progress: Callable[[int], None]) -> str:
+    """Create the database `target` from a backup, and return a prefix of the backup's SHA-256."""
     if os.pread(source.fileno(), len(_BBOLT_MAGIC), _BBOLT_MAGIC_OFFSET) == _BBOLT_MAGIC:
         raise AdminError(
             f"{backup} is an etcd snapshot, which kvstore cannot read; restore it with etcdutl, start etcd on the "
             "result, and copy that with `kv-admin import-etcd`"
         )
-    size = os.fstat(source.fileno()).st_size
-    has_digest = size % _SQLITE_PAGE_BYTES_MIN == _DIGEST_BYTES
-    remaining = size - _DIGEST_BYTES if has_digest else size
+    is_snapshot = os.pread(source.fileno(), len(SNAPSHOT_MAGIC), 0) == SNAPSHOT_MAGIC
+    size = os.fstat(source.fileno()).st_size - (_DIGEST_BYTES if is_snapshot else 0)
     digest = hashlib.sha256()
-    while chunk := source.read(min(_CHUNK_BYTES, remaining)):
-        digest.update(chunk)
-        target.write(chunk)
-        remaining -= len(chunk)
-        progress(len(chunk))
-    if has_digest and (expected := source.read()) != digest.digest():
+
+    def read_chunks() -> Iterator[bytes]:
+        while chunk := source.read(max(0, min(_CHUNK_BYTES, size - source.tell()))):
+            digest.update(chunk)
+            yield chunk
+            progress(len(chunk))
+
+    if not is_snapshot:
+        with target.open("xb") as file:
+            file.writelines(read_chunks())
+        return digest.hexdigest()[:16]
+    with closing(create_scratch_state(target)) as connection:
+        decoder, writer = FrameDecoder(), SnapshotWriter(connection, StateLimits(), with_index=False)
+        try:
+            for chunk in read_chunks():
+                for frame in decoder.feed(chunk):
+                    writer.write(frame)
+        except InvalidSnapshot as error:
+            raise AdminError(f"{backup} is corrupt: {error}") from error
+    if (expected := source.read()) != digest.digest():
         raise AdminError(f"{backup} is corrupt: its SHA-256 is {digest.hexdigest()}, expected {expected.hex()}")
+    if writer.index is None:
+        raise AdminError(f"{backup} is incomplete; use another backup")
     return digest.hexdigest()[:16]

@@ -20,9 +20,6 @@ def prune_backups(saved: Path, *, keep: int) -> list[Path]:
     """Delete the oldest backups beside `saved` until `keep` remain.
 
     `saved` itself always remains, even if its name is not the newest because the system clock was set back.
-
-    Returns:
-        The deleted files.
     """
     sync_directory(saved.parent)  # the new backup must be durable before an old one is deleted
     expired = sorted(set(saved.parent.glob(_PATTERN)) - {saved}, reverse=True)[keep - 1 :]

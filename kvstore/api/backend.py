@@ -1,21 +1,18 @@
 """The interface between the API handlers and the replica. `kvstore.server.node.Node` implements it.
 
 All methods are called on the event loop that owns the store, between two iterations of the node's main loop.
-
-A *session* is unrelated to leases. It is the store's record of one client's writes, which carry sequence numbers so
-that a retried write is applied only once.
 """
 
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager
-from dataclasses import dataclass
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
 from google.protobuf.message import Message
 from kvproto.command_pb2 import Entry
+from kvproto.log_pb2 import LogReadResponse
 from kvproto.session_pb2 import Leader
 
-from kvstore.paxos.membership import Change, ChangeOutcome
+from kvstore.configuration.changes import Change, ChangeOutcome
 from kvstore.paxos.types import Configuration
 from kvstore.state import Result, Store
 from kvstore.state.limits import REQUEST_BYTES_MAX, TXN_OPERATIONS_MAX
@@ -50,25 +47,18 @@ class NodeStatus:
     """
 
     leader: int | None
-    decided_end: int  # the first slot not known to be decided
+    decided_end: int
     is_learner: bool
     pending_voters: tuple[int, ...] = ()
     """Members whose promotion is decided but not yet in effect. They do not count toward a quorum yet."""
     connected: frozenset[int] = frozenset()
     """This node and the peers to which it has working connections."""
+    peer_releases: Mapping[int, str] = field(default_factory=dict)
+    """By acceptor id, the release that each peer ran when it last connected."""
     election_grace_s: float = 0.0
     """The seconds left until the current lack of a leader counts as an outage rather than an ordinary election."""
-
-
-class SnapshotData(Protocol):
-    """A SQLite file that holds the state machine as of one SQLite commit."""
-
-    @property
-    def size_bytes(self) -> int:
-        """The size of the file."""
-
-    def __aiter__(self) -> AsyncIterator[bytes]:
-        """Iterate over the file from its start, in chunks of at most 256 KiB."""
+    step_aside_reason: str = ""
+    """Why the node has stepped aside, if it has."""
 
 
 class StateBackend(Protocol):
@@ -110,9 +100,6 @@ class Backend(StateBackend, Protocol):
             The TTL in seconds by lease id, or -1 for a lease that does not exist.
         """
 
-    async def time_to_live(self, lease_id: int) -> int:
-        """Return the lease's remaining time in whole seconds, or -1 if it does not exist."""
-
     async def open_session(self, token_hash: bytes) -> int:
         """Open a session and return its id. `token_hash` is the hash of the secret needed to resume the session."""
 
@@ -147,7 +134,7 @@ class Backend(StateBackend, Protocol):
         """Return this node's current view of consensus."""
 
     def configuration(self) -> Configuration:
-        """Return the newest configuration (member list) that this node knows to be decided."""
+        """Return the newest configuration that this node knows to be decided."""
 
     async def change_members(self, change: Change) -> ChangeOutcome:
         """Send `change` to the leader and wait until it is in effect or refused.
@@ -155,5 +142,11 @@ class Backend(StateBackend, Protocol):
         The change may still take effect if the call is cancelled.
         """
 
-    def snapshot(self) -> AbstractAsyncContextManager[SnapshotData]:
-        """Copy the current state without blocking writes. The copy occupies disk space until the context exits."""
+    def time_ms(self) -> int:
+        """Return the cluster's Unix time (see `kvstore.replica.cluster_clock`)."""
+
+    async def read_log(self, first_slot: int) -> LogReadResponse:
+        """Return a page of applied slots from `first_slot` on. Of the header, only the revision is set."""
+
+    def snapshot(self) -> AsyncGenerator[bytes, None]:
+        """Stream the state, with at least the slots applied so far, in chunks of at most 256 KiB."""

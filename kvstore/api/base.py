@@ -12,20 +12,27 @@ from contextlib import contextmanager
 from functools import cached_property
 from typing import Final, Protocol, TypeVar
 
-from google.protobuf.message import Message
 from kvproto.command_pb2 import Entry
-from kvproto.etcd.rpc_pb2 import RequestOp, ResponseHeader, TxnRequest
+from kvproto.etcd.rpc_pb2 import ResponseHeader
 
 from kvstore.api.backend import Backend
-from kvstore.api.errors import ApiError, ClusterIdMismatch, NoLeader, TimedOut, write_rejection_to_error
+from kvstore.api.errors import (
+    ApiError,
+    ClusterIdMismatch,
+    NoLeader,
+    NotProposed,
+    TimedOut,
+    TooManyRequests,
+    write_rejection_to_error,
+)
 from kvstore.api.method import Context
-from kvstore.api.pacing import ReadPacer, is_cheap
-from kvstore.paxos.types import CLUSTER_VERSION_WITH_OPTIONAL_ENTRY_FIELDS
-from kvstore.state.errors import LimitExceeded, RequestRejected
-from kvstore.state.limits import TXN_OPERATIONS_MAX
+from kvstore.api.pacing import ReadPacer, run_in_slices
+from kvstore.callers import write_units
+from kvstore.state.errors import RequestRejected
+from kvstore.state.limits import SMALL_COMMAND_BYTES
+from kvstore.state.put_batch import count_requests
 from kvstore.state.results import Rejection, Result
-from kvstore.state.resumable import Resumable
-from kvstore.state.txn import txn_may_be_expensive
+from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable
 
 REQUEST_TIMEOUT_S: Final = 7.0  # etcd's default: five seconds plus two election timeouts
 DEADLINE_CHECK_S: Final = 0.02
@@ -58,9 +65,6 @@ class Deadlines:
         """Await `awaitable` for at most `timeout_s`.
 
         While the node is busy, and for `_BUSY_GRACE_S` afterwards, the limit is extended to `busy_timeout_s`.
-
-        Returns:
-            The result of `awaitable`.
 
         Raises:
             TimeoutError: If the deadline passes, unless `awaitable` converts its cancellation to another error.
@@ -236,67 +240,44 @@ class Service:
             context.consensus_s += time.perf_counter() - started_at
             stop_watching()
 
-    async def _write(self, entry: Entry, response_class: type[ResponseT], context: Context) -> ResponseT:
-        (response,) = await self._write_all([entry], context)
+    async def _write(
+        self, entry: Entry, response_class: type[ResponseT], context: Context, *, extra_units: int = 0
+    ) -> ResponseT:
+        (response,) = await self._write_all([entry], context, extra_units=extra_units)
         if isinstance(response, Rejection):
             raise write_rejection_to_error(response)
         assert isinstance(response, response_class), f"expected {response_class}, got {type(response)}"
         return self._fill_header(response)
 
-    def txn_operations_max_for_log_entry(self) -> int:
-        """Return this node's `--max-txn-ops` for `Entry.txn_operations_max`, once every member can read that field."""
-        limit = self._backend.limits.txn_operations_max
-        if (
-            limit == TXN_OPERATIONS_MAX
-            or self._backend.configuration().version < CLUSTER_VERSION_WITH_OPTIONAL_ENTRY_FIELDS
-        ):
-            return 0  # stands for the default limit
-        return limit
-
-    async def _write_all(self, entries: Sequence[Entry], context: Context) -> Sequence[Result]:
+    async def _write_all(self, entries: Sequence[Entry], context: Context, *, extra_units: int = 0) -> Sequence[Result]:
         """Replicate validated entries under one deadline. Every unary write takes this path."""
         if context.credential:
             for entry in entries:
                 entry.credential = context.credential
-        return await self._with_deadline(self._backend.write_all(entries), context)
+        return await self._with_deadline(self._write_in_window(entries, context, extra_units), context)
 
-    async def reject_if_too_expensive(self, entry: Entry, context: Context) -> None:
-        """Dry-run a validated write before proposing it, and reject it if it exceeds a limit.
-
-        The state machine enforces the same limits, but only while executing the write, which holds up later writes. If
-        the dry run is rejected for another reason, the write is still proposed, and the state machine decides.
-
-        Raises:
-            LimitExceeded: If the write exceeds a limit on up-to-date state.
-            ApiError: If this node cannot catch up with the leader.
-        """
-        if entry.HasField("txn"):
-            request = entry.txn
-        elif entry.delete_range.prev_kv:
-            request = TxnRequest(success=[RequestOp(request_delete_range=entry.delete_range)])
-        else:
-            return
-        store = self._backend.store
-
-        def dry_run() -> Resumable[None]:
-            # Permissions come first: a dry run evaluates the comparisons, so its duration could leak stored values.
-            return self.authorized_read(request, store.dry_run_txn_in_steps(request), context)
-
-        # `is_cheap` returns whether the dry run ends after only a little work and without exceeding a limit.
-        if not txn_may_be_expensive(request) or is_cheap(dry_run()):
-            return
-        await self.wait_for_read_index(context)
+    async def _write_in_window(self, entries: Sequence[Entry], context: Context, extra_units: int) -> Sequence[Result]:
+        account = context.account
+        window = account.scheduler.writes
+        units = write_units(sum(map(count_requests, entries)), context.request_bytes) + extra_units
         try:
-            await self.pacer.run_with_memory_limit(dry_run)
-        except LimitExceeded:
-            raise
-        except RequestRejected:
-            pass
-
-    def authorized_read(self, request: Message, read: Resumable[T], context: Context) -> Resumable[T]:
-        """Run `read`, or raise `AccessDenied` if the caller lacks permission for `request` when `read` is to start."""
-        self._backend.store.auth.check(context.credential, request)
-        return (yield from read)
+            ticket = window.try_enter(account, units) or await window.wait(account, units)
+        except asyncio.CancelledError:
+            raise (NoLeader if self._backend.status().leader is None else NotProposed) from None
+        is_applied, reserved_bytes = False, 0
+        try:
+            if extra_units * BYTES_PER_WORK_UNIT > SMALL_COMMAND_BYTES:
+                # Once the write is in the log, its response will be built whether or not there is room for it.
+                if not context.can_buffer_response():
+                    raise TooManyRequests
+                account.hold(reserved_bytes := extra_units * BYTES_PER_WORK_UNIT)
+            results = await self._backend.write_all(entries)
+            is_applied = True
+            return results
+        finally:
+            window.leave(ticket, is_applied=is_applied)
+            if reserved_bytes:
+                account.hold(-reserved_bytes)
 
     async def _authorize_or_catch_up_and_retry(
         self, check: Callable[[], Resumable[None] | None], context: Context
@@ -305,11 +286,11 @@ class Service:
 
         Raises:
             ApiError: If access is denied, or catching up fails.
-        """  # noqa: DOC501 - ruff takes the factory function for an exception class
+        """
         for is_last_attempt in (False, True):
             try:
                 if (steps := check()) is not None:
-                    await self.pacer.run(steps)
+                    await run_in_slices(steps, context.account)
                 return
             except RequestRejected as error:
                 if is_last_attempt or self._backend.status().leader is None:
@@ -333,7 +314,7 @@ class Service:
         finally:
             context.consensus_s += time.perf_counter() - started_at
 
-    async def _delete_compacted_rows(self) -> None:
+    async def _delete_compacted_rows(self, context: Context) -> None:
         """Delete all compacted rows, yielding to other requests and waiting for the reads that need those rows."""
         store = self._backend.store
 
@@ -344,7 +325,7 @@ class Service:
                 yield _GC_STEP_ROWS
             return True
 
-        while not await self.pacer.run(try_to_delete_all()):  # noqa: ASYNC110 - no event marks the end of a read
+        while not await run_in_slices(try_to_delete_all(), context.account):  # noqa: ASYNC110 - there is no event
             await asyncio.sleep(_GC_RETRY_S)
 
     def _fill_header(self, response: ResponseT) -> ResponseT:

@@ -33,7 +33,7 @@ from kvstore.api.backend import Backend, NodeStatus
 from kvstore.api.base import Service
 from kvstore.api.errors import ApiError
 from kvstore.api.method import Context
-from kvstore.paxos.membership import (
+from kvstore.configuration.changes import (
     AddMember,
     Change,
     ChangeOutcome,
@@ -44,8 +44,10 @@ from kvstore.paxos.membership import (
     UpdateMember,
 )
 from kvstore.paxos.types import NODE_ID_MAX, AcceptorId, Configuration, NodeId, node_id_of
+from kvstore.system.release import RELEASE
 
 _DETAILS_TIMEOUT_S: Final = 2.0
+_CATCH_UP_TIMEOUT_S: Final = 1.0
 _PEER_URL: Final = re.compile(r"https?://(\[[0-9a-fA-F:.]{2,45}\]|[\w.-]{1,253}):(\d{1,5})", re.ASCII)
 _WILDCARD_PREFIXES: Final = ("0.0.0.0:", "[::]:")
 
@@ -71,7 +73,7 @@ class ClusterService(Service):
 
     Args:
         backend: The node that executes requests.
-        peer_scheme: `https` if peers use TLS, else `http`. It is the same for all members.
+        peer_scheme: `https` if this node dials its peers with TLS, else `http`.
     """
 
     def __init__(self, backend: Backend, *, peer_scheme: str = "http") -> None:
@@ -83,6 +85,11 @@ class ClusterService(Service):
         await self._check_leader_and_cluster_id(context)
         if request.linearizable:
             await self.wait_for_read_index(context)
+        elif self._may_lack_names():
+            # A member that has logged that it is ready must have its name on every node, including one that lags.
+            with suppress(ApiError):
+                timeout_s = min(context.timeout_s / 2, _CATCH_UP_TIMEOUT_S)
+                await self.wait_for_read_index(replace(context, timeout_s=timeout_s))
         if request.with_details:
             members = await self._detailed_members(context)
         else:
@@ -93,9 +100,6 @@ class ClusterService(Service):
 
     async def member_add(self, request: MemberAddRequest, context: Context) -> MemberAddResponse:
         """Add a member, whose node is started afterwards.
-
-        Returns:
-            The new member and the resulting member list.
 
         Raises:
             ApiError: If the request is invalid, or the change is refused or times out.
@@ -142,6 +146,13 @@ class ClusterService(Service):
             raise _etcd_error(*_ETCD_ERRORS[refusal.reason], refusal.message, context)
         raise ApiError(Code.FAILED_PRECONDITION, f"kvstore: {refusal.message}")
 
+    def _may_lack_names(self) -> bool:
+        """Return whether a member that has started is listed without a name, and a leader could know better."""
+        configuration = self._backend.configuration()
+        started = set(map(node_id_of, configuration.storage_ids))
+        has_unnamed = any(member.ID in started and not member.name for member in self._members(configuration))
+        return has_unnamed and self._backend.status().leader is not None
+
     async def _detailed_members(self, context: Context) -> list[Member]:
         """List the members with their roles and, if a leader answers, their reachability and replication lag."""
         outcome = ChangeOutcome(self._backend.configuration())
@@ -153,7 +164,11 @@ class ClusterService(Service):
         members = {member.ID: member for member in self._members(outcome.configuration, with_roles=True)}
         for progress in outcome.progress:
             details = members[node_id_of(progress.acceptor_id)].details
-            details.is_reachable, details.lag_slots = progress.is_reachable, progress.lag_slots
+            details.is_reachable = progress.is_reachable
+            if progress.is_reachable or progress.lag_slots:
+                details.lag_slots = progress.lag_slots
+            if progress.impairment:
+                details.impairment = progress.impairment.name.lower().replace("_", " ")
         return list(members.values())
 
     def _members(self, configuration: Configuration, *, with_roles: bool = False) -> list[Member]:
@@ -168,6 +183,9 @@ class ClusterService(Service):
             )
             if not (address := configuration.addresses[acceptor_id]).startswith(_WILDCARD_PREFIXES):
                 member.peerURLs.append(f"{self._scheme}://{address}")
+            if member.details.is_connected:  # any other member may have been upgraded since it was last seen
+                is_this_node = acceptor_id not in status.peer_releases
+                member.details.release = RELEASE if is_this_node else status.peer_releases[acceptor_id]
             attributes = published.get(member.ID)
             # A joining member is listed without a name, so that etcd's clients see it as unstarted.
             if attributes is not None and (with_roles or role != MemberDetails.JOINING):

@@ -14,6 +14,7 @@ access.
 
 import asyncio
 import math
+from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Mapping, Sequence
 from contextlib import aclosing, suppress
 from itertools import groupby
@@ -61,6 +62,8 @@ from kvstore.api.watch import WatchService
 from kvstore.state.auth import INTERNAL_CREDENTIAL
 
 WAITERS_MAX: Final = 1024
+_NAME_COPIES: Final = 12  # in the keys and ranges of the requests that a waiter makes, and in their responses
+_VALUE_COPIES: Final = 4
 _IMPLICIT_LEASE_TTL_S: Final = 60
 _LEASE_RENEWAL_INTERVAL_S: Final = 20.0
 _DEQUEUE_RETRY_S: Final = 0.1
@@ -114,7 +117,7 @@ class WaitQueues(Service):
         self._kv = kv
         self._leases = leases
         self._watches = watches
-        self._waiters = 0
+        self._waiters: Counter[object] = Counter()  # by caller, including unfinished cleanups
         self._kv_without_timeout = KvService(backend, request_timeout_s=math.inf)
         self._cleanups: set[asyncio.Task[None]] = set()
         self._pending_deletes: set[tuple[bytes, int, int]] = set()
@@ -139,21 +142,23 @@ class WaitQueues(Service):
             The key, and the header of the read that found it to be the oldest.
 
         Raises:
-            TooManyRequests: If `WAITERS_MAX` calls are already waiting on this node.
+            TooManyRequests: If `WAITERS_MAX` calls of this caller are already waiting on this node.
             KeyDeleted: If the key is deleted during the wait, for example because its lease expires.
         """
         # The call's metadata may require a particular cluster id, or that the cluster has a Paxos leader.
         await self._check_leader_and_cluster_id(context)
         await self._require_permission(_queue_range(name), context)
-        if self._waiters + len(self._cleanups) >= WAITERS_MAX:
+        caller = context.account.caller
+        if self._waiters[caller] >= WAITERS_MAX:
             raise TooManyRequests
-        self._waiters += 1
+        self._waiters[caller] += 1
         try:
-            if lease:
-                return await self._wait(name, lease, value, context)
-            return await self._wait_with_implicit_lease(name, value, context)
+            with context.account.holding(_NAME_COPIES * len(name) + _VALUE_COPIES * len(value)):
+                if lease:
+                    return await self._wait(name, lease, value, context)
+                return await self._wait_with_implicit_lease(name, value, context)
         finally:
-            self._waiters -= 1
+            self._waiters -= Counter([caller])
 
     async def _require_permission(self, request: RangeRequest | PutRequest, context: Context) -> None:
         await self._authorize_or_catch_up_and_retry(
@@ -186,12 +191,20 @@ class WaitQueues(Service):
                 await self._with_deadline(self._backend.keep_alive([lease]), Context())
 
     async def _wait(self, name: bytes, lease: int, value: bytes, context: Context) -> tuple[LeaderKey, ResponseHeader]:
+        request_bytes = 2 * len(name) + len(value)  # the transaction writes the key and reads it back
         # The put may be applied after the call has ended, and the cleanup needs its response, so shield the task.
-        enqueue = asyncio.create_task(self._enqueue(name, lease, value, Context(credential=context.credential)))
+        enqueue = context.account.spawn(
+            self._enqueue(
+                name,
+                lease,
+                value,
+                Context(account=context.account, credential=context.credential, request_bytes=request_bytes),
+            )
+        )
         try:
             entry = await self._with_deadline(asyncio.shield(enqueue), context)
         except BaseException:
-            self._clean_up(self._undo_enqueue(enqueue))
+            self._clean_up(self._undo_enqueue(enqueue), context)
             raise
         try:
             while True:
@@ -202,7 +215,7 @@ class WaitQueues(Service):
                 await self._wait_for_delete(predecessor, entry.leader_key.key, after=header.revision, context=context)
         except BaseException:
             with suppress(ApiError):
-                await self._with_deadline(asyncio.shield(self._clean_up(self._dequeue(entry))), Context())
+                await self._with_deadline(asyncio.shield(self._clean_up(self._dequeue(entry), context)), Context())
             raise
 
     async def _enqueue(self, name: bytes, lease: int, value: bytes, context: Context) -> _QueueEntry:
@@ -253,11 +266,18 @@ class WaitQueues(Service):
                 if not interrupt.expired() and not auth.may_put(credential, [key]):
                     interrupt.reschedule(0)
 
-    def _clean_up(self, cleanup: Coroutine[None, None, None]) -> asyncio.Task[None]:
+    def _clean_up(self, cleanup: Coroutine[None, None, None], context: Context) -> asyncio.Task[None]:
         """Run `cleanup` in a task that can outlive the client's call. The task counts towards `WAITERS_MAX`."""
         task = asyncio.create_task(cleanup)
         self._cleanups.add(task)
-        task.add_done_callback(self._cleanups.discard)
+        waiter = Counter([context.account.caller])
+        self._waiters += waiter
+
+        def forget(_task: object) -> None:
+            self._cleanups.discard(task)
+            self._waiters -= waiter
+
+        task.add_done_callback(forget)
         return task
 
     async def _undo_enqueue(self, enqueue: asyncio.Task[_QueueEntry]) -> None:

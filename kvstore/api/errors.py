@@ -9,6 +9,9 @@ from kvproto.status import Code
 from kvstore.state.errors import RequestRejected
 from kvstore.state.results import Rejection
 
+STEPPED_ASIDE = "this node has stepped aside: "
+"""Precedes the reason, in `StatusResponse.errors` and elsewhere."""
+
 
 class ApiError(Exception):
     """A failed call, with the gRPC status code and message that the client receives."""
@@ -68,12 +71,6 @@ class TooManyRequests(ApiError):
 
     def __init__(self) -> None:
         super().__init__(Code.RESOURCE_EXHAUSTED, "etcdserver: too many requests")
-
-
-class TooManyLogins(TooManyRequests):
-    """Too many passwords are waiting to be hashed. The node pauses the client's connection to slow down retries."""
-
-    THROTTLE_S = 1.0  # how long the connection is paused
 
 
 class NotProposed(ApiError):

@@ -1,20 +1,21 @@
-"""etcd's KV service.
+"""etcd's KV service, and the checks and reads that it shares with the batch handlers and the session stream.
 
-Requests are validated before they are proposed, so an invalid one never enters the log. Ranges and read-only
-transactions bypass the log: they wait for the leader's read index, unless they are serializable, and then read the
-local state. A long read is a generator (`Resumable`) that pauses for other requests, and sees only the revision at
-which it started. `self.pacer` runs such a generator with its pauses, whereas `finish` runs it without pausing.
+Every write passes `KvService.check_write` before it is proposed, so an invalid one never enters the log. Ranges and
+read-only transactions bypass the log: they wait for the leader's read index, unless they are serializable, and then
+read the local state with `KvService.read`, or with `KvService.get_all` if they name single keys without options.
 
 Handlers raise `ApiError`. They first enforce the call's gRPC metadata, with which a client can require a leader or a
-particular cluster id. Most small gRPC requests bypass these handlers: `kvstore.api.batch` serves them in groups, with
-the same responses.
+particular cluster id. `kvstore.api.batch` serves most small gRPC requests in groups, with the same responses.
 """
 
-from collections.abc import AsyncIterator, Callable, Iterator
+import asyncio
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar, cast
 
-from kvproto.command_pb2 import Entry
+from google.protobuf.message import Message
+from kvproto.command_pb2 import Entry, Increment
 from kvproto.etcd.rpc_pb2 import (
     CompactionRequest,
     CompactionResponse,
@@ -25,21 +26,30 @@ from kvproto.etcd.rpc_pb2 import (
     RangeRequest,
     RangeResponse,
     RangeStreamResponse,
+    RequestOp,
     TxnRequest,
     TxnResponse,
 )
 from kvproto.status import Code
 
-from kvstore.api.base import Service
+from kvstore.api.base import ResponseT, Service
 from kvstore.api.errors import ApiError, TooManyRequests
 from kvstore.api.method import Context
+from kvstore.api.pacing import result_if_cheap
+from kvstore.callers import write_units
 from kvstore.state import txn_is_readonly
-from kvstore.state.errors import RequestRejected
+from kvstore.state.counters import check_increment
+from kvstore.state.errors import LimitExceeded, RequestRejected, RequestTooLarge
+from kvstore.state.limits import REQUEST_BYTES_MAX, TXN_OPERATIONS_MAX, TXN_TOTAL_OPERATIONS_MAX
 from kvstore.state.mvcc.ranges import has_revision_filters
 from kvstore.state.resumable import Resumable, finish
-from kvstore.state.validation import check_delete_range, check_put, check_range, check_size, check_txn
+from kvstore.state.txn import keys_read, txn_may_be_expensive
+from kvstore.state.validation import check_delete_range, check_put, check_range, check_txn
 
 _STREAM_PAGE_BYTES: Final = 1 << 20
+_CHEAP_SCAN_UNITS: Final = 3
+_EXPENSIVE_UNITS: Final = 1024  # fills the write window while others write, so that such writes go one at a time
+_ENTRY_FIELDS: Final = {PutRequest: "put", DeleteRangeRequest: "delete_range", TxnRequest: "txn"}
 
 T = TypeVar("T")
 
@@ -99,78 +109,168 @@ class KvService(Service):
 
     async def _range(self, read: Callable[[RangeRequest], Resumable[T]], request: RangeRequest, context: Context) -> T:
         await self._check_leader_and_cluster_id(context)
-        try:
+        with _as_api_error():
             check_range(request)
             if not request.serializable:
                 await self.wait_for_read_index(context)
-
-            def start() -> Resumable[T]:
-                return _with_capacity_check(self.authorized_read(request, read(request), context), context)
-
-            # The pacer may abandon a read to save memory, and then calls `start` again. One key needs no pacing.
-            return await self.pacer.run_with_memory_limit(start) if request.range_end else finish(start())
-        except RequestRejected as error:
-            raise ApiError.from_rejection(error) from None
+            return await self.read(read, request, context)
 
     async def put(self, request: PutRequest, context: Context) -> PutResponse:
         """Write a key."""
-        await self._check_leader_and_cluster_id(context)
-        try:
-            check_put(request)
-            check_size(request, self._backend.limits.request_bytes_max)
-        except RequestRejected as error:
-            raise ApiError.from_rejection(error) from None
-        return await self._write(Entry(put=request), PutResponse, context)
+        return await self._execute(request, PutResponse, context)
 
     async def delete_range(self, request: DeleteRangeRequest, context: Context) -> DeleteRangeResponse:
         """Delete a key or a range of keys."""
-        await self._check_leader_and_cluster_id(context)
-        try:
-            check_delete_range(request)
-            check_size(request, self._backend.limits.request_bytes_max)
-            entry = Entry(delete_range=request)
-            await self.reject_if_too_expensive(entry, context)  # if it would read or return too much
-        except RequestRejected as error:
-            raise ApiError.from_rejection(error) from None
-        return await self._write(entry, DeleteRangeResponse, context)
+        return await self._execute(request, DeleteRangeResponse, context)
 
     async def txn(self, request: TxnRequest, context: Context) -> TxnResponse:
         """Execute a transaction. It bypasses the log if no branch can write."""
+        return await self._execute(request, TxnResponse, context)
+
+    async def _execute(self, request: Any, response_class: type[ResponseT], context: Context) -> ResponseT:
         await self._check_leader_and_cluster_id(context)
-        try:
-            operations_max = self._backend.limits.txn_operations_max
-            check_txn(request, self._backend.store.limits, operations_max=operations_max)
-            if txn_is_readonly(request):
+        with _as_api_error():
+            self.check_write(request, may_bypass_log=True)
+            if context.account.is_slice_over():  # checking the largest transactions takes many slices' time
+                await asyncio.sleep(0)
+            if type(request) is TxnRequest and txn_is_readonly(request):
                 if not _is_serializable(request):
                     await self.wait_for_read_index(context)
-
-                def start() -> Resumable[TxnResponse]:
-                    read = self._backend.store.read_txn_in_steps(request, operations_max)
-                    return _with_capacity_check(self.authorized_read(request, read, context), context)
-
-                return self._fill_header(await self.pacer.run_with_memory_limit(start))
-            check_size(request, self._backend.limits.request_bytes_max)
-            # The entry carries this node's limit on operations, so that all replicas enforce the same one.
-            entry = Entry(txn=request, txn_operations_max=self.txn_operations_max_for_log_entry())
-            await self.reject_if_too_expensive(entry, context)
-        except RequestRejected as error:
-            raise ApiError.from_rejection(error) from None
-        return await self._write(entry, TxnResponse, context)
+                return cast("ResponseT", self._fill_header(await self.read(self.read_txn_in_steps, request, context)))
+            extra_units = await self.reject_if_too_expensive(request, context)
+        return await self._write(self._entry(request), response_class, context, extra_units=extra_units)
 
     async def compact(self, request: CompactionRequest, context: Context) -> CompactionResponse:
         """Compact the history. With `physical`, also wait until this node has deleted the old rows."""
         await self._check_leader_and_cluster_id(context)
         response = await self._write(Entry(compaction=request), CompactionResponse, context)
         if request.physical:
-            await self._delete_compacted_rows()
+            await self._delete_compacted_rows(context)
         return self._fill_header(response)  # the term may have changed meanwhile
 
+    def check_write(
+        self,
+        request: Message,
+        *,
+        may_be_retry: bool = False,
+        may_bypass_log: bool = False,
+        is_size_checked: bool = False,
+    ) -> None:
+        """Raise `RequestRejected` if a write is invalid or exceeds this node's limits.
 
-def _with_capacity_check(work: Resumable[T], context: Context) -> Resumable[T]:
-    """Run the read `work`, unless too many responses are already waiting in memory to be sent."""
-    if not context.can_buffer_response():
-        raise TooManyRequests
-    return (yield from work)
+        Args:
+            request: The puts of a put batch are checked only when it is applied, so that each gets its own result.
+            may_be_retry: Use the loosest limits, so that the client gets the result of an attempt through another node.
+            may_bypass_log: Exempt a read-only transaction from the size limit, as etcd does.
+            is_size_checked: The frontend has checked the encoded size, so do not encode the request again.
+        """
+        bytes_max, operations_max, _ = self._backend.limits
+        if may_be_retry:
+            bytes_max, operations_max = max(bytes_max, REQUEST_BYTES_MAX), TXN_TOTAL_OPERATIONS_MAX
+        if type(request) is PutRequest:
+            check_put(request)
+        elif type(request) is DeleteRangeRequest:
+            check_delete_range(request)
+        elif type(request) is Increment:
+            check_increment(request)
+        elif type(request) is TxnRequest:
+            check_txn(request, self._backend.store.limits, operations_max=operations_max)
+            if may_bypass_log and txn_is_readonly(request):
+                return
+        if not is_size_checked and request.ByteSize() > bytes_max:
+            raise RequestTooLarge
+
+    def _entry(self, request: Message) -> Entry:
+        entry = Entry()
+        getattr(entry, _ENTRY_FIELDS[type(request)]).CopyFrom(request)  # the constructor would copy it three times
+        if type(request) is TxnRequest:
+            self.stamp_txn_limit(entry)
+        return entry
+
+    def stamp_txn_limit(self, entry: Entry) -> None:
+        """Record this node's `--max-txn-ops` in `entry`, so that all replicas enforce the same limit."""
+        limit = self._backend.limits.txn_operations_max
+        entry.txn_operations_max = 0 if limit == TXN_OPERATIONS_MAX else limit
+
+    async def reject_if_too_expensive(self, request: Message, context: Context) -> int:
+        """Dry-run a valid write before proposing it, and reject it if it would read or return too much.
+
+        The state machine enforces the same limits, but only while executing the write, which holds up later writes. If
+        the dry run is rejected for another reason, the write is still proposed, and the state machine decides.
+
+        Returns:
+            What the write counts towards the write window, beyond its size. That includes the values that it reads.
+
+        Raises:
+            LimitExceeded: If the write exceeds a limit on up-to-date state.
+            ApiError: If this node cannot catch up with the leader.
+        """
+        if type(request) is DeleteRangeRequest and request.prev_kv:
+            request = TxnRequest(success=[RequestOp(request_delete_range=request)])
+        if type(request) is not TxnRequest or not txn_may_be_expensive(request):
+            return self._read_units(request)
+        # Permissions come first: a dry run evaluates the comparisons, so its duration could leak stored values.
+        dry_run = partial(
+            self._authorized, self._backend.store.dry_run_txn_in_steps, request, Context(credential=context.credential)
+        )
+        if (read_bytes := result_if_cheap(dry_run())) is not None:
+            return _CHEAP_SCAN_UNITS + write_units(0, read_bytes)
+        await self.wait_for_read_index(context)
+        try:
+            read_bytes = await self.pacer.run(dry_run, context.account)
+        except LimitExceeded:
+            raise
+        except RequestRejected:
+            read_bytes = 0
+        return _EXPENSIVE_UNITS + write_units(0, read_bytes)
+
+    def _read_units(self, request: Message) -> int:
+        """Return what the values that a write reads from single keys count towards the write window."""
+        return write_units(0, self._backend.store.value_bytes(keys)) if (keys := keys_read(request)) else 0
+
+    async def read(self, steps: Callable[[Any], Resumable[T]], request: Message, context: Context) -> T:
+        """Authorize a range or read-only transaction, and run `steps(request)` on the local state.
+
+        Raises:
+            RequestRejected: If the request is invalid or forbidden, or its revision is unavailable.
+            TooManyRequests: If too many of the caller's responses are waiting to be sent.
+        """
+        start = partial(self._authorized, steps, request, context)
+        if type(request) is RangeRequest and not request.range_end:
+            if context.account.is_slice_over():
+                await asyncio.sleep(0)
+            return finish(start())  # one key needs no pacing
+        return await self.pacer.run(start, context.account)  # which may abandon the read and start it again
+
+    def _authorized(self, steps: Callable[[Any], Resumable[T]], request: Message, context: Context) -> Resumable[T]:
+        if not context.can_buffer_response():
+            raise TooManyRequests
+        self._backend.store.auth.check(context.credential, request)
+        return (yield from steps(request))
+
+    def read_txn_in_steps(self, request: TxnRequest) -> Resumable[TxnResponse]:
+        """Run a read-only transaction under this node's `--max-txn-ops`."""
+        return self._backend.store.read_txn_in_steps(request, self._backend.limits.txn_operations_max)
+
+    def get_all(self, keys: Sequence[bytes], credential: int) -> Iterator[tuple[Any, ...] | RequestRejected]:
+        """Yield `Store.get` of each key, or its error. Do not resume after an `await`: permissions may have changed."""
+        store = self._backend.store
+        may_get_all = store.auth.may_get(credential, keys)
+        for key in keys:
+            try:
+                if not may_get_all:
+                    store.auth.check_get(credential, key)
+                yield store.get(key)
+            except RequestRejected as error:
+                yield error
+
+
+@contextmanager
+def _as_api_error() -> Iterator[None]:
+    try:
+        yield
+    except RequestRejected as error:
+        raise ApiError.from_rejection(error) from None
 
 
 def _is_serializable(request: TxnRequest) -> bool:

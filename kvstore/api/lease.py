@@ -1,9 +1,7 @@
 """etcd's Lease service.
 
-Grants and revocations are replicated writes. Keep-alive and time-to-live requests bypass the log and are forwarded to
-the leader, which owns the lease timers (`kvstore.replica.leases`).
-
-`Resumable` is a generator that yields the cost of each step, so that it can be paused for other requests.
+Grants and revocations are ordinary writes, and time-to-live requests are linearizable reads. Keep-alives take a path of
+their own to the log (`kvstore.replica.leases`).
 """
 
 import asyncio
@@ -30,6 +28,7 @@ from kvproto.etcd.rpc_pb2 import (
 from kvstore.api.base import Service
 from kvstore.api.errors import ApiError
 from kvstore.api.method import Context
+from kvstore.callers import Account
 from kvstore.state.auth import PermissionDenied
 from kvstore.state.errors import RequestRejected
 from kvstore.state.resumable import Resumable
@@ -74,11 +73,11 @@ class LeaseService(Service):
         await self._check_leader_and_cluster_id(context)
         # A client that sends etcd's require-leader metadata wants its stream to fail when the node has no leader.
         leader_guard = self._no_leader_monitor.fail_if_leaderless if context.requires_leader else nullcontext
-        batches = _batch_requests(requests)
+        batches = _batch_requests(requests, context.account)
         pending: dict[asyncio.Task[Mapping[int, int]], list[int]] = {}
 
         def start(lease_ids: list[int]) -> asyncio.Task[Mapping[int, int]]:
-            task = asyncio.create_task(self._renew(lease_ids, context))
+            task = context.account.spawn(self._renew(lease_ids, context))
             pending[task] = lease_ids
             return task
 
@@ -129,27 +128,22 @@ class LeaseService(Service):
     async def time_to_live(self, request: LeaseTimeToLiveRequest, context: Context) -> LeaseTimeToLiveResponse:
         """Return a lease's remaining time. As in etcd, an unknown lease yields a TTL of -1 and no error."""
         await self._check_leader_and_cluster_id(context)
-        remaining_s = await self._with_deadline(self._backend.time_to_live(request.ID), context)
         await self.wait_for_read_index(context)
         try:
             # The pacer interleaves the steps of `_describe` with other requests. If the responses being built use too
             # much memory in total, the pacer discards this one and calls `_describe` again later.
-            return self._fill_header(
-                await self.pacer.run_with_memory_limit(lambda: self._describe(request, remaining_s, context))
-            )
+            return self._fill_header(await self.pacer.run(lambda: self._describe(request, context), context.account))
         except RequestRejected as error:
             raise ApiError.from_rejection(error) from None
 
-    def _describe(
-        self, request: LeaseTimeToLiveRequest, remaining_s: int, context: Context
-    ) -> Resumable[LeaseTimeToLiveResponse]:
+    def _describe(self, request: LeaseTimeToLiveRequest, context: Context) -> Resumable[LeaseTimeToLiveResponse]:
         store = self._backend.store
         permissions = store.auth.permissions(context.credential)
         response = LeaseTimeToLiveResponse(ID=request.ID, TTL=-1)
         response.header.revision = store.revision
         lease = store.lease(request.ID)
-        if lease is not None and remaining_s >= 0:
-            response.TTL = remaining_s
+        if lease is not None:
+            response.TTL = store.lease_remaining_s(request.ID)
             response.grantedTTL = lease.ttl_s
             if request.keys:
                 response.keys.extend((yield from store.lease_keys_in_steps(request.ID)))
@@ -158,11 +152,11 @@ class LeaseService(Service):
         return response
 
     async def leases(self, _request: LeaseLeasesRequest, context: Context) -> LeaseLeasesResponse:
-        """List all leases, ordered by id. As in etcd, the caller needs read permission for all their keys."""
+        """List all leases, ordered by expiry. As in etcd, the caller needs read permission for all their keys."""
         await self._check_leader_and_cluster_id(context)
         await self.wait_for_read_index(context)
         store = self._backend.store
-        response = LeaseLeasesResponse(leases=[LeaseStatus(ID=lease.id) for lease in store.leases()])
+        response = LeaseLeasesResponse(leases=[LeaseStatus(ID=lease_id) for lease_id in store.lease_ids_by_expiry()])
         response.header.revision = store.revision
         if store.auth.is_enabled:
             lease_ids = [lease.ID for lease in response.leases]
@@ -179,7 +173,7 @@ class LeaseService(Service):
 
 
 async def _batch_requests(
-    requests: AsyncIterator[LeaseKeepAliveRequest],
+    requests: AsyncIterator[LeaseKeepAliveRequest], account: Account
 ) -> AsyncGenerator[list[LeaseKeepAliveRequest]]:
     """Read ahead in `requests`, and yield those received since the previous batch. Batches are never empty."""
     queue: list[LeaseKeepAliveRequest] = []
@@ -193,7 +187,7 @@ async def _batch_requests(
                 has_space.clear()
                 await has_space.wait()
 
-    reader = asyncio.create_task(read())
+    reader = account.spawn(read())
     reader.add_done_callback(lambda _: changed.set())
     try:
         while queue or not reader.done():

@@ -3,6 +3,7 @@
 import asyncio
 import re
 from collections.abc import AsyncIterator
+from contextlib import aclosing
 from hashlib import sha256
 
 from kvproto.command_pb2 import Entry
@@ -27,16 +28,38 @@ from kvproto.etcd.rpc_pb2 import (
     StatusRequest,
     StatusResponse,
 )
+from kvproto.log_pb2 import LogReadRequest, LogReadResponse
 from kvproto.status import Code
 
 from kvstore.api.base import Service
-from kvstore.api.errors import ApiError, NoLeader, SnapshotFailed, TimedOut
+from kvstore.api.errors import STEPPED_ASIDE, ApiError, NoLeader, SnapshotFailed, TimedOut
 from kvstore.api.method import Context
-from kvstore.paxos.types import CLUSTER_VERSION_WITH_OPTIONAL_ENTRY_FIELDS, node_id_of
+from kvstore.api.pacing import run_in_slices
+from kvstore.paxos.types import node_id_of
 from kvstore.state.errors import RequestRejected
+from kvstore.system.release import RELEASE
 
 ETCD_API_VERSION = "3.6.0"
 """The etcd API version reported to clients, which parse and compare it. Not the version of this software."""
+
+
+class BackupTrailer:
+    """Computes the end of a backup. etcd's clients expect a multiple of 512 bytes, followed by their SHA-256."""
+
+    def __init__(self) -> None:
+        self._digest = sha256()
+        self._size_bytes = 0
+
+    def update(self, chunk: bytes) -> None:
+        """Add the next bytes of the snapshot."""
+        self._digest.update(chunk)
+        self._size_bytes += len(chunk)
+
+    def finish(self) -> tuple[bytes, bytes]:
+        """Return the padding, and the digest that follows it."""
+        padding = bytes(-self._size_bytes % 512)
+        self._digest.update(padding)
+        return padding, self._digest.digest()
 
 
 class MaintenanceService(Service):
@@ -55,17 +78,21 @@ class MaintenanceService(Service):
             storageVersion=ETCD_API_VERSION,
             downgradeInfo=DowngradeInfo(enabled=False),
             leader=status.leader or 0,
-            raftIndex=status.decided_end,  # the first slot not known to be decided
-            raftAppliedIndex=store.applied_end,  # the first slot that has not been applied
+            raftIndex=status.decided_end,
+            raftAppliedIndex=store.applied_end,
             isLearner=status.is_learner,
             errors=[NoLeader().message] if status.leader is None else [],
         )
+        if status.step_aside_reason:
+            response.errors.append(STEPPED_ASIDE + status.step_aside_reason)
         for alarm in store.alarms():  # in etcd's format, including the trailing space
             member = f"memberID:{alarm.memberID} " if alarm.memberID else ""
             response.errors.append(f"{member}alarm:{AlarmType.Name(alarm.alarm)} ")
         response.header.revision = store.revision
         self._fill_header(response)
         response.raftTerm = response.header.raft_term
+        if request.with_release:
+            response.release = RELEASE
         if request.with_caller:
             # Logins are replicated through the log, so a lagging node may not know the caller's token yet.
             await self._authorize_or_catch_up_and_retry(
@@ -84,10 +111,7 @@ class MaintenanceService(Service):
         """Activate, deactivate or list alarms."""
         await self._check_leader_and_cluster_id(context)
         if request.action != AlarmRequest.GET:
-            # Older releases reject an alarm for member 0 (no member in particular). All replicas must reach the same
-            # result, so the entry allows such an alarm only once the whole cluster is upgraded.
-            is_upgraded = self._backend.configuration().version >= CLUSTER_VERSION_WITH_OPTIONAL_ENTRY_FIELDS
-            return await self._write(Entry(alarm=request, allows_member_zero=is_upgraded), AlarmResponse, context)
+            return await self._write(Entry(alarm=request), AlarmResponse, context)
         # Listing bypasses the log, because `etcdctl endpoint health` lists the alarms each time it runs.
         await self.wait_for_read_index(context)
         response = AlarmResponse()
@@ -126,14 +150,15 @@ class MaintenanceService(Service):
     async def hash_kv(self, request: HashKVRequest, context: Context) -> HashKVResponse:
         """Hash the key history up to a revision. Hashes are comparable if their compact revisions are equal."""
         await self._check_leader_and_cluster_id(context)
-        await self._delete_compacted_rows()  # the hash covers all stored rows, and each node deletes at its own pace
+        await self._delete_compacted_rows(context)  # the hash covers all stored rows; nodes delete at their own pace
         store = self._backend.store
         try:
             scan = store.begin_hash_kv(request.revision)
             response = HashKVResponse(compact_revision=scan.compacted_revision, hash_revision=scan.hashed_revision)
             response.header.revision = store.revision
             # The pacer lets other tasks run between the steps of this long scan.
-            response.hash = await self.pacer.run(store.hash_kv_in_steps(scan))
+            with store.pin(scan.compacted_revision):
+                response.hash = await run_in_slices(store.hash_kv_in_steps(scan), context.account)
         except RequestRejected as error:
             raise ApiError.from_rejection(error) from None
         return self._fill_header(response)
@@ -141,25 +166,28 @@ class MaintenanceService(Service):
     async def snapshot(
         self, _requests: AsyncIterator[SnapshotRequest], context: Context
     ) -> AsyncIterator[SnapshotResponse]:
-        """Stream a copy of `state.db`, followed by its SHA-256. The copy includes at least the header's revision."""
+        """Stream a backup that includes at least the header's revision. `remaining_bytes` is an estimate."""
         await self._check_leader_and_cluster_id(context)
         await self._catch_up(context)
-        await self._wait_for_slot_boundary()  # a partly applied slot cannot be committed to `state.db`
-        revision = self._backend.store.revision
-        async with self._backend.snapshot() as copy:
-            digest = sha256()
-            remaining = copy.size_bytes + digest.digest_size
-            async for chunk in copy:
-                digest.update(chunk)
+        store, trailer = self._backend.store, BackupTrailer()
+        revision, remaining = store.revision, store.size_in_use_bytes()
+        async with aclosing(self._backend.snapshot()) as chunks:
+            async for chunk in chunks:
+                trailer.update(chunk)
                 remaining -= len(chunk)
-                yield self._snapshot_response(chunk, remaining, revision)
-            yield self._snapshot_response(digest.digest(), 0, revision)
+                yield self._snapshot_response(chunk, max(remaining, 1), revision)
+        padding, digest = trailer.finish()
+        yield self._snapshot_response(padding, len(digest), revision)
+        yield self._snapshot_response(digest, 0, revision)
+
+    async def read_log(self, request: LogReadRequest, context: Context) -> LogReadResponse:
+        """Return a page of the log. A node that is cut off fails, so that an archiver moves on to another."""
+        await self._check_leader_and_cluster_id(context)
+        await self.wait_for_read_index(context)
+        return self._fill_header(await self._with_deadline(self._backend.read_log(request.first_slot), context))
 
     async def move_leader(self, request: MoveLeaderRequest, context: Context) -> MoveLeaderResponse:
         """Transfer leadership to another voter and wait until it leads. Must be sent to the current leader.
-
-        Returns:
-            An empty response.
 
         Raises:
             ApiError: If this node is not the leader, the target is not a voter, or the transfer times out.

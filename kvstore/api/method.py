@@ -5,12 +5,13 @@ import math
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Sequence
 from dataclasses import KW_ONLY, dataclass
 from enum import Enum, auto
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol
 
 from google.protobuf.message import Message
 from kvproto.status import Code
 
 from kvstore.api.errors import ApiError
+from kvstore.callers import UNMETERED, Account
 from kvstore.state.auth import ANONYMOUS
 
 # Limits on the requests that the frontend passes to a `BatchHandler` at once.
@@ -36,10 +37,13 @@ class Context:
         stopping: Completes when the server begins to shut down.
         can_buffer_response: Returns whether the buffers of unsent responses have room for another large one.
         caller: The client's address and certificate.
+        account: Is charged for the call. Start the call's tasks with its `spawn`.
         credential: A number that identifies the user and whether they authenticated by password or by certificate.
         user: That user's name, for the audit log.
         audit_denial: Writes an error message to the audit log. Streams call it when they deny a single request.
         consensus_s: How long the call has waited for replication or for the leader, for the slow-request log.
+        parsed_bytes: Returns the estimated memory of a stream's latest request, for a handler that keeps it longer.
+        request_bytes: The size of a unary request, or of all requests of a batch.
     """
 
     timeout_s: float = math.inf
@@ -47,10 +51,13 @@ class Context:
     stopping: "asyncio.Future[None] | None" = None
     can_buffer_response: Callable[[], bool] = lambda: True
     caller: Caller = Caller()  # noqa: RUF009 - immutable
+    account: Account = UNMETERED
     credential: int = ANONYMOUS
     user: str = ""
     audit_denial: Callable[[str], None] = lambda _message: None
     consensus_s: float = 0.0
+    parsed_bytes: Callable[[], int] = lambda: 0
+    request_bytes: int = 0
 
     @property
     def cluster_id(self) -> int:
@@ -95,7 +102,10 @@ Handler = Callable[[Any, Context], Coroutine[Any, Any, Message | list[bytes]]]
 
 
 BatchResponses = Iterator[bytes | ApiError]
-"""Each request's encoded response or error, in order. The iterator is lazy: consume it before the next `await`."""
+"""Each request's encoded response or error, in order. The iterator is lazy: consume it before the next `await`.
+
+It may end early if the requests are reads and the slice is over. The rest must then be passed to the handler again.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,6 +134,16 @@ class Policy(Enum):
     """Users with the root role."""
 
 
+class Authenticator(Protocol):
+    """Finds out who is calling before the request is inflated or parsed, and moves the account to that caller."""
+
+    def identify(self, context: Context) -> None:
+        """Move the account if the local state already knows the caller."""
+
+    async def authenticate(self, method: "Method", context: Context) -> None:
+        """Move the account, or raise `ApiError` if the method needs a login and the call has none."""
+
+
 @dataclass(frozen=True, slots=True)
 class Method:
     """An RPC method at `/package.Service/Name`. It has either a `handler` or a `stream_handler`."""
@@ -137,6 +157,7 @@ class Method:
     stream_handler: StreamHandler | None = None
     batch_handler: BatchHandler | None = None
     """Serves several unary calls at once. Requests that it does not accept go to `handler`."""
+    authenticator: Authenticator | None = None
 
     @property
     def service(self) -> str:

@@ -6,16 +6,16 @@ Requests that arrive together share one `Measurement`, so the overhead of measur
 
 import logging
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from math import inf
 from typing import Final, Self
 
 from kvproto.status import Code
-from prometheus_client.core import CounterMetricFamily, HistogramMetricFamily, Metric
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
 from kvstore.api.method import Context, Method
-from kvstore.timing import Histogram, StageTimers
+from kvstore.system.timing import Histogram, StageTimers
 
 logger = logging.getLogger(__name__)
 
@@ -33,6 +33,7 @@ _PATH_BY_REQUEST_KIND: Final[dict[str | None, str]] = {
     "range": "/etcdserverpb.KV/Range",
     "put": "/etcdserverpb.KV/Put",
     "put_batch": "/etcdserverpb.KV/Put",
+    "increment": "/etcdserverpb.KV/Put",
     "delete_range": "/etcdserverpb.KV/DeleteRange",
     "txn": "/etcdserverpb.KV/Txn",
 }
@@ -134,6 +135,11 @@ class RequestMetrics(Collector):
         self._slow_s = slow_s
         self._unknown = _MethodStats("unary", "unknown", "unknown")
         self._by_path: dict[str, _MethodStats] = {}
+        self._gauges: list[tuple[str, str, Callable[[], int]]] = []
+
+    def add_gauge(self, name: str, description: str, read: Callable[[], int]) -> None:
+        """Export a number that a service keeps."""
+        self._gauges.append((name, description, read))
 
     def add_methods(self, methods: Iterable[Method]) -> None:
         """Create the time series of `methods`. All other paths count as `unknown`, so clients cannot add series."""
@@ -160,6 +166,7 @@ class RequestMetrics(Collector):
             if stats.latency is not None and stats.started:
                 latency.add_metric(stats.labels, stats.latency.buckets(), stats.latency.sum_s)
         yield from (started, handled, latency)
+        yield from (GaugeMetricFamily(name, description, read()) for name, description, read in self._gauges)
 
 
 class BatchMeasurements(dict[str | None, Measurement]):

@@ -1,22 +1,24 @@
-"""Bounds on the time and memory that long reads take away from other requests.
+"""Runs long reads in slices, and bounds the memory of the responses that one caller is having built.
 
-A long read is a generator (`Resumable`) that yields the cost of each step in *work units*. One unit is about the cost
-of writing one small row; see `kvstore.state.resumable`. Reading `BYTES_PER_WORK_UNIT` bytes also costs one unit, so the
-same units measure memory. The reads pause for other requests whenever they have together spent `WORK_PER_ITERATION`.
+A long read is a generator (`Resumable`) that yields the cost of each step in work units. Reading `BYTES_PER_WORK_UNIT`
+bytes costs one unit, so the same units measure memory.
 """
 
 import asyncio
 from collections.abc import Callable
 from contextlib import closing, suppress
-from itertools import accumulate
+from dataclasses import dataclass, field
 from typing import Final, TypeVar
+from weakref import WeakKeyDictionary
 
+from kvstore.callers import Account, Holding
 from kvstore.state.errors import LimitExceeded, RequestRejected
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT, WORK_PER_ITERATION, Resumable
 
 _SMALL_READ_UNITS: Final = (64 << 10) // BYTES_PER_WORK_UNIT  # a read up to this size is never restarted
-_READ_MEMORY_UNITS_MAX: Final = (64 << 20) // BYTES_PER_WORK_UNIT  # the memory allowance of all unfinished reads
-_UNPACED_UNITS: Final = 64  # a read counts towards WORK_PER_ITERATION only once it has cost more than this
+_READ_MEMORY_UNITS_MAX: Final = (64 << 20) // BYTES_PER_WORK_UNIT  # the memory allowance of a caller's unfinished reads
+_ALLOWANCE_DIVISOR: Final = 8  # the allowance is at most this fraction of the node's limit
+_CHEAP_UNITS: Final = 64
 _YIELD_ITERATIONS: Final = 16
 _YIELD_MAX_S: Final = 0.05
 
@@ -41,88 +43,96 @@ async def yield_to_requests() -> None:
             return
 
 
-def is_cheap(dry_run: Resumable[None]) -> bool:
-    """Return whether a request's dry run ends within `_UNPACED_UNITS` of work and does not raise `LimitExceeded`."""
-    with closing(dry_run), suppress(RequestRejected):  # a request that is quickly rejected for another reason is cheap
+def result_if_cheap(dry_run: Resumable[int]) -> int | None:
+    """Return a dry run's result, or None if it needs more than `_CHEAP_UNITS` of work or raises `LimitExceeded`."""
+    units = 0
+    with closing(dry_run):
         try:
-            return all(total <= _UNPACED_UNITS for total in accumulate(dry_run))
+            while units <= _CHEAP_UNITS:
+                units += next(dry_run)
+        except StopIteration as done:
+            result: int = done.value
+            return result
         except LimitExceeded:  # the request would read or return too much
-            return False
-    return True
+            return None
+        except RequestRejected:  # a request that is quickly rejected for another reason is cheap
+            return 0
+    return None
 
 
-class ReadPacer:
-    """Runs the reads of one service within a shared budget of time and memory."""
-
-    def __init__(self) -> None:
-        self._units_since_yield = 0
-        self._allowance_used_units = 0
-        self._one_read_exceeds_allowance = False
-        self._restart_queue = asyncio.Lock()
-        self._work_queue = asyncio.Lock()
-
-    async def run_with_memory_limit(self, start: Callable[[], Resumable[T]]) -> T:
-        """Run the read that `start` creates, with a bound on the memory that unfinished responses hold.
-
-        Unfinished reads share an allowance. One read at a time may exceed it and continue. Any other that exceeds it
-        discards its partial response and starts again. Restarted reads run one after another, so at most two large
-        responses are being built at a time.
-
-        Returns:
-            The result of the attempt that finished.
-        """
-        with suppress(_ReadMemoryFull):
-            return await self.run(self._within_allowance(start()))
-        async with self._restart_queue:
-            return await self.run(start())
-
-    def _within_allowance(self, work: Resumable[T]) -> Resumable[T]:
-        """Charge `work` to the shared allowance. A read holds at most as much memory as its work units represent."""
-        units = 0
+async def run_in_slices(work: Resumable[T], account: Account) -> T:
+    """Run `work` to its end, in a task of `account`, and return its result."""
+    units = 0
+    with closing(work):
         try:
             while True:
-                cost = next(work)
-                units += cost
-                self._allowance_used_units += cost
-                if units > _SMALL_READ_UNITS and self._allowance_used_units > _READ_MEMORY_UNITS_MAX:
-                    break
-                yield cost
+                # The node's own work has no slices. Counting units keeps it short too, and the simulator deterministic.
+                if units >= WORK_PER_ITERATION or account.is_slice_over():
+                    units = 0
+                    await (yield_to_requests() if account.is_exempt else asyncio.sleep(0))
+                units += next(work)
         except StopIteration as done:
             result: T = done.value
             return result
-        finally:
-            self._allowance_used_units -= units
-        self._units_since_yield += cost  # the last step's cost was not yielded, so `run` has not counted it
-        if self._one_read_exceeds_allowance:
-            raise _ReadMemoryFull
-        self._one_read_exceeds_allowance = True
-        try:
-            return (yield from work)
-        finally:
-            self._one_read_exceeds_allowance = False
 
-    async def run(self, work: Resumable[T]) -> T:
-        """Run a resumable read to its end.
 
-        All reads share one work budget per event loop iteration. Once the budget is spent, they wait for a later
-        iteration, so the length of an iteration does not depend on how many reads run at once.
+@dataclass(slots=True)
+class _Allowance:
+    units_max: int
+    used_units: int = 0
+    is_exceeded_by_one_read: bool = False
+    restart_queue: asyncio.Lock = field(default_factory=asyncio.Lock)
 
-        Returns:
-            The value that `work` returns.
+
+class ReadPacer:
+    """Keeps a caller with many large reads from being cut off, by building only a few responses at a time."""
+
+    def __init__(self) -> None:
+        self._allowances: WeakKeyDictionary[object, _Allowance] = WeakKeyDictionary()  # by caller
+
+    async def run(self, start: Callable[[], Resumable[T]], account: Account) -> T:
+        """Run the read that `start` creates, and count its unfinished response against `account`.
+
+        A caller's unfinished reads share an allowance. One read at a time may exceed it and continue. Any other that
+        exceeds it discards its partial response and starts again. Restarted reads run one after another.
         """
-        total = 0
-        with closing(work):
-            try:
-                while True:
-                    if self._units_since_yield >= WORK_PER_ITERATION:
-                        async with self._work_queue:
-                            if self._units_since_yield >= WORK_PER_ITERATION:
-                                await yield_to_requests()
-                                self._units_since_yield = 0
-                    cost = next(work)
-                    total += cost
-                    if total > _UNPACED_UNITS:
-                        self._units_since_yield += cost
-            except StopIteration as done:
-                result: T = done.value
-                return result
+        if (allowance := self._allowances.get(account.caller)) is None:
+            units_max = account.scheduler.memory_max // _ALLOWANCE_DIVISOR // BYTES_PER_WORK_UNIT
+            allowance = self._allowances[account.caller] = _Allowance(min(units_max, _READ_MEMORY_UNITS_MAX))
+        with suppress(_ReadMemoryFull):
+            return await run_in_slices(_counted(start(), account, allowance), account)
+        async with allowance.restart_queue:
+            return await run_in_slices(_counted(start(), account, None), account)
+
+
+def _counted(work: Resumable[T], account: Account, allowance: _Allowance | None) -> Resumable[T]:
+    """Charge the memory of `work`. A read holds at most as much as its work units represent."""
+    units = shared_units = 0
+    exceeded: _Allowance | None = None
+    holding = Holding(account)
+    try:
+        while True:
+            cost = next(work)
+            units += cost
+            # A scan may read far more than it returns, and a response has a limit.
+            holding.set(min(units * BYTES_PER_WORK_UNIT, account.scheduler.memory_max // 4))
+            if allowance is not None and exceeded is None:
+                shared_units += cost
+                allowance.used_units += cost
+                if units > _SMALL_READ_UNITS and allowance.used_units > allowance.units_max:
+                    if allowance.is_exceeded_by_one_read:
+                        raise _ReadMemoryFull
+                    allowance.used_units -= shared_units
+                    shared_units, exceeded = 0, allowance
+                    allowance.is_exceeded_by_one_read = True
+            yield cost
+    except StopIteration as done:
+        result: T = done.value
+        return result
+    finally:
+        work.close()
+        holding.set(0)
+        if allowance is not None:
+            allowance.used_units -= shared_units
+        if exceeded is not None:
+            exceeded.is_exceeded_by_one_read = False

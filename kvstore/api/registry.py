@@ -1,7 +1,6 @@
 """The table of RPC methods: maps each gRPC path to its handler and message classes.
 
 Besides etcd's methods it has the *session stream*, through which kvclient pipelines requests and retries writes safely.
-A session numbers a client's writes so that each is applied once; it is unrelated to etcd's lease-based sessions.
 """
 
 from collections.abc import Callable
@@ -10,7 +9,10 @@ from inspect import isasyncgenfunction
 from typing import Any
 
 from google.protobuf.message import Message
+from kvproto.callers_pb2 import CallerListRequest, CallerListResponse
 from kvproto.etcd import election_pb2, lock_pb2, rpc_pb2
+from kvproto.history_pb2 import RevisionAtRequest, RevisionAtResponse, StampListRequest, StampListResponse
+from kvproto.log_pb2 import LogReadRequest, LogReadResponse
 from kvproto.session_pb2 import ClientBatch, ServerBatch
 
 from kvstore.api.auth.audit import AuditLog
@@ -19,8 +21,10 @@ from kvstore.api.auth.service import AuthService
 from kvstore.api.auth.tokens import TOKEN_TTL_S, TokenProvider
 from kvstore.api.backend import Backend
 from kvstore.api.batch import BatchService
+from kvstore.api.callers import CALLER_LIST_PATH, list_callers
 from kvstore.api.cluster import ClusterService
 from kvstore.api.concurrency import ElectionService, LockService, WaitQueues
+from kvstore.api.history import HistoryService
 from kvstore.api.kv import KvService
 from kvstore.api.lease import LeaseService
 from kvstore.api.maintenance import MaintenanceService
@@ -30,6 +34,9 @@ from kvstore.api.session import SessionService
 from kvstore.api.watch import PROGRESS_INTERVAL_S, WatchService
 
 SESSION_PATH = "/kvstore.session.v1.Session/Stream"
+LOG_READ_PATH = "/kvstore.log.v1.Log/LogRead"
+STAMP_LIST_PATH = "/kvstore.history.v1.History/StampList"
+REVISION_AT_PATH = "/kvstore.history.v1.History/RevisionAt"
 
 ETCD_PACKAGES = {"etcdserverpb": rpc_pb2, "v3lockpb": lock_pb2, "v3electionpb": election_pb2}
 """The generated module for each of etcd's protobuf packages, in dependency order."""
@@ -38,6 +45,10 @@ _IRREGULAR_MESSAGES: dict[str, tuple[type[Message], type[Message]]] = {
     "/etcdserverpb.KV/RangeStream": (rpc_pb2.RangeRequest, rpc_pb2.RangeStreamResponse),
     "/etcdserverpb.KV/Compact": (rpc_pb2.CompactionRequest, rpc_pb2.CompactionResponse),
     "/v3electionpb.Election/Observe": (election_pb2.LeaderRequest, election_pb2.LeaderResponse),
+    CALLER_LIST_PATH: (CallerListRequest, CallerListResponse),
+    LOG_READ_PATH: (LogReadRequest, LogReadResponse),
+    STAMP_LIST_PATH: (StampListRequest, StampListResponse),
+    REVISION_AT_PATH: (RevisionAtRequest, RevisionAtResponse),
     SESSION_PATH: (ClientBatch, ServerBatch),
 }
 """The request and response classes that are not named after their method."""
@@ -71,8 +82,11 @@ def all_methods(
     kv = KvService(backend)
     batch_handlers = BatchService(backend).handlers()  # these serve several unary calls of one method at once
     maintenance = MaintenanceService(backend)
+    history = HistoryService(backend)
     cluster = ClusterService(backend, peer_scheme=peer_scheme)
     watches = WatchService(backend, progress_interval_s=watch_progress_interval_s)
+    if metrics is not None:
+        metrics.add_gauge("etcd_debugging_mvcc_watcher_total", "Active watches.", watches.count_watches)
     leases = LeaseService(backend)
     queues = WaitQueues(backend, kv, leases, watches)  # where clients wait their turn for a lock or an election
     locks = LockService(kv, queues)
@@ -128,6 +142,10 @@ def all_methods(
         _method("/etcdserverpb.Auth/RoleDelete", Policy.ROOT, auth.change),
         _method("/etcdserverpb.Auth/RoleGrantPermission", Policy.ROOT, auth.change),
         _method("/etcdserverpb.Auth/RoleRevokePermission", Policy.ROOT, auth.change),
+        _method(CALLER_LIST_PATH, Policy.ROOT, list_callers),
+        _method(LOG_READ_PATH, Policy.ROOT, maintenance.read_log),
+        _method(STAMP_LIST_PATH, Policy.USER, history.stamp_list),
+        _method(REVISION_AT_PATH, Policy.USER, history.revision_at),
         _method(SESSION_PATH, Policy.USER, sessions.stream),
     )
     protect = AuthInterceptor(backend, tokens, audit or AuditLog()).protect

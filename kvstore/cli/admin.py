@@ -2,36 +2,48 @@
 
 import contextlib
 import json
+import logging
 import os
 import shutil
 import signal
 import sqlite3
+import ssl
 from dataclasses import asdict
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
+from threading import Event
 from typing import Any, Final, Literal, TextIO
 
 import click
 import sqlite_utils
-from kvclient import Client, KvError
+from kvclient import Client, KvError, PermissionDenied
 from kvclient.cli.credentials import CredentialOptions, credential_options
+from kvclient.history import format_time, parse_moment
+from prometheus_client import Gauge, start_http_server
 from rich.console import Console
 from rich.markup import escape
 from rich.progress import Progress
 from rich.table import Table
 
+from kvstore.admin.archive import Archive
+from kvstore.admin.archiver import Archiver
 from kvstore.admin.check import check_log, check_state, copy_and_verify_log
+from kvstore.admin.doctor import Finding, diagnose, examine
 from kvstore.admin.errors import AdminError, require_file
 from kvstore.admin.import_etcd import NOT_IMPORTED, import_etcd
 from kvstore.admin.log_dump import dump_records
+from kvstore.admin.ownership import keeping_owner
 from kvstore.admin.quorum_loss import SalvageSummary, force_new_cluster, salvage
 from kvstore.admin.rebuild import delete_state, reset_acceptor_log
 from kvstore.admin.restore import RestoreSummary, restore
 from kvstore.admin.retention import prepare_backup_path, prune_backups
-from kvstore.api.auth.recovery import schedule_root_password_reset
+from kvstore.admin.urls import Location, fetched, is_local, saving_to
+from kvstore.api.auth.root_reset import schedule_root_password_reset
 from kvstore.cli.certs import certs
+from kvstore.configuration.changes import format_nodes
 from kvstore.net.tls import TlsConfigError
-from kvstore.paxos.membership import format_nodes
+from kvstore.storage.directory import refuse_older_format
 from kvstore.storage.errors import StorageError
 
 _console: Final = Console(highlight=False, emoji=False, soft_wrap=True)
@@ -53,8 +65,13 @@ class _Cli(click.Group):
             raise click.ClickException(f"{where}{error.strerror or error}") from error
 
 
+def _check_format(_ctx: click.Context, _parameter: click.Parameter, directory: Path) -> Path:
+    refuse_older_format(directory)
+    return directory
+
+
 _DIRECTORY: Final = click.Path(path_type=Path, file_okay=False)
-_directory = click.argument("directory", metavar="DIR", type=_DIRECTORY)
+_directory = click.argument("directory", metavar="DIR", type=_DIRECTORY, callback=_check_format)
 _backup = click.argument("backup", metavar="FILE", type=click.Path(path_type=Path, dir_okay=False))
 _output = click.option("-o", "--output", type=click.Choice(["text", "json"]), default="text", help="Output format.")
 
@@ -99,6 +116,42 @@ def check(ctx: click.Context, *, directory: Path, output: Literal["text", "json"
     ctx.exit(0 if all(result.ok for result in results) else 1)
 
 
+@cli.command(epilog="\b\nExample:\n  kv-admin doctor db1:2379,db2:2379,db3:2379 --bundle report.json")
+@click.argument("endpoints", nargs=-1, required=True)
+@click.option("--bundle", type=click.File("w"), help="Save the findings, members and metrics as JSON for a bug report.")
+@click.option("--timeout", type=click.FloatRange(min=0.1), default=5.0, help="Seconds to wait for each request.")
+@credential_options
+def doctor(
+    *, endpoints: tuple[str, ...], bundle: TextIO | None, timeout: float, credentials: CredentialOptions
+) -> None:
+    """Check a running cluster, and suggest remedies.
+
+    ENDPOINTS are the client addresses of all nodes. The checks cover failure tolerance, releases, differing settings,
+    clocks, sync latency, space, alarms and certificate expiry. The exit status is 1 if there is a finding. The bundle
+    has addresses, but no keys, values or secrets.
+    """
+    with credentials.connect(Client, ",".join(endpoints).split(","), timeout=timeout) as client:
+        tls = None
+        if credentials.cacert or credentials.cert or "https://" in endpoints[0]:
+            tls = ssl.create_default_context(cafile=credentials.cacert or None)
+            if credentials.cert:
+                tls.load_cert_chain(credentials.cert, credentials.key)
+        nodes = [examine(status, tls, timeout_s=timeout) for status in client.status()]
+        try:
+            members = client.members()
+            findings = list(diagnose(nodes, members))
+        except KvError as error:
+            members = ()
+            # The cause may be a wrong password or address, so do not send the operator to recover from quorum loss.
+            remedy = "resolve any findings below, then run this command again"
+            findings = [Finding(f"cannot list the members: {error}", remedy), *diagnose(nodes, members)]
+    click.echo("\n".join(f"{problem}\n  remedy: {remedy}" for problem, remedy in findings) or "no problems found")
+    if bundle:
+        contents = {"findings": findings, "members": [*map(asdict, members)], "nodes": [*map(asdict, nodes)]}
+        bundle.write(json.dumps(contents).replace("Infinity", "null"))
+    click.get_current_context().exit(1 if findings else 0)
+
+
 @cli.command("dump-log", epilog="\b\nExample:\n  kv-admin dump-log kv-data/1 --from 100 --to 110")
 @_directory
 @click.option("--from", "from_slot", type=click.IntRange(min=0), metavar="SLOT", help="First slot to print.")
@@ -136,7 +189,7 @@ def sql(*, directory: Path, query: str | None, output: Literal["text", "json"]) 
 
     Without QUERY, open the sqlite3 shell. Start with the views current_keys and history, and the table leases. The
     node may be running.
-    """  # noqa: DOC501 - help text
+    """
     state = require_file(directory, "state.db")
     if query is None:
         shell = shutil.which("sqlite3")
@@ -161,7 +214,7 @@ def sql(*, directory: Path, query: str | None, output: Literal["text", "json"]) 
     epilog="\b\nExamples:\n  kv-admin backup 127.0.0.1:2379 backup.db\n  kv-admin backup db1:2379 /backups --keep 7"
 )
 @click.argument("endpoint", metavar="ENDPOINT")
-@click.argument("path", type=click.Path(path_type=Path))
+@click.argument("path")
 @click.option(
     "--keep",
     type=click.IntRange(min=1),
@@ -169,22 +222,95 @@ def sql(*, directory: Path, query: str | None, output: Literal["text", "json"]) 
     help="PATH is a directory: save kvstore-TIME.db in it, then delete all but the newest N such files.",
 )
 @credential_options
-def backup(*, endpoint: str, path: Path, keep: int | None, credentials: CredentialOptions) -> None:
-    """Save a snapshot of a running node to the file PATH.
+def backup(*, endpoint: str, path: str, keep: int | None, credentials: CredentialOptions) -> None:
+    """Save a snapshot of a node to PATH: a file, a URL such as s3://bucket/name, or - for standard output.
 
     ENDPOINT is the node's client address, as HOST:PORT. With authentication enabled, this needs the role root.
-    """  # noqa: DOC501 - help text
-    if path.is_dir() != bool(keep):
+    """
+    if (is_local(path) and Path(path).is_dir()) != bool(keep):
         raise click.UsageError(f"{path} must be an existing directory with --keep, and a file name without it")
-    backup = prepare_backup_path(path) if keep else path
-    with credentials.connect(Client, endpoint) as client, _progress() as progress:
+    target = str(prepare_backup_path(Path(path))) if keep else path
+    with saving_to(target) as backup, credentials.connect(Client, endpoint) as client, _progress() as progress:
         task = progress.add_task(f"downloading from {endpoint}", total=None)
         size_bytes = client.maintenance.snapshot(
             backup, progress=lambda done, remaining: progress.update(task, completed=done, total=done + remaining)
         )
-    click.echo(f"saved {size_bytes} bytes to {backup}")
+    click.echo(f"saved {size_bytes} bytes to {'standard output' if path == '-' else target}", err=path == "-")
     for old in prune_backups(backup, keep=keep) if keep else ():
         click.echo(f"deleted {old}")
+
+
+@cli.command(
+    epilog="\b\nExamples:\n  kv-admin archive db1:2379,db2:2379,db3:2379 s3://backups/kvstore\n"
+    "  kv-admin archive 127.0.0.1:2379 archive --once"
+)
+@click.argument("endpoints")
+@click.argument("url")
+@click.option("--keep-hours", type=click.FloatRange(min=0), default=48, help="How far back a restore must be possible.")
+@click.option("--base-hours", type=click.FloatRange(min=0.001), default=6, help="Time between two full backups.")
+@click.option("--metrics-port", type=click.IntRange(1, 65535), help="Serve Prometheus metrics on this port.")
+@click.option("--once", is_flag=True, help="Exit as soon as the archive is up to date.")
+@credential_options
+def archive(
+    *,
+    endpoints: str,
+    url: str,
+    keep_hours: float,
+    base_hours: float,
+    metrics_port: int | None,
+    once: bool,
+    credentials: CredentialOptions,
+) -> None:
+    """Back up a cluster continuously to URL, a directory or a location such as s3://bucket/prefix.
+
+    ENDPOINTS are the nodes' client addresses, separated by commas. With authentication enabled, this needs the role
+    root. `kv-admin restore URL --to MOMENT` rebuilds the state at any archived moment.
+    """
+    logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")
+    logging.getLogger("kvstore").setLevel(logging.INFO)
+    with credentials.connect(Client, endpoints) as client, contextlib.suppress(KeyboardInterrupt):
+        archiver = Archiver(client, Location(url), base_interval_s=base_hours * 3600, keep_s=keep_hours * 3600)
+        if metrics_port is not None:
+            restorable = Gauge("kvstore_archive_restorable_timestamp_seconds", "The archive is complete up to then.")
+            restorable.set_function(lambda: archiver.restorable_time_s)
+            Gauge("kvstore_archive_gaps", "Gaps since the archiver started.").set_function(lambda: archiver.gap_count)
+            try:
+                start_http_server(metrics_port)
+            except OSError as error:
+                raise AdminError(f"cannot listen on --metrics-port {metrics_port}: {error.strerror}") from error
+        try:
+            archiver.run(Event(), once=once)
+        except PermissionDenied as error:
+            raise AdminError(f"{error}; the archiver needs a user with the role root") from error
+
+
+@cli.command(epilog="\b\nExample:\n  kv-admin spans s3://backups/kvstore --verify")
+@click.argument("url")
+@click.option("--verify", is_flag=True, help="Also replay the archive in a temporary directory, checking every file.")
+def spans(*, url: str, verify: bool) -> None:
+    """List the spans of time that the archive at URL can restore.
+
+    The exit status is 1 if a file is missing or, with --verify, damaged.
+    """
+    archive = Archive(Location(url))
+    click.echo(archive.describe().replace("; ", "\ngap\n"))
+    problems = [span.missing for span in archive.spans if span.missing]
+    if verify:
+        with _progress() as progress:
+            task = progress.add_task("replaying", total=None)
+            problems = archive.verify(lambda done, total: progress.update(task, completed=done, total=total))
+    if problems:
+        raise AdminError("\n".join(problems))
+
+
+def _parse_moment(_ctx: click.Context, _parameter: click.Parameter, text: str | None) -> int | datetime | None:
+    if text is None:
+        return None
+    try:
+        moment = parse_moment(text)
+        return datetime.now(UTC) - moment if isinstance(moment, timedelta) else moment
+    except (ValueError, OverflowError) as error:
+        raise click.BadParameter(str(error)) from None
 
 
 @cli.command(
@@ -218,6 +344,11 @@ def import_etcd_command(
         return
     click.echo(f"saved {summary.keys} keys and {summary.leases} leases at revision {summary.revision} to {backup}")
     click.echo("\n  - ".join(("every key matches etcd's. Not imported:", *NOT_IMPORTED)))
+    if summary.auth_enabled:
+        click.echo(
+            "authentication stays enabled, and no password works yet: after restoring, run "
+            "`kv-admin reset-root-password DIR` for one node, then set the other passwords as root"
+        )
     if summary.source_changed:
         click.echo("warning: etcd is being written to; to lose nothing, stop its clients and import again", err=True)
     keep_revision = "" if summary.source_changed else " --bump-revision 0"
@@ -225,7 +356,13 @@ def import_etcd_command(
 
 
 @cli.command("restore", epilog="\b\nExample:\n  kv-admin restore backup.db --data-dir restored/1")
-@_backup
+@click.argument("source")
+@click.option(
+    "--to",
+    metavar="MOMENT",
+    callback=_parse_moment,
+    help="For an archive: a revision, an ISO 8601 time, or a duration ago such as 15m.  [default: the latest]",
+)
 @click.option("--data-dir", metavar="DIR", type=_DIRECTORY, required=True, help="New or empty data directory.")
 @click.option(
     "--bump-revision",
@@ -237,25 +374,43 @@ def import_etcd_command(
 @click.option("--mark-compacted", is_flag=True, help="Mark all history compacted. Implied unless --bump-revision is 0.")
 @click.option("--skip-existing", is_flag=True, help="Do nothing if DIR already has a database. For init containers.")
 def restore_command(
-    *, backup: Path, data_dir: Path, bump_revision: int | None, mark_compacted: bool, skip_existing: bool
+    *,
+    source: str,
+    to: int | datetime | None,
+    data_dir: Path,
+    bump_revision: int | None,
+    mark_compacted: bool,
+    skip_existing: bool,
 ) -> None:
-    """Create a data directory for a new cluster from the backup FILE.
+    """Create a data directory for a new cluster from a backup or an archive.
 
-    Run this once per node with the same FILE and options, then start the nodes with --peers. The cluster gets a new id.
+    SOURCE is a path, a URL such as s3://bucket/name, or - for a backup on standard input.
+
+    Run this once per node with the same SOURCE and options, then start them with --peers. The cluster gets a new id.
 
     By default the revision jumps to the time of the first start, in microseconds since 1970, and history is marked
     compacted. Watchers then read their keys afresh, and revisions that clients use as fencing tokens keep rising, even
     if the same backup is restored again.
     """
+    click.get_current_context().with_resource(keeping_owner(data_dir))
     if skip_existing and any((data_dir / name).exists() for name in ("state.db", "acceptor.db")):
         click.echo(f"{data_dir} already has a database; nothing was restored")
         return
-    with _progress() as progress:
-        task = progress.add_task(f"copying {backup.name}", total=backup.stat().st_size if backup.exists() else None)
-        advance = partial(progress.advance, task)
-        summary = restore(
-            backup, data_dir, bump_revision=bump_revision, mark_compacted=mark_compacted, progress=advance
-        )
+    options: dict[str, Any] = {"bump_revision": bump_revision, "mark_compacted": mark_compacted}
+    if source != "-" and Location(source).is_directory():
+        with _progress() as progress:
+            task = progress.add_task(f"restoring {escape(source)}", total=None)
+            summary, last = Archive(Location(source)).restore(
+                to, data_dir, progress=lambda done, total: progress.update(task, completed=done, total=total), **options
+            )
+        if not isinstance(to, int):
+            click.echo(f"restored the state at {format_time(to or last.time_ms)}; use that as --to for other nodes")
+    elif to is not None:
+        raise click.UsageError(f"--to needs an archive, and {source} is not one")
+    else:
+        with fetched(source) as backup, _progress() as progress:
+            task = progress.add_task(f"copying {backup.name}", total=backup.stat().st_size if backup.exists() else None)
+            summary = restore(backup, data_dir, progress=partial(progress.advance, task), **options)
     if bump_revision is None:
         click.echo("the revision will be bumped and history marked compacted when the cluster first starts")
     elif bump_revision:
@@ -280,12 +435,13 @@ def rebuild(*, directory: Path, log: bool) -> None:
 
     At its next start, the node rebuilds the database from its acceptor log or from a peer's snapshot.
 
-    Use --log if DIR was restored from an old copy and the peers reject the node. The node then joins again under the
+    Use --log if DIR was restored from an old copy, or if its history has diverged. The node then joins again under the
     same id, which needs a quorum of the other nodes. Never reset the logs of two nodes at once.
     """
-    if log:
-        reset_acceptor_log(directory)
-    delete_state(directory)
+    with keeping_owner(directory):
+        if log:
+            reset_acceptor_log(directory)
+        delete_state(directory, is_log_reset=log)
     click.echo(f"deleted the state database in {directory}; start the node while its peers are running to rebuild it")
 
 
@@ -297,7 +453,7 @@ def reset_root_password(*, directory: Path, password_file: TextIO | None) -> Non
 
     The node sets the password for the whole cluster at its next start. The other nodes keep running, and
     authentication stays enabled. Without --password-file, the command prompts for the password.
-    """  # noqa: DOC501 - help text
+    """
     require_file(directory, "state.db")
     if password_file is None:
         password = click.prompt("New root password", hide_input=True, confirmation_prompt=True, err=True)
@@ -318,7 +474,7 @@ def recover(*, directory: Path, backup: Path, accept_data_loss: bool) -> None:
     reached this node are lost, and unacknowledged writes may appear. Use the most up-to-date node according to
     `kv-admin check`, then run `kv-admin restore` for every node of a new cluster. To recover in one step, use
     `kv-admin force-new-cluster` instead.
-    """  # noqa: DOC501 - help text
+    """
     if not accept_data_loss:
         raise click.UsageError(
             "acknowledged writes may be lost; if no quorum can be restarted, pass --accept-data-loss"
@@ -357,7 +513,8 @@ def force_new_cluster_command(*, directory: Path, accept_data_loss: bool) -> Non
             click.confirm("Continue?", abort=True)
 
     click.echo(f"copying and verifying the data in {directory}", err=True)
-    force_new_cluster(directory, confirm=confirm)
+    with keeping_owner(directory):
+        force_new_cluster(directory, confirm=confirm)
     click.echo(
         f"{directory} is now a one-node cluster; its old files are in {directory / 'old-cluster-*'}\n"
         "start this node with its usual flags, then start the others with --join and empty data directories"

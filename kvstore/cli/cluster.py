@@ -13,9 +13,9 @@ from rich.console import Console
 from rich.markup import escape
 from rich.table import Table
 
+from kvstore.devcluster.base import ClusterError
 from kvstore.devcluster.cluster import Health, LocalCluster, ProcessState
 from kvstore.devcluster.processes import describe_exit, is_alive, reap, send_signal, wait_until
-from kvstore.devcluster.state import ClusterError
 from kvstore.net.tls import TlsConfigError
 
 _STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
@@ -185,11 +185,13 @@ def resume(*, node_id: int, data_dir: Path) -> None:
 def status(*, data_dir: Path) -> None:
     """Show each node's endpoint, process state and health."""
     table = Table("node", "endpoint", "pid", "process", "health")
-    for node in LocalCluster.attach(data_dir).status():
-        color = _COLORS[node.process_state]
-        health = _HEALTH_LABELS[node.health] if node.process_state is ProcessState.RUNNING else "-"
-        pid = "-" if node.pid is None else str(node.pid)
-        table.add_row(str(node.node_id), node.endpoint, pid, f"[{color}]{node.process_state.value}[/{color}]", health)
+    cluster = LocalCluster.attach(data_dir)
+    for node_id in cluster.node_ids:
+        state = cluster.process_state(node_id)
+        health = _HEALTH_LABELS[cluster.health(node_id)] if state is ProcessState.RUNNING else "-"
+        process = cluster.process(node_id)
+        pid = "-" if process is None or state is ProcessState.DEAD else str(process.pid)
+        table.add_row(str(node_id), cluster.endpoint(node_id), pid, f"[{_COLORS[state]}]{state.value}[/]", health)
     _console.print(table)
 
 
@@ -246,14 +248,19 @@ def _report_changes(cluster: LocalCluster) -> None:
                 reap(process)
             _console.print(f"node {node_id} was removed")
         for node_id in cluster.node_ids:
-            process, is_running = cluster.process(node_id), cluster.is_alive(node_id)
+            process = cluster.process(node_id)
+            is_running = process is not None and is_alive(process)
             if node_id not in previous:
                 _console.print(f"node {node_id} was added on {cluster.endpoint(node_id)}")
             elif previous[node_id] != (process, is_running):
-                if is_running and process is not None:
+                if (old := previous[node_id][0]) is not None:
+                    reap(old)
+                if process is None:
+                    continue  # it is being removed
+                if is_running:
                     _console.print(f"node {node_id} was restarted (process {process.pid})")
                 else:
-                    _console.print(f"node {node_id} {describe_exit(cluster.exit_code(node_id))}")
+                    _console.print(f"node {node_id} {describe_exit(reap(process))}")
             previous[node_id] = process, is_running
 
 

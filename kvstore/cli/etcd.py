@@ -20,37 +20,36 @@ import click
 from click.core import ParameterSource
 
 from kvstore.api import ETCD_API_VERSION
-from kvstore.cli.etcd_flags import IGNORED, REFUSED, read_config_file, refuse_if_enabled
-from kvstore.cli.node_command import (
-    HELP_SETTINGS,
-    RETENTION_HELP,
-    WATCH_PROGRESS_HELP,
-    compaction_mode_option,
-    limit_auth_and_monitoring_options,
-    run_command,
-    run_node,
-)
-from kvstore.cli.tls_flags import TlsFlags, tls_options
+from kvstore.cli.etcd_flags import IGNORED, REFUSED, is_enabled, read_config_file, refuse_if_enabled
+from kvstore.cli.node_command import HELP_SETTINGS, run_command, run_node
+from kvstore.cli.tls_flags import TlsFlags
 from kvstore.net import is_wildcard
 from kvstore.net.tls import TlsConfig, TlsCredentials
 from kvstore.server.config import (
     QUOTA_BYTES,
+    REQUEST_BYTES_LIMIT,
+    RETENTION_HELP,
+    WATCH_PROGRESS_HELP,
     WATCH_PROGRESS_INTERVAL,
     Address,
     ConfigError,
     ServerConfig,
     parse_client_urls,
+    parse_duration,
 )
 from kvstore.server.logs import configure_logging
 from kvstore.server.process import serve
+from kvstore.server.settings import options
 from kvstore.server.startup import ClusterMismatch, ReplacementNeeded, find_own_node_id
-from kvstore.storage.recovery import read_node_id
+from kvstore.state.limits import TXN_TOTAL_OPERATIONS_MAX
+from kvstore.storage.opening import is_log_unused, read_node_id
 from kvstore.transport.connector import Connector
 
 logger = logging.getLogger(__name__)
 
 _CLIENT_URL: Final = "http://localhost:2379"
 _PEER_URL: Final = "http://localhost:2380"
+_MAXIMUMS: Final = {"max_request_bytes": REQUEST_BYTES_LIMIT, "max_txn_ops": TXN_TOTAL_OPERATIONS_MAX}
 _LOG_LEVELS: Final = {
     "debug": "debug",
     "info": "info",
@@ -94,10 +93,7 @@ def build_config(
     """Translate etcd's flags to a `ServerConfig`. `shared_flags` are those that `kv-server` has too.
 
     The initial members are numbered in the order of their names. A member that joins later asks its peers for the id
-    that MemberAdd assigned. After the first start, the id comes from the data directory.
-
-    Returns:
-        The validated configuration.
+    that MemberAdd assigned. Once the node is a member, the id comes from the data directory.
 
     Raises:
         ConfigError: If a flag is invalid.
@@ -122,7 +118,7 @@ def build_config(
         )
     is_new, position = initial_cluster_state == "new", list(members).index(name)
     addresses = [address for other, address in members.items() if other != name]
-    node_id: int | None = read_node_id(directory)
+    node_id: int | None = None if is_new and is_log_unused(directory) else read_node_id(directory)
     if node_id is None and not is_new and not addresses:
         raise ConfigError(
             f"--initial-cluster-state existing: {directory} has no data, and --initial-cluster lists no other member"
@@ -140,7 +136,7 @@ def build_config(
     is_https_by_address = parse_client_urls(listen_client_urls, flag="--listen-client-urls", tls=client_tls)
     plaintext_clients = {address for address in clients if not is_https_by_address[address]}
     config = ServerConfig.build(
-        node_id=node_id,
+        id=node_id,
         peers=",".join(f"{peer}={address}" for peer, address in peers.items()),
         listen_client=str(clients[0]),
         listen_peer=str(listen_peer),
@@ -169,8 +165,12 @@ def build_config(
 def _peer_tls(tls: TlsFlags, listen_url: str, member_urls: str) -> TlsConfig | None:
     """Return the TLS settings for peers. As in etcd, the URL's scheme decides whether the certificates are used."""
     config, is_https = tls.peer(), urlsplit(listen_url.strip()).scheme == "https"
+    if config is not None and config.accepts_plaintext:  # --peer-tls-mode: the port serves both schemes
+        return config
     if ("http://" if is_https else "https://") in f"{listen_url},{member_urls}".lower():
         raise ConfigError(f"--listen-peer-urls is {listen_url}; the peer URLs of all members must have the same scheme")
+    if config is not None and not is_https and tls.peer_tls_mode == "require":
+        raise ConfigError(f"--peer-tls-mode require needs https:// peer URLs, but --listen-peer-urls is {listen_url}")
     if is_https and config is None:
         raise ConfigError(f"{listen_url} needs --peer-cert-file, --peer-key-file and --peer-trusted-ca-file")
     return config if is_https else None
@@ -201,9 +201,11 @@ def _parse_urls(text: str, flag: str) -> list[Address]:
 
 def _parse_url(url: str, flag: str) -> Address:
     parts = urlsplit(url.strip())
+    if parts.scheme == "unix" and flag == "--listen-client-urls":
+        return Address.parse_listener(url, flag=flag)
     if parts.scheme not in ("http", "https") or parts.path.strip("/"):
         raise ConfigError(
-            f"{flag}: {url!r} is not http://HOST:PORT or https://HOST:PORT; Unix sockets are not supported"
+            f"{flag}: {url!r} is not http://HOST:PORT or https://HOST:PORT; only clients can use unix://PATH"
         )
     return Address.parse(parts.netloc, flag=flag)
 
@@ -227,11 +229,8 @@ def _parse_url(url: str, flag: str) -> Address:
 )
 @click.option("--heartbeat-interval", default=100, help="Heartbeat interval in milliseconds.")
 @click.option("--election-timeout", default=1000, help="Election timeout in milliseconds.")
-@compaction_mode_option
 @click.option("--auto-compaction-retention", metavar="DURATION|N", default="0", help=RETENTION_HELP)
 @click.option("--quota-backend-bytes", default=0, help=f"Size limit in bytes. 0: {QUOTA_BYTES >> 30} GiB; -1: none.")
-@tls_options
-@limit_auth_and_monitoring_options
 @click.option(
     "--watch-progress-notify-interval", metavar="DURATION", default=WATCH_PROGRESS_INTERVAL, help=WATCH_PROGRESS_HELP
 )
@@ -253,7 +252,7 @@ def command(context: click.Context, /, **settings: Any) -> None:
     """Run a kvstore node with etcd's command-line flags.
 
     Flags of etcd that are not listed here are logged as ignored if that is harmless, and otherwise refused.
-    """  # noqa: DOC501 - help text
+    """
     if settings["version"]:
         click.echo(f"etcd Version: {ETCD_API_VERSION}\nkvstore Version: {metadata.version('paxos-kvstore')}")
         context.exit()
@@ -267,16 +266,22 @@ def command(context: click.Context, /, **settings: Any) -> None:
     for flag, reason in IGNORED.items():
         if settings.pop(flag.replace("-", "_")) is not None:
             ignored[flag] = reason
+    for prefix in ("", "peer_"):
+        if settings[f"{prefix}cert_file"] and is_enabled(settings[f"{prefix}auto_tls"] or ""):
+            settings[f"{prefix}auto_tls"] = None
+            ignored[f"{prefix}auto-tls".replace("_", "-")] = "a certificate is given"
     for flag in REFUSED:
         refuse_if_enabled(flag, settings.pop(flag.replace("-", "_")) or "")
     level, is_json = _LOG_LEVELS[settings.pop("log_level")], settings.pop("log_format") == "json"
     try:
-        tls = TlsFlags.pop_from(settings)
+        tls, adjustments = TlsFlags.pop_from(settings), _adjust(settings)
         config = build_config(tls=tls, **settings)
         configure_logging(level=level, log_format="json" if is_json else "text", node_id=config.node_id)
         for reason in dict.fromkeys(ignored.values()):
             flags = [flag for flag in ignored if ignored[flag] == reason]
             logger.warning("ignoring flags", extra={"flags": flags, "reason": reason})
+        for adjustment in adjustments:
+            logger.warning("adjusting a flag", extra={"reason": adjustment})
         run_node(serve(config))
     except ReplacementNeeded as error:  # the cluster knows this node id, but with another data directory
         raise ClusterMismatch(
@@ -286,9 +291,35 @@ def command(context: click.Context, /, **settings: Any) -> None:
         ) from error
 
 
+command.params += options(ServerConfig, TlsFlags, only_shared=True)
+for _parameter in command.params:
+    if _parameter.name in _MAXIMUMS:
+        _parameter.type = click.IntRange(min=1)  # etcd has no upper limit; see `_adjust`
 for _name in (*IGNORED, *REFUSED):
     # etcd's flags can appear with or without a value.
     command.params.append(click.Option([f"--{_name}"], is_flag=False, flag_value="true", hidden=True))
+
+
+def _adjust(settings: dict[str, Any]) -> list[str]:
+    """Replace the values that etcd accepts and `kv-server` does not. Return a description of each change."""
+    changes = []
+    for name, maximum in _MAXIMUMS.items():
+        if settings[name] > maximum:
+            changes.append(f"--{name.replace('_', '-')} {settings[name]} is lowered to the maximum, {maximum}")
+            settings[name] = maximum
+    flag, interval = "--watch-progress-notify-interval", settings["watch_progress_notify_interval"]
+    if (interval_s := 0 if interval == "0" else parse_duration(interval, flag=flag)) < 0.1:
+        settings["watch_progress_notify_interval"] = applied = "100ms" if interval_s else WATCH_PROGRESS_INTERVAL
+        changes.append(f"{flag} {interval} counts as {applied}, as in etcd")
+    retention = settings["auto_compaction_retention"]
+    if settings["auto_compaction_mode"] == "revision" and retention and not retention.isdecimal():
+        revisions = round(parse_duration(retention, flag="--auto-compaction-retention") * 1e9)
+        settings["auto_compaction_retention"] = str(revisions)
+        changes.append(
+            f"--auto-compaction-retention {retention} keeps {revisions} revisions, one per nanosecond, as in etcd; "
+            "to keep history by age, pass --auto-compaction-mode periodic"
+        )
+    return changes
 
 
 def _load_config_file(context: click.Context) -> tuple[dict[str, Any], dict[str, str]]:

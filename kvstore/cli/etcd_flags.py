@@ -4,6 +4,7 @@ A flag is ignored only if that can neither lose data nor let in a client that et
 effect are the options of `kvstore.cli.etcd.command`.
 """
 
+import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
@@ -71,6 +72,7 @@ REFUSED: Final = _reason_by_flag(
 )
 """What to do instead of using each flag. The node refuses to start unless the flag's value turns the feature off."""
 
+_NUMERIC_SUFFIXES: Final = ("-bytes", "-interval", "-duration", "-timeout", "-retention", "-ops", "-ttl")
 _OFF: Final = ("", "0", "f", "false", "off")
 # A setting in a section of the configuration file corresponds to the flag with the section's prefix and the same name.
 _PREFIX_BY_SECTION: Final = {
@@ -89,9 +91,14 @@ _FLAG_BY_SETTING: Final = {
 }
 
 
+def is_enabled(value: str) -> bool:
+    """Return whether a flag's value turns its feature on."""
+    return value.lower() not in _OFF
+
+
 def refuse_if_enabled(flag: str, value: str) -> None:
     """Raise `ConfigError` if `value` turns on the feature of a flag in `REFUSED`."""
-    if value.lower() not in _OFF:
+    if is_enabled(value):
         raise ConfigError(f"--{flag} {value} is not supported: {REFUSED[flag]}")
 
 
@@ -131,6 +138,10 @@ def _flag_value(flag: str, value: object) -> str:
             return ""
         case bool():
             return str(value).lower()
+        case float() if value.is_integer():  # tools that convert through JSON write large integers with an exponent
+            return _flag_value(flag, int(value))
+        case str() if flag.endswith(_NUMERIC_SUFFIXES) and re.fullmatch(r"\d+(\.\d+)?[eE]\+?\d\d?", value):
+            return _flag_value(flag, float(value))  # PyYAML takes 8e9 and 1e+09 for text
         case int() if flag.endswith(("-notify-interval", "-duration")):
             return f"{value}ns" if value else ""  # Go writes durations as nanoseconds
         case list():

@@ -1,91 +1,75 @@
 """etcd's TLS flags, which `kv-server` and `kvstore-etcd` share."""
 
 import ssl
-from collections.abc import Callable
 from dataclasses import dataclass, fields, replace
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import click
 
 from kvstore.net.tls import CertsDirectory, TlsConfig
-from kvstore.server.config import ConfigError
-
-F = TypeVar("F", bound=Callable[..., Any])
+from kvstore.server.settings import ConfigError, pop_fields, setting
 
 _VERSIONS: Final = {"TLS1.2": ssl.TLSVersion.TLSv1_2, "TLS1.3": ssl.TLSVersion.TLSv1_3}
 # As in etcd, a boolean flag may be given alone, which means true, or with a value.
 _BOOLEAN: Final[dict[str, Any]] = {"type": bool, "is_flag": False, "flag_value": "true", "metavar": "[true|false]"}
-_OPTIONS: Final = (
-    click.option("--cert-file", metavar="FILE", help="Certificate of the client port. Reloaded when it changes."),
-    click.option("--key-file", metavar="FILE", help="Private key of --cert-file."),
-    click.option("--trusted-ca-file", metavar="FILE", help="CAs that sign client certificates. Clients then need one."),
-    click.option("--client-cert-auth", **_BOOLEAN, help="Require client certificates, and take the user from the CN."),
-    click.option("--client-crl-file", metavar="FILE", help="Revocation list for the client port."),
-    click.option("--client-cert-allowed-hostname", metavar="HOST,…", help="Clients need one of these as a SAN."),
-    click.option("--peer-cert-file", metavar="FILE", help="Certificate for both ends of peer connections."),
-    click.option("--peer-key-file", metavar="FILE", help="Private key of --peer-cert-file."),
-    click.option("--peer-trusted-ca-file", metavar="FILE", help="CAs that sign peer certificates."),
-    click.option("--peer-client-cert-auth", **_BOOLEAN, help="Require peer certificates. Implied by peer TLS."),
-    click.option("--peer-crl-file", metavar="FILE", help="Revocation list for incoming and outgoing peer connections."),
-    click.option("--peer-cert-allowed-cn", metavar="NAME,…", help="Peers need one of these as their CN."),
-    click.option("--peer-cert-allowed-hostname", metavar="HOST,…", help="Peers need one of these as a SAN."),
-    click.option("--tls-min-version", metavar="VERSION", help="TLS1.2 or TLS1.3.  [default: TLS1.2]"),
-    click.option("--tls-max-version", metavar="VERSION", help="TLS1.2 or TLS1.3.  [default: TLS1.3]"),
-    click.option(
-        "--cipher-suites",
-        metavar="NAME,…",
-        help="TLS 1.2 cipher suites by IANA name.  [default: ECDHE with AES-GCM or ChaCha20]",
-    ),
-)
 
 
-def tls_options(command: F) -> F:
-    """Add the TLS flags to a click command."""
-    for option in reversed(_OPTIONS):
-        command = option(command)
-    return command
+def _flag(description: str, metavar: str = "FILE", **option: Any) -> Any:
+    return setting(None, description, metavar=metavar, shared=True, **option)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TlsFlags:
     """The values of the TLS flags. As in etcd, an empty value is the same as an omitted flag."""
 
-    cert_file: str | None
-    key_file: str | None
-    trusted_ca_file: str | None
-    client_cert_auth: bool | None
-    client_crl_file: str | None
-    client_cert_allowed_hostname: str | None
-    peer_cert_file: str | None
-    peer_key_file: str | None
-    peer_trusted_ca_file: str | None
-    peer_client_cert_auth: bool | None
-    peer_crl_file: str | None
-    peer_cert_allowed_cn: str | None
-    peer_cert_allowed_hostname: str | None
-    tls_min_version: str | None
-    tls_max_version: str | None
-    cipher_suites: str | None
+    certs_dir: str | None = setting(
+        None,
+        "Use mutual TLS on both ports, with the files from `kv-admin certs`. The flags below override single files. "
+        "With --client-cert-auth=false, client certificates are optional.",
+        metavar="DIR",
+    )
+    cert_file: str | None = _flag("Certificate of the client port. Reloaded when it changes.")
+    key_file: str | None = _flag("Private key of --cert-file.")
+    trusted_ca_file: str | None = _flag("CAs that sign client certificates. Clients then need one.")
+    client_cert_auth: bool | None = _flag("Require client certificates, and take the user from the CN.", **_BOOLEAN)
+    client_crl_file: str | None = _flag("Revocation list for the client port.")
+    client_cert_allowed_hostname: str | None = _flag("Clients need one of these as a SAN.", "HOST,…")
+    peer_cert_file: str | None = _flag("Certificate for both ends of peer connections.")
+    peer_key_file: str | None = _flag("Private key of --peer-cert-file.")
+    peer_trusted_ca_file: str | None = _flag("CAs that sign peer certificates.")
+    peer_client_cert_auth: bool | None = _flag("Require peer certificates. Implied by peer TLS.", **_BOOLEAN)
+    peer_crl_file: str | None = _flag("Revocation list for incoming and outgoing peer connections.")
+    peer_cert_allowed_cn: str | None = _flag("Peers need one of these as their CN.", "NAME,…")
+    peer_cert_allowed_hostname: str | None = _flag("Peers need one of these as a SAN.", "HOST,…")
+    peer_tls_mode: str | None = _flag(
+        "For turning peer TLS on or off one node at a time. allow: accept TLS and plaintext, and dial plaintext. "
+        "prefer: accept both, and dial TLS. Only require keeps strangers out.  [default: require]",
+        "allow|prefer|require",
+        type=click.Choice(["allow", "prefer", "require"]),
+    )
+    tls_min_version: str | None = _flag("TLS1.2 or TLS1.3.  [default: TLS1.2]", "VERSION")
+    tls_max_version: str | None = _flag("TLS1.2 or TLS1.3.  [default: TLS1.3]", "VERSION")
+    cipher_suites: str | None = _flag(
+        "TLS 1.2 cipher suites by IANA name.  [default: ECDHE with AES-GCM or ChaCha20]", "NAME,…"
+    )
 
     @classmethod
     def pop_from(cls, settings: dict[str, Any]) -> "TlsFlags":
         """Remove the TLS flags from a command's parameters and return them."""
-        return cls(**{field.name: settings.pop(field.name) for field in fields(cls)})
+        return cls(**pop_fields(cls, settings))
 
-    def with_certs_dir(self, directory: CertsDirectory, node_id: int) -> tuple[TlsConfig, TlsConfig]:
-        """Return the settings for the client port and for peers when `--certs-dir` is given.
+    def for_node(self, node_id: int) -> tuple[TlsConfig | None, TlsConfig | None]:
+        """Return the settings for the client port and for peers. `--certs-dir` supplies each file that no flag names.
 
-        `--client-cert-auth=false` makes client certificates optional. A certificate that is presented still
-        identifies the user.
-
-        Args:
-            directory: Supplies each file that no flag names.
-            node_id: Selects the node's certificate in `directory`.
+        With `--client-cert-auth=false`, a client certificate that is presented still identifies the user.
 
         Raises:
             ConfigError: If the flags conflict.
         """
+        if not self.certs_dir:
+            return self.client(), self.peer()
+        directory = CertsDirectory(Path(self.certs_dir))
         (cert, key), ca = directory.node(node_id), directory.ca.cert
         files = {"cert_file": cert, "key_file": key, "trusted_ca_file": ca}
         files |= {f"peer_{name}": path for name, path in files.items()}
@@ -93,7 +77,6 @@ class TlsFlags:
         flags = replace(self, **defaults, client_cert_auth=True)
         client, peer = flags.client(), flags.peer()
         assert client is not None
-        assert peer is not None
         client = replace(
             client,
             require_certificate=self.client_cert_auth is not False or bool(client.allowed_hostnames),
@@ -127,6 +110,8 @@ class TlsFlags:
             verify_own_certificate=True,
             allowed_cns=_split(self.peer_cert_allowed_cn),
             allowed_hostnames=_split(self.peer_cert_allowed_hostname),
+            accepts_plaintext=self.peer_tls_mode in ("allow", "prefer"),
+            dials_plaintext=self.peer_tls_mode == "allow",
         )
 
     def _require(self, needed: tuple[str, ...], *, if_any: tuple[str, ...]) -> None:

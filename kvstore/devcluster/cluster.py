@@ -1,54 +1,27 @@
-"""Starts, kills, pauses, adds and removes the `kv-server` processes of a local cluster.
+"""A local cluster of `kv-server` processes. Nodes are never restarted automatically.
 
-All shared state is in a file (see `kvstore.devcluster.state`), so another process can control the same nodes through
-`LocalCluster.attach`. Nodes are never restarted automatically. The *layout* (the base port and each node's flags) is
-saved separately, and remains after the cluster stops.
+One terminal may start a node and another may kill it, so `cluster.json` records the nodes and their processes. It is
+replaced atomically under a lock, and is kept when the cluster stops, so that the next start runs the same nodes.
 """
 
-import contextlib
 import enum
+import fcntl
+import json
 import os
-import shutil
 import signal
-import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+import ssl
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, Final, Self
 
-import grpc
-from grpc_health.v1 import health_pb2, health_pb2_grpc
+from kvstore.devcluster import processes
+from kvstore.devcluster.base import TIMEOUT_S, Cluster, ClusterError
+from kvstore.devcluster.processes import KV_SERVER, Process, http_get, is_paused, send_signal, wait_until
+from kvstore.net.partitions import Partitions
 
-from kvstore.devcluster.members import (
-    NODES_MAX,
-    check_replaceable,
-    enable_auth,
-    has_joined,
-    next_node_id,
-    remove_member,
-    root_client_options,
-)
-from kvstore.devcluster.processes import (
-    Process,
-    describe_exit,
-    find_process,
-    is_alive,
-    is_paused,
-    reap,
-    send_signal,
-    spawn,
-    wait_until,
-)
-from kvstore.devcluster.state import ClusterError, ClusterState, Layout, NodeState, StateFile
-from kvstore.net.ports import HOST, PORTS_PER_NODE, is_free
-from kvstore.net.tls import CertsDirectory
-from kvstore.net.tls.authority import ensure_certificates
-
-READY_LINE: Final = b"ready to serve client requests on "  # logged by kv-server, followed by the address
-_KV_SERVER: Final = (sys.executable, "-m", "kvstore.cli.server")
-_TIMEOUT_S: Final = 60.0  # starting or stopping takes a second or two, but far longer on a busy machine
-_REMOVED_EXIT_TIMEOUT_S: Final = 10.0  # how long a removed node may take to exit by itself before it is killed
-_LOG_TAIL_LINES: Final = 8
+READY_LINE: Final = b"accepting client requests on "  # logged by kv-server, even if it has no quorum
 
 
 class ProcessState(enum.Enum):
@@ -60,33 +33,33 @@ class ProcessState(enum.Enum):
 
 
 class Health(enum.Enum):
-    """The result of a gRPC health check."""
+    """What a node reports about itself."""
 
     SERVING = "serving"
-    NOT_SERVING = "not serving"  # reachable, but without a leader
+    NOT_SERVING = "no leader"
     UNREACHABLE = "unreachable"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class NodeStatus:
-    """One row of `kv-cluster status`. A paused or dead node counts as unreachable."""
+@dataclass(slots=True)
+class _State:
+    """The contents of `cluster.json`."""
 
-    node_id: int
-    endpoint: str
-    pid: int | None
-    process_state: ProcessState
-    health: Health
+    base_port: int
+    is_secure: bool
+    membership: dict[int, dict[str, Any]]
+    server_command: Sequence[str]
+    server_flags: Sequence[str]
+    environment: dict[str, str]
+    supervisor: Process | None = None  # the process that started the cluster; None once it has been stopped
+    processes: dict[int, Process] = field(default_factory=dict)  # each node's current or last one
 
 
-class LocalCluster:
-    """A cluster of `kv-server` processes on the loopback interface.
-
-    As a context manager, it starts the nodes, waits until all have a leader, and stops them on exit. Methods that send
-    a signal wait for its effect. All failures raise `ClusterError`.
+class LocalCluster(Cluster):
+    """A cluster with one process per node. Methods that start a node do not wait for it; those that signal one do.
 
     Args:
         data_dir: Directory for the nodes' data and logs, and for the state file.
-        nodes: Number of nodes of a new cluster, from 1 to 9. A directory with data keeps the nodes that it had.
+        nodes: Number of nodes of a new cluster. A directory with data keeps the nodes that it had.
         base_port: Client port of node 1. Each further node adds 10; a peer port is the client port plus 1.
         secure: Use mutual TLS, and enable authentication with a user root. A secured directory stays secured.
         server_flags: Extra flags for every node.
@@ -103,446 +76,205 @@ class LocalCluster:
         secure: bool = False,
         server_flags: Sequence[str] = (),
         environment: Mapping[str, str] | None = None,
-        server_command: Sequence[str] = _KV_SERVER,
+        server_command: Sequence[str] = KV_SERVER,
     ) -> None:
-        if not 1 <= nodes <= NODES_MAX:
-            raise ClusterError(f"a local cluster has from 1 to {NODES_MAX} nodes, not {nodes}")
-        last_port = base_port + PORTS_PER_NODE * (nodes - 1) + 1
-        if base_port < 1 or last_port > 65535:
-            raise ClusterError(f"ports {base_port} to {last_port} are not all between 1 and 65535")
-        # Keep this very object: if it came from `free_base_port`, it is an int subclass that reserves the ports for as
-        # long as it is referenced.
-        self._base_port = base_port
-        data_dir = data_dir.absolute()  # the state file is read from other working directories too
-        self._file = StateFile(data_dir)
-        self.data_dir = data_dir
-        self._server_command = tuple(server_command)
-        self._server_flags = tuple(server_flags)
-        self._environment = dict(environment or {})
-        self._exit_codes: dict[Process, int] = {}
-        node_ids = range(1, nodes + 1)
-        peers = ",".join(f"{i}={HOST}:{self._client_port(i) + 1}" for i in node_ids)
-        self._layout = Layout(int(base_port), {i: ["--peers", peers] for i in node_ids}, is_secure=secure)
-        self._needs_auth_setup = False
+        super().__init__(data_dir, nodes=nodes, base_port=base_port, secure=secure)
+        self._state = _State(
+            int(base_port), secure, self._membership, server_command, server_flags, dict(environment or {})
+        )
 
     @classmethod
     def attach(cls, data_dir: Path) -> Self:
         """Return a handle to the cluster that is already running in `data_dir`."""
-        file = StateFile(data_dir)
-        state, layout = file.read(), file.read_layout()
-        if state is None or layout is None:
-            raise ClusterError(f"no cluster is running in {data_dir}: start one with kv-cluster up")
-        cluster = cls(
-            data_dir,
-            nodes=1,  # a placeholder until `reload_nodes` reads the real nodes
-            base_port=layout.base_port,
-            server_flags=state.server_flags,
-            environment=next(iter(state.nodes.values())).environment,
-            server_command=state.server_command,
-        )
-        cluster.reload_nodes()
+        state = _read_running(data_dir)
+        cluster = cls(data_dir, nodes=1, base_port=state.base_port)
+        cluster._partitions = Partitions(data_dir / "partitions")
+        cluster._adopt(state)
         return cluster
 
     def reload_nodes(self) -> None:
-        """Take note of the nodes that other processes have added or removed."""
-        self._layout = self._file.read_layout() or self._layout
-
-    @property
-    def node_ids(self) -> tuple[int, ...]:
-        """The ids of all nodes, in ascending order."""
-        return tuple(sorted(self._layout.flags))
-
-    @property
-    def endpoints(self) -> list[str]:
-        """Every node's client address, in the order of their ids."""
-        return [f"{HOST}:{self._client_port(i)}" for i in self.node_ids]
-
-    @property
-    def certs(self) -> CertsDirectory | None:
-        """The certificate files of a secured cluster, or None."""
-        return CertsDirectory(self.data_dir / "certs") if self._layout.is_secure else None
-
-    @property
-    def client_options(self) -> dict[str, Any]:
-        """The keyword arguments with which a `Client` connects as root. Empty unless the cluster is secured."""
-        return root_client_options(self.certs)
-
-    def endpoint(self, node_id: int) -> str:
-        """Return a node's client address as `HOST:PORT`."""
-        return self._node(node_id).client
-
-    def peer_address(self, node_id: int) -> str:
-        """Return the address at which other nodes reach a node, as `HOST:PORT`."""
-        return self._node(node_id).peer
-
-    def log_path(self, node_id: int) -> Path:
-        """Return the file that collects a node's output across restarts."""
-        return Path(self._node(node_id).log)
-
-    def node_dir(self, node_id: int) -> Path:
-        """Return a node's data directory."""
-        return self.data_dir / str(self._node(node_id).node_id)
+        """Take note of the nodes that other processes have started, added or removed."""
+        self._adopt(_read_running(self.data_dir))
 
     def supervisor(self) -> Process:
         """Return the process that started the cluster, which may have exited."""
-        return self._state().supervisor
+        supervisor = _read_running(self.data_dir).supervisor
+        assert supervisor is not None
+        return supervisor
 
     def process(self, node_id: int) -> Process | None:
         """Return a node's current or last process."""
-        self._node(node_id)  # raises for an unknown id
-        node = self._state().nodes.get(node_id)
-        return None if node is None else node.process
+        return _read_running(self.data_dir).processes.get(self._known(node_id))
 
     def is_alive(self, node_id: int) -> bool:
         """Return whether a node is running or paused."""
-        process = self.process(node_id)
-        return process is not None and self._poll_alive(process)
+        return self.process_state(node_id) is not ProcessState.DEAD
+
+    def process_state(self, node_id: int) -> ProcessState:
+        """Return the state of a node's process."""
+        if (process := self.process(node_id)) is None or not processes.is_alive(process):
+            return ProcessState.DEAD
+        return ProcessState.PAUSED if is_paused(process) else ProcessState.RUNNING
 
     def exit_code(self, node_id: int) -> int | None:
         """Return a node's exit code or negated signal number, or None if it is alive or another process's child."""
-        process = self.process(node_id)
-        if process is None:
-            return None
-        self._poll_alive(process)
-        return self._exit_codes.get(process)
+        return processes.reap(process) if (process := self.process(node_id)) else None
 
-    # Lifecycle
+    def log_path(self, node_id: int) -> Path:
+        """Return the file that collects a node's output across restarts."""
+        return self.node_dir(node_id).with_suffix(".log")
+
+    def log_tail(self, node_id: int) -> str:
+        """Return the last log lines of a node's current or last process."""
+        return processes.output_tail(process) if (process := self.process(node_id)) else ""
+
+    def health(self, node_id: int, *, timeout_s: float = 1.0) -> Health:
+        """Ask a node whether it has a leader."""
+        if not (metrics := self._get(node_id, "/metrics", timeout_s)):
+            return Health.UNREACHABLE
+        return Health.SERVING if "\netcd_server_has_leader 1" in metrics else Health.NOT_SERVING
 
     def start(self) -> None:
         """Start all nodes without waiting for them to become ready."""
         self.data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
-        with self._file.locked():
-            self._check_not_running()
-            self._load_layout()
-            if self.certs is not None:
-                ensure_certificates(self.certs.path, nodes=self.node_ids)
-                self._needs_auth_setup = True
-            nodes = {i: self._node(i) for i in self.node_ids}
-            for node in nodes.values():
-                _check_ports_free(node)
-            self._file.write_layout(self._layout)
-            state = ClusterState(
-                supervisor=_this_process(),
-                nodes=nodes,
-                server_command=self._server_command,
-                server_flags=self._server_flags,
-            )
-            # Written after each node, so that a failure leaves no untracked process.
-            for node in nodes.values():
-                state = state.with_node(_spawn_node(node))
-                self._file.write(state)
+        this_process = processes.find_process(os.getpid())
+        with self._locked():
+            if (saved := _read(self.data_dir)) is not None:
+                self._check_not_running(saved, this_process)
+                if any(self.data_dir.glob("*/acceptor.db")):
+                    if saved.base_port != self._base_port:
+                        raise ClusterError(
+                            f"the cluster in {self.data_dir} has base port {saved.base_port}, not {self._base_port}: "
+                            "use that port or another directory"
+                        )
+                    self._state.membership = saved.membership
+                    self._state.is_secure |= saved.is_secure
+            self._state.supervisor, self._state.processes = this_process, {}
+            self._adopt(self._state)
+            self._start_nodes()
 
-    def stop(self, *, timeout_s: float = _TIMEOUT_S) -> tuple[int, ...]:
+    def stop(self, *, timeout_s: float = TIMEOUT_S) -> tuple[int, ...]:
         """Stop all nodes, keeping their data. Return the ids of those that had to be killed after `timeout_s`."""
-        with self._file.locked():
-            state = self._file.read()
-            if state is None:
+        with self._locked():
+            if (state := _read(self.data_dir)) is None:
                 return ()
-            processes = {i: node.process for i, node in state.nodes.items() if node.process is not None}
-            killed_ids = self._stop_processes(processes, timeout_s=timeout_s)
-            self._file.remove()
+            killed = processes.stop(state.processes.values(), timeout_s=timeout_s)
+            killed_ids = tuple(i for i, process in state.processes.items() if process in killed)
+            state.supervisor, state.processes, self._partitions = None, {}, None
+            self._adopt(state)
+            self._save()
             return killed_ids
 
-    def __enter__(self) -> Self:
-        self.start()
-        try:
-            self.wait_serving()
-        except BaseException:
-            self.stop()
-            raise
-        return self
-
-    def __exit__(self, *_exc_info: object) -> None:
-        self.stop()
-
-    # Membership
-
-    def add(self, *, learner: bool = False) -> int:
-        """Start a node that joins as a voter or as a learner, and return its id. `wait_joined` waits for it."""
-        with self._file.locked():
-            self.reload_nodes()
-            node_id = next_node_id(self.node_ids)
-            self._start_joiner(node_id, ["--learner"] if learner else [], environment=None)
-        return node_id
-
-    def replace(self, node_id: int, *, environment: Mapping[str, str] | None = None) -> None:
-        """Kill a node, delete its data and start a replacement. `wait_joined` waits for it.
-
-        Args:
-            node_id: A running or dead node. The other running nodes must be a quorum.
-            environment: Extra variables for this start only.
-        """
-        with self._lock_node(node_id) as node:
-            check_replaceable(node_id, {i: self.endpoint(i) for i in self.node_ids if self.is_alive(i)}, self.certs)
-            self._kill_and_delete_data(node)
-            self._start_joiner(node_id, ["--replace"], environment=environment)
-
-    def remove(self, node_id: int) -> None:
-        """Remove a running or dead node from the cluster, and delete its data."""
-        self._node(node_id)  # raises for an unknown id
-        remove_member(node_id, {i: self.endpoint(i) for i in self.node_ids}, self.certs)
-        with self._lock_node(node_id) as node:
-            if (process := node.process) is not None and not is_paused(process):
-                wait_until(lambda: not self._poll_alive(process), timeout_s=_REMOVED_EXIT_TIMEOUT_S)
-            self._kill_and_delete_data(node)
-            self._save_layout({i: flags for i, flags in self._layout.flags.items() if i != node_id})
-            state = self._state()
-            self._file.write(replace(state, nodes={i: other for i, other in state.nodes.items() if i != node_id}))
-
-    def wait_joined(self, node_id: int, *, timeout_s: float = _TIMEOUT_S) -> None:
-        """Wait until a new node has caught up and, unless it is a learner, votes. Fail early if it exits."""
-        self.wait_ready(node_id, timeout_s=timeout_s)
-        self._wait(
-            node_id, lambda i: has_joined(i, self.endpoint(i), self.certs), "has not joined", timeout_s=timeout_s
-        )
-
-    # Fault injection
-
-    def kill(self, node_id: int) -> None:
-        """Crash a node with SIGKILL."""
-        with self._lock_node(node_id) as node:
-            self._wait_killed(self._signal(node, signal.SIGKILL))
-
-    def terminate(self, node_id: int, *, timeout_s: float = _TIMEOUT_S) -> None:
+    def terminate(self, node_id: int, *, timeout_s: float = TIMEOUT_S) -> None:
         """Stop a node gracefully with SIGTERM."""
-        with self._lock_node(node_id) as node:
-            process = self._signal(node, signal.SIGTERM)
-            if not wait_until(lambda: not self._poll_alive(process), timeout_s=timeout_s):
-                raise ClusterError(f"node {node_id} (process {process.pid}) is alive {timeout_s:g} s after SIGTERM")
-
-    def restart(self, node_id: int, *, environment: Mapping[str, str] | None = None) -> None:
-        """Stop a node if it is running, and start it again. `environment` adds variables for this start only."""
-        with self._lock_node(node_id) as node:
-            if node.process is not None:
-                self._stop_processes({node_id: node.process}, timeout_s=_TIMEOUT_S)
-            _check_ports_free(node)
-            self._file.write(self._state().with_node(_spawn_node(node, environment)))
+        with self._changing():
+            if processes.stop([self._state.processes[self._require_alive(node_id)]], timeout_s=timeout_s):
+                raise ClusterError(f"node {node_id} was alive {timeout_s:g} s after SIGTERM, and has been killed")
 
     def pause(self, node_id: int) -> None:
         """Pause a node with SIGSTOP. Its connections stay open."""
-        with self._lock_node(node_id) as node:
-            process = self._signal(node, signal.SIGSTOP)
-            if not wait_until(lambda: is_paused(process) or not self._poll_alive(process), timeout_s=_TIMEOUT_S):
-                raise ClusterError(f"node {node_id} (process {process.pid}) still runs {_TIMEOUT_S:g} s after SIGSTOP")
+        with self._changing():
+            send_signal(self._state.processes[self._require_alive(node_id)], signal.SIGSTOP)
+            if not wait_until(lambda: self.process_state(node_id) is not ProcessState.RUNNING, timeout_s=TIMEOUT_S):
+                raise ClusterError(f"node {node_id} still runs {TIMEOUT_S:g} s after SIGSTOP")
 
     def resume(self, node_id: int) -> None:
         """Resume a paused node with SIGCONT."""
-        with self._lock_node(node_id) as node:
-            if node.process is not None and is_alive(node.process) and not is_paused(node.process):
+        with self._changing():
+            if not is_paused(process := self._state.processes[self._require_alive(node_id)]):
                 raise ClusterError(f"node {node_id} is not paused")
-            process = self._signal(node, signal.SIGCONT)
-            wait_until(lambda: not is_paused(process), timeout_s=_TIMEOUT_S)
+            send_signal(process, signal.SIGCONT)
+            wait_until(lambda: not is_paused(process), timeout_s=TIMEOUT_S)
 
-    # Readiness and status
+    def _start_node(self, node_id: int, environment: Mapping[str, str]) -> None:
+        state, flags = self._state, []
+        for name, value in self._settings(node_id).items():
+            flag = "--" + name.replace("_", "-")
+            flags += [flag] * value if isinstance(value, bool) else [flag, str(value)]
+        state.processes[node_id] = processes.spawn(
+            [*state.server_command, *flags, *state.server_flags],
+            log=self.log_path(node_id),
+            environment={"KV_PARTITIONS_FILE": str(self.data_dir / "partitions"), **state.environment, **environment},
+        )
+        self._save()  # after each node, so that a failure leaves no untracked process
 
-    def wait_ready(self, *node_ids: int, timeout_s: float = _TIMEOUT_S) -> None:
-        """Wait until the given nodes (default: all) accept client requests. Fail early if one exits."""
-        for node_id in node_ids or self.node_ids:
-            self._wait(node_id, self._is_ready, "is not ready", timeout_s=timeout_s)
+    def _stop_node(self, node_id: int, *, gracefully: bool) -> None:
+        if (process := self._state.processes.get(node_id)) is not None:
+            processes.stop([process], timeout_s=TIMEOUT_S if gracefully else 0)
 
-    def wait_serving(self, *node_ids: int, timeout_s: float = _TIMEOUT_S) -> None:
-        """Wait until the given nodes (default: all) are ready and have a leader. Fail early if one exits.
+    def _is_ready(self, node_id: int) -> bool:
+        return (process := self.process(node_id)) is not None and READY_LINE in processes.read_output(process)
 
-        The first call after `start` also enables authentication in a secured cluster.
-        """
+    def _has_leader(self, node_id: int) -> bool:
+        return self.health(node_id) is Health.SERVING
 
-        def is_serving(node_id: int) -> bool:
-            return self._is_ready(node_id) and self.health(node_id) is Health.SERVING
+    def _leads_majority(self, node_id: int) -> bool:
+        def claims_to_lead() -> bool:
+            return "\netcd_server_is_leader 1" in self._get(node_id, "/metrics")
 
-        for node_id in node_ids or self.node_ids:
-            self._wait(node_id, is_serving, "is not serving", timeout_s=timeout_s)
-        if self._needs_auth_setup and self.certs is not None:
-            enable_auth(self.endpoints, self.certs)
-            self._needs_auth_setup = False
+        # A linearizable read makes the leader ask a majority.
+        return claims_to_lead() and self._get(node_id, "/readyz/linearizable_read") == "ok\n" and claims_to_lead()
 
-    def health(self, node_id: int, *, timeout_s: float = 1.0) -> Health:
-        """Query a node's gRPC health service."""
-        with self._channel(self.endpoint(node_id)) as channel:
-            stub = health_pb2_grpc.HealthStub(channel)
-            try:
-                response = stub.Check(health_pb2.HealthCheckRequest(), timeout=timeout_s)
-            except grpc.RpcError:
-                return Health.UNREACHABLE
-        serving = response.status == health_pb2.HealthCheckResponse.SERVING
-        return Health.SERVING if serving else Health.NOT_SERVING
+    def _describe(self, node_id: int, problem: str | None) -> str:
+        problem = problem or processes.describe_exit(self.exit_code(node_id))
+        return f"node {node_id} {problem}; its log ends:\n{self.log_tail(node_id)}"
 
-    def status(self) -> tuple[NodeStatus, ...]:
-        """Return the process state and health of every node."""
-        statuses = []
-        for node_id, node in sorted(self._state().nodes.items()):
-            process_state = ProcessState.DEAD
-            if node.process is not None and self._poll_alive(node.process):
-                process_state = ProcessState.PAUSED if is_paused(node.process) else ProcessState.RUNNING
-            statuses.append(
-                NodeStatus(
-                    node_id=node_id,
-                    endpoint=node.client,
-                    pid=None if node.process is None or process_state is ProcessState.DEAD else node.process.pid,
-                    process_state=process_state,
-                    health=self.health(node_id) if process_state is ProcessState.RUNNING else Health.UNREACHABLE,
-                )
-            )
-        return tuple(statuses)
+    def _get(self, node_id: int, path: str, timeout_s: float = 1.0) -> str:
+        context = None
+        if options := self.client_options:
+            context = ssl.create_default_context(cafile=options["ca_cert"])
+            context.load_cert_chain(options["cert"], options["key"])
+        return http_get(self.endpoint(node_id), path, timeout_s=timeout_s, tls=context)
 
-    def log_tail(self, node_id: int) -> str:
-        """Return the last log lines of a node's current or last process."""
-        lines = self._read_log(node_id).decode(errors="replace").splitlines()
-        return "\n".join(lines[-_LOG_TAIL_LINES:])
+    @contextmanager
+    def _locked(self) -> Iterator[None]:
+        if not self.data_dir.is_dir():
+            raise ClusterError(f"no cluster is running in {self.data_dir}: there is no such directory")
+        with open(self.data_dir / "cluster.lock", "a", encoding="ascii") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            yield
 
-    # Helpers
+    @contextmanager
+    def _changing(self) -> Iterator[None]:
+        with self._locked():
+            self.reload_nodes()
+            yield
+            self._state.processes = {i: p for i, p in self._state.processes.items() if i in self._membership}
+            self._save()
 
-    def _state(self) -> ClusterState:
-        state = self._file.read()
-        if state is None:
-            raise ClusterError(f"no cluster is running in {self.data_dir}: start one with kv-cluster up")
-        return state
+    def _adopt(self, state: _State) -> None:
+        self._state, self._membership, self._is_secure = state, state.membership, state.is_secure
 
-    def _check_not_running(self) -> None:
-        if (state := self._file.read()) is None:
-            return
-        live_ids = [str(i) for i, node in state.nodes.items() if node.process and self._poll_alive(node.process)]
-        if live_ids or (is_alive(state.supervisor) and state.supervisor != _this_process()):
-            detail = f"nodes {', '.join(live_ids)}" if live_ids else f"process {state.supervisor.pid}"
+    def _save(self) -> None:
+        draft = self.data_dir / "cluster.json.draft"
+        draft.write_text(json.dumps(asdict(self._state), indent=2) + "\n", encoding="utf-8")
+        draft.replace(self.data_dir / "cluster.json")
+
+    def _check_not_running(self, saved: _State, this_process: Process | None) -> None:
+        live_ids = [str(i) for i, process in saved.processes.items() if processes.is_alive(process)]
+        other = saved.supervisor if saved.supervisor != this_process else None
+        if live_ids or (other and processes.is_alive(other)):
+            detail = f"nodes {', '.join(live_ids)}" if live_ids or not other else f"process {other.pid}"
             raise ClusterError(
                 f"a cluster is already running in {self.data_dir} ({detail}): "
                 f"stop it with kv-cluster down --data-dir {self.data_dir}"
             )
 
-    def _channel(self, endpoint: str) -> grpc.Channel:
-        if self.certs is None:
-            return grpc.insecure_channel(endpoint)
-        root = self.certs.client("root")
-        ca, key, cert = (path.read_bytes() for path in (self.certs.ca.cert, root.key, root.cert))
-        return grpc.secure_channel(endpoint, grpc.ssl_channel_credentials(ca, key, cert))
 
-    def _client_port(self, node_id: int) -> int:
-        return self._base_port + PORTS_PER_NODE * (node_id - 1)
-
-    def _node(self, node_id: int) -> NodeState:
-        flags = self._layout.flags.get(node_id)
-        if flags is None:
-            known = ", ".join(map(str, self.node_ids))
-            raise ClusterError(f"there is no node {node_id}: this cluster has nodes {known}")
-        return self._configure_node(node_id, flags)
-
-    def _configure_node(self, node_id: int, flags: Sequence[str]) -> NodeState:
-        port, directory = self._client_port(node_id), str(self.data_dir / str(node_id))
-        if self.certs is not None:
-            flags = [*flags, "--certs-dir", str(self.certs.path)]
-        return NodeState(
-            node_id=node_id,
-            client=f"{HOST}:{port}",
-            peer=f"{HOST}:{port + 1}",
-            command=(*self._server_command, "--id", str(node_id), *flags, "--data-dir", directory, *self._server_flags),
-            environment=self._environment,
-            log=f"{directory}.log",
-        )
-
-    def _load_layout(self) -> None:
-        """Use the layout of an earlier run, unless no node still has its Paxos log (acceptor.db)."""
-        saved = self._file.read_layout()
-        if saved is None or not any(self.data_dir.glob("*/acceptor.db")):
-            return
-        if saved.base_port != self._base_port:
-            raise ClusterError(
-                f"the cluster in {self.data_dir} has base port {saved.base_port}, not {self._base_port}: "
-                "use that port or another directory"
-            )
-        self._layout = replace(saved, is_secure=saved.is_secure or self._layout.is_secure)
-
-    def _save_layout(self, flags: dict[int, list[str]]) -> None:
-        self._layout = replace(self._layout, flags=flags)
-        self._file.write_layout(self._layout)
-
-    def _start_joiner(self, node_id: int, flags: list[str], *, environment: Mapping[str, str] | None) -> None:
-        others = ",".join(self.endpoint(i) for i in self.node_ids if i != node_id)
-        flags = ["--listen-peer", f"{HOST}:{self._client_port(node_id) + 1}", "--join", others, *flags]
-        if self.certs is not None:
-            ensure_certificates(self.certs.path, nodes=[node_id])
-        state, node = self._state(), self._configure_node(node_id, flags)
-        _check_ports_free(node)
-        self._file.write(state.with_node(_spawn_node(node, environment)))
-        self._save_layout({**self._layout.flags, node_id: flags})
-
-    def _stop_processes(self, processes: Mapping[int, Process], *, timeout_s: float) -> tuple[int, ...]:
-        """Stop running or paused nodes with SIGTERM. Kill those that outlast `timeout_s`, and return their ids."""
-        for process in processes.values():
-            send_signal(process, signal.SIGTERM)
-            send_signal(process, signal.SIGCONT)
-        wait_until(lambda: not any(map(self._poll_alive, processes.values())), timeout_s=timeout_s)
-        killed_ids = tuple(i for i, process in processes.items() if send_signal(process, signal.SIGKILL))
-        for node_id in killed_ids:
-            self._wait_killed(processes[node_id])
-        return killed_ids
-
-    def _kill_and_delete_data(self, node: NodeState) -> None:
-        if node.process is not None:
-            send_signal(node.process, signal.SIGKILL)
-            self._wait_killed(node.process)
-        with contextlib.suppress(FileNotFoundError):
-            shutil.rmtree(self.node_dir(node.node_id))
-
-    @contextlib.contextmanager
-    def _lock_node(self, node_id: int) -> Iterator[NodeState]:
-        with self._file.locked():
-            self.reload_nodes()
-            self._node(node_id)  # raises for an unknown id
-            yield self._state().nodes[node_id]
-
-    def _signal(self, node: NodeState, signal_number: signal.Signals) -> Process:
-        if node.process is None or not send_signal(node.process, signal_number):
-            raise ClusterError(f"node {node.node_id} is already dead: kv-cluster restart {node.node_id} starts it")
-        return node.process
-
-    def _poll_alive(self, process: Process) -> bool:
-        if is_alive(process):
-            return True
-        # Reap after the check, so that the exit code is known whenever a child is reported dead.
-        code = reap(process)
-        if code is not None:
-            self._exit_codes[process] = code
-        return False
-
-    def _wait_killed(self, process: Process) -> None:
-        if not wait_until(lambda: not self._poll_alive(process), timeout_s=_TIMEOUT_S):
-            raise ClusterError(f"process {process.pid} is alive {_TIMEOUT_S:g} s after SIGKILL")
-
-    def _is_ready(self, node_id: int) -> bool:
-        return READY_LINE in self._read_log(node_id)
-
-    def _read_log(self, node_id: int) -> bytes:
-        node = self._state().nodes[node_id]
-        with contextlib.suppress(FileNotFoundError), open(node.log, "rb") as file:
-            file.seek(node.log_offset)
-            return file.read()
-        return b""
-
-    def _wait(self, node_id: int, condition: Callable[[int], bool], problem: str, *, timeout_s: float) -> None:
-        if not wait_until(lambda: condition(node_id) or not self.is_alive(node_id), timeout_s=timeout_s):
-            raise ClusterError(
-                f"node {node_id} {problem} after {timeout_s:g} s; its log ends:\n{self.log_tail(node_id)}"
-            )
-        if not self.is_alive(node_id):
-            outcome = describe_exit(self.exit_code(node_id))
-            raise ClusterError(f"node {node_id} {outcome}; its log ends:\n{self.log_tail(node_id)}")
+def _read(data_dir: Path) -> _State | None:
+    path = data_dir / "cluster.json"
+    try:
+        data = json.loads(path.read_text(encoding="utf-8"))
+        data["membership"] = {int(i): settings for i, settings in data["membership"].items()}
+        data["processes"] = {int(i): Process(**process) for i, process in data["processes"].items()}
+        return _State(**data | {"supervisor": data["supervisor"] and Process(**data["supervisor"])})
+    except FileNotFoundError:
+        return None
+    except (ValueError, KeyError, TypeError, AttributeError) as error:
+        raise ClusterError(f"{path} is not a state file of kv-cluster: {error!r}") from error
 
 
-def _spawn_node(node: NodeState, environment: Mapping[str, str] | None = None) -> NodeState:
-    log = Path(node.log)
-    log_offset = log.stat().st_size if log.exists() else 0
-    inherited = {name: value for name, value in os.environ.items() if not name.startswith("KV_")}
-    process = spawn(node.command, log=log, environment={**inherited, **node.environment, **(environment or {})})
-    return replace(node, process=process, log_offset=log_offset)
-
-
-def _check_ports_free(node: NodeState) -> None:
-    """Fail if a port is in use, because a server listening there would answer health checks in the node's place."""
-    for address in (node.client, node.peer):
-        if not is_free(address):
-            raise ClusterError(f"node {node.node_id} cannot use {address}: another process listens there")
-
-
-def _this_process() -> Process:
-    process = find_process(os.getpid())
-    assert process is not None
-    return process
+def _read_running(data_dir: Path) -> _State:
+    if (state := _read(data_dir)) is None or state.supervisor is None:
+        raise ClusterError(f"no cluster is running in {data_dir}: start one with kv-cluster up")
+    return state

@@ -1,39 +1,68 @@
-"""Starts, signals and polls operating system processes, which need not be children of this one."""
+"""Starts, signals and polls node processes, for local clusters, embedded nodes and benchmarks.
+
+This runs inside applications and their tests, so it avoids the clock and sleep functions that tests like to replace.
+"""
 
 import os
+import posix  # gevent replaces functions of `os` with ones that fail outside its main thread
 import signal
-import time
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+import socket
+import ssl
+import sys
+import threading
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import Final
 
 import psutil
 
-_POLL_INTERVAL_S: Final = 0.02
+from kvstore.system.platform import monotonic_clock
+
+# Under an application server such as uWSGI, `sys.executable` is not an interpreter.
+_PYTHON: Final = sys.executable if "py" in Path(sys.executable).name.lower() else f"{sys.exec_prefix}/bin/python3"
+KV_SERVER: Final = (_PYTHON, "-P", "-m", "kvstore.cli.server")  # -P: import nothing from the working directory
+
+_NOT_INHERITED: Final = ("KV_", "ETCD_", "NOTIFY_SOCKET", "PYTHONOPTIMIZE")  # prefixes of environment variables
+_POLL_INTERVAL_S: Final = 0.01
+_KILL_TIMEOUT_S: Final = 60.0
+_TAIL_LINES: Final = 8
 
 
 @dataclass(frozen=True, slots=True)
 class Process:
-    """A process identity that can be saved to a file, and is not confused by pid reuse."""
+    """A process identity that can be saved to a file, and is not confused by pid reuse. It need not be a child."""
 
     pid: int
-    birth: str  # hash of the pid and the start time; the field name is part of the cluster.json format
+    start_hash: str  # of the pid and the start time
+    log: str = field(default="", compare=False)
+    log_offset: int = field(default=0, compare=False)  # where this process's output starts in `log`
 
 
-def spawn(command: Sequence[str], *, log: Path, environment: Mapping[str, str]) -> Process:
-    """Start `command` in a new session, out of reach of the terminal's Ctrl-C, and append its output to `log`."""
+_exit_codes: dict[Process, int] = {}
+
+
+def spawn(command: Sequence[str], *, log: Path, environment: Mapping[str, str], stdin: int | None = None) -> Process:
+    """Start `command` in a new session, out of reach of the terminal's Ctrl-C, and append its output to `log`.
+
+    It gets `environment` and this process's variables, except those that would configure a node. It inherits no
+    descriptor but `stdin`, so that it cannot keep an application's ports open.
+    """
+    inherited = {name: value for name, value in os.environ.items() if not name.startswith(_NOT_INHERITED)}
+    log_offset = log.stat().st_size if log.exists() else 0
     # Unlike subprocess.Popen, posix_spawn leaves no object that must be waited for, and is safe with threads.
     start = partial(
-        os.posix_spawnp,
+        posix.posix_spawnp,
         command[0],
         list(command),
-        dict(environment),
+        {**inherited, **environment},
         file_actions=[
-            (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0),
+            (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0) if stdin is None else (os.POSIX_SPAWN_DUP2, stdin, 0),
             (os.POSIX_SPAWN_OPEN, 1, str(log), os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600),
             (os.POSIX_SPAWN_DUP2, 1, 2),
+            *((os.POSIX_SPAWN_CLOSE, fd) for fd in _inheritable_descriptors()),
         ],
         setsigmask=[],
         setsigdef=[signal.SIGINT, signal.SIGTERM],
@@ -44,7 +73,60 @@ def spawn(command: Sequence[str], *, log: Path, environment: Mapping[str, str]) 
         pid = start(setpgroup=0)
     process = find_process(pid)
     assert process is not None, f"child process {pid} disappeared before it was reaped"
-    return process
+    return replace(process, log=str(log), log_offset=log_offset)
+
+
+def stop(processes: Collection[Process], *, timeout_s: float) -> list[Process]:
+    """Stop running or paused processes with SIGTERM, and return those that needed SIGKILL after `timeout_s`.
+
+    With a timeout of 0, they are killed at once.
+    """
+
+    def have_exited() -> bool:
+        return not any(map(is_alive, processes))
+
+    if timeout_s:
+        for process in processes:
+            send_signal(process, signal.SIGTERM)
+            send_signal(process, signal.SIGCONT)
+        wait_until(have_exited, timeout_s=timeout_s)
+    killed = [process for process in processes if send_signal(process, signal.SIGKILL)]
+    if not wait_until(have_exited, timeout_s=_KILL_TIMEOUT_S):
+        raise TimeoutError(f"one of {killed} is alive {_KILL_TIMEOUT_S:g} s after SIGKILL")
+    for process in processes:
+        reap(process)
+    return killed
+
+
+def read_output(process: Process) -> bytes:
+    """Return what a process from `spawn` has printed."""
+    with suppress(FileNotFoundError), open(process.log, "rb") as file:
+        file.seek(process.log_offset)
+        return file.read()
+    return b""
+
+
+def output_tail(process: Process) -> str:
+    """Return the last lines of `read_output`."""
+    return "\n".join(read_output(process).decode(errors="replace").splitlines()[-_TAIL_LINES:])
+
+
+def http_get(endpoint: str, path: str, *, timeout_s: float, tls: ssl.SSLContext | None = None) -> str:
+    """Return the body of a node's response, whatever its status, or an empty string if there is none.
+
+    `endpoint` is `HOST:PORT` or `unix://PATH`. Tests often intercept HTTP libraries, so this uses a bare socket.
+    """
+    host, _, port = endpoint.rpartition(":")
+    is_unix = endpoint.startswith("unix://")
+    with suppress(OSError), ExitStack() as stack:
+        sock = stack.enter_context(socket.socket(socket.AF_UNIX if is_unix else socket.AF_INET))
+        sock.settimeout(timeout_s)
+        sock.connect(endpoint.removeprefix("unix://") if is_unix else (host, int(port)))
+        if tls is not None:
+            sock = stack.enter_context(tls.wrap_socket(sock, server_hostname=host))
+        sock.sendall(f"GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n".encode())
+        return stack.enter_context(sock.makefile("rb")).read().partition(b"\r\n\r\n")[2].decode()
+    return ""
 
 
 def find_process(pid: int) -> Process | None:
@@ -77,12 +159,13 @@ def send_signal(process: Process, signal_number: signal.Signals) -> bool:
 
 
 def reap(process: Process) -> int | None:
-    """Reap a child and return its exit code or negated signal number. Return None if it cannot be reaped."""
-    try:
-        pid, status = os.waitpid(process.pid, os.WNOHANG)
-    except ChildProcessError:
-        return None
-    return os.waitstatus_to_exitcode(status) if pid == process.pid else None
+    """Return a child's exit code or negated signal number, or None if it is alive or another process's child."""
+    if process not in _exit_codes and find_process(process.pid) == process:
+        with suppress(ChildProcessError):
+            pid, status = posix.waitpid(process.pid, os.WNOHANG)
+            if pid:
+                _exit_codes[process] = os.waitstatus_to_exitcode(status)
+    return _exit_codes.get(process)
 
 
 def describe_exit(exit_code: int | None) -> str:
@@ -97,17 +180,26 @@ def describe_exit(exit_code: int | None) -> str:
 
 def wait_until(condition: Callable[[], bool], *, timeout_s: float) -> bool:
     """Poll `condition`, and return whether it became true within `timeout_s` seconds."""
-    deadline = time.monotonic() + timeout_s
+    deadline = monotonic_clock() + timeout_s
     while not condition():
-        if time.monotonic() >= deadline:
+        if monotonic_clock() >= deadline:
             return False
-        time.sleep(_POLL_INTERVAL_S)
+        threading.Event().wait(_POLL_INTERVAL_S)
     return True
+
+
+def _inheritable_descriptors() -> list[int]:
+    found = []
+    for fd in map(int, os.listdir("/dev/fd")):
+        with suppress(OSError):  # closed since it was listed
+            if fd > 2 and os.get_inheritable(fd):
+                found.append(fd)
+    return found
 
 
 def _identity(handle: psutil.Process) -> Process:
     # psutil hashes the pid and a start time that, unlike create_time(), does not move when the system clock is set.
-    return Process(pid=handle.pid, birth=str(hash(handle)))
+    return Process(pid=handle.pid, start_hash=str(hash(handle)))
 
 
 def _status(process: Process) -> str:

@@ -1,34 +1,44 @@
-"""Admission control, error mapping and metrics for gRPC and JSON calls.
+"""What gRPC and JSON calls have in common: admission, parsing, error mapping and metrics.
 
-The `Dispatcher` holds a server's methods and quotas. Each connection has a `ConnectionAdmission`, which charges calls
-to that connection's share of the quotas and invokes their handlers.
+A call is authenticated first, then admitted if its caller has room, and only then inflated and parsed.
 """
 
 import asyncio
 import logging
+import time
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import contextmanager
-from typing import Final, Protocol
+from functools import cache
+from typing import Any, Final
 
 from google.protobuf.message import DecodeError, Message
+from kvproto.session_pb2 import ClientBatch
 from kvproto.status import Code
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
 from kvstore.api import ApiError, Caller, Context, Method, NotReady, StreamHandler, TooManyRequests
 from kvstore.api.errors import Quarantined
+from kvstore.api.method import Authenticator
 from kvstore.api.metrics import Measurement, RequestMetrics
-from kvstore.net.http2 import BufferQuota
+from kvstore.callers import Account
+from kvstore.frontend.item_count import has_more_items, is_repeated
+from kvstore.net.http2 import CallRejected, Compressed
 from kvstore.net.tls import client_common_name
-from kvstore.state.errors import StateCorrupt
-from kvstore.state.limits import REQUEST_BYTES_MAX
+from kvstore.net.unix import host_and_port
+from kvstore.state.errors import RequestTooLarge, StateCorrupt, TooManyOperations
+from kvstore.state.limits import REQUEST_BYTES_MAX, TXN_TOTAL_OPERATIONS_MAX
 
 logger = logging.getLogger(__name__)
 
-IN_FLIGHT_MAX: Final = 4096
-IN_FLIGHT_BYTES_MAX: Final = 512 << 20
-BUFFERED_BYTES_MAX: Final = 512 << 20
-STREAMS_MAX: Final = 10_000
+ANONYMOUS_MESSAGE_BYTES_MAX: Final = 32 << 10
+"""The largest request that is parsed for a caller that has not logged in."""
+REQUEST_COPIES: Final = 3
+"""A request is held as received, as parsed, and as a log entry."""
+_TINY_BYTES: Final = 64
+_ITEMS_MAX: Final = TXN_TOTAL_OPERATIONS_MAX * 5 // 4  # slightly more items get an error that names the limit
+_ITEM_BYTES_MIN: Final = 5  # of a compare or an operation that has a key
+_PARSED_BYTES_PER_S: Final = 4 << 30  # the fastest that protobuf's parser fills memory
+_PARSED_PER_BYTE_MAX: Final = 100
 MESSAGE_BYTES_MAX: Final = REQUEST_BYTES_MAX + 512 * 1024
 """Above the default request limit, so that a slightly oversized request gets etcd's "request is too large" error."""
 
@@ -50,82 +60,13 @@ Only the error's text depends on this list, so it need not be complete.
 """
 
 
-class Quota:
-    """A server-wide limit on a resource, and its current usage."""
-
-    __slots__ = ("limit", "used")
-
-    def __init__(self, limit: int) -> None:
-        assert limit >= 1, f"limit must be positive, got {limit}"
-        self.limit = limit
-        self.used = 0
-
-
-class QuotaShare:
-    """One connection's usage of a `Quota`.
-
-    A connection may hold only as much as is still free. One connection thus gets at most half of the quota and two get
-    a third each, which leaves some for new connections without reserving any. See Choudhury and Hahne, "Dynamic queue
-    length thresholds for shared-memory packet switches", 1998.
-    """
-
-    __slots__ = ("_quota", "used")
-
-    def __init__(self, quota: Quota) -> None:
-        self._quota = quota
-        self.used = 0
-
-    def try_acquire(self, count: int) -> bool:
-        """Acquire `count` units, or return False if that would exceed this connection's share."""
-        quota = self._quota
-        if self.used + count > quota.limit - quota.used:
-            return False
-        self.used += count
-        quota.used += count
-        return True
-
-    def release(self, count: int) -> None:
-        """Return `count` units to the quota."""
-        self.used -= count
-        self._quota.used -= count
-        assert self.used >= 0, f"released {-self.used} more units than were acquired"
-
-
-class _Abortable(Protocol):
-    def abort(self) -> None:
-        """Close the connection and discard its buffers."""
-
-
-class BufferTracker:
-    """Bounds the total memory of incomplete requests and unsent responses, which per-connection limits do not."""
-
-    def __init__(self) -> None:
-        self.bytes = 0
-        self._by_connection: dict[_Abortable, int] = {}
-
-    def update(self, connection: _Abortable, size: int) -> None:
-        """Record a connection's buffered bytes. Above `BUFFERED_BYTES_MAX` in total, abort the largest connections."""
-        self.bytes += size - self._by_connection.pop(connection, 0)
-        if size:
-            self._by_connection[connection] = size
-        while self.bytes > BUFFERED_BYTES_MAX:
-            largest = max(self._by_connection, key=self._by_connection.__getitem__)
-            logger.warning(
-                "client buffer limit exceeded; closing the connection with the largest buffer",
-                extra={"total_bytes": self.bytes, "connection_bytes": self._by_connection[largest]},
-            )
-            self.bytes -= self._by_connection.pop(largest)
-            largest.abort()
-
-
 class Dispatcher:
-    """The methods, quotas and counters that all connections of a `Frontend` share."""
+    """The methods and counters that all connections of a `Frontend` share."""
 
     def __init__(
         self,
         *,
         metrics: RequestMetrics,
-        in_flight_max: int = IN_FLIGHT_MAX,
         request_bytes_max: int = REQUEST_BYTES_MAX,
         on_corruption: Callable[[StateCorrupt], None],
     ) -> None:
@@ -135,11 +76,8 @@ class Dispatcher:
         self._on_corruption = on_corruption
         self.methods: dict[str, Method] = {}  # by path; entries can be removed at run time, so do not cache them
         self.fallback: Callable[[str], Method] | None = None  # returns the method for any other path
-        self.request_buffer_quota = BufferQuota()  # bytes of incomplete requests; refuses more at its limit
-        self.buffers = BufferTracker()  # also counts unsent responses; closes connections at its limit
-        self.request_quota = Quota(in_flight_max)  # unary calls only
-        self.request_bytes_quota = Quota(IN_FLIGHT_BYTES_MAX)
-        self.stream_quota = Quota(STREAMS_MAX)
+        self.authenticator: Authenticator | None = None
+        self.requests_in_flight = self.streams = 0
         self.stopping: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.saw_request_while_stopping = False  # lets the shutdown wait for clients to stop sending
         self.metrics = metrics
@@ -149,85 +87,67 @@ class Dispatcher:
         """Return the method that serves a gRPC path now."""
         return self.methods.get(path) or (self.fallback(path) if self.fallback else None)
 
-    def record_failure(self, error: Exception, method: Method, measurement: Measurement) -> ApiError:
-        """Count the unfinished calls that `measurement` is timing as failed, and return the error for their clients."""
-        api_error = self.to_api_error(error, method.path)
-        measurement.end(measurement.pending, api_error.code)
-        return api_error
+    def identify(self, context: Context) -> None:
+        """Take a connection out of the anonymous pool if its certificate or a call's metadata allow that."""
+        if self.authenticator is not None:
+            self.authenticator.identify(context)
+        elif self.fallback is None:  # no method needs a login
+            context.account.log_in("")
 
-    def to_api_error(self, error: Exception, path: str) -> ApiError:
-        """Convert an exception raised while serving `path` to a client error. Pass corruption to `on_corruption`."""
-        if isinstance(error, ApiError):
-            return error
-        if isinstance(error, StateCorrupt):
-            self._on_corruption(error)
-            return Quarantined()  # tells the client that this node has stopped serving
-        logger.error("request handler failed", extra={"path": path}, exc_info=error)
-        return ApiError(Code.INTERNAL, "kvstore: internal error; the server's log has the details")
+    async def admit(self, method: Method, context: Context) -> None:
+        """Raise `ApiError` unless the call is authenticated and its caller has room for it."""
+        if method.authenticator is not None:
+            await method.authenticator.authenticate(method, context)
+        if not context.account.has_room():
+            raise TooManyRequests
 
-
-def identify_caller(transport: asyncio.BaseTransport) -> Caller:
-    """Return a client's address, its certificate's common name, and whether the certificate also allows server use."""
-    host, port, *_ = transport.get_extra_info("peername") or ("", 0)
-    return Caller(
-        f"{host}:{port}", client_common_name(transport) or "", bool(transport.get_extra_info("has_server_certificate"))
-    )
-
-
-def parse_request(method: Method, data: bytes) -> Message:
-    """Decode a protobuf request, raising `ApiError` if it is malformed."""
-    try:
-        return method.request_class.FromString(data)
-    except DecodeError as error:
-        raise ApiError(Code.INTERNAL, f"grpc: error unmarshalling request: {error}") from error
-
-
-class ConnectionAdmission:
-    """Runs the calls of one connection within its share of the server's quotas."""
-
-    __slots__ = ("_bytes", "_dispatcher", "_requests", "_streams")
-
-    def __init__(self, dispatcher: Dispatcher) -> None:
-        self._dispatcher = dispatcher
-        self._requests = QuotaShare(dispatcher.request_quota)
-        self._bytes = QuotaShare(dispatcher.request_bytes_quota)
-        self._streams = QuotaShare(dispatcher.stream_quota)
-
-    def try_acquire(self, requests: int, size: int) -> bool:
-        """Reserve quota for `requests` calls of `size` bytes in total. Return False if over quota or stopping."""
-        if self._dispatcher.stopping.done() or not self._requests.try_acquire(requests):
-            return False
-        if not self._bytes.try_acquire(size):
-            self._requests.release(requests)
-            return False
-        return True
-
-    def release(self, requests: int, size: int) -> None:
-        """Release the quota reserved by `try_acquire`."""
-        self._requests.release(requests)
-        self._bytes.release(size)
-
-    async def call_unary(self, method: Method, request: Message, size: int, context: Context) -> Message | list[bytes]:
-        """Run the handler of a unary request of `size` bytes.
+    def parse(self, method: Method, data: bytes, encoding: str, account: Account) -> tuple[Message, int, int]:
+        """Inflate and parse a request of an admitted call, or raise `ApiError`.
 
         Returns:
-            The response, as a message or in encoded parts.
-
-        Raises:
-            NotReady: If the server is shutting down.
-            TooManyRequests: If the connection is over its quota.
+            The request, its encoded size, and an estimate of the memory that its objects take beyond that.
         """
-        handle = method.handler
-        assert handle is not None, f"{method.path} is a stream"
-        if self._dispatcher.stopping.done():
-            self._dispatcher.saw_request_while_stopping = True
-            raise NotReady("this node is stopping", rpc_can_write=method.path not in READ_ONLY_PATHS)
-        if not self.try_acquire(1, size):
-            raise TooManyRequests
+        if type(data) is Compressed:
+            try:
+                data = data.inflate(encoding, bytes_max=self.message_bytes_max)
+            except CallRejected as error:
+                raise ApiError(error.status, error.text) from None
+        size = len(data)
+        if size > ANONYMOUS_MESSAGE_BYTES_MAX:
+            check_anonymous_size(account, size)
         try:
-            return await handle(request, context)
+            if size <= _TINY_BYTES or is_flat(method.request_class.DESCRIPTOR):
+                return method.request_class.FromString(data), size, 0
+            # A batch of the session stream may hold many transactions.
+            items_max = max(_ITEMS_MAX, size // _ITEM_BYTES_MIN) if method.request_class is ClientBatch else _ITEMS_MAX
+            if has_more_items(method.request_class.DESCRIPTOR, data, items_max):
+                raise ApiError.from_rejection(TooManyOperations())
+            # Two bytes can become an object of 150. Protobuf does not report what it allocates, and counting the
+            # objects would take far longer than parsing them, but the time of the parse gives an upper bound.
+            started_at = time.thread_time()
+            request = method.request_class.FromString(data)
+            parsed_bytes = min(
+                int((time.thread_time() - started_at) * _PARSED_BYTES_PER_S), _PARSED_PER_BYTE_MAX * size
+            )
+            return request, size, parsed_bytes
+        except DecodeError as error:
+            raise malformed(error) from error
+
+    def check_not_stopping(self, method: Method) -> None:
+        """Raise `NotReady` if the server is shutting down."""
+        if self.stopping.done():
+            self.saw_request_while_stopping = True
+            raise NotReady("this node is stopping", rpc_can_write=method.path not in READ_ONLY_PATHS)
+
+    async def call_unary(self, method: Method, request: Message, context: Context) -> Message | list[bytes]:
+        """Run the handler of an admitted call. Return the response, as a message or in encoded parts."""
+        assert method.handler is not None, f"{method.path} is a stream"
+        self.check_not_stopping(method)
+        self.requests_in_flight += 1
+        try:
+            return await method.handler(request, context)
         finally:
-            self.release(1, size)
+            self.requests_in_flight -= 1
 
     def stream_handler(self, method: Method) -> StreamHandler:
         """Return a streaming handler for any method. A unary method runs once the client has half-closed."""
@@ -240,19 +160,52 @@ class ConnectionAdmission:
             request = await anext(requests, None)
             if request is None or await anext(requests, None) is not None:
                 raise ApiError(Code.INTERNAL, f"grpc: {method.path} takes exactly one message")
-            yield await self.call_unary(method, request, request.ByteSize(), context)
+            context.request_bytes = request.ByteSize()
+            yield await self.call_unary(method, request, context)
 
         return handle_unary
 
-    @contextmanager
-    def hold_stream_quota(self) -> Iterator[None]:
-        """Hold quota for one stream until the context exits, or raise `TooManyRequests`."""
-        if not self._streams.try_acquire(1):
-            raise TooManyRequests
-        try:
-            yield
-        finally:
-            self._streams.release(1)
+    def record_failure(self, error: Exception, method: Method, measurement: Measurement) -> ApiError:
+        """Count the unfinished calls that `measurement` is timing as failed, and return the error for their clients."""
+        api_error = self.to_api_error(error, method.path)
+        measurement.end(measurement.pending, api_error.code)
+        return api_error
+
+    def to_api_error(self, error: Exception, path: str) -> ApiError:
+        """Convert an exception raised while serving `path` to a client error. Pass corruption to `on_corruption`."""
+        if isinstance(error, ApiError):
+            # The frames of a traceback hold the parsed request, often in a cycle that only a collection would free.
+            return error.with_traceback(None)
+        if isinstance(error, StateCorrupt):
+            self._on_corruption(error)
+            return Quarantined()  # tells the client that this node has stopped serving
+        logger.error("request handler failed", extra={"path": path}, exc_info=error)
+        return ApiError(Code.INTERNAL, "kvstore: internal error; the server's log has the details")
+
+
+def check_anonymous_size(account: Account, size: int) -> None:
+    """Raise `ApiError` if the caller has not logged in and a request of `size` bytes is too large for that."""
+    if size > ANONYMOUS_MESSAGE_BYTES_MAX and account.is_anonymous:
+        raise ApiError.from_rejection(RequestTooLarge())
+
+
+def malformed(error: DecodeError) -> ApiError:
+    """Return gRPC's error for a request that cannot be parsed."""
+    return ApiError(Code.INTERNAL, f"grpc: error unmarshalling request: {error}")
+
+
+@cache
+def is_flat(descriptor: Any) -> bool:
+    """Return whether a parsed request is about as large as its encoding, because it has only single scalars."""
+    return not any(is_repeated(field) or field.message_type for field in descriptor.fields)
+
+
+def identify_caller(transport: asyncio.BaseTransport) -> Caller:
+    """Return a client's address, its certificate's common name, and whether the certificate also allows server use."""
+    host, port = host_and_port(transport.get_extra_info("peername"))
+    return Caller(
+        f"{host}:{port}", client_common_name(transport) or "", bool(transport.get_extra_info("has_server_certificate"))
+    )
 
 
 class FrontendMetrics(Collector):
@@ -266,10 +219,8 @@ class FrontendMetrics(Collector):
         """Yield the current values."""
         dispatcher = self._dispatcher
         yield GaugeMetricFamily("kvstore_client_connections", "Open client connections.", self._connections())
-        yield GaugeMetricFamily("kvstore_requests_in_flight", "Unary RPCs in progress.", dispatcher.request_quota.used)
-        yield GaugeMetricFamily(
-            "kvstore_client_streams", "Open streaming RPCs, such as watches.", dispatcher.stream_quota.used
-        )
+        yield GaugeMetricFamily("kvstore_requests_in_flight", "Unary RPCs in progress.", dispatcher.requests_in_flight)
+        yield GaugeMetricFamily("kvstore_client_streams", "Open streaming RPCs, such as watches.", dispatcher.streams)
         yield CounterMetricFamily(
             "etcd_network_client_grpc_received_bytes", "Bytes received from API clients.", dispatcher.bytes_received
         )

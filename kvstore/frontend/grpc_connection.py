@@ -10,16 +10,24 @@ flow-control window closed, and unread responses block the handler.
 import asyncio
 import math
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Coroutine, Hashable
+from collections.abc import AsyncIterator, Callable, Coroutine, Hashable, Iterator
 from contextlib import aclosing
+from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple, assert_never
 
-from google.protobuf.message import Message
+from google.protobuf.message import DecodeError, Message
 from kvproto.status import Code
 
-from kvstore.api import BATCH_BYTES_MAX, BATCH_REQUESTS_MAX, ApiError, Context, Method, StreamHandler
-from kvstore.api.errors import TooManyLogins
-from kvstore.frontend.admission import ConnectionAdmission, Dispatcher, identify_caller, parse_request
+from kvstore.api import BATCH_BYTES_MAX, BATCH_REQUESTS_MAX, ApiError, Context, Method, StreamHandler, TooManyRequests
+from kvstore.callers import SMALL_BATCH_REQUESTS, Account, Holding
+from kvstore.frontend.admission import (
+    ANONYMOUS_MESSAGE_BYTES_MAX,
+    REQUEST_COPIES,
+    Dispatcher,
+    identify_caller,
+    is_flat,
+    malformed,
+)
 from kvstore.net import Http2Socket, StreamWriter
 from kvstore.net.http2 import (
     Calls,
@@ -32,11 +40,16 @@ from kvstore.net.http2 import (
     ServerConnection,
     UnaryCallReceived,
 )
+from kvstore.net.http2.calls import LEADER_STREAM_PATHS
 
-UNSENT_BYTES_MAX: Final = 64 << 20
-"""A connection with more unsent response bytes than this has its key-value reads rejected."""
 STALL_CHECK_S: Final = 30.0
 """A preface, frame, header block or message that is incomplete at two checks in a row ends its connection."""
+ANONYMOUS_CHECK_S: Final = 10.0
+"""The same for a connection that has not logged in, where any open call but a public stream counts as incomplete."""
+_MESSAGE_OVERHEAD_BYTES: Final = 64  # of a queued message
+_CALL_BYTES: Final = 512  # of a call that shares a task
+_SILENT_STREAM_START_S: Final = 1.0  # long enough for a first message that is on its way; see `_start_stream`
+_STREAM_BYTES: Final = 6 << 10  # of the generators and buffers of a stream
 _FLUSH_THRESHOLD_BYTES: Final = 64 << 10  # a larger response is flushed at once
 
 
@@ -44,7 +57,6 @@ class _CallTasks:
     """The handler tasks of one connection, keyed by stream id or batch. Each task calls `remove` when it ends."""
 
     def __init__(self) -> None:
-        self._loop = asyncio.get_running_loop()
         self._running: dict[object, asyncio.Task[None]] = {}
         self._cancelled: set[asyncio.Task[None]] = set()
 
@@ -54,9 +66,8 @@ class _CallTasks:
     def __len__(self) -> int:
         return len(self._running)
 
-    def start(self, key: object, coroutine: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
-        task = self._running[key] = self._loop.create_task(coroutine)
-        return task
+    def add(self, key: object, task: "asyncio.Task[None]") -> None:
+        self._running[key] = task
 
     def remove(self, key: object) -> None:
         self._running.pop(key, None)
@@ -86,22 +97,38 @@ class _StreamCall(StreamWriter):
         headers: RequestHeaders,
         calls: Calls,
         flush_soon: Callable[[], None],
+        *,
+        dispatcher: Dispatcher,
+        account: Account,
     ) -> None:
         super().__init__(stream_id, calls, flush_soon)
         self.method = method  # None if the path is unknown
         self.headers = headers
         self._messages: deque[bytes] = deque()
-        self._half_closed = False
+        self._dispatcher = dispatcher
+        self._account = account
+        self._requests = Holding(account)  # what the connection does not count: objects, and the parsed request
+        self.parsed_bytes = 0
+        self._half_closed = self._is_closed = False
         self._waiter: asyncio.Future[None] | None = None
 
     def add_message(self, message: bytes) -> None:
         if not self._half_closed:
             self._messages.append(message)
+            self._count_requests()
             self._wake()
 
     def half_close(self) -> None:
         self._half_closed = True
         self._wake()
+
+    def close(self) -> None:
+        self._half_closed = self._is_closed = True
+        self._requests.set(0)
+
+    def _count_requests(self) -> None:
+        if not self._is_closed:
+            self._requests.set(self.parsed_bytes + _MESSAGE_OVERHEAD_BYTES * len(self._messages))
 
     def __aiter__(self) -> AsyncIterator[Message]:
         return self
@@ -112,11 +139,16 @@ class _StreamCall(StreamWriter):
                 raise StopAsyncIteration
             self._waiter = asyncio.get_running_loop().create_future()
             await self._waiter
+        if self._account.is_slice_over():
+            await asyncio.sleep(0)
         message = self._messages.popleft()
         self._calls.consume(self._stream_id, len(message))
         self._flush_soon()  # the client may be waiting for a window update
         assert self.method is not None, f"{self.headers.path} has no handler"
-        return parse_request(self.method, message)
+        request, size, object_bytes = self._dispatcher.parse(self.method, message, self.headers.encoding, self._account)
+        self.parsed_bytes = REQUEST_COPIES * size + object_bytes
+        self._count_requests()
+        return request
 
     async def run(self, handle: StreamHandler, context: Context) -> None:
         """Run the handler and send its responses. Raise TimeoutError at the client's deadline."""
@@ -124,7 +156,14 @@ class _StreamCall(StreamWriter):
         responses = handle(self, context)
         async with asyncio.timeout(None if timeout_s == math.inf else timeout_s), aclosing(responses):  # type: ignore[type-var] # handlers are generators
             async for response in responses:
-                await self.send(response.SerializeToString() if isinstance(response, Message) else response)
+                if isinstance(response, Message):
+                    encoded = response.SerializeToString()
+                    with self._account.holding(2 * len(encoded)):  # the connection counts only its own copy
+                        await self.send(encoded)
+                else:
+                    await self.send(response)
+                if self._account.is_slice_over():
+                    await asyncio.sleep(0)
 
     def _wake(self) -> None:
         if self._waiter is not None and not self._waiter.done():
@@ -139,46 +178,45 @@ class _CallGroup(NamedTuple):
     calls: list[tuple[int, bytes]]
 
 
+@dataclass(slots=True, eq=False)
 class _Batch:
-    """Calls that go to a batch handler together. `size` is the total of their request bytes."""
+    """Parsed calls that go to a batch handler together, or one call for the ordinary handler."""
 
-    __slots__ = ("headers", "method", "requests", "size", "stream_ids")
+    stream_ids: list[int]
+    requests: list[Message]
+    size: int
+    object_bytes: int
+    is_single: bool = False
 
-    def __init__(self, method: Method, headers: RequestHeaders) -> None:
-        self.method = method
-        self.headers = headers
-        self.stream_ids: list[int] = []
-        self.requests: list[Message] = []
-        self.size = 0
+    @property
+    def held_bytes(self) -> int:
+        return REQUEST_COPIES * self.size + self.object_bytes + _CALL_BYTES * len(self.requests)
 
 
 class GrpcConnection(Http2Socket[_StreamCall]):
     """Serves one gRPC connection, and calls `on_closed` when it ends.
 
-    `dispatcher` holds the methods, quotas and metrics that all connections share.
+    `dispatcher` holds the methods and metrics that all connections share.
     """
 
     def __init__(self, dispatcher: Dispatcher, on_closed: Callable[[], None]) -> None:
-        super().__init__(
-            ServerConnection(message_bytes_max=dispatcher.message_bytes_max, quota=dispatcher.request_buffer_quota),
-            on_closed,
-        )
+        super().__init__(ServerConnection(message_bytes_max=dispatcher.message_bytes_max), on_closed)
         self._dispatcher = dispatcher
-        self._buffered_bytes = 0
-        self._is_throttled = False  # reading is paused after too many logins
         self._tasks = _CallTasks()
-        self._admission = ConnectionAdmission(dispatcher)  # enforces this connection's share of the server's quotas
         self._groups: dict[int, _CallGroup] = {}  # by id(headers): equal headers are parsed to the same object
         self._last_request_at = 0.0
-        self._stall_timer = self._loop.call_later(
-            STALL_CHECK_S, self._check_stalled, self._connection.partly_received()
-        )
+        self._identified_stream_id = 0
 
     def idle_since(self) -> float | None:
         """Return the loop time of the last request, or None while a call is running or a response is unsent."""
         assert self._transport is not None
         is_busy = self._tasks or self._connection.unsent_response_bytes or self._transport.get_write_buffer_size()
         return None if is_busy else self._last_request_at
+
+    def evict(self, reason: str) -> None:
+        """End all calls with `reason` and close the connection."""
+        super().evict(reason)
+        self._tasks.cancel_all()
 
     def half_close_streams(self) -> None:
         """End the request side of every stream, as if the client had half-closed it."""
@@ -194,17 +232,24 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         """Identify the client and start HTTP/2."""
         self._caller = identify_caller(transport)
         super().connection_made(transport)
+        self._dispatcher.identify(self._context(RequestHeaders("")))
+        self._schedule_stall_check(self._connection.partly_received())
 
     def data_received(self, data: bytes) -> None:
         """Parse received bytes and start the handlers of new calls."""
         self._dispatcher.bytes_received += len(data)
-        now = self._loop.time()
-        if events := self._connection.receive(data, now):
-            self._last_request_at = now
+        if events := self._receive(data):
+            self._last_request_at = self._loop.time()
+        if self.account.is_anonymous:
+            self._identify_by_newest_call()
+        group = None
         for event in events:
+            if group is not None and type(event) is UnaryCallReceived and event.headers is group.headers:
+                group.calls.append((event.stream_id, event.message))  # the usual event
+                continue
             match event:
-                case UnaryCallReceived():  # the usual event; capturing its fields in the pattern is slower
-                    self._on_complete_call(event.stream_id, event.headers, event.message)
+                case UnaryCallReceived():
+                    group = self._on_complete_call(event.stream_id, event.headers, event.message)
                 case CallStarted(stream_id, headers):
                     self._on_call_started(stream_id, headers)
                 case MessageReceived(stream_id, message):
@@ -212,181 +257,262 @@ class GrpcConnection(Http2Socket[_StreamCall]):
                 case HalfClosed(stream_id):
                     self._on_half_close(stream_id)
                 case Cancelled(stream_id):
-                    self._streams.pop(stream_id, None)
+                    self._close_stream(stream_id)
                     self._tasks.cancel(stream_id)
                 case Drained(stream_id):  # the call's send queue is empty, so its handler may send again
-                    self._streams[stream_id].resume()
+                    if (stream := self._streams.get(stream_id)) is not None:
+                        stream.resume()
                 case _:
                     assert_never(event)
         if self._groups:
             groups, self._groups = self._groups, {}
-            for method, headers, calls in groups.values():
-                self._start_group(method, headers, calls)
+            for group in groups.values():
+                self._start_group(group)
         if self._connection.has_output:
             self._flush_soon()
-        else:
-            self._report_buffered()
+        if self._calls.buffered_bytes > _FLUSH_THRESHOLD_BYTES and not self.account.has_room():
+            self._refuse_newest_uploads()
+        self._count_buffers()
 
-    def pause_writing(self) -> None:
-        """Apply backpressure while the socket's write buffer is full."""
-        super().pause_writing()
-        self._report_buffered()
+    def _refuse_newest_uploads(self) -> None:
+        """Refuse calls whose request is still arriving, so that the older ones can finish without a cut-off."""
+        uploads = self._calls.awaiting_first_message()
+        while len(uploads) > 1 and not self.account.has_room() and not self.account.is_anonymous:
+            if self._calls.streams[stream_id := uploads.pop()].reader is not None:
+                self._send_error(stream_id, TooManyRequests())
+                self._count_buffers()
 
-    def resume_writing(self) -> None:
-        """Lift the backpressure."""
-        super().resume_writing()
-        self._report_buffered()
+    def _identify_by_newest_call(self) -> None:
+        """Log in as soon as a call's headers allow it: its first message may be large, or may come much later."""
+        stream_id = self._calls.last_stream_id
+        if stream_id != self._identified_stream_id and (stream := self._calls.streams.get(stream_id)) is not None:
+            self._identified_stream_id = stream_id
+            self._dispatcher.identify(self._context(stream.headers))
 
     def connection_lost(self, error: Exception | None) -> None:
         """Release the buffers and cancel all handlers."""
         self._stall_timer.cancel()
         self._connection.close()
-        self._report_buffered()
         self._streams.clear()
         self._tasks.cancel_all()
         super().connection_lost(error)
 
+    def _schedule_stall_check(self, incomplete: set[Hashable]) -> None:
+        delay_s = min(STALL_CHECK_S, ANONYMOUS_CHECK_S) if self.account.is_anonymous else STALL_CHECK_S
+        self._stall_timer = self._loop.call_later(delay_s, self._check_stalled, incomplete)
+
     def _check_stalled(self, incomplete_at_last_check: set[Hashable]) -> None:
+        if self.account.is_anonymous:  # the node may have been starting, or have had to catch up with the token
+            self._identified_stream_id = 0
+            self._identify_by_newest_call()
         # The server stops reading while its write buffer is full, so incomplete input is then no sign of a stall.
         incomplete = set() if self._is_write_buffer_full else self._connection.partly_received()
+        if self.account.is_anonymous:
+            public = {key for key, call in self._streams.items() if call.method and call.method.stream_handler}
+            incomplete |= self._calls.streams.keys() - public
+            if self._is_write_buffer_full:
+                incomplete.add("unread responses")
         if incomplete & incomplete_at_last_check:
-            self.close()
+            self.evict("kvstore: connection closed because a request stayed incomplete for too long")
         else:
-            self._stall_timer = self._loop.call_later(STALL_CHECK_S, self._check_stalled, incomplete)
+            self._schedule_stall_check(incomplete)
 
     def _flush(self) -> None:
         super()._flush()
         self._dispatcher.bytes_sent += self._bytes_sent
         self._bytes_sent = 0
-        self._report_buffered()
 
-    def _report_buffered(self) -> None:
-        """Count this connection's incomplete requests and unsent responses toward the server-wide limit on buffers.
-
-        The socket's write buffer counts only while it is full.
-        """
-        assert self._transport is not None
-        buffered_bytes = self._connection.unsent_response_bytes + self._connection.buffered_request_bytes
-        if self._is_write_buffer_full and not self._transport.is_closing():
-            buffered_bytes += self._transport.get_write_buffer_size()
-        if buffered_bytes != self._buffered_bytes:
-            self._buffered_bytes = buffered_bytes
-            self._dispatcher.buffers.update(self, buffered_bytes)
+    def _context(self, headers: RequestHeaders) -> Context:
+        account = self.account
+        return Context(
+            headers.timeout_s, headers.metadata, self._dispatcher.stopping, account.has_room, self._caller, account
+        )
 
     # Unary calls
 
-    def _on_complete_call(self, stream_id: int, headers: RequestHeaders, message: bytes) -> None:
+    def _on_complete_call(self, stream_id: int, headers: RequestHeaders, message: bytes) -> _CallGroup | None:
         method = self._dispatcher.methods.get(headers.path)
         if method is not None and method.handler is not None:  # only unary methods have a `handler`
             if (group := self._groups.get(id(headers))) is None:
                 group = self._groups[id(headers)] = _CallGroup(method, headers, [])
             group.calls.append((stream_id, message))
-        else:
-            self._on_call_started(stream_id, headers)
-            self._on_message(stream_id, message)
-            self._on_half_close(stream_id)
+            return group
+        self._on_call_started(stream_id, headers)
+        self._on_message(stream_id, message)
+        self._on_half_close(stream_id)
+        return None
 
-    def _start_group(self, method: Method, headers: RequestHeaders, calls: list[tuple[int, bytes]]) -> None:
-        open_calls = self._calls.streams
-        batch_handler = method.batch_handler
-        batch = _Batch(method, headers)
-        for stream_id, message in calls:
-            if stream_id not in open_calls:
-                continue  # cancelled in the same socket read, before there was a task to cancel
+    def _start_group(self, group: _CallGroup) -> None:
+        first_id = group.calls[0][0]
+        if len(group.calls) == 1 and first_id not in self._calls.streams:
+            return  # cancelled in the same socket read, before there was a task to cancel
+        key = first_id if len(group.calls) == 1 else object()  # cancellation finds a lone call by its stream id
+        size = sum([len(message) for _, message in group.calls])
+        self._tasks.add(key, self.account.spawn(self._run_group(key, group), held_bytes=size))
+
+    async def _run_group(self, key: object, group: _CallGroup) -> None:
+        """Admit and parse the calls. Run them in this task if they form one batch, and otherwise start more tasks."""
+        method, headers, calls = group
+        context, held_bytes = self._context(headers), 0
+        try:
             try:
-                request = parse_request(method, message)
-            except ApiError as error:
-                self._dispatcher.metrics.measure(method.path, self._context(headers)).end(count=1, code=error.code)
-                self._send_error(stream_id, error)
+                await self._dispatcher.admit(method, context)
+            except Exception as error:
+                self._reject([stream_id for stream_id, _ in calls], error, method, context)
+                return
+            last_id, is_first = calls[-1][0], True
+            for batch in self._parse(group, context):
+                if batch is None:
+                    await asyncio.sleep(0)
+                    continue
+                if is_first and batch.stream_ids[-1] == last_id and (len(calls) == 1 or len(batch.requests) > 1):
+                    if batch.size > _CALL_BYTES or len(calls) > 1:  # the charge for a task covers one small call
+                        self.account.hold(held_bytes := batch.held_bytes - batch.size)
+                    await self._run_calls(key, method, batch, context)
+                    return
+                is_first = False
+                batch_key = batch.stream_ids[0] if len(batch.requests) == 1 else batch
+                work = self._run_calls(batch_key, method, batch, replace(context))
+                self._tasks.add(batch_key, self.account.spawn(work, held_bytes=batch.held_bytes))
+        finally:
+            if held_bytes:
+                self.account.hold(-held_bytes)
+            self._tasks.remove(key)
+
+    def _parse(self, group: _CallGroup, context: Context) -> Iterator[_Batch | None]:
+        """Yield the calls in batches, and None where the slice is over."""
+        method, headers, calls = group
+        dispatcher, request_bytes_max = self._dispatcher, self._dispatcher.request_bytes_max
+        accepts = method.batch_handler.accepts if method.batch_handler else None
+        stream_ids: list[int] = []
+        requests: list[Message] = []
+        batch_bytes = batch_object_bytes = 0
+        open_calls, request_class = self._calls.streams, method.request_class
+        # Small requests with only scalars are the usual ones. They are parsed here, without a look at the clock.
+        cheap_bytes = ANONYMOUS_MESSAGE_BYTES_MAX if is_flat(request_class.DESCRIPTOR) else -1
+        requests_max = SMALL_BATCH_REQUESTS if self.account.scheduler.writes.wants_small_batches else BATCH_REQUESTS_MAX
+        may_be_over = False
+        for index, (stream_id, message) in enumerate(calls):
+            if may_be_over and self.account.is_slice_over():
+                if requests:
+                    yield _Batch(stream_ids, requests, batch_bytes, batch_object_bytes)
+                    stream_ids, requests, batch_bytes, batch_object_bytes = [], [], 0, 0
+                yield None
+                if not self.account.has_room():
+                    self._reject([stream_id for stream_id, _ in calls[index:]], TooManyRequests(), method, context)
+                    return
+            if stream_id not in open_calls:
+                continue  # cancelled before there was a task to cancel
+            size, object_bytes = len(message), 0
+            may_be_over = size > cheap_bytes or type(message) is not bytes
+            try:
+                if may_be_over:
+                    request, size, object_bytes = dispatcher.parse(method, message, headers.encoding, self.account)
+                else:
+                    request = request_class.FromString(message)
+            except (ApiError, DecodeError) as error:
+                self._reject([stream_id], error, method, context)
+                may_be_over = True
                 continue
-            size = len(message)
-            if batch_handler is None or size > self._dispatcher.request_bytes_max or not batch_handler.accepts(request):
-                self._start_single(stream_id, method, headers, request, size)
+            if accepts is None or size > request_bytes_max or not accepts(request):
+                yield _Batch([stream_id], [request], size, object_bytes, is_single=True)
+                may_be_over = True
                 continue
-            if len(batch.requests) == BATCH_REQUESTS_MAX or (batch.requests and batch.size + size > BATCH_BYTES_MAX):
-                self._start_batch(batch)
-                batch = _Batch(method, headers)
-            batch.stream_ids.append(stream_id)
-            batch.requests.append(request)
-            batch.size += size
-        if batch.requests:
-            self._start_batch(batch)
+            if len(requests) == requests_max or (batch_bytes + size > BATCH_BYTES_MAX and requests):
+                yield _Batch(stream_ids, requests, batch_bytes, batch_object_bytes)
+                stream_ids, requests, batch_bytes, batch_object_bytes = [], [], 0, 0
+                may_be_over = True
+            stream_ids.append(stream_id)
+            requests.append(request)
+            batch_bytes += size
+            batch_object_bytes += object_bytes
+        if requests:
+            yield _Batch(stream_ids, requests, batch_bytes, batch_object_bytes)
 
-    def _start_batch(self, batch: _Batch) -> None:
-        """Run the calls as a batch, or individually if together they exceed the quota for requests in progress."""
-        count, size = len(batch.requests), batch.size
-        if self._admission.try_acquire(count, size):
-            key = batch if count > 1 else batch.stream_ids[0]  # cancellation finds a lone call by its stream id
-            task = self._tasks.start(key, self._run_batch(key, batch))
-            task.add_done_callback(lambda _: self._admission.release(count, size))
-            return
-        for stream_id, request in zip(batch.stream_ids, batch.requests, strict=True):
-            self._start_single(stream_id, batch.method, batch.headers, request, request.ByteSize())
-
-    def _start_single(
-        self, stream_id: int, method: Method, headers: RequestHeaders, request: Message, size: int
-    ) -> None:
-        self._tasks.start(stream_id, self._run_single(stream_id, method, headers, request, size))
-
-    def _context(self, headers: RequestHeaders) -> Context:
-        return Context(
-            headers.timeout_s, headers.metadata, self._dispatcher.stopping, self._can_buffer_response, self._caller
+    def _reject(self, stream_ids: list[int], error: Exception, method: Method, context: Context) -> None:
+        measurement = self._dispatcher.metrics.measure(method.path, context, len(stream_ids))
+        api_error = self._dispatcher.record_failure(
+            malformed(error) if isinstance(error, DecodeError) else error, method, measurement
         )
+        for stream_id in stream_ids:
+            self._send_error(stream_id, api_error)
 
-    async def _run_single(
-        self, stream_id: int, method: Method, headers: RequestHeaders, request: Message, size: int
-    ) -> None:
-        context = self._context(headers)
+    def _run_calls(self, key: object, method: Method, batch: _Batch, context: Context) -> Coroutine[Any, Any, None]:
+        context.request_bytes = batch.size
+        return (self._run_single if batch.is_single else self._run_batch)(key, method, batch, context)
+
+    async def _run_single(self, key: object, method: Method, batch: _Batch, context: Context) -> None:
+        (stream_id,), (request,) = batch.stream_ids, batch.requests
         with self._dispatcher.metrics.measure(method.path, context) as measurement:
             try:
-                response = await self._admission.call_unary(method, request, size, context)
+                response = await self._dispatcher.call_unary(method, request, context)
                 self._send_response(stream_id, response if isinstance(response, list) else response.SerializeToString())
             except Exception as error:
                 self._send_error(stream_id, self._dispatcher.record_failure(error, method, measurement))
             finally:
-                self._tasks.remove(stream_id)
+                self._tasks.remove(key)
 
-    async def _run_batch(self, key: object, batch: _Batch) -> None:
-        method, stream_ids = batch.method, batch.stream_ids
+    async def _run_batch(self, key: object, method: Method, batch: _Batch, context: Context) -> None:
+        dispatcher, stream_ids = self._dispatcher, batch.stream_ids
         assert method.batch_handler is not None, f"{method.path} has no batch handler"
         completed = 0
-        context = self._context(batch.headers)
-        with self._dispatcher.metrics.measure(method.path, context, len(stream_ids)) as measurement:
+        with dispatcher.metrics.measure(method.path, context, len(stream_ids)) as measurement:
+            dispatcher.requests_in_flight += len(stream_ids)
             try:
-                responses = await method.batch_handler.handle(batch.requests, context)
-                for stream_id, response in zip(stream_ids, responses, strict=True):
-                    if isinstance(response, ApiError):
-                        measurement.end(count=1, code=response.code)
-                        self._send_error(stream_id, response)
-                    else:
-                        self._calls.respond(stream_id, response)
-                        if len(response) > _FLUSH_THRESHOLD_BYTES:
-                            self._flush()  # so that `_can_buffer_response` is up to date for the next response
-                    completed += 1
-                self._flush()  # do not defer this: a disk write may be about to block the event loop
+                dispatcher.check_not_stopping(method)
+                while completed < len(stream_ids):
+                    responses = await method.batch_handler.handle(batch.requests[completed:], context)
+                    for stream_id, response in zip(stream_ids[completed:], responses, strict=False):
+                        if isinstance(response, ApiError):
+                            measurement.end(count=1, code=response.code)
+                            self._send_error(stream_id, response)
+                        else:
+                            self._calls.respond(stream_id, response)
+                            if len(response) > _FLUSH_THRESHOLD_BYTES:
+                                self._flush()  # so that the account is up to date for the next response
+                        completed += 1
+                    self._flush()  # do not defer this: a disk write may be about to block the event loop
             except Exception as error:
-                api_error = self._dispatcher.to_api_error(error, method.path)
+                api_error = dispatcher.to_api_error(error, method.path)
                 measurement.end(len(stream_ids) - completed, api_error.code)
                 for stream_id in stream_ids[completed:]:
                     self._send_error(stream_id, api_error)
             finally:
+                dispatcher.requests_in_flight -= len(stream_ids)
                 self._tasks.remove(key)
 
     # Streaming calls
 
     def _on_call_started(self, stream_id: int, headers: RequestHeaders) -> None:
         method = self._dispatcher.find(headers.path)
-        self._streams[stream_id] = _StreamCall(stream_id, method, headers, self._calls, self._flush_streams)
+        self._streams[stream_id] = _StreamCall(
+            stream_id,
+            method,
+            headers,
+            self._calls,
+            self._flush_streams,
+            dispatcher=self._dispatcher,
+            account=self.account,
+        )
+        if headers.path in LEADER_STREAM_PATHS and self._context(headers).requires_leader:
+            asyncio.get_running_loop().call_later(_SILENT_STREAM_START_S, self._start_silent_stream, stream_id)
+
+    def _start_silent_stream(self, stream_id: int) -> None:
+        """Start the handler although no message has arrived, so that it can end the stream if the leader is lost."""
+        if (stream := self._streams.get(stream_id)) is not None and stream.method is not None:
+            self._start_stream(stream_id, stream)
+
+    def _close_stream(self, stream_id: int) -> None:
+        if (stream := self._streams.pop(stream_id, None)) is not None:
+            stream.close()
 
     def _flush_streams(self) -> None:
         """Flush the first output of an event loop iteration at once, and any later output in one deferred flush."""
-        if self._flush_scheduled:
-            return
-        if self._connection.has_output:
+        if not self._flush_scheduled and self._connection.has_output:
             self._flush()  # do not defer this: a disk write may be about to block the event loop
             self._flush_soon()
         else:
-            self._report_buffered()
+            self._count_buffers()
 
     def _on_message(self, stream_id: int, message: bytes) -> None:
         stream = self._streams.get(stream_id)
@@ -406,21 +532,22 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         If the server ended the call before that, a grpcio client would lose the call's status.
         """
         if stream.method is None:
-            del self._streams[stream_id]
+            self._close_stream(stream_id)
             self._calls.end(stream_id, Code.UNIMPLEMENTED, f"unknown method {stream.headers.path}")
         elif stream_id not in self._tasks:
-            self._tasks.start(stream_id, self._run_stream(stream_id, stream.method, stream))
+            work = self._run_stream(stream_id, stream.method, stream)
+            self._tasks.add(stream_id, self.account.spawn(work, held_bytes=_STREAM_BYTES))
 
     async def _run_stream(self, stream_id: int, method: Method, stream: _StreamCall) -> None:
-        headers = stream.headers
-        if method.stream_handler is None:  # a unary call that arrived in pieces
-            context = self._context(headers)
-        else:  # a stream needs no `can_buffer_response`, because unread responses block its handler
-            context = Context(headers.timeout_s, headers.metadata, self._dispatcher.stopping, caller=self._caller)
+        context = self._context(stream.headers)
+        if method.stream_handler is not None:  # otherwise it is a unary call that arrived in pieces
+            context.can_buffer_response = lambda: True  # unread responses block a stream's handler
+            context.parsed_bytes = lambda: stream.parsed_bytes
         with self._dispatcher.metrics.measure(method.path, context) as measurement:
+            self._dispatcher.streams += 1
             try:
-                with self._admission.hold_stream_quota():
-                    await stream.run(self._admission.stream_handler(method), context)
+                await self._dispatcher.admit(method, context)
+                await stream.run(self._dispatcher.stream_handler(method), context)
                 self._calls.end(stream_id)
             except TimeoutError:
                 measurement.end(count=1, code=Code.DEADLINE_EXCEEDED)
@@ -428,8 +555,9 @@ class GrpcConnection(Http2Socket[_StreamCall]):
             except Exception as error:
                 self._send_error(stream_id, self._dispatcher.record_failure(error, method, measurement))
             finally:
+                self._dispatcher.streams -= 1
                 self._tasks.remove(stream_id)
-                self._streams.pop(stream_id, None)
+                self._close_stream(stream_id)
                 self._flush_soon()
 
     # Responses
@@ -438,25 +566,10 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         """Send an encoded response. A large one may be given as a list of its parts."""
         self._calls.respond(stream_id, data)
         if isinstance(data, list) or len(data) > _FLUSH_THRESHOLD_BYTES:
-            self._flush()  # so that `_can_buffer_response` is up to date for the next response
+            self._flush()  # so that the account is up to date for the next response
         else:
             self._flush_soon()
-
-    def _can_buffer_response(self) -> bool:
-        assert self._transport is not None
-        return self._connection.unsent_response_bytes + self._transport.get_write_buffer_size() <= UNSENT_BYTES_MAX
 
     def _send_error(self, stream_id: int, api_error: ApiError) -> None:
         self._calls.end(stream_id, api_error.code, api_error.message)
         self._flush_soon()
-        assert self._transport is not None
-        if isinstance(api_error, TooManyLogins) and not self._is_throttled and not self._transport.is_closing():
-            self._is_throttled = True
-            self._transport.pause_reading()
-            self._loop.call_later(api_error.THROTTLE_S, self._end_throttling)
-
-    def _end_throttling(self) -> None:
-        assert self._transport is not None
-        self._is_throttled = False
-        if not self._is_write_buffer_full and not self._transport.is_closing():
-            self._transport.resume_reading()

@@ -6,14 +6,12 @@ watchers of a service disconnects, the other stops receiving updates.
 
 import asyncio
 from collections.abc import AsyncIterator
-from typing import Any, Final
+from typing import Any
 
 from grpc_health.v1 import health_pb2
 from kvproto.status import Code
 
-from kvstore.api import ApiError, Context, Method, Policy, TooManyRequests
-
-WATCHERS_MAX: Final = 1024
+from kvstore.api import ApiError, Context, Method, Policy
 
 _Status = health_pb2.HealthCheckResponse
 
@@ -25,7 +23,6 @@ class HealthService:
         self.services = {""}  # "" is the server as a whole
         self._serving = False
         self._closed = False
-        self._watchers = 0
         self._changed = asyncio.Event()
 
     def set_serving(self, serving: bool) -> None:
@@ -56,23 +53,17 @@ class HealthService:
         request = await anext(requests, None)
         if request is None:
             return
-        if self._watchers >= WATCHERS_MAX:
-            raise TooManyRequests
-        self._watchers += 1
-        try:
-            last_response = None
-            while True:
-                # Read these before yielding, so that a change or close during the send is still reported.
-                changed, closed = self._changed, self._closed
-                response = self._response(request.service)
-                if response != last_response:
-                    yield response
-                    last_response = response
-                if closed:
-                    return
-                await changed.wait()
-        finally:
-            self._watchers -= 1
+        last_response = None
+        while True:
+            # Read these before yielding, so that a change or close during the send is still reported.
+            changed, closed = self._changed, self._closed
+            response = self._response(request.service)
+            if response != last_response:
+                yield response
+                last_response = response
+            if closed:
+                return
+            await changed.wait()
 
     def _response(self, service: str) -> Any:
         if service not in self.services:

@@ -7,15 +7,16 @@ A *probe* is an HTTP request from a monitoring system, such as a health check.
 import asyncio
 from collections.abc import Callable, Collection, Mapping
 from functools import partial
-from typing import Any, Final, NoReturn, Protocol, cast
+from typing import Any, Final, NamedTuple, NoReturn, Protocol, cast
 
 from google.protobuf.empty_pb2 import Empty
 from prometheus_client import CollectorRegistry
 
 from kvstore.api import Context, Method, NotReady, Policy
 from kvstore.api.metrics import RequestMetrics
-from kvstore.frontend.admission import IN_FLIGHT_MAX, READ_ONLY_PATHS, Dispatcher, FrontendMetrics
-from kvstore.frontend.gateway import HttpConnection, JsonConverter, Probes
+from kvstore.callers import Scheduler
+from kvstore.frontend.admission import READ_ONLY_PATHS, Dispatcher, FrontendMetrics
+from kvstore.frontend.gateway import HttpConnection, Probes
 from kvstore.frontend.grpc_connection import GrpcConnection
 from kvstore.frontend.health import HealthService
 from kvstore.frontend.reflection import reflection_method
@@ -31,7 +32,6 @@ _DRAIN_POLL_S: Final = 0.01
 # `stop` waits for this many consecutive polls that find no activity. It counts polls instead of seconds so that it
 # waits longer on an overloaded machine.
 _DRAIN_IDLE_POLLS: Final = 20
-_PROBE_CONNECTIONS_MAX: Final = 16
 _LINGER_S: Final = 0.2  # how long a closing connection may take to send its last responses
 
 
@@ -53,6 +53,7 @@ class _Connections:
     def __init__(self) -> None:
         self.clients: set[_Connection] = set()
         self.sniffing: set[asyncio.Transport] = set()
+        self.refuses_grpc = False
 
 
 class _ProtocolSniffer(asyncio.Protocol):
@@ -89,6 +90,9 @@ class _ProtocolSniffer(asyncio.Protocol):
         warn_if_tls_on_plaintext_port(self._buffer, transport)
         connections = self._connections
         is_http2 = self._buffer.startswith(PREFACE)
+        if is_http2 and connections.refuses_grpc:
+            transport.abort()
+            return
         make = self._make_grpc if is_http2 else self._make_http
 
         def on_closed() -> None:
@@ -111,13 +115,29 @@ class _ProtocolSniffer(asyncio.Protocol):
         """Return the time of the last request, which is 0 because there has been none yet."""
         return 0.0
 
-    def evict(self) -> None:
+    def evict(self, _reason: str) -> None:
         """Close the connection at once."""
         self._transport.abort()
 
     def _stop_sniffing(self) -> None:
         self._timer.cancel()
         self._connections.sniffing.discard(self._transport)
+
+
+class _Refusal(NamedTuple):
+    """Rejects a call to a suspended API, before its request is parsed."""
+
+    reason: str
+    path: str
+
+    def reject(self, _request: object, _context: Context) -> NoReturn:
+        raise NotReady(self.reason, rpc_can_write=self.path not in READ_ONLY_PATHS)
+
+    def identify(self, context: Context) -> None:
+        pass
+
+    async def authenticate(self, method: Method, context: Context) -> None:
+        self.reject(method, context)
 
 
 class Frontend:
@@ -128,7 +148,7 @@ class Frontend:
         metrics: The registry served at `/metrics`. The frontend adds its own collector.
         request_metrics: Counts and times the calls.
         request_bytes_max: Size of the largest request that the API accepts.
-        in_flight_max: Limit on concurrent unary calls.
+        scheduler: Shares time and memory between the callers of all the node's ports.
         connections_max: Limit on open connections. The default is derived from the file descriptor limit.
         trusted_hosts: Lower-case DNS names, or `*`, under which browsers may call the API without TLS.
         on_corruption: Called when a request finds the key-value database corrupt.
@@ -141,35 +161,39 @@ class Frontend:
         metrics: CollectorRegistry | None = None,
         request_metrics: RequestMetrics | None = None,
         request_bytes_max: int = REQUEST_BYTES_MAX,
-        in_flight_max: int = IN_FLIGHT_MAX,
+        scheduler: Scheduler | None = None,
         connections_max: int | None = None,
         trusted_hosts: Collection[str] = (),
         on_corruption: Callable[[StateCorrupt], None] = lambda _error: None,
     ) -> None:
+        self.scheduler = scheduler or Scheduler()
         self._methods: dict[str, Method] = {}
         self._health = HealthService()
         dispatcher = self._dispatcher = Dispatcher(
             metrics=request_metrics or RequestMetrics(),
-            in_flight_max=in_flight_max,
             request_bytes_max=request_bytes_max,
             on_corruption=on_corruption,
         )
         self.resume(methods)
         metrics = metrics or CollectorRegistry()
-        probes, converter = Probes(dispatcher.find, metrics), JsonConverter()
+        probes = Probes(dispatcher.find, metrics)
         self._connections = _Connections()
         make_grpc = partial(GrpcConnection, dispatcher)
-        make_http = partial(HttpConnection, dispatcher, probes, converter, trusted_hosts=trusted_hosts)
+        make_http = partial(HttpConnection, dispatcher, probes, trusted_hosts=trusted_hosts)
         make_probe = partial(make_http, probes_only=True)  # a port for probes treats all input as HTTP/1.1
         metrics.register(FrontendMetrics(dispatcher, lambda: self.connections))
         # Probes have their own connection limit, so that clients cannot crowd out a liveness probe.
         self._probe_listener = Listener(
             partial(_ProtocolSniffer, self._connections, make_grpc=make_probe, make_http=make_probe),
-            limit=_PROBE_CONNECTIONS_MAX,
+            scheduler=self.scheduler,
+            name="metrics port",
+            limit=connection_limits().probes,
             tcp_timeout_s=TCP_TIMEOUT_S,
         )
         self._listener = Listener(
             partial(_ProtocolSniffer, self._connections, make_grpc=make_grpc, make_http=make_http),
+            scheduler=self.scheduler,
+            name="client port",
             limit=connections_max or connection_limits().clients,
             tcp_timeout_s=TCP_TIMEOUT_S,
         )
@@ -177,7 +201,7 @@ class Frontend:
     @property
     def in_flight(self) -> int:
         """The number of unary calls in progress."""
-        return self._dispatcher.request_quota.used
+        return self._dispatcher.requests_in_flight
 
     @property
     def connections(self) -> int:
@@ -187,7 +211,7 @@ class Frontend:
     @property
     def streams(self) -> int:
         """The number of open streaming calls."""
-        return self._dispatcher.stream_quota.used
+        return self._dispatcher.streams
 
     def listen(self, address: str, *, tls: TlsCredentials | None = None, probes_only: bool = False) -> int:
         """Bind `HOST:PORT` before `start`. Port 0 picks a free one.
@@ -215,6 +239,17 @@ class Frontend:
         """Set the gRPC health status, which is initially NOT_SERVING. Requests are served regardless."""
         self._health.set_serving(serving)
 
+    def set_grpc_refused(self, *, refused: bool) -> None:
+        """Close the gRPC connections and refuse new ones, or accept them again. HTTP/1.1 is served regardless.
+
+        An error would not do: etcd's clients keep sending their share of calls to every endpoint that they can connect
+        to, and do not retry a write elsewhere.
+        """
+        self._connections.refuses_grpc = refused
+        for client in list(self._connections.clients):
+            if refused and isinstance(client, GrpcConnection):
+                client.evict("kvstore: this node cannot serve clients now; use another endpoint")
+
     def suspend(self, reason: str) -> None:
         """Reject new API calls with `NotReady` until `resume`. Health checks, reflection and metrics keep working.
 
@@ -223,11 +258,16 @@ class Frontend:
         """
 
         def rejecting_method(path: str) -> Method:
-            def reject(_request: object, _context: Context) -> NoReturn:
-                raise NotReady(reason, rpc_can_write=path not in READ_ONLY_PATHS)
-
-            # The path and the message types are placeholders. `Policy.PUBLIC` means that no login is needed.
-            return Method("/suspended", Empty, Empty, handler=reject, stream_handler=reject, policy=Policy.PUBLIC)
+            refusal = _Refusal(reason, path)
+            return Method(  # the path and the message types are placeholders
+                "/suspended",
+                Empty,
+                Empty,
+                policy=Policy.PUBLIC,
+                handler=refusal.reject,
+                stream_handler=refusal.reject,
+                authenticator=refusal,
+            )
 
         self._dispatcher.fallback = rejecting_method  # handles every path missing from the dispatcher's `methods`
         for path in self._methods:
@@ -238,6 +278,7 @@ class Frontend:
         if self._dispatcher.stopping.done():
             return
         self._methods |= methods
+        self._dispatcher.authenticator = next(filter(None, (m.authenticator for m in self._methods.values())), None)
         self._health.services |= {method.service for method in methods.values()}
         served = [*self._methods.values(), *self._health.methods()]
         self._dispatcher.methods = {method.path: method for method in (*served, reflection_method(served))}
@@ -260,9 +301,7 @@ class Frontend:
                 client.half_close_streams()
             dispatcher.saw_request_while_stopping = False
             await asyncio.sleep(_DRAIN_POLL_S)
-            busy = (
-                dispatcher.saw_request_while_stopping or dispatcher.request_quota.used or dispatcher.stream_quota.used
-            )
+            busy = dispatcher.saw_request_while_stopping or dispatcher.requests_in_flight or dispatcher.streams
             idle_polls = 0 if busy else idle_polls + 1
         await self._listener.close()
         await self._probe_listener.close()
@@ -279,10 +318,14 @@ class Frontend:
         if not self._dispatcher.stopping.done():
             self._dispatcher.stopping.set_result(None)
 
-    async def _disconnect(self, *, linger_s: float) -> None:
+    def close_connections(self) -> None:
+        """End all calls at once, by closing the current connections."""
         for transport in list(self._connections.sniffing):
             transport.abort()
-        clients = list(self._connections.clients)
-        for client in clients:
+        for client in list(self._connections.clients):
             client.close()
+
+    async def _disconnect(self, *, linger_s: float) -> None:
+        clients = list(self._connections.clients)
+        self.close_connections()
         await asyncio.gather(*(client.wait_closed(timeout_s=linger_s) for client in clients))

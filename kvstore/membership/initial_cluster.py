@@ -1,7 +1,5 @@
 """Cluster bootstrap: the initial members agree on each other's storage ids, from which the cluster id is derived.
 
-A *storage id* identifies one acceptor log (a node's WAL) and changes if that log is recreated.
-
 Each node polls the others in `--peers` with `Hello`, and learns a peer's storage id only from that peer. It finishes
 when its set of ids is complete and every peer has replied with the same set.
 
@@ -14,6 +12,9 @@ only after persisting it, so no peer can have adopted an id that the node forget
 A node that reaches an already bootstrapped peer adopts that peer's set if the set contains the node's own storage id.
 If the set lists another id for the node, its data directory was replaced. The node may then have lost promises and must
 not vote.
+
+A peer with another member list or other settings is never counted. Neither node can tell which of them is wrong, so
+both report the difference and keep polling until one is restarted with the right flags.
 """
 
 import asyncio
@@ -31,6 +32,8 @@ from kvstore.transport.connector import Connector
 from kvstore.transport.handshake import PROTOCOL_VERSION
 
 _POLL_INTERVAL_S: Final = 0.1
+_DIFFERENCE_LIFETIME_POLLS: Final = 30  # a difference that is not seen again for this many polls has been corrected
+_DIFFERENCES_MAX: Final = 16
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,6 +84,8 @@ class ClusterBootstrap:
         peers: Addresses of all initial members, including this node.
         settings: Description of further settings that must be equal on all members.
         identity: The persisted result of an earlier bootstrap, if any.
+        auto_join: Whether the node is to join any cluster that it finds, instead of waiting to form one.
+        peers_flag: The flag that `peers` came from, for messages.
 
     Attributes:
         outcome: The agreed identity or the failure, or None while the bootstrap is in progress.
@@ -94,6 +99,8 @@ class ClusterBootstrap:
         peers: Mapping[NodeId, str],
         settings: str = "",
         identity: ClusterIdentity | None = None,
+        auto_join: bool = False,
+        peers_flag: str = "--peers",
     ) -> None:
         assert len(storage_id) == STORAGE_ID_BYTES, f"storage id has {len(storage_id)} bytes"
         assert node_id in peers or identity is not None, f"node {node_id} is not among the peers {sorted(peers)}"
@@ -107,7 +114,15 @@ class ClusterBootstrap:
         self._ids_version = 0
         self._confirmed: set[NodeId] = set()
         self._persisted = identity
+        self._auto_join = auto_join
+        self._peers_flag = peers_flag
+        self._differences: dict[str, int] = {}  # each with the number of queries after which it is forgotten
         self._finish_if_confirmed()
+
+    @property
+    def differences(self) -> list[str]:
+        """How other nodes have recently disagreed with this one, each with a remedy."""
+        return sorted(self._differences)
 
     @property
     def waiting_for(self) -> tuple[NodeId, ...]:
@@ -118,6 +133,7 @@ class ClusterBootstrap:
 
     def make_query(self) -> HelloQuery:
         """Build the next request to send to a peer."""
+        self._differences = {text: queries - 1 for text, queries in self._differences.items() if queries}
         request = pb.HelloRequest(
             protocol_version=PROTOCOL_VERSION,
             node_id=self.node_id,
@@ -131,26 +147,25 @@ class ClusterBootstrap:
         """Process the reply to `query` that came from the address of `node_id`. This may set `outcome`."""
         if self.outcome is not None:
             return
-        if reply.error:
-            expected = _decode_storage_ids(reply).get(self.node_id)
-            exists = bool(reply.cluster_id) and expected != self._storage_id
-            self.outcome = BootstrapFailure(
-                reply.error, needs_replacement=exists and bool(expected), cluster_exists=exists
-            )
-        elif reply.node_id != node_id:
-            self._fail(
-                f"{self.peers[node_id]} should be node {node_id}, but is node {reply.node_id}: "
-                f"correct --peers, which is {self._peers_text}"
-            )
-        elif reply.cluster_id:
-            self._adopt_identity(node_id, reply)
+        if reply.cluster_id:
+            self._on_cluster_found(node_id, reply)
         elif reply.peers != self._peers_text:
-            self._fail(_describe_peers_mismatch(self.node_id, self._peers_text, node_id, reply.peers))
+            self._note(self._describe_mismatch(reply.node_id, reply.peers))
+        elif reply.node_id != node_id:
+            self._note(
+                f"{self.peers[node_id]} should be node {node_id}, but is node {reply.node_id}: "
+                "restart it with the right id and peer address"
+            )
+        elif reply.error:
+            self._note(reply.error)
         elif len(reply.storage_id) == STORAGE_ID_BYTES:
             self._record_peer(node_id, query.ids_version, reply)
 
     def handle_hello(self, request: pb.HelloRequest) -> pb.HelloReply:
-        """Return this node's identity and known storage ids, with an error if the caller can never join the cluster."""
+        """Return this node's identity and known storage ids, with an error if it refuses the caller."""
+        # A node with a mistake in its own address cannot be reached, so its requests are the only sign of it.
+        if self.outcome is None and request.peers and request.peers != self._peers_text:
+            self._note(self._describe_mismatch(request.node_id, request.peers))
         storage_ids = self._persisted.storage_ids if self._persisted else self._storage_ids
         return pb.HelloReply(
             node_id=self.node_id,
@@ -183,19 +198,33 @@ class ClusterBootstrap:
             self._confirmed.add(node_id)
         self._finish_if_confirmed()
 
-    def _adopt_identity(self, node_id: NodeId, reply: pb.HelloReply) -> None:
+    def _on_cluster_found(self, node_id: NodeId, reply: pb.HelloReply) -> None:
         storage_ids = _decode_storage_ids(reply)
-        if derive_cluster_id(storage_ids) != reply.cluster_id:
+        expected = storage_ids.get(self.node_id)
+        is_foreign = expected != self._storage_id
+        # A node whose list lacked the others has formed a cluster without them. That is no reason for them to give up.
+        is_minority = reply.node_id in storage_ids and 2 * len(storage_ids) < len(self.peers)
+        if is_foreign and is_minority and not self._auto_join:
+            self._note(
+                f"the node at {self.peers[node_id]} has formed a cluster of {reply.peers.partition(' with ')[0]}: if "
+                f"that was a mistake, restart it with the full {self._peers_flag} and an empty data directory; "
+                "otherwise add this node to that cluster as a new member"
+            )
+        elif reply.error:
+            self.outcome = BootstrapFailure(
+                reply.error, needs_replacement=is_foreign and bool(expected), cluster_exists=is_foreign
+            )
+        elif derive_cluster_id(storage_ids) != reply.cluster_id:
             self._fail(
                 f"node {node_id} reports cluster id {reply.cluster_id.hex()}, "
                 f"but its members' storage ids hash to {derive_cluster_id(storage_ids).hex()}"
             )
-        elif storage_ids.get(self.node_id) != self._storage_id:
+        elif is_foreign:
             self._fail(
                 _describe_non_member(self.node_id, self._storage_id, ClusterIdentity(reply.cluster_id, storage_ids))
             )
-        elif sorted(storage_ids) != sorted(self.peers):
-            self._fail(_describe_peers_mismatch(self.node_id, self._peers_text, node_id, reply.peers))
+        elif reply.peers.partition(" with ")[0] != format_peers(self.peers):
+            self._fail(self._describe_mismatch(reply.node_id, reply.peers))
         else:
             self.outcome = ClusterIdentity(reply.cluster_id, storage_ids)
 
@@ -207,6 +236,27 @@ class ClusterBootstrap:
     def _fail(self, reason: str) -> None:
         self.outcome = BootstrapFailure(reason)
 
+    def _note(self, difference: str) -> None:
+        if difference in self._differences or len(self._differences) < _DIFFERENCES_MAX:
+            self._differences[difference] = _DIFFERENCE_LIFETIME_POLLS * len(self.other_nodes)
+
+    def _describe_mismatch(self, other: int, other_text: str) -> str:
+        addresses, _, settings = self._peers_text.partition(" with ")
+        other_addresses, _, other_settings = other_text.partition(" with ")
+        if addresses == other_addresses:
+            return (
+                f"server or restore options differ: node {self.node_id} has {settings or 'the defaults'}, "
+                f"node {other} has {other_settings or 'the defaults'}; use the same on all nodes"
+            )
+        ours, theirs = addresses.split(","), other_addresses.split(",")
+        only_ours = ",".join(entry for entry in ours if entry not in theirs)
+        only_theirs = ",".join(entry for entry in theirs if entry not in ours)
+        address = next((entry.partition("=")[2] for entry in theirs if entry.startswith(f"{other}=")), "no address")
+        return (
+            f"{self._peers_flag} differs: node {other} ({address}) has {only_theirs or 'no entry'} where this node has "
+            f"{only_ours or 'no entry'}; correct the list that is wrong, and restart only that node"
+        )
+
     def _check_request(self, request: pb.HelloRequest) -> str | None:
         caller = NodeId(request.node_id)
         if request.protocol_version != PROTOCOL_VERSION:
@@ -216,12 +266,8 @@ class ClusterBootstrap:
             )
         if caller == self.node_id and request.storage_id != self._storage_id:
             return f"two nodes are running with node id {caller}"
-        if self._persisted is not None:
-            if self._persisted.storage_ids.get(caller) != request.storage_id:
-                return _describe_non_member(caller, request.storage_id, self._persisted)
-            return None
-        if request.peers != self._peers_text:
-            return _describe_peers_mismatch(caller, request.peers, self.node_id, self._peers_text)
+        if self._persisted is not None and self._persisted.storage_ids.get(caller) != request.storage_id:
+            return _describe_non_member(caller, request.storage_id, self._persisted)
         return None
 
 
@@ -237,17 +283,6 @@ def _describe_non_member(node_id: NodeId, storage_id: bytes, identity: ClusterId
         f"storage id {storage_ids[node_id].hex()}, but this directory has {storage_id.hex()}. The node may have lost "
         "promises and must not vote"
     )
-
-
-def _describe_peers_mismatch(node_id: NodeId, peers: str, other: NodeId, other_peers: str) -> str:
-    addresses, _, settings = peers.partition(" with ")
-    other_addresses, _, other_settings = other_peers.partition(" with ")
-    if addresses == other_addresses and settings != other_settings:
-        return (
-            f"server or restore options differ: node {node_id} has {settings or 'the defaults'}, "
-            f"node {other} has {other_settings or 'the defaults'}; use the same on all nodes"
-        )
-    return f"--peers differ: node {node_id} has {peers}, node {other} has {other_peers}; use the same on all nodes"
 
 
 def _encode_storage_ids(storage_ids: Mapping[NodeId, bytes]) -> list[pb.MemberStorageId]:
@@ -272,10 +307,7 @@ async def bootstrap_cluster(
         bootstrap: The state machine to drive.
         connector: Opens the connections.
         rng: Source of polling jitter.
-        report: Called repeatedly with a message that names the missing peers.
-
-    Returns:
-        The identity that all initial members agreed on, or why they cannot form a cluster.
+        report: Called repeatedly with a message that names the missing peers and the differences.
     """
     if bootstrap.outcome is not None:
         return bootstrap.outcome
@@ -300,7 +332,7 @@ async def bootstrap_cluster(
             # One unreachable peer keeps all the others from confirming. Therefore report the unreachable peers if
             # there are any, and otherwise those that have not confirmed.
             if missing := {peer: bootstrap.peers[peer] for peer in unreachable or bootstrap.waiting_for}:
-                report(f"waiting for initial members {format_peers(missing)}")
+                report("; ".join([f"waiting for initial members {format_peers(missing)}", *bootstrap.differences]))
 
     tasks = [asyncio.create_task(poll(node_id)) for node_id in bootstrap.other_nodes]
     try:

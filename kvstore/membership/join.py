@@ -1,7 +1,4 @@
-"""Joining a running cluster, as a new node or in place of a lost disk. Free of I/O, so that the simulator runs it too.
-
-A *storage id* identifies one acceptor log (a node's WAL) and changes if that log is recreated. An *acceptor id* is the
-id under which that log votes: it combines the node id with a *generation*, which counts that node's earlier logs.
+"""Joining a running cluster, as a new node or in place of a lost disk. The simulator runs this code too.
 
 The node creates its log first, and then asks any member to bind the log's storage id to an acceptor id. The request is
 idempotent, so the node can be interrupted anywhere. It stores the reply, fetches a snapshot and runs as a learner until
@@ -11,18 +8,21 @@ A node that has *reset* its corrupt log, that is, replaced it with an empty one,
 acceptor, so the promises that it has lost belong to an id that never votes again.
 """
 
+import asyncio
 import itertools
 import logging
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
 from kvproto import paxos_pb2 as pb
 
+from kvstore.configuration.changes import ChangeOutcome, Join, Refusal, RefusalReason
+from kvstore.configuration.versions import LATEST_CLUSTER_VERSION
 from kvstore.paxos.durability import EffectiveConfiguration
-from kvstore.paxos.membership import ChangeOutcome, Join, Refusal, RefusalReason
-from kvstore.paxos.types import LATEST_CLUSTER_VERSION, NODE_ID_MAX, Configuration, generation_of, node_id_of
+from kvstore.paxos.types import NODE_ID_MAX, Configuration, generation_of, node_id_of
 from kvstore.storage.log import AcceptorLog
 from kvstore.storage.types import STORAGE_ID_BYTES, ClusterInfo
+from kvstore.system.failpoints import failpoint
 from kvstore.transport.codec import (
     configuration_from_wire,
     configuration_to_wire,
@@ -36,6 +36,7 @@ from kvstore.transport.wire import MalformedMessage
 logger = logging.getLogger(__name__)
 
 _TEMPORARY_REASONS: Final = (RefusalReason.IN_PROGRESS, RefusalReason.NO_QUORUM)
+_JOIN_RETRY_S: Final = 0.2
 
 
 class JoinFailed(Exception):
@@ -115,8 +116,8 @@ class Joiner:
         self.waiting_for = "no member has been contacted yet"
         self._attempts = itertools.count()
         self._seeds: list[str] = []
-        self._add_seeds([*seeds, *(replaced_log.addresses if replaced_log else ())])
-        self._add_seeds(
+        self.add_seeds([*seeds, *(replaced_log.addresses if replaced_log else ())])
+        self.add_seeds(
             [address for entry in stored_configurations for address in _started_addresses(entry.configuration)]
         )
         if not self._seeds:
@@ -175,7 +176,7 @@ class Joiner:
     def _on_refusal(self, refusal: Refusal, configuration: Configuration) -> None:
         self.waiting_for = refusal.message
         if refusal.reason in _TEMPORARY_REASONS:
-            self._add_seeds(_started_addresses(configuration))
+            self.add_seeds(_started_addresses(configuration))
             return
         join = self.request.join
         # With `auto_join`, only a refusal tells the node that it must ask to replace instead of add, or vice versa.
@@ -191,8 +192,51 @@ class Joiner:
                 return
         raise JoinFailed(refusal.reason, refusal.message)
 
-    def _add_seeds(self, addresses: Sequence[str]) -> None:
+    def add_seeds(self, addresses: Sequence[str]) -> None:
+        """Add peer addresses to try."""
         self._seeds = [seed for seed in dict.fromkeys([*self._seeds, *addresses]) if seed != self._address]
+
+
+class ClusterContact:
+    """The calls of a node that receives no log entries yet. Each retry looks again for members that it may not know.
+
+    Args:
+        log: The node's acceptor log.
+        call: Sends a request to a peer address. Returns None if that fails or times out.
+        find_seeds: Returns the peer addresses that the node's settings lead to now.
+    """
+
+    def __init__(
+        self,
+        log: AcceptorLog,
+        *,
+        call: Callable[[str, pb.JoinRequest], Awaitable[pb.JoinReply | None]],
+        find_seeds: Callable[[], Awaitable[list[str]]],
+    ) -> None:
+        self._log = log
+        self._call = call
+        self._find_seeds = find_seeds
+
+    async def join(self, joiner: Joiner, report: Callable[[str], None]) -> None:
+        """Ask members to admit the node until one does, and `report` each delay. May raise `JoinFailed`."""
+        while True:
+            reply = await self._call(joiner.next_address(), joiner.request)
+            failpoint("join.replied")
+            if joiner.on_reply(reply):
+                return
+            report(f"waiting to join the cluster: {joiner.waiting_for}")
+            if reply is None:
+                joiner.add_seeds(await self._find_seeds())
+            await asyncio.sleep(_JOIN_RETRY_S)
+
+    async def refresh_membership(self, addresses: Sequence[str]) -> Configuration:
+        """Store and return the newest configuration that the nodes at `addresses`, or the seeds, know."""
+        candidates = dict.fromkeys([*addresses, *await self._find_seeds()])
+        for reply in await asyncio.gather(*(self._call(address, pb.JoinRequest()) for address in candidates)):
+            if reply is not None and reply.HasField("configuration"):
+                store_reported_membership(self._log, reply)
+        assert self._log.cluster_info is not None, "the node has not joined"
+        return self._log.cluster_info.configuration
 
 
 def store_reported_membership(log: AcceptorLog, reply: pb.JoinReply) -> None:

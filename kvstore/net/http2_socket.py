@@ -10,9 +10,15 @@ import contextlib
 from collections.abc import Callable
 from typing import Final, Generic, TypeVar, cast
 
-from kvstore.net.http2 import Calls, ServerConnection
-from kvstore.net.http2.stream import ResponseData
+from kvproto.status import Code
 
+from kvstore.callers import UNMETERED, Holding
+from kvstore.net.http2 import Calls, Event, ServerConnection
+from kvstore.net.http2.stream import ResponseData
+from kvstore.net.scheduled import scheduled_transport
+
+_ANONYMOUS_EVENTS_MAX: Final = 32  # in one slice; each may start a task, and the pool has room for few
+_UNCOUNTED_BYTES: Final = 4 << 10  # the fixed charge for a connection covers this much, such as one small call
 _LINGER_S: Final = 1.0
 """Time that the client gets to read the remaining output and disconnect, after GOAWAY."""
 
@@ -52,8 +58,8 @@ StreamT = TypeVar("StreamT", bound=StreamWriter)
 class Http2Socket(asyncio.Protocol, Generic[StreamT]):
     """Base class of accepted HTTP/2 connections.
 
-    A subclass implements `data_received`, registers response streams in `_streams`, and calls `_flush_soon` after
-    producing output.
+    A subclass implements `data_received` with the help of `_receive`, registers response streams in `_streams`, and
+    calls `_flush_soon` after producing output.
 
     Args:
         connection: The protocol state.
@@ -66,6 +72,7 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
         self._on_closed = on_closed
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport | None = None
+        self.account = UNMETERED  # until `connection_made`
         self._streams: dict[int, StreamT] = {}
         self._is_write_buffer_full = False
         self._flush_scheduled = False
@@ -92,15 +99,42 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
         self._connection.close()
         self._transport.abort()
 
-    def evict(self) -> None:
-        """Close at once, after a GOAWAY that tells the other side which calls are safe to retry."""
-        self.close()
-        self.abort()
+    def evict(self, reason: str) -> None:
+        """End the calls with `reason`, and send a GOAWAY that tells the other side which calls are safe to retry."""
+        assert self._transport is not None
+        if not self._connection.closed:
+            self._calls.end_all(Code.UNAVAILABLE, reason)
+            self._connection.close(text=reason)
+        self._flush()
+        if self._transport.get_write_buffer_size():  # lingering would keep the memory
+            self.abort()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Send the server's initial SETTINGS."""
         self._transport = cast("asyncio.Transport", transport)  # uvloop's transports do not subclass asyncio's
+        self._scheduled = scheduled_transport(transport)
+        self.account = self._scheduled.account
+        self._buffers = Holding(self.account)
         self._flush()
+
+    def _receive(self, data: bytes) -> list[Event]:
+        """Parse as much as fits into the slice, and arrange for `data_received` to be called again for the rest."""
+        events = self._connection.receive(data, self._should_stop)
+        if self._connection.has_unread_frames:
+            self._scheduled.defer(lambda: self.data_received(b""))
+        return events
+
+    def _should_stop(self) -> bool:
+        account = self.account
+        return account.is_slice_over() or (len(self._calls.events) >= _ANONYMOUS_EVENTS_MAX and account.is_anonymous)
+
+    def _count_buffers(self) -> None:
+        """Update the account. The socket's write buffer counts only while it is full."""
+        assert self._transport is not None
+        if not self.account.is_closed:
+            unsent_bytes = self._transport.get_write_buffer_size() if self._is_write_buffer_full else 0
+            size = self._connection.held_bytes + unsent_bytes
+            self._buffers.set(size if size > _UNCOUNTED_BYTES else 0)
 
     def pause_writing(self) -> None:
         """Pause reading and all response streams, because the write buffer is full."""
@@ -110,6 +144,7 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
         for stream in self._streams.values():
             stream.pause()
         self._is_write_buffer_full = True
+        self._count_buffers()
 
     def resume_writing(self) -> None:
         """Resume reading and all response streams."""
@@ -118,6 +153,7 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
             self._transport.resume_reading()
         self._is_write_buffer_full = False
         self._continue_output()
+        self._count_buffers()
 
     def _continue_output(self) -> None:
         """Write more of the backlog, and keep the response streams paused until it is gone."""
@@ -133,14 +169,25 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
         """Cancel the open calls and report that the socket is closed."""
         self._connection.close()
         self._close_waiter.set_result(None)
-        self._on_closed()
+        on_closed, self._on_closed = self._on_closed, lambda: None  # a reference cycle would keep the buffers alive
+        on_closed()
 
     def _flush_soon(self) -> None:
         if not self._flush_scheduled:
             self._flush_scheduled = True
-            self._loop.call_soon(self._flush)
+            self._loop.call_soon(self._flush_in_turn)
+
+    def _flush_in_turn(self) -> None:
+        if self._connection.has_output or self._connection.closed:
+            self.account.run(self._flush)
+        else:
+            self._flush_scheduled = False
 
     def _flush(self) -> None:
+        self._write_output()
+        self._count_buffers()
+
+    def _write_output(self) -> None:
         self._flush_scheduled = False
         assert self._transport is not None
         is_open = not self._connection.closed

@@ -2,41 +2,42 @@
 
 A connection counts toward the limit from the moment it is accepted, before any TLS handshake. `loop.create_server`
 cannot count that early, and may accept a whole backlog before any of our code runs, so the accept loop is our own. At
-the limit, a new connection replaces an idle one. If none is idle, the new connection is closed.
+the limit, a new connection replaces an anonymous one, an idle one, or one of a caller that has more than half of them.
+Otherwise it is closed.
 
-Unfinished TLS handshakes are limited in number and in CPU time, and they are evicted before any established
-connection. A flood of them therefore delays neither heartbeats nor connected clients.
+Each connection gets an account in the port's anonymous pool. Accepting, the TLS handshake and all input are slices of
+that pool until the caller logs in; see `kvstore.callers`.
 """
 
 import asyncio
 import contextlib
 import ipaddress
 import logging
+import math
 import resource
 import socket
-import time
-from collections import Counter, OrderedDict
-from collections.abc import AsyncIterator, Callable, Coroutine
-from dataclasses import dataclass
+from collections import OrderedDict
+from collections.abc import Callable, Collection, Coroutine
+from dataclasses import dataclass, field
+from functools import partial
 from itertools import islice
 from typing import Any, Final, NamedTuple, Protocol, cast
-from weakref import WeakValueDictionary
 
-from kvstore import platform
+from kvstore.callers import Account, Scheduler
+from kvstore.net import unix
+from kvstore.net.scheduled import ScheduledTransport
 from kvstore.net.tls import CertificateCheck, TlsCredentials, TlsError, TlsTransport
+from kvstore.system import platform
 
 logger = logging.getLogger(__name__)
 
 _BACKLOG: Final = 1024
 _TLS_HANDSHAKE_TIMEOUT_S: Final = 10.0
-TLS_HANDSHAKES_MAX: Final = 256
-_TLS_HANDSHAKE_MIN_S: Final = 1.0
-"""A handshake normally gets this long before it can be evicted.
-
-Thus a burst of clients waits in the backlog instead of failing.
-"""
-_PACE_PERIOD_S: Final = 0.02  # CPU time for TLS handshakes is rationed in periods of this length
-_PACE_CPU_S: Final = 0.005  # CPU time for handshakes in each period
+_TLS_FIRST_BYTE: Final = b"\x16"  # the type of a handshake record
+CONNECTION_BYTES: Final = 24 << 10
+"""Approximate memory of an idle connection."""
+_TLS_BYTES: Final = 40 << 10  # what TLS adds to that
+_ANONYMOUS_DIVISOR: Final = 8  # anonymous connections beyond this fraction of the limit are the first to be evicted
 _ACCEPT_RETRY_S: Final = 0.1
 _ACCEPT_BATCH: Final = 8
 """Accepts per event loop iteration. Small, because an evicted connection frees its descriptor one iteration later."""
@@ -50,10 +51,11 @@ class ConnectionLimits(NamedTuple):
 
     clients: int
     peers: int
+    probes: int
 
 
 def connection_limits() -> ConnectionLimits:
-    """Divide `RLIMIT_NOFILE` among the client port, the peer port, and a reserve.
+    """Divide `RLIMIT_NOFILE` among the client port, the peer port, and a reserve that includes the metrics port.
 
     The reserve covers databases, snapshots, outgoing peer connections and the runtime.
 
@@ -65,7 +67,8 @@ def connection_limits() -> ConnectionLimits:
         descriptors = 1 << 20
     peers = min(max(descriptors // 8, 32), 256)
     reserve = min(max(descriptors // 8, 80), 512)
-    return ConnectionLimits(clients=min(max(descriptors - peers - reserve, 1), 16384), peers=peers)
+    clients = min(max(descriptors - peers - reserve, 1), 16384)
+    return ConnectionLimits(clients=clients, peers=peers, probes=min(max(descriptors // 64, 16), 256))
 
 
 def is_wildcard(host: str) -> bool:
@@ -79,16 +82,15 @@ def is_wildcard(host: str) -> bool:
 
 
 def bind_socket(address: str) -> socket.socket:
-    """Bind a TCP socket to `HOST:PORT`.
+    """Bind a socket to `HOST:PORT` or `unix://PATH`.
 
     As in etcd, a wildcard host covers both IPv4 and IPv6, and a name with addresses of both families means IPv4.
-
-    Returns:
-        The socket, not yet listening.
 
     Raises:
         OSError: If the address is in use or does not belong to this machine.
     """
+    if address.startswith(unix.SCHEME):
+        return unix.bind(address.removeprefix(unix.SCHEME))
     host, _, port = address.rpartition(":")
     if is_wildcard(host):
         host = "::" if socket.has_dualstack_ipv6() else "0.0.0.0"  # noqa: S104 - the operator asked for it
@@ -112,8 +114,8 @@ class Evictable(Protocol):
     def idle_since(self) -> float | None:
         """Return the loop time of the last request (0 if there was none), or None while one is being served."""
 
-    def evict(self) -> None:
-        """Close the connection without waiting for the other side."""
+    def evict(self, reason: str) -> None:
+        """Close the connection without waiting for the other side, and tell it why if that is possible."""
 
 
 @dataclass(eq=False, slots=True)
@@ -121,7 +123,8 @@ class _Connection:
     sock: socket.socket
     host: str
     accepted_at: float
-    transport: asyncio.BaseTransport | None = None
+    account: Account = field(init=False)
+    transport: asyncio.Transport | None = None
     """None until the TLS handshake, if any, is complete."""
     handshake: asyncio.Task[None] | None = None
 
@@ -129,9 +132,12 @@ class _Connection:
         since = 0.0 if (protocol := self._protocol()) is None else protocol.idle_since()
         return None if since is None else max(since, self.accepted_at)
 
-    def evict(self) -> None:
+    def evict(self, reason: str) -> None:
         if (protocol := self._protocol()) is not None:
-            protocol.evict()
+            protocol.evict(reason)
+            return
+        if self.transport is not None:  # it is closing, but may wait for ever to write its buffer
+            self.transport.abort()
             return
         if self.handshake is not None:
             self.handshake.cancel()
@@ -143,29 +149,6 @@ class _Connection:
         if self.transport is None or self.transport.is_closing():
             return None
         return cast("Evictable", self.transport.get_protocol())
-
-
-class _HandshakePacer:
-    """Limits handshakes to a share of the event loop's time. The remote hosts take turns in using that share."""
-
-    def __init__(self) -> None:
-        self._lock = asyncio.Lock()
-        self._host_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
-        self._spent_s = self._period_end = 0.0
-
-    @contextlib.asynccontextmanager
-    async def turn(self, host: str) -> AsyncIterator[None]:
-        # Locks are fair, and each host has at most one handshake waiting for the shared lock.
-        async with self._host_locks.setdefault(host, asyncio.Lock()), self._lock:
-            while self._spent_s >= _PACE_CPU_S:
-                await asyncio.sleep(self._period_end - time.monotonic())
-                self._spent_s -= _PACE_CPU_S
-                self._period_end = time.monotonic() + _PACE_PERIOD_S
-            started_at = time.thread_time()
-            try:
-                yield
-            finally:
-                self._spent_s += time.thread_time() - started_at
 
 
 class Spawn(Protocol):
@@ -181,6 +164,8 @@ class Listener:
     Args:
         make_protocol: Creates the `Evictable` protocol of a connection. It receives a function to call once the
             connection has ended.
+        scheduler: Charges the connections.
+        name: Names the port's anonymous pool.
         limit: Maximum number of connections.
         limit_per_host: Maximum number of connections from one IP address.
         tcp_timeout_s: Seconds without a TCP acknowledgement after which the kernel drops a connection.
@@ -191,6 +176,8 @@ class Listener:
         self,
         make_protocol: Callable[[Callable[[], None]], asyncio.Protocol],
         *,
+        scheduler: Scheduler,
+        name: str,
         limit: int,
         limit_per_host: int = 8192,
         tcp_timeout_s: int,
@@ -201,12 +188,13 @@ class Listener:
         self._limit_per_host = limit_per_host
         self._tcp_timeout_s = tcp_timeout_s
         self._check_certificate = check_certificate
-        self._pacer = _HandshakePacer()
+        self._scheduler = scheduler
+        self._pool = scheduler.pool(name)
         self._sockets: dict[socket.socket, TlsCredentials | None] = {}
-        self._tls_handshakes: dict[_Connection, None] = {}  # oldest first
         self._accept_loops: list[asyncio.Task[None]] = []
         self._establishing: dict[_Connection, asyncio.Task[None]] = {}
         self._connections: OrderedDict[_Connection, None] = OrderedDict()
+        self._by_account: dict[Account, _Connection] = {}
         self._by_host: dict[str, OrderedDict[_Connection, None]] = {}
 
     @property
@@ -215,7 +203,7 @@ class Listener:
         return len(self._connections)
 
     def listen(self, address: str, *, tls: TlsCredentials | None = None) -> int:
-        """Listen on `HOST:PORT`, requiring TLS if `tls` is given. Connections wait in the kernel until `start`.
+        """Listen on `HOST:PORT`, with TLS if `tls` is given. Connections wait in the kernel until `start`.
 
         Returns:
             The port number, which the system chooses if `address` has port 0.
@@ -225,19 +213,20 @@ class Listener:
         """
         listening = bind_socket(address)
         try:
-            listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # accepted sockets inherit this
+            if listening.family != socket.AF_UNIX:
+                listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # accepted sockets inherit this
             listening.setblocking(False)
             listening.listen(_BACKLOG)
         except OSError:
             listening.close()
             raise
         self._sockets[listening] = tls
-        return int(listening.getsockname()[1])
+        return unix.host_and_port(listening.getsockname())[1]
 
     def start(self, spawn: Spawn = asyncio.create_task) -> None:
         """Begin to accept connections on every address given to `listen`."""
         assert not self._accept_loops, "a listener starts once"
-        self._accept_loops = [spawn(self._accept_loop(sock), name="accept") for sock in self._sockets]
+        self._accept_loops = [spawn(self._accept_in_turns(sock), name="accept") for sock in self._sockets]
 
     async def close(self) -> None:
         """Stop accepting and abort unfinished handshakes. The caller closes the established connections."""
@@ -245,10 +234,13 @@ class Listener:
             task.cancel()
         await asyncio.gather(*self._accept_loops, return_exceptions=True)
         for listening in self._sockets:
-            listening.close()
+            unix.close(listening)
         for connection in self._establishing:
-            self._evict(connection)
+            self._evict(connection, "the node is shutting down")
         await asyncio.gather(*self._establishing.values(), return_exceptions=True)
+
+    async def _accept_in_turns(self, listening: socket.socket) -> None:
+        await self._scheduler.open_shared("accept", self._pool).spawn(self._accept_loop(listening))
 
     async def _accept_loop(self, listening: socket.socket) -> None:
         while True:
@@ -265,10 +257,10 @@ class Listener:
 
     async def _accept(self, listening: socket.socket) -> None:
         sock, remote = listening.accept()
-        host = remote[0].removeprefix("::ffff:")
+        host = unix.host_and_port(remote)[0].removeprefix("::ffff:")
         with contextlib.ExitStack() as cleanup:
             cleanup.enter_context(sock)
-            if not await self._admit(host, port=listening.getsockname()[1]):
+            if not await self._admit(host, port=unix.host_and_port(listening.getsockname())[1]):
                 return
             cleanup.pop_all()
         sock.setblocking(False)
@@ -276,9 +268,11 @@ class Listener:
         connection = _Connection(sock, host, asyncio.get_running_loop().time())
         self._connections[connection] = None
         self._by_host.setdefault(host, OrderedDict())[connection] = None
-        if (tls := self._sockets[listening]) is not None:
-            self._tls_handshakes[connection] = None
-        self._establishing[connection] = asyncio.create_task(self._establish(connection, tls))
+        account = connection.account = self._scheduler.open(self._pool, host, partial(self._cut_off, connection))
+        self._by_account[account] = connection
+        tls = self._sockets[listening]
+        self._establishing[connection] = account.spawn(self._establish(connection, tls))
+        account.hold(CONNECTION_BYTES + (0 if tls is None else _TLS_BYTES))
 
     async def _admit(self, host: str, *, port: int) -> bool:
         """Return whether another connection from `host` fits, evicting an idle one if necessary."""
@@ -286,56 +280,50 @@ class Listener:
         while True:
             if len(self._by_host.get(host, ())) >= self._limit_per_host:
                 candidates = self._by_host[host]
-            elif len(self._connections) >= self._limit or len(self._tls_handshakes) >= TLS_HANDSHAKES_MAX:
+            elif len(self._connections) >= self._limit:
                 candidates = self._connections
             else:
                 return True
-            if unfinished := [connection for connection in self._tls_handshakes if connection in candidates]:
-                if await self._evict_handshake(unfinished, for_host=host, port=port):
-                    continue
-                return False
             fields = {"port": port, "limit": len(candidates), "remote": host}
-            idle = _sample_idle(candidates)
             cutoff = asyncio.get_running_loop().time() - _EVICTABLE_AFTER_IDLE_S
+            if candidates is self._connections and self._pool.connections > max(1, self._limit // _ANONYMOUS_DIVISOR):
+                anonymous = self._by_account[self._pool.heaviest()]
+                idle = {anonymous: anonymous.accepted_at}  # even if it has a call open
+                arrived_at = math.inf  # the new connection will find room, so it waits for as long as that takes
+            else:
+                idle = _sample_idle(candidates) or self._connection_of_hoarder(candidates, for_host=host)
             victim = min(idle, key=idle.__getitem__, default=None)
             if victim is not None and idle[victim] <= cutoff:
                 logger.warning("connection limit reached, closing an idle connection; check ulimit -n", extra=fields)
-                self._evict(victim)
+                self._evict(victim, f"kvstore: the limit of {len(candidates)} connections is reached")
             elif idle and arrived_at > cutoff:  # the new connection has waited less than _EVICTABLE_AFTER_IDLE_S
                 await asyncio.sleep(_EVICTABLE_AFTER_IDLE_S / 4)  # too early to tell whether the others stay idle
             else:
                 logger.warning("connection limit reached, refusing a connection; check ulimit -n", extra=fields)
                 return False
 
-    async def _evict_handshake(self, unfinished: list[_Connection], *, for_host: str, port: int) -> bool:
-        """Abort the oldest handshake of the host that has the most, or wait briefly if that handshake is too young.
-
-        Returns:
-            False if the new connection from `for_host` must be refused, or True if the limits should be checked again.
-        """
-        [(host, count)] = Counter(connection.host for connection in unfinished).most_common(1)
-        victim = next(connection for connection in unfinished if connection.host == host)
-        is_young = asyncio.get_running_loop().time() < victim.accepted_at + _TLS_HANDSHAKE_MIN_S
-        # Waiting holds up the whole backlog. A host that takes half of the connection limit must not delay others.
-        if is_young and count < self._limit / 2:
-            await asyncio.sleep(_PACE_PERIOD_S)
-            return True
-        logger.warning("too many TLS handshakes, closing one", extra={"port": port, "remote": host})
-        if is_young and host == for_host:
-            return False
-        self._evict(victim)
-        return True
+    def _connection_of_hoarder(self, candidates: Collection[_Connection], *, for_host: str) -> dict[_Connection, float]:
+        """Return a busy connection of the caller that has most of them, unless the new one is clearly its own too."""
+        caller = self._scheduler.most_connected()
+        if 2 * caller.connections <= len(candidates) or (caller.kind != "user" and caller.name == for_host):
+            return {}
+        victim = self._by_account.get(caller.heaviest())
+        return {victim: victim.accepted_at} if victim is not None and victim in candidates else {}
 
     async def _establish(self, connection: _Connection, tls: TlsCredentials | None) -> None:
         def make_protocol() -> asyncio.Protocol:
             return self._make_protocol(lambda: self._release(connection))
 
-        loop = asyncio.get_running_loop()
+        async def connect(protocol: asyncio.Protocol) -> ScheduledTransport:
+            transport = ScheduledTransport(connection.account, protocol)
+            await asyncio.get_running_loop().connect_accepted_socket(lambda: transport, connection.sock)
+            return transport
+
         try:
-            if tls is None:
-                connection.transport, _ = await loop.connect_accepted_socket(make_protocol, connection.sock)
+            if tls is None or (tls.config.accepts_plaintext and not await _starts_with_tls(connection)):
+                connection.transport = await connect(make_protocol())
                 return
-            _, tls_transport = await loop.connect_accepted_socket(lambda: TlsTransport(tls), connection.sock)
+            await connect(tls_transport := TlsTransport(tls))
             with contextlib.ExitStack() as cleanup:
                 cleanup.callback(tls_transport.abort)
                 await self._handshake(connection, tls_transport, tls)
@@ -346,7 +334,6 @@ class Listener:
             logger.debug("connection ended early", extra={"remote": connection.host, "reason": error})
         finally:
             del self._establishing[connection]
-            self._tls_handshakes.pop(connection, None)
             if connection.transport is None:
                 self._release(connection)
 
@@ -355,8 +342,7 @@ class Listener:
         try:
             async with asyncio.timeout(_TLS_HANDSHAKE_TIMEOUT_S):
                 await tls_transport.handshake(
-                    lambda certificate: self._check_certificate(certificate) or tls.disallowed_name_reason(certificate),
-                    pace=lambda: self._pacer.turn(connection.host),
+                    lambda certificate: self._check_certificate(certificate) or tls.disallowed_name_reason(certificate)
                 )
         except TlsError as error:
             tls.handshake_failures += 1
@@ -367,17 +353,36 @@ class Listener:
         finally:
             connection.handshake = None
 
-    def _evict(self, connection: _Connection) -> None:
+    def _evict(self, connection: _Connection, reason: str) -> None:
         self._release(connection)
-        connection.evict()
+        connection.evict(reason)
+        if connection.transport is not None:
+            connection.transport.abort()
+
+    def _cut_off(self, connection: _Connection, reason: str) -> None:
+        if connection.account.is_anonymous:
+            self._evict(connection, reason)
+        else:
+            connection.evict(reason)  # it keeps its descriptor for a moment, so that the client can read the reason
 
     def _release(self, connection: _Connection) -> None:
-        self._tls_handshakes.pop(connection, None)
         if connection in self._connections:
-            del self._connections[connection]
+            connection.account.close()
+            del self._connections[connection], self._by_account[connection.account]
             del self._by_host[connection.host][connection]
             if not self._by_host[connection.host]:
                 del self._by_host[connection.host]
+
+
+async def _starts_with_tls(connection: _Connection) -> bool:
+    """Wait for the first byte, and leave it in the socket. Close the socket on failure, as no transport owns it yet."""
+    with contextlib.ExitStack() as cleanup:
+        cleanup.enter_context(connection.sock)
+        async with asyncio.timeout(_TLS_HANDSHAKE_TIMEOUT_S):
+            await wait_readable(connection.sock)
+        first = connection.sock.recv(1, socket.MSG_PEEK)
+        cleanup.pop_all()
+    return first == _TLS_FIRST_BYTE
 
 
 def _sample_idle(connections: OrderedDict[_Connection, None]) -> dict[_Connection, float]:
@@ -391,7 +396,7 @@ def _sample_idle(connections: OrderedDict[_Connection, None]) -> dict[_Connectio
 
 
 async def wait_readable(sock: socket.socket) -> None:
-    """Wait for a pending connection. Unlike `loop.sock_accept`, this leaks no socket when it is cancelled."""
+    """Wait for input or a connection. Unlike `loop.sock_accept`, this leaks no socket when it is cancelled."""
     loop, ready = asyncio.get_running_loop(), asyncio.Event()
     loop.add_reader(sock.fileno(), ready.set)
     try:

@@ -41,9 +41,6 @@ def free_base_port(*, nodes: int = 3) -> ReservedBasePort:
 
     The block lies below the ephemeral range, so outgoing connections cannot take its ports.
 
-    Returns:
-        The first port of the block.
-
     Raises:
         OSError: If no free block is found.
     """

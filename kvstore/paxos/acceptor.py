@@ -1,15 +1,21 @@
-"""The acceptor: one node's promise and votes ("Paxos Made Simple", §2.2 and §2.5).
+"""The acceptor: phases 1b and 2b ("Paxos Made Simple", §2.2 and §2.5).
 
-It enforces the Promise invariant: never promise or accept below the promised ballot. The acceptor sends no messages
-itself; `Follower` calls it and sends the replies.
-
-A value is *chosen* once a quorum has accepted it, even if no node knows that yet. It is marked `learned` when this node
-finds out, and is *decided* once the values of all earlier slots are known too.
+It enforces the Promise invariant: never promise or accept below the promised ballot. Every node is an acceptor, and
+handles its own Prepare and Accept messages like any peer's.
 """
 
-from kvstore.paxos.durability import AcceptedValue, AcceptRecord, DurabilityBarrier, LearnRecord, PromiseRecord
-from kvstore.paxos.messages import AcceptedEntry, DecidedEntry
-from kvstore.paxos.types import Ballot, Payload, Slot, Value, WriteId
+from kvstore.paxos.durability import (
+    AcceptedValue,
+    AcceptRecord,
+    DurabilityBarrier,
+    LearnRecord,
+    Outbox,
+    PromiseRecord,
+    RecoveredState,
+)
+from kvstore.paxos.messages import Accept, Accepted, AcceptedEntry, DecidedEntry, Nack, Prepare, Promise
+from kvstore.paxos.read_lease import ReadLeaseGrants
+from kvstore.paxos.types import AcceptorId, Ballot, PaxosConfig, Payload, Slot, Value, WriteId
 
 
 def size_of(value: Value) -> int:
@@ -18,9 +24,7 @@ def size_of(value: Value) -> int:
 
 
 class Acceptor:
-    """In-memory acceptor state. Every promise and vote is also queued for the log on disk.
-
-    `barrier` collects those log records, and holds back replies until they are durable.
+    """Answers Prepare and Accept. Each promise and vote is queued for the log, and its reply waits for the disk.
 
     Attributes:
         promised: Highest ballot promised, possibly not yet durable.
@@ -29,40 +33,81 @@ class Acceptor:
     """
 
     def __init__(
-        self, barrier: DurabilityBarrier, *, promised: Ballot, accepted: dict[Slot, AcceptedValue], first_slot: Slot
+        self,
+        config: PaxosConfig,
+        recovered: RecoveredState,
+        *,
+        barrier: DurabilityBarrier,
+        outbox: Outbox,
+        read_leases: ReadLeaseGrants,
     ) -> None:
+        self._config = config
         self._barrier = barrier
-        self.promised = promised
-        self.accepted = dict(accepted)
-        self.first_slot = first_slot
+        self._outbox = outbox
+        self._read_leases = read_leases
+        self.promised = recovered.promised
+        self.accepted = {slot: stored for slot, stored in recovered.accepted.items() if slot >= recovered.decided_end}
+        self.first_slot = recovered.first_slot
         # Slots that may still hold a different value on disk, with the write that replaces it.
         self._pending_overwrites: dict[Slot, WriteId] = {}
 
-    def prepare(self, ballot: Ballot) -> bool:
-        """Promise `ballot` (phase 1b). Return False if a higher ballot was already promised."""
-        if ballot < self.promised:
+    def on_prepare(self, sender: AcceptorId, message: Prepare, *, decided_end: Slot, now: float) -> bool:
+        """Run phase 1b: promise the ballot and report one page of votes. Return False if no promise is made."""
+        if message.ballot < self.promised:
+            self._outbox.send(sender, Nack(self.promised))
             return False
+        if self._read_leases.blocks_candidate(
+            transferred_from=message.transferred_from, now=now, ballot=message.ballot
+        ):
+            return False  # The candidate will retry. A Nack would only make it raise its ballot.
+        self._read_leases.on_promise(message.ballot)  # lower ballots get no further read lease
+        self._promise(message.ballot)
+        entries, next_page_start = self._read_page(max(message.page_start, decided_end))
+        self._outbox.send_when_durable(
+            sender,
+            Promise(
+                ballot=message.ballot,
+                page_start=message.page_start,
+                accepted=entries,
+                next_page_start=next_page_start,
+                decided_end=decided_end,
+                first_slot=self.first_slot,
+            ),
+        )
+        return True
+
+    def on_accept(self, sender: AcceptorId, message: Accept, *, decided_end: Slot) -> bool:
+        """Run phase 2b: vote for the value. Return False if a higher ballot was promised."""
+        ballot, slot, value = message.ballot, message.slot, message.value
+        if ballot < self.promised:
+            self._outbox.send(sender, Nack(self.promised))
+            return False
+        stored = self.accepted.get(slot)
+        if self._must_abstain(message, stored, decided_end):
+            return True
+        if stored is None or stored.ballot != ballot or stored.learned:  # otherwise this is a retransmission
+            self._promise(ballot)
+            self._barrier.record(AcceptRecord(slot, ballot, value))
+            self._store(slot, AcceptedValue(ballot, value, learned=stored is not None and stored.learned))
+        self._outbox.send_when_durable(sender, Accepted(ballot, slot, Slot(slot + 1)))
+        return True
+
+    def _promise(self, ballot: Ballot) -> None:
         if ballot > self.promised:
             self.promised = ballot
             self._barrier.record(PromiseRecord(ballot))
-        return True
 
-    def accept(self, ballot: Ballot, slot: Slot, value: Value) -> bool:
-        """Vote for `value` (phase 2b). Return False if a higher ballot was promised or another value is chosen."""
-        if ballot < self.promised:
-            return False
-        assert slot >= self.first_slot, f"slot {slot} is below the log's first slot {self.first_slot}"
-        stored = self.accepted.get(slot)
-        if stored is not None and stored.ballot == ballot and not stored.learned:
-            assert stored.value == value, f"two values in slot {slot} at ballot {ballot}"
+    def _must_abstain(self, message: Accept, stored: AcceptedValue | None, decided_end: Slot) -> bool:
+        """Return whether to ignore an Accept that the promise allows. Not voting is always safe (§2.2)."""
+        # Earlier slots are decided and truncated. Later ones would stay in memory without bound.
+        if not self.first_slot <= message.slot < decided_end + self._config.lookahead_slots:
             return True
-        if stored is not None and stored.learned and stored.value != value:
-            return False  # Never overwrite a chosen value with a stale leader's proposal.
-        if ballot > self.promised:
-            self.prepare(ballot)
-        self._barrier.record(AcceptRecord(slot, ballot, value))
-        self._store(slot, AcceptedValue(ballot, value, learned=stored is not None and stored.learned))
-        return True
+        # Another value may have been chosen, in a higher ballot that this node never promised.
+        if stored is None:
+            return message.slot < decided_end  # the decided value is no longer in memory to compare
+        # A proposer whose disk was rolled back can also reuse a ballot.
+        is_fixed = stored.learned or message.slot < decided_end or stored.ballot == message.ballot
+        return is_fixed and stored.value != message.value
 
     def learn(self, entry: DecidedEntry) -> None:
         """Record a value known to be chosen. This is not a vote, so it neither checks nor raises the promise."""
@@ -86,19 +131,17 @@ class Acceptor:
             return True
         return write_id is None
 
-    def read_page(
-        self, page_start: Slot, *, entries_max: int, bytes_max: int
-    ) -> tuple[tuple[AcceptedEntry, ...], Slot | None]:
+    def _read_page(self, page_start: Slot) -> tuple[tuple[AcceptedEntry, ...], Slot | None]:
         """Return the accepted entries from `page_start` on, and the start of the next page if there is one.
 
-        The first entry is included even if it exceeds `bytes_max`.
+        The first entry is included even if it exceeds `page_bytes_max`.
         """
         entries: list[AcceptedEntry] = []
         size = 0
         for slot in sorted(s for s in self.accepted if s >= page_start):
             stored = self.accepted[slot]
             size += size_of(stored.value)
-            if entries and (size > bytes_max or len(entries) == entries_max):
+            if entries and (size > self._config.page_bytes_max or len(entries) == self._config.page_entries_max):
                 return tuple(entries), slot
             entries.append(AcceptedEntry(slot, stored.ballot, stored.value))
         return tuple(entries), None

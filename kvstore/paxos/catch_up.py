@@ -4,23 +4,32 @@ Most messages carry their sender's `decided_end`, the slot below which it knows 
 higher one than its own sends `CatchUp`, which the peer answers in `Learner.serve_catch_up`.
 """
 
+from kvstore.paxos.acceptor import size_of
+from kvstore.paxos.flow_control import Window
+from kvstore.paxos.messages import DecidedEntry
 from kvstore.paxos.timeouts import AdaptiveTimeouts
-from kvstore.paxos.types import AcceptorId, Slot
+from kvstore.paxos.types import AcceptorId, PaxosConfig, Slot
 
 
 class CatchUpScheduler:
     """Chooses when and from which peer to fetch missing slots, one request at a time.
 
+    A request is repeated only after a silence, not while its response is arriving.
+
     `learned_end` is the first slot whose chosen value this node does not know. It is ahead of the node's own
     `decided_end` while a chosen value that overwrites a different one is still being written to disk.
     """
 
-    def __init__(self, timeouts: AdaptiveTimeouts) -> None:
+    def __init__(self, config: PaxosConfig, timeouts: AdaptiveTimeouts) -> None:
+        self._config = config
         self._timeouts = timeouts
         self.peers_decided_end = Slot(0)  # the highest that any peer has reported
         self._source: AcceptorId | None = None
         self.retry_at: float | None = None  # earliest time of the next request; None means immediately
-        self._in_flight = False
+        self._page_start: Slot | None = None  # of the request in flight
+        self._asked_at: dict[AcceptorId, float] = {}  # the peers that were asked for that page, and when first
+        self._round_trip_s = 0.0  # of the last page
+        self.window = Window(config, bytes_max=config.page_bytes_max)
         self._empty_responses = 0
         self._poll_count = 0
 
@@ -38,37 +47,52 @@ class CatchUpScheduler:
     def start_request(self, *, learned_end: Slot, peers: tuple[AcceptorId, ...], now: float) -> AcceptorId | None:
         """Return the peer to send CatchUp to, or None if no request is due. A timeout moves on to the next peer."""
         if learned_end >= self.peers_decided_end or not peers:
-            self.retry_at = None
-            self._in_flight = False
+            self.retry_at = self._page_start = None
+            self._round_trip_s = 0.0
+            self._reset_window()
             return None
         if self.retry_at is not None:
             if now < self.retry_at:
                 return None
-            if self._in_flight:
+            if self._page_start is not None:
                 self._rotate_source(peers)
         if self._source not in peers:
             self._source = peers[0]
-        self.retry_at = now + self._timeouts.election_timeout_s / 2
-        self._in_flight = True
+        if self._page_start != learned_end:
+            self._page_start = learned_end
+            self._asked_at.clear()
+        self._asked_at.setdefault(self._source, now)
+        election_timeout_s = self._timeouts.election_timeout_s
+        self.retry_at = now + min(max(election_timeout_s / 2, 2 * self._round_trip_s), 4 * election_timeout_s)
         return self._source
 
-    def on_response(self, *, made_progress: bool, peers: tuple[AcceptorId, ...]) -> None:
-        """Allow the next request immediately, to another peer if this one had nothing new.
+    def on_partial_response(self, sender: AcceptorId, now: float) -> None:
+        """Keep waiting while a page is arriving, however long it takes."""
+        if self._page_start is not None and self.retry_at is not None and sender in self._asked_at:
+            self.retry_at = max(self.retry_at, now + self._timeouts.election_timeout_s)
 
-        After every peer has failed to help, wait until `retry_at` to avoid a busy loop over the network.
+    def on_response(
+        self, sender: AcceptorId, entries: tuple[DecidedEntry, ...], *, peers: tuple[AcceptorId, ...], now: float
+    ) -> None:
+        """Allow the next request immediately, to another peer if this one had nothing.
+
+        After every peer has failed to help, wait until `retry_at` to avoid a busy loop over the network. A late
+        response to an earlier request is ignored: otherwise each would start a further series of requests.
         """
-        was_in_flight, self._in_flight = self._in_flight, False
-        if made_progress:
+        if entries and entries[0].slot == self._page_start and sender in self._asked_at:
+            self._source = sender
+            self._round_trip_s = now - self._asked_at[sender]
+            self.window.add_sample(sum([size_of(entry.value) for entry in entries]), self._round_trip_s)
             self._empty_responses = 0
-            self.retry_at = None
-        if made_progress or not was_in_flight:
-            return
-        self._rotate_source(peers)
-        self._empty_responses += 1
-        if self._empty_responses < len(peers):
-            self.retry_at = None
-        else:
-            self._empty_responses = 0
+            self.retry_at = self._page_start = None
+        elif not entries and self._page_start is not None and sender == self._source:
+            self._page_start = None
+            self._rotate_source(peers)
+            self._empty_responses += 1
+            if self._empty_responses < len(peers):
+                self.retry_at = None
+            else:
+                self._empty_responses = 0
 
     def next_peer_to_poll(self, peers: tuple[AcceptorId, ...]) -> AcceptorId | None:
         """Return the next peer, round-robin, to query when no slots are known to be missing."""
@@ -76,7 +100,11 @@ class CatchUpScheduler:
         self._poll_count += 1
         return peers[self._poll_count % len(peers)] if peers else None
 
+    def _reset_window(self) -> None:
+        self.window = Window(self._config, bytes_max=self._config.page_bytes_max)
+
     def _rotate_source(self, peers: tuple[AcceptorId, ...]) -> None:
+        self._reset_window()  # another peer has another link
         if self._source in peers:
             self._source = peers[(peers.index(self._source) + 1) % len(peers)]
         else:

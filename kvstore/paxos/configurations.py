@@ -8,8 +8,7 @@ leader always knows the voters of a slot that it proposes in.
 A configuration is *active* while it applies to an undecided slot. Phase 1 and leadership confirmation cover all
 undecided slots, so they need a *joint quorum*: a majority of every active configuration.
 
-The paper's α is `reconfig_delay_slots`, which is fixed at cluster bootstrap. In the methods below, `decided_end` is
-the first undecided slot.
+The paper's α is `reconfig_delay_slots`, which is fixed at cluster bootstrap.
 """
 
 from collections.abc import Collection, Mapping

@@ -2,11 +2,6 @@
 
 A node's messages to itself pass through the same wait for fsync as all others, so a leader's own vote counts only
 once it is on disk.
-
-A value is *chosen* once a quorum has accepted it, even if no node knows that yet. A node has *learned* a slot once it
-knows the chosen value. It *decides* learned slots in order, without gaps, and they can then be applied; `decided_end`
-is its first undecided slot. A *configuration* holds the member list and cluster-wide settings, such as the duration of
-read leases. Its *epoch* is its number in the sequence of configurations.
 """
 
 from random import Random
@@ -35,14 +30,19 @@ from kvstore.paxos.messages import (
     SnapshotOffer,
     Transfer,
 )
+from kvstore.paxos.priority import LeaderPriority
 from kvstore.paxos.proposer import Proposer
 from kvstore.paxos.read_lease import ReadLeaseGrants
+from kvstore.paxos.step_aside import StepAside
 from kvstore.paxos.timeouts import AdaptiveTimeouts
 from kvstore.paxos.types import (
     ZERO_BALLOT,
     AcceptorId,
+    Asker,
     Ballot,
     Configuration,
+    Impairment,
+    Noop,
     PaxosConfig,
     Payload,
     ProposalId,
@@ -76,29 +76,33 @@ class Paxos:
         # The barrier collects log records, and holds back the messages that depend on them until they are durable.
         self._barrier = DurabilityBarrier(durable_promise=recovered.promised)
         self._outbox = Outbox(self._acceptor_id, self._barrier)
-        self._acceptor = Acceptor(
-            self._barrier,
-            promised=recovered.promised,
-            accepted={slot: stored for slot, stored in recovered.accepted.items() if slot >= recovered.decided_end},
-            first_slot=recovered.first_slot,
-        )
         # A read lease is this node's pledge to elect no other leader for a while, which lets the leader read without
         # asking a quorum. Grants are not stored, so assume that the longest possible one was made just before startup.
         self._read_leases = ReadLeaseGrants(
             self._barrier, pre_restart_grants_until=now + recovered.longest_read_lease_s
         )
-        self._learner = Learner(config, recovered, self._acceptor, self._on_slot_decided)
+        self._acceptor = Acceptor(
+            config, recovered, barrier=self._barrier, outbox=self._outbox, read_leases=self._read_leases
+        )
+        self._learner = Learner(config, recovered, self._acceptor, self._barrier, self._on_slot_decided)
         self._timeouts = AdaptiveTimeouts(config)
-        self._catch_up = CatchUpScheduler(self._timeouts)
+        self._catch_up = CatchUpScheduler(config, self._timeouts)
         self._election = Election(config, self._timeouts, rng, highest_seen=recovered.promised, now=now)
         self._election.set_first_election_timer(now)
+        if self._learner.configurations.voters_of_undecided_slots(self._learner.decided_end) == (config.acceptor_id,):
+            self._election.deadline = now  # the only voter has no leader to wait for
+        self._step_aside = StepAside(self._timeouts)
+        self._priority = LeaderPriority(config.priority, self._timeouts)
         self._proposer = Proposer(
             config,
             timeouts=self._timeouts,
             barrier=self._barrier,
             outbox=self._outbox,
+            acceptor=self._acceptor,
             learner=self._learner,
             election=self._election,
+            step_aside=self._step_aside,
+            priority=self._priority,
         )
         self._follower = Follower(
             config,
@@ -110,6 +114,8 @@ class Paxos:
             election=self._election,
             proposer=self._proposer,
             timeouts=self._timeouts,
+            step_aside=self._step_aside,
+            priority=self._priority,
         )
         self._log_reads: list[LogRead] = []
         self._leadership_reported: tuple[AcceptorId | None, Role, Ballot] = (None, Role.FOLLOWER, ZERO_BALLOT)
@@ -123,14 +129,30 @@ class Paxos:
         self._dispatch(sender, message)
         self._make_progress()
 
+    def on_partial_message(self, sender: AcceptorId, *, may_be_decided: bool, now: float) -> None:
+        """Report that more of an incomplete message has arrived, so that a slow link is not taken for a dead one.
+
+        Call this about once per heartbeat interval while it holds. `may_be_decided` is for a connection that carries
+        `Decided` messages, as opposed to the one for Accepts and promises.
+        """
+        self._advance_clock(now)
+        if may_be_decided:
+            self._catch_up.on_partial_response(sender, self._now)
+        elif self._proposer.role is Role.FOLLOWER:
+            self._follower.on_partial_message(sender, self._now)
+        else:
+            self._proposer.on_partial_promise(sender, self._now)
+
     def is_redundant_vote(self, vote: Accepted) -> bool:
         """Return whether `vote` can be dropped because all its slots are already decided."""
         return vote.end <= self._learner.decided_end
 
-    def propose(self, value: bytes, now: float) -> ProposalId:
+    def propose(self, value: bytes, now: float, *, awaited_by: tuple[AcceptorId, ...] = ()) -> ProposalId:
         """Propose `value` in the next free slot.
 
-        Values must be unique: if equal bytes are decided in the slot, they count as this proposal.
+        Values must be unique: if equal bytes are decided in the slot, they count as this proposal. The followers in
+        `awaited_by` are sent this node's vote if that lets them decide the slot a round trip sooner, and are
+        otherwise told of the decision at once.
 
         Returns:
             An id that later appears in `Effects.decided` or `Effects.proposals_lost`.
@@ -139,11 +161,15 @@ class Paxos:
             NotLeader: If this node is not the leader or is transferring leadership.
             TooManySlotsInFlight: If `proposal_capacity` is 0.
         """
-        return self._propose(Payload(value), now)
+        return self._propose(Payload(value), now, awaited_by)
 
     def propose_configuration(self, configuration: Configuration, now: float) -> ProposalId:
         """Like `propose`, but for a configuration, which takes effect `reconfig_delay_slots` after its own slot."""
         return self._propose(configuration, now)
+
+    def propose_noop(self, now: float) -> ProposalId:
+        """Like `propose`, but only to keep any other value out of the slot."""
+        return self._propose(Noop(), now)
 
     def pad_with_noops(self, now: float) -> None:
         """Propose no-ops up to the slot where a decided configuration takes effect ("Paxos Made Simple", §3)."""
@@ -152,8 +178,10 @@ class Paxos:
             self._proposer.pad_with_noops(self._now)
             self._make_progress()
 
-    def confirm_leadership(self, now: float) -> ReadId:
+    def confirm_leadership(self, now: float, asker: Asker | None = None) -> ReadId:
         """Request a read index for a linearizable read (Raft thesis, §6.4).
+
+        An `asker` counts towards the quorum. The index is then valid only for the reads that it asked for.
 
         Returns:
             An id that later appears in `Effects.reads_ready` or `Effects.reads_failed`.
@@ -162,7 +190,7 @@ class Paxos:
             NotLeader: If this node is not the leader.
         """
         self._advance_clock(now)
-        return self._proposer.confirm_leadership()
+        return self._proposer.confirm_leadership(asker)
 
     def announce_decided(self, now: float) -> None:
         """Send `decided_end` to the followers in the next `take_effects`, instead of with a later message."""
@@ -179,11 +207,19 @@ class Paxos:
         self._proposer.transfer_leadership(target, self._now)
         self._make_progress()
 
+    def set_impairment(self, impairment: Impairment) -> None:
+        """Report why this node should not lead, or `NONE`. A leader then hands over once a healthy voter can lead."""
+        self._step_aside.reported = impairment
+
+    def decline_leadership(self) -> None:
+        """Report priority 0 from now on, so that a node that is about to stop is not handed leadership."""
+        self._priority.reported = 0
+
     def on_link_lost(self, acceptor_id: AcceptorId, now: float) -> None:
         """Report a broken connection. If `acceptor_id` is the leader, a pre-vote starts before the election timeout."""
         self._advance_clock(now)
         if self._proposer.role is Role.FOLLOWER and self._election.leader == acceptor_id:
-            self._election.on_leader_disconnected(self._now)
+            self._follower.on_leader_disconnected(self._now)
 
     def tick(self, now: float) -> None:
         """Fire expired timers. Call this no later than `next_deadline`."""
@@ -266,9 +302,29 @@ class Paxos:
         return self._election.ballot
 
     @property
+    def decided_end(self) -> Slot:
+        """The first slot that this node has not decided."""
+        return self._learner.decided_end
+
+    @property
+    def is_catching_up(self) -> bool:
+        """Whether a peer is known to have decided slots that this node must still fetch."""
+        return self._catch_up.retry_at is not None
+
+    @property
     def leadership_changed(self) -> bool:
         """Whether the next effects will report a leadership change."""
         return self._leadership_reported != (self._election.leader, self._proposer.role, self._election.ballot)
+
+    @property
+    def made_no_progress(self) -> bool:
+        """Whether this node recently handed over because it got nothing decided, although a quorum answered it."""
+        return self._step_aside.made_no_progress(self._now)
+
+    @property
+    def has_healthy_quorum(self) -> bool:
+        """Whether the latest leader found a quorum of live voters that are not impaired."""
+        return self._step_aside.has_healthy_quorum
 
     @property
     def proposal_capacity(self) -> int:
@@ -279,6 +335,15 @@ class Paxos:
     def promised(self) -> Ballot:
         """The highest ballot durably promised."""
         return self._barrier.durable_promise
+
+    def read_decided(self, start: Slot, end: Slot) -> Decided | SnapshotOffer | LogRead:
+        """Return a page of the decided slots in [`start`, `end`) as a lagging peer gets it. Changes nothing."""
+        return self._learner.serve_catch_up(self._acceptor_id, CatchUp(start, end - start, self.config.page_bytes_max))
+
+    @property
+    def latest_promise(self) -> Ballot:
+        """The highest ballot promised, which may not be durable yet."""
+        return self._acceptor.promised
 
     def status(self) -> Status:
         """Return a summary of this node's state."""
@@ -321,7 +386,7 @@ class Paxos:
 
     def progress(self) -> ClusterProgress | None:
         """Return each member's progress as of its last heartbeat reply, or None if this node is not the leader."""
-        return self._proposer.progress()
+        return self._proposer.progress(self._now)
 
     def best_successor(self) -> AcceptorId | None:
         """Return the best target for a leadership transfer; None if there is none or this node is not the leader."""
@@ -342,25 +407,30 @@ class Paxos:
     def _advance_clock(self, now: float) -> None:
         self._now = max(self._now, now)
 
-    def _propose(self, value: Value, now: float) -> ProposalId:
+    def _propose(self, value: Value, now: float, awaited_by: tuple[AcceptorId, ...] = ()) -> ProposalId:
         self._advance_clock(now)
-        proposal_id = self._proposer.propose(value, self._now)
+        proposal_id = self._proposer.propose(value, self._now, awaited_by)
         self._make_progress()
         return proposal_id
 
     def _dispatch(self, sender: AcceptorId, message: Message) -> None:
         match message:
             case Accept():  # phase 2a
-                self._follower.on_accept(sender, message, self._now)
+                if self._acceptor.on_accept(sender, message, decided_end=self._learner.decided_end):
+                    self._follower.follow(sender, message, self._now)
+            case Accepted() if sender == message.ballot.acceptor_id != self._acceptor_id:  # the leader's own vote
+                self._learner.count_shared_votes(sender, message)
             case Accepted():  # phase 2b
-                self._proposer.on_accepted(sender, message)
+                self._proposer.on_accepted(sender, message, self._now)
             case Heartbeat():
                 self._follower.on_heartbeat(sender, message, self._now)
             case HeartbeatReply():
                 self._catch_up.record_peer_progress(sender, message.decided_end)
                 self._proposer.on_heartbeat_reply(sender, message, self._now)
             case Prepare():  # phase 1a
-                self._follower.on_prepare(sender, message, self._now)
+                is_new = message.ballot > self._acceptor.promised
+                if self._acceptor.on_prepare(sender, message, decided_end=self._learner.decided_end, now=self._now):
+                    self._follower.on_promised(message.ballot, is_new=is_new, now=self._now)
             case Promise():  # phase 1b
                 self._catch_up.record_peer_progress(sender, message.decided_end)
                 self._proposer.on_promise(sender, message, self._now)
@@ -376,7 +446,7 @@ class Paxos:
             case Decided():
                 self._on_decided(sender, message)
             case SnapshotOffer():  # the peer's log no longer has the requested slots; the driver fetches the snapshot
-                self._catch_up.on_response(made_progress=False, peers=self._catch_up_peers)
+                self._catch_up.on_response(sender, (), peers=self._catch_up_peers, now=self._now)
             case Transfer():
                 self._follower.on_transfer(message, self._now)
             case _:
@@ -395,6 +465,7 @@ class Paxos:
             self._proposer.propose_recovered_values(self._now)
             if not self._outbox.to_self:
                 break
+        self._learner.learn_from_shared_votes()
         self._learner.decide_learned()
         self._proposer.release_confirmed_reads(self._now)
         self._proposer.send_transfer_if_ready()
@@ -403,12 +474,16 @@ class Paxos:
         if not self._catch_up.is_idle(learned_end):
             source = self._catch_up.start_request(learned_end=learned_end, peers=self._catch_up_peers, now=self._now)
             if source is not None:
-                self._outbox.send(source, CatchUp(learned_end))
+                ballot = None if self._election.leader is None else self._election.ballot
+                missing = self._learner.count_missing(self._catch_up.peers_decided_end, ballot=ballot)
+                self._outbox.send(source, CatchUp(learned_end, missing, self._catch_up.window.bytes))
 
     def _on_election_timeout(self) -> None:
         was_candidate = self._proposer.role is Role.CANDIDATE
         if was_candidate:
             self._proposer.step_down(self._now)
+        elif self._election.defer_campaign(self._now):
+            return
         if self._follower.start_pre_vote(self._now) or was_candidate:
             return
         # No pre-vote started, because this node is not a voter. It may have been promoted in a slot that it has not
@@ -436,9 +511,12 @@ class Paxos:
             self._outbox.send(sender, response)
 
     def _on_decided(self, sender: AcceptorId, message: Decided) -> None:
-        self._catch_up.record_peer_progress(sender, message.decided_end)
-        made_progress = self._learner.learn(message.entries)
-        self._catch_up.on_response(made_progress=made_progress, peers=self._catch_up_peers)
+        # A follower fetches only what its leader has announced. The Accepts for later slots may be on their way.
+        if self._proposer.role is not Role.FOLLOWER or not self._election.has_live_leader(self._now):
+            self._catch_up.record_peer_progress(sender, message.decided_end)
+        self._learner.learn(message.entries)
+        self._follower.decide_announced()
+        self._catch_up.on_response(sender, message.entries, peers=self._catch_up_peers, now=self._now)
 
     @property
     def _catch_up_peers(self) -> tuple[AcceptorId, ...]:

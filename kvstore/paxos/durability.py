@@ -3,12 +3,12 @@
 A Promise, an Accepted or a new ballot may leave a node only after its record is on disk (the "Persist before send"
 invariant). The `Paxos` class enforces this itself: it withholds such a message until its caller, which does all I/O,
 has reported the write as durable.
-
-A value is *chosen* once a quorum has accepted it, and *decided* on a node that knows this and all earlier values.
 """
 
 from collections import deque
+from collections.abc import Iterable
 from dataclasses import dataclass, field
+from typing import Self
 
 from kvstore.paxos.messages import Accepted, Envelope, Message
 from kvstore.paxos.types import ZERO_BALLOT, AcceptorId, Ballot, Configuration, Slot, Value, WriteId
@@ -85,6 +85,26 @@ class RecoveredState:
     accepted: dict[Slot, AcceptedValue] = field(default_factory=dict)
     first_slot: Slot = Slot(0)
     decided_end: Slot = Slot(0)
+
+    @classmethod
+    def from_records(
+        cls,
+        records: Iterable[Record],
+        *,
+        configurations: tuple[EffectiveConfiguration, ...],
+        first_slot: int = 0,
+        decided_end: int = 0,
+    ) -> Self:
+        """Replay a log's records, oldest first. A truncated log must still hold its latest `PromiseRecord`."""
+        promised = ZERO_BALLOT
+        accepted: dict[Slot, AcceptedValue] = {}
+        for record in records:
+            is_learned = isinstance(record, LearnRecord)
+            if not is_learned:
+                promised = max(promised, record.ballot)
+            if not isinstance(record, PromiseRecord):
+                accepted[record.slot] = AcceptedValue(record.ballot, record.value, learned=is_learned)
+        return cls(configurations, promised, accepted, Slot(first_slot), Slot(decided_end))
 
     @property
     def longest_read_lease_s(self) -> float:

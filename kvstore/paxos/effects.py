@@ -1,7 +1,4 @@
-"""Outputs of the `Paxos` class: the node's status, and work for its *driver*, the caller that does all I/O.
-
-Each member list, or *configuration*, is numbered by its *epoch*.
-"""
+"""Outputs of the `Paxos` class: the node's status, and work for its *driver*, the caller that does all I/O."""
 
 import enum
 from collections.abc import Mapping
@@ -10,7 +7,7 @@ from typing import NamedTuple
 
 from kvstore.paxos.durability import LogWrite
 from kvstore.paxos.messages import Envelope, Message
-from kvstore.paxos.types import AcceptorId, Ballot, ProposalId, ReadId, Slot, Value
+from kvstore.paxos.types import AcceptorId, Ballot, Impairment, ProposalId, ReadId, Slot, Value
 
 
 class Role(enum.Enum):
@@ -40,11 +37,15 @@ class ReadReady:
 
 @dataclass(frozen=True, slots=True)
 class LogRead:
-    """Instructs the driver to send `requester` the decided slots [start, end) from the log on disk."""
+    """Instructs the driver to send `requester` the decided slots [start, end) from the log on disk.
+
+    The `Decided` message ends before the slot that would exceed `bytes_max`, but holds at least one.
+    """
 
     requester: AcceptorId
     start: Slot
     end: Slot
+    bytes_max: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,8 +87,6 @@ class Status:
     Attributes:
         ballot: The leader's ballot or, without a leader, that of the latest leader or candidate.
         promised: The highest ballot whose promise is durable.
-        decided_end: The first undecided slot.
-        first_slot: The oldest slot still in the log.
         proposal_capacity: How many more values this node can propose now.
     """
 
@@ -106,10 +105,12 @@ class MemberReport(NamedTuple):
     """A member's latest `HeartbeatReply`, and how far the member was behind the leader when the reply arrived."""
 
     sent_at: float  # when the leader sent the heartbeat
-    decided_end: Slot  # the member's first undecided slot
+    decided_end: Slot
     lag_slots: int
     durable_epoch: int  # epoch of the configuration in effect in the member's state machine, as saved on disk
-    version: int  # the highest version of the message and command formats that the member supports
+    version: int  # the member's `PaxosConfig.version`
+    impairment: Impairment = Impairment.NONE
+    priority: int = 1
 
 
 @dataclass(frozen=True, slots=True)

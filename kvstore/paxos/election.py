@@ -22,6 +22,7 @@ class Election:
         ballot: The leader's ballot. While there is no leader, it is the ballot of the latest leader or candidate.
         highest_seen: Highest ballot in any message. The next campaign uses a higher one.
         pre_votes: Nodes that granted the current pre-vote, including this one; None if none is running.
+        rejected_pre_votes: The latest `pre_vote_id` of each peer rejected since the last contact with the leader.
         deadline: When to start a pre-vote, abandoning any campaign in progress.
     """
 
@@ -37,7 +38,9 @@ class Election:
         self._leader_contact_at = float("-inf")
         self.pre_vote_id = 0
         self.pre_votes: dict[AcceptorId, None] | None = None  # used as an ordered set
+        self.rejected_pre_votes: dict[AcceptorId, int] = {}
         self._has_postponed_pre_vote = False
+        self._has_deferred = False  # since the last contact with a leader
         self.deadline = now
         self.reset_timer(now)
 
@@ -69,7 +72,8 @@ class Election:
         """Restart the election timer and cancel any pre-vote."""
         self._leader_contact_at = now
         self.pre_votes = None
-        self._has_postponed_pre_vote = False
+        self.rejected_pre_votes.clear()
+        self._has_postponed_pre_vote = self._has_deferred = False
         self.deadline = now + self._config.election_timeout_s * self._rng.uniform(1.0, 2.0)
 
     def on_leader_disconnected(self, now: float) -> None:
@@ -94,6 +98,15 @@ class Election:
     def back_off(self, now: float) -> None:
         """Wait after a Nack, so that duelling candidates do not keep preempting each other."""
         self.deadline = now + self._timeouts.election_timeout_s * self._rng.uniform(0.1, 0.6)
+
+    def defer_campaign(self, now: float) -> bool:
+        """If this node has priority 0, wait once until every other voter's timer has fired. Return whether it waits."""
+        if self._config.priority or self._has_deferred:
+            return False
+        self._has_deferred = True
+        self.clear_leader()
+        self.deadline = now + 1.5 * self._timeouts.election_timeout_s
+        return True
 
     # Pre-vote
 

@@ -1,9 +1,10 @@
 """The learner: deciding slots and serving them to lagging peers ("Paxos Made Simple", §2.3).
 
-A node learns that a value is chosen in one of three ways:
+A node learns that a value is chosen in one of four ways:
 
 - As leader, it counts a quorum of votes (`decide_chosen`).
 - As follower, it voted for the value and then receives the leader's `decided_end` (`decide_below`).
+- As follower, it counts its own vote and one that the leader shares, if the two are a quorum (`count_shared_votes`).
 - It fetches the value from a peer (`learn`) when it has fallen behind.
 
 A value is *chosen* once a quorum has accepted it. A slot (log position) is *decided* once this node knows its chosen
@@ -17,11 +18,11 @@ If a chosen value overwrites a different one in the log, the slot is decided onl
 from collections.abc import Callable
 
 from kvstore.paxos.acceptor import Acceptor, size_of
-from kvstore.paxos.configurations import ConfigurationSchedule
-from kvstore.paxos.durability import EffectiveConfiguration, RecoveredState
+from kvstore.paxos.configurations import ConfigurationSchedule, is_quorum
+from kvstore.paxos.durability import DurabilityBarrier, EffectiveConfiguration, RecoveredState
 from kvstore.paxos.effects import DecidedValue, LogRead
-from kvstore.paxos.messages import CatchUp, Decided, DecidedEntry, SnapshotOffer
-from kvstore.paxos.types import AcceptorId, Ballot, Configuration, PaxosConfig, ProposalId, Slot, Value
+from kvstore.paxos.messages import Accepted, CatchUp, Decided, DecidedEntry, SnapshotOffer
+from kvstore.paxos.types import AcceptorId, Ballot, Configuration, PaxosConfig, ProposalId, Slot, Value, WriteId
 
 
 class Learner:
@@ -36,30 +37,34 @@ class Learner:
         config: PaxosConfig,
         recovered: RecoveredState,
         acceptor: Acceptor,
+        barrier: DurabilityBarrier,
         on_decided: Callable[[Slot, Value], None],
     ) -> None:
         self._config = config
         self._acceptor = acceptor
+        self._barrier = barrier
         self._on_decided = on_decided
-        # A decided configuration (member list) takes effect `reconfig_delay_slots` slots later.
+        # A decided configuration takes effect `reconfig_delay_slots` slots later.
         self.configurations = ConfigurationSchedule(
             recovered.configurations, reconfig_delay_slots=config.reconfig_delay_slots
         )
         self.configurations.drop_superseded(recovered.decided_end)
         self.decided_end = recovered.decided_end
         self.first_cached_slot = recovered.decided_end  # first decided slot still in memory
-        # The epoch (sequence number) of the configuration that is in effect in the state machine on disk.
+        # The epoch of the configuration that is in effect in the state machine on disk.
         self.durable_epoch = 0
         self._cached_bytes = 0
         self._snapshot_end = Slot(0)  # first slot after the last installed snapshot
         self._proposals: dict[Slot, list[tuple[ProposalId, Value]]] = {}
+        # Values that are chosen as soon as the write with this node's vote is durable.
+        self._chosen_once_durable: dict[Slot, tuple[WriteId, DecidedEntry]] = {}
         self._decided: list[DecidedValue] = []
         self._lost_proposals: list[ProposalId] = []
 
     # Deciding
 
     def decide(self, value: Value) -> None:
-        """Decide the chosen `value` in slot `decided_end`. All three ways of learning end here."""
+        """Decide the chosen `value` in slot `decided_end`. All ways of learning end here."""
         slot = self.decided_end
         stored = self._acceptor.accepted.get(slot)
         assert stored is not None, f"slot {slot} is decided without a record of it"
@@ -93,6 +98,24 @@ class Learner:
         self.decide(value)
         return True
 
+    def count_shared_votes(self, leader: AcceptorId, votes: Accepted) -> None:
+        """Note the slots in which the leader's votes and this node's make a quorum, for `learn_from_shared_votes`."""
+        known_end = self.decided_end + self._config.reconfig_delay_slots  # the voters of later slots may yet change
+        pair = (leader, self._config.acceptor_id)
+        for slot in map(Slot, range(max(votes.start, self.decided_end), min(votes.end, known_end))):
+            stored = self._acceptor.accepted.get(slot)
+            if stored is not None and stored.ballot == votes.ballot and is_quorum(self.configurations.at(slot), pair):
+                entry = DecidedEntry(slot, stored.ballot, stored.value)
+                self._chosen_once_durable.setdefault(slot, (self._barrier.latest_write_id, entry))
+
+    def learn_from_shared_votes(self) -> None:
+        """Learn the values that `count_shared_votes` noted, where this node's own vote is durable by now."""
+        for slot, (write_id, entry) in list(self._chosen_once_durable.items()):
+            if self._barrier.is_durable(write_id):
+                del self._chosen_once_durable[slot]
+                if slot >= self.decided_end:
+                    self._acceptor.learn(entry)
+
     def decide_learned(self) -> None:
         """Decide consecutive slots for as long as their chosen values are known."""
         while (stored := self._acceptor.accepted.get(self.decided_end)) is not None and stored.learned:
@@ -107,13 +130,6 @@ class Learner:
         while (stored := self._acceptor.accepted.get(slot)) is not None and stored.learned:
             slot = Slot(slot + 1)
         return slot
-
-    def conflicts_with_decided(self, slot: Slot, value: Value) -> bool:
-        """Return whether `slot` is decided with another value, or with one that is no longer in memory to compare."""
-        if slot >= self.decided_end:
-            return False
-        stored = self._acceptor.accepted.get(slot)
-        return stored is None or stored.value != value
 
     def decide_below(self, end: Slot, *, ballot: Ballot) -> None:
         """Decide the slots below `end`, which the leader of `ballot` reports as decided.
@@ -133,9 +149,22 @@ class Learner:
             slot = Slot(slot + 1)
         self.decide_learned()
 
-    def learn(self, entries: tuple[DecidedEntry, ...]) -> bool:
-        """Store decided entries from a peer. Return whether any of them was new."""
-        before = end = self.learned_end
+    def count_missing(self, end: Slot, *, ballot: Ballot | None) -> int:
+        """Count the slots from `learned_end` on that must be fetched, up to `end` or the size of a page.
+
+        The count stops at a slot that this node has learned, or has accepted from the current leader's `ballot`.
+        """
+        start = self.learned_end
+        end = Slot(min(end, start + self._config.page_entries_max))
+        for slot in range(start + 1, end):
+            stored = self._acceptor.accepted.get(Slot(slot))
+            if stored is not None and (stored.learned or stored.ballot == ballot):
+                return slot - start
+        return end - start
+
+    def learn(self, entries: tuple[DecidedEntry, ...]) -> None:
+        """Store decided entries from a peer."""
+        end = self.learned_end
         for entry in entries:
             if entry.slot > end:
                 break
@@ -143,7 +172,6 @@ class Learner:
                 self._acceptor.learn(entry)
                 end = Slot(end + 1)
         self.decide_learned()
-        return end > before
 
     # Outcomes
 
@@ -175,16 +203,18 @@ class Learner:
         first_slot = max(self._acceptor.first_slot, self._snapshot_end)
         if start < first_slot:
             return SnapshotOffer(first_slot, self.decided_end)
+        end = Slot(min(self.decided_end, start + max(1, min(request.entries_max, self._config.page_entries_max))))
+        bytes_max = min(request.bytes_max, self._config.page_bytes_max)
         if start < self.first_cached_slot:
-            return LogRead(requester, start, self.decided_end)
+            return LogRead(requester, start, end, bytes_max)
         entries: list[DecidedEntry] = []
         size = 0
-        for slot in range(start, min(self.decided_end, start + self._config.page_entries_max)):
+        for slot in range(start, end):
             stored = self._acceptor.accepted.get(Slot(slot))
             if stored is None:
                 break
             size += size_of(stored.value)
-            if entries and size > self._config.page_bytes_max:
+            if entries and size > bytes_max:
                 break
             entries.append(DecidedEntry(Slot(slot), stored.ballot, stored.value))
         return Decided(tuple(entries), self.decided_end)

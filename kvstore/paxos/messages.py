@@ -1,13 +1,16 @@
 """Messages between consensus nodes. Phase numbers follow "Paxos Made Simple", §2.2.
 
-A `decided_end` field is always the sender's first undecided slot. Prepare, Promise and Accepted are sent only once the
+A `decided_end` field is always the sender's. Prepare, Promise and Accepted are sent only once the
 sender's log is on disk; all other messages are sent immediately.
 """
 
 from dataclasses import dataclass
-from typing import Generic, TypeVar
+from typing import Final, Generic, TypeVar
 
-from kvstore.paxos.types import LATEST_CLUSTER_VERSION, AcceptorId, Ballot, Slot, Value
+from kvstore.paxos.types import AcceptorId, Ballot, Impairment, Slot, Value
+
+EMPTY_PAGE_START: Final = Slot(2**62)
+"""A `Prepare.page_start` beyond all votes, with which a candidate shows that it is alive without asking for any."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +59,6 @@ class Promise:
     Attributes:
         accepted: The sender's votes in the undecided slots from `page_start` on.
         next_page_start: Where the next page begins, or None if this is the last one.
-        first_slot: The oldest slot in the sender's log.
     """
 
     ballot: Ballot
@@ -79,7 +81,10 @@ class Accept:
 
 @dataclass(frozen=True, slots=True)
 class Accepted:
-    """Phase 2b: the sender durably accepted every slot in [start, end) in exactly this ballot."""
+    """Phase 2b: the sender durably accepted every slot in [start, end) in exactly this ballot.
+
+    Followers send it to the leader. The leader *shares* its own with a follower that is a quorum together with it.
+    """
 
     ballot: Ballot
     start: Slot
@@ -106,17 +111,22 @@ class Heartbeat:
     heartbeat_number: int
     sent_at: float
     round_trip_timeout_s: float = 0.0
+    has_healthy_quorum: bool = True  # whether the impaired members can be spared
 
 
 @dataclass(frozen=True, slots=True)
 class HeartbeatReply:
     """Confirms that the sender has promised no ballot above the leader's.
 
+    A reply with `heartbeat_number` 0 answers no heartbeat and confirms nothing. It only says that a large message from
+    the leader is still arriving, which holds up the heartbeats.
+
     Attributes:
         lease_s: How long the sender will ignore other candidates after receiving the heartbeat. This lets the leader
             serve reads without contacting a quorum.
-        durable_epoch: The epoch (sequence number) of the member list in effect in the sender's state machine on disk.
-        version: The highest version of the cluster's message and command formats that the sender supports.
+        durable_epoch: The epoch of the member list in effect in the sender's state machine on disk.
+        version: The sender's `PaxosConfig.version`.
+        priority: The sender's `PaxosConfig.priority`, or 0 if it declines leadership.
     """
 
     ballot: Ballot
@@ -125,14 +135,18 @@ class HeartbeatReply:
     decided_end: Slot
     lease_s: float = 0.0
     durable_epoch: int = 0
-    version: int = LATEST_CLUSTER_VERSION
+    version: int = 0
+    impairment: Impairment = Impairment.NONE
+    priority: int = 1
 
 
 @dataclass(frozen=True, slots=True)
 class CatchUp:
-    """Requests the decided slots from `page_start` on."""
+    """Requests the decided slots from `page_start` on, up to these limits. One slot is sent even if it is larger."""
 
     page_start: Slot
+    entries_max: int = 1
+    bytes_max: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -189,7 +203,7 @@ Content_co = TypeVar("Content_co", covariant=True)
 
 @dataclass(frozen=True, slots=True)
 class Envelope(Generic[Content_co]):
-    """A message and its destination. It is generic because `kvstore.replica` also sends non-Paxos messages."""
+    """A message and its destination. It is generic so that a driver can also use it for messages of its own."""
 
     to: AcceptorId
     message: Content_co

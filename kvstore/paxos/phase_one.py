@@ -23,6 +23,7 @@ class PhaseOne:
     Attributes:
         transferred_from: Ballot of the leader that is handing its leadership to this node, if any.
         resend_at: When to retransmit Prepare to the voters that have not promised.
+        arriving_until: Until when a page is assumed to be on its way from each voter, which is not asked again.
         promised_by: Nodes whose promise has arrived in full. A promise can span several pages.
         reported_decided_end: One past the highest slot that the sender of any promise has decided or truncated from
             its log. That sender reports no votes for the slots below this bound, so the leader must learn their decided
@@ -36,6 +37,7 @@ class PhaseOne:
         self.from_slot = from_slot
         self.transferred_from = transferred_from
         self.resend_at = inf
+        self.arriving_until: dict[AcceptorId, float] = {}
         self.promised_by: dict[AcceptorId, None] = {}
         self.reported_decided_end = from_slot
         self.recovered_end = from_slot
@@ -56,7 +58,6 @@ class PhaseOne:
             return False
         partial = self._partial.setdefault(sender, _PartialPromise(self.from_slot))
         partial.entries.extend(promise.accepted)
-        # `first_slot` is the oldest slot that is still in the sender's log.
         self.reported_decided_end = max(self.reported_decided_end, promise.decided_end, promise.first_slot)
         self.recovered_end = max(self.recovered_end, self.reported_decided_end)
         if promise.next_page_start is not None:

@@ -2,29 +2,36 @@
 
 `Follower` decides when to campaign. The candidate becomes leader once a quorum has promised, proposes again the values
 recovered in phase 1, and then takes new proposals. It steps down when it sees a higher ballot or loses its quorum. The
-proposer reaches the local acceptor only through messages, like any other acceptor.
-
-A value is *chosen* once a quorum has accepted it; the leader then *decides* the chosen values in slot order, and
-`decided_end` is the first undecided slot. Every Accept and Heartbeat *announces* `decided_end` to the followers.
-
-A configuration holds the member list and cluster-wide settings, such as the duration of read leases. It takes effect
-`reconfig_delay_slots` after the slot that holds it, so several configurations can be *active*, that is, apply to
-undecided slots. A *joint quorum* is a majority of each of them.
+local acceptor gets the same messages as any other.
 """
 
 from math import inf
 
+from kvstore.paxos.acceptor import Acceptor
 from kvstore.paxos.configurations import ConfigurationSchedule
 from kvstore.paxos.durability import DurabilityBarrier, Outbox
 from kvstore.paxos.effects import ClusterProgress, MemberReport, ReadReady, Role
 from kvstore.paxos.election import Election
-from kvstore.paxos.leader import LeaderState, PendingTransfer
+from kvstore.paxos.leader import SUCCESSOR_LAG_SLOTS_MAX, LeaderState, PendingTransfer
 from kvstore.paxos.learner import Learner
-from kvstore.paxos.messages import Accept, Accepted, Heartbeat, HeartbeatReply, Nack, Prepare, Promise, Transfer
+from kvstore.paxos.messages import (
+    EMPTY_PAGE_START,
+    Accept,
+    Accepted,
+    Heartbeat,
+    HeartbeatReply,
+    Nack,
+    Prepare,
+    Promise,
+    Transfer,
+)
 from kvstore.paxos.phase_one import PhaseOne
+from kvstore.paxos.priority import LeaderPriority
+from kvstore.paxos.step_aside import StepAside
 from kvstore.paxos.timeouts import AdaptiveTimeouts
 from kvstore.paxos.types import (
     AcceptorId,
+    Asker,
     Ballot,
     Configuration,
     Noop,
@@ -48,16 +55,22 @@ class Proposer:
         timeouts: AdaptiveTimeouts,
         barrier: DurabilityBarrier,
         outbox: Outbox,
+        acceptor: Acceptor,
         learner: Learner,
         election: Election,
+        step_aside: StepAside,
+        priority: LeaderPriority,
     ) -> None:
         self._config = config
         self._timeouts = timeouts
         self._acceptor_id = config.acceptor_id
         self._barrier = barrier
         self._outbox = outbox
+        self._acceptor = acceptor
         self._learner = learner
         self._election = election
+        self._step_aside = step_aside
+        self._priority = priority
         self.role = Role.FOLLOWER
         self._candidacy: PhaseOne | None = None
         self._leader_state: LeaderState | None = None
@@ -86,19 +99,22 @@ class Proposer:
 
     # Phase 1
 
-    def become_candidate(self, ballot: Ballot, *, transferred_from: Ballot | None, now: float) -> Prepare:
-        """Start phase 1.
+    def campaign(self, *, transferred_from: Ballot | None, now: float) -> None:
+        """Run phase 1a in a ballot higher than any seen so far.
 
-        `transferred_from` is the ballot of the leader that is handing its leadership to this node, if any.
-
-        Returns:
-            The Prepare that the local acceptor must handle before `send_prepares`.
+        The local acceptor promises first, and Prepare is sent only once that promise is durable. A restarted node
+        therefore never reuses a ballot. `transferred_from` is the ballot of a leader that is handing over to this node.
         """
+        highest = max(self._acceptor.promised, self._election.highest_seen)
+        ballot = Ballot(highest.round + 1, self._acceptor_id)
+        decided_end = self._learner.decided_end
         self.role = Role.CANDIDATE
-        self._candidacy = PhaseOne(ballot, self._learner.decided_end, transferred_from=transferred_from)
+        self._candidacy = PhaseOne(ballot, decided_end, transferred_from=transferred_from)
         self._election.set_leader(None, ballot)
         self._election.reset_timer(now)
-        return Prepare(ballot, self._learner.decided_end, transferred_from)
+        prepare = Prepare(ballot, decided_end, transferred_from)
+        self._acceptor.on_prepare(self._acceptor_id, prepare, decided_end=decided_end, now=now)
+        self.send_prepares(now)
 
     def send_prepares(self, now: float) -> None:
         """Send Prepare to the voters whose promises are still needed, once the local promise is durable."""
@@ -112,9 +128,17 @@ class Proposer:
             # A long promise arrives in pages. This is the first slot of the next page, or None if all have arrived.
             next_page_start = phase_one.next_page_start(voter)
             if voter != self._acceptor_id and next_page_start is not None:
+                if now < phase_one.arriving_until.get(voter, now):
+                    next_page_start = EMPTY_PAGE_START  # only keeps the voter from starting an election of its own
                 self._outbox.send_when_durable(
                     voter, Prepare(phase_one.ballot, next_page_start, phase_one.transferred_from)
                 )
+
+    def on_partial_promise(self, sender: AcceptorId, now: float) -> None:
+        """Keep waiting while a large page of a promise is arriving."""
+        if self._candidacy is not None and sender not in self._candidacy.promised_by:
+            self._candidacy.arriving_until[sender] = now + self._timeouts.election_timeout_s
+            self._election.reset_timer(now)
 
     def on_promise(self, sender: AcceptorId, message: Promise, now: float) -> None:
         """Record a promise, and become leader if it completes a quorum.
@@ -140,7 +164,7 @@ class Proposer:
         self.role = Role.LEADER
         self._candidacy = None
         self._leader_state = LeaderState(
-            self._acceptor_id, phase_one, self._configurations, decided_end=self._learner.decided_end, now=now
+            self._config, phase_one, self._configurations, decided_end=self._learner.decided_end, now=now
         )
         phase_one.resend_at = inf
         self._election.set_leader(self._acceptor_id, phase_one.ballot)
@@ -157,7 +181,7 @@ class Proposer:
             return 0
         return max(0, self._learner.decided_end + self._config.inflight_slots_max - leader_state.next_slot)
 
-    def propose(self, value: Value, now: float) -> ProposalId:
+    def propose(self, value: Value, now: float, awaited_by: tuple[AcceptorId, ...]) -> ProposalId:
         """Run phase 2a for a new value. See `Paxos.propose` for the result and errors."""
         leader_state = self._leader_state
         if leader_state is None or leader_state.transfer is not None:
@@ -167,7 +191,7 @@ class Proposer:
         proposal_id = ProposalId(self._next_proposal_id)
         self._next_proposal_id += 1
         self._learner.track_proposal(leader_state.next_slot, proposal_id, value)
-        self._send_accepts(leader_state, value, now)
+        self._send_accepts(leader_state, value, now, awaited_by)
         return proposal_id
 
     def propose_recovered_values(self, now: float) -> None:
@@ -182,29 +206,36 @@ class Proposer:
                 return
             self._send_accepts(leader_state, value, now)
 
-    def _send_accepts(self, leader_state: LeaderState, value: Value, now: float) -> None:
-        slot = leader_state.propose(value, now=now, resend_s=self._timeouts.resend_s)
+    def _send_accepts(
+        self, leader_state: LeaderState, value: Value, now: float, awaited_by: tuple[AcceptorId, ...] = ()
+    ) -> None:
+        slot = leader_state.propose(value, now=now, awaited_by=awaited_by)
         accept = Accept(leader_state.ballot, slot, value, self._learner.decided_end)
         for member in self._configurations.at(slot).members:
-            self._outbox.send(member, accept)
+            if member == self._acceptor_id or leader_state.try_send(slot, member):
+                self._outbox.send(member, accept)
         leader_state.mark_announced(self._learner.decided_end)
 
-    def on_accepted(self, sender: AcceptorId, message: Accepted) -> None:
+    def on_accepted(self, sender: AcceptorId, message: Accepted, now: float) -> None:
         """Count the votes of `sender` if they are for the current ballot."""
         if self._leader_state is not None and message.ballot == self._leader_state.ballot:
             self._leader_state.record_votes(sender, start=message.start, end=message.end)
+            self._leader_state.record_contact(sender, now)
+            if sender == self._acceptor_id:
+                for follower, votes in self._leader_state.share_votes(message):
+                    self._outbox.send(follower, votes)
 
     def decide_chosen(self, now: float) -> None:
         """Decide, in slot order, the proposals that a quorum has accepted."""
         leader_state = self._leader_state
         if leader_state is None:
             return
-        before = self._learner.decided_end
         while (proposal := leader_state.in_flight.get(self._learner.decided_end)) is not None and proposal.chosen:
             if not self._learner.decide_chosen(proposal.value, ballot=leader_state.ballot):
                 break  # A write to the local log must finish first.
-        if self._learner.decided_end > before:
-            leader_state.schedule_announcement(now + self._config.announce_delay_s)
+            # Any follower may have clients that wait for a recovered value.
+            is_awaited = proposal.awaited_by or self._learner.decided_end <= leader_state.phase_one.recovered_end
+            leader_state.schedule_announcement(now if is_awaited else now + self._config.announce_delay_s)
 
     def on_decided(self, slot: Slot, value: Value, now: float) -> None:
         """Handle a newly decided slot, which another leader may have proposed."""
@@ -245,7 +276,7 @@ class Proposer:
         while self._leader_state is not None and self.needs_noop_padding:
             self._send_accepts(self._leader_state, Noop(), now)
 
-    def progress(self) -> ClusterProgress | None:
+    def progress(self, now: float) -> ClusterProgress | None:
         """Return the members' progress as of their last heartbeat replies, or None if this node is not the leader."""
         if self._leader_state is None:
             return None
@@ -255,7 +286,8 @@ class Proposer:
             lag_slots=0,
             # Epochs number the configurations. This is the epoch in effect in the state saved on this node's disk.
             durable_epoch=self._learner.durable_epoch,
-            version=self._config.version,  # The highest cluster version that this node supports.
+            version=self._config.version,
+            impairment=self._step_aside.impairment(now),
         )
         reports = self._leader_state.reports | {self._acceptor_id: own}
         return ClusterProgress(reports, self._leader_state.elected_at, self._timeouts.election_timeout_s)
@@ -263,21 +295,12 @@ class Proposer:
     # Timers and heartbeats
 
     def tick(self, now: float) -> None:
-        """Retransmit unacknowledged messages, or step down if a leadership transfer has timed out."""
-        if self._leader_state is not None:
-            self._tick_leader(self._leader_state, now)
+        """Retransmit Prepare, or step down if a leadership transfer has timed out."""
+        transfer = None if self._leader_state is None else self._leader_state.transfer
+        if transfer is not None and now >= transfer.deadline:
+            self.step_down(now)
         if (phase_one := self._phase_one) is not None and now >= phase_one.resend_at:
             self.send_prepares(now)
-
-    def _tick_leader(self, leader_state: LeaderState, now: float) -> None:
-        if leader_state.transfer is not None and now >= leader_state.transfer.deadline:
-            self.step_down(now)
-            return
-        for slot, proposal in leader_state.due_for_resend(now, wait_max_s=self._timeouts.election_timeout_s):
-            accept = Accept(leader_state.ballot, slot, proposal.value, self._learner.decided_end)
-            for member in self._configurations.at(slot).members:
-                if member != self._acceptor_id and member not in proposal.accepted_by:
-                    self._outbox.send(member, accept)
 
     def announce_decided(self, now: float) -> None:
         """Schedule an immediate heartbeat if the followers have not been sent the current `decided_end`."""
@@ -293,10 +316,17 @@ class Proposer:
         if self._is_stalled(leader_state, now):
             self.step_down(now)
             return
+        if self._try_step_aside(leader_state, now):
+            return
         decided_end = self._learner.decided_end
-        leader_state.heartbeat_number += 1
+        leader_state.start_heartbeat()
         heartbeat = Heartbeat(
-            leader_state.ballot, decided_end, leader_state.heartbeat_number, now, self._timeouts.round_trip_timeout_s
+            leader_state.ballot,
+            decided_end,
+            leader_state.heartbeat_number,
+            now,
+            self._timeouts.round_trip_timeout_s,
+            self._step_aside.has_healthy_quorum,
         )
         for member in self._configurations.members_of_undecided_slots(decided_end):
             if member != self._acceptor_id:
@@ -306,7 +336,7 @@ class Proposer:
 
     def _is_stalled(self, leader_state: LeaderState, now: float) -> bool:
         decided_end, timeout_s = self._learner.decided_end, self._timeouts.election_timeout_s
-        if now - leader_state.last_quorum_contact(decided_end, now=now) >= timeout_s:
+        if leader_state.has_lost_quorum(decided_end, now=now, timeout_s=timeout_s):
             return True  # CheckQuorum (Raft thesis, §6.2)
         # The leader must fetch the slots that a promise reported as decided, but the only node that decided them may be
         # down. Stepping down leads to a new phase 1, which can recover those slots from the votes of the remaining
@@ -321,6 +351,9 @@ class Proposer:
         leader_state = self._leader_state
         if leader_state is None or message.ballot != leader_state.ballot:
             return
+        if not message.heartbeat_number:
+            leader_state.record_contact(sender, now)
+            return
         # By granting a read lease, the follower undertakes to ignore other candidates for `message.lease_s`. A follower
         # that restarts forgets the grant and waits for the duration in its configuration instead. A newer configuration
         # may have shortened that duration, so rely only on the shorter of the two.
@@ -328,10 +361,22 @@ class Proposer:
         lag_slots = max(0, self._learner.decided_end - message.decided_end)
         leader_state.record_heartbeat_reply(
             sender,
-            MemberReport(message.sent_at, message.decided_end, lag_slots, message.durable_epoch, message.version),
+            MemberReport(
+                message.sent_at,
+                message.decided_end,
+                lag_slots,
+                message.durable_epoch,
+                message.version,
+                message.impairment,
+                message.priority,
+            ),
             heartbeat_number=message.heartbeat_number,
             lease_until=message.sent_at + lease_s * (1 - self._config.clock_drift_max),
         )
+        for slot, value in leader_state.take_accepts_due(sender, message, now):
+            self._outbox.send(sender, Accept(leader_state.ballot, slot, value, self._learner.decided_end))
+        if now < leader_state.rtt_sampled_at + self._config.heartbeat_s:
+            return
         # The time at which the newest heartbeat that a quorum has answered was sent.
         contact_at = leader_state.last_quorum_contact(self._learner.decided_end, now=now)
         if contact_at >= leader_state.rtt_sampled_at + self._config.heartbeat_s:
@@ -340,13 +385,16 @@ class Proposer:
 
     # Linearizable reads (Raft thesis, §6.4)
 
-    def confirm_leadership(self) -> ReadId:
-        """Queue a read at the current `decided_end`. See `Paxos.confirm_leadership` for the result and errors."""
+    def confirm_leadership(self, asker: Asker | None) -> ReadId:
+        """Queue a read. See `Paxos.confirm_leadership` for the result and errors."""
         if self._leader_state is None:
             raise NotLeader
         read_id = ReadId(self._next_read_id)
         self._next_read_id += 1
-        self._leader_state.add_read(read_id, index=self._learner.decided_end)
+        voucher = self._acceptor_id
+        if asker is not None and asker.promised <= self._leader_state.ballot:
+            voucher = asker.acceptor_id
+        self._leader_state.add_read(read_id, decided_end=self._learner.decided_end, voucher=voucher)
         return read_id
 
     def release_confirmed_reads(self, now: float) -> None:
@@ -384,11 +432,51 @@ class Proposer:
         self._outbox.send(leader_state.transfer.target, Transfer(leader_state.ballot))
 
     def best_successor(self, now: float) -> AcceptorId | None:
-        """Return the most up-to-date live voter; None if there is none or this node is not the leader."""
+        """Return the fittest live voter; None if there is none or this node is not the leader."""
         if self._leader_state is None:
             return None
         voters = self._configurations.at(self._learner.decided_end).voters
         return self._leader_state.best_successor(voters, now=now, timeout_s=self._timeouts.election_timeout_s)
+
+    # Stepping aside
+
+    def _try_step_aside(self, leader_state: LeaderState, now: float) -> bool:
+        """Hand over if this leader is impaired or gets nothing decided, and return whether it did.
+
+        A healthy leader may instead start a transfer to a voter with a higher priority.
+        """
+        step_aside, decided_end = self._step_aside, self._learner.decided_end
+        if now < leader_state.health_check_at or leader_state.transfer is not None:
+            return False
+        leader_state.health_check_at = now + self._config.heartbeat_s / 2  # reads make heartbeats much more frequent
+        voters, timeout_s = self._configurations.at(decided_end).voters, self._timeouts.election_timeout_s
+        live = leader_state.live_followers(now=now, timeout_s=timeout_s)
+        healthy = [member for member, report in live.items() if not report.impairment]
+        presumed = [] if step_aside.impairment(now) else [self._acceptor_id]
+        if now - leader_state.elected_at < timeout_s:  # the first replies are still on their way
+            presumed += [voter for voter in voters if voter != self._acceptor_id and voter not in live]
+        step_aside.has_healthy_quorum = self._configurations.is_joint_quorum(decided_end, healthy + presumed)
+
+        is_stuck = leader_state.has_waited_in_vain(decided_end, wait_s=step_aside.wait_s(now))
+        candidates = tuple(
+            voter
+            for voter in voters
+            if voter in (live if is_stuck else healthy) and live[voter].lag_slots <= SUCCESSOR_LAG_SLOTS_MAX
+        )
+        if not is_stuck and not step_aside.wants_successor(now):
+            preferred = self._priority.poll(leader_state.ballot, {v: live[v].priority for v in candidates}, now)
+            if preferred is not None:
+                self.transfer_leadership(preferred, now)
+                self.send_transfer_if_ready()
+            return False
+        successor = leader_state.best_successor(candidates, now=now, timeout_s=timeout_s)
+        if successor is None:
+            return False
+        # Unlike a planned transfer, this does not wait for the slots in flight. The successor's phase 1 recovers them.
+        self.step_down(now)
+        self._outbox.send(successor, Transfer(leader_state.ballot))
+        step_aside.on_handover(now, made_no_progress=is_stuck)
+        return True
 
     # Stepping down
 

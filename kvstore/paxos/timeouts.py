@@ -44,7 +44,7 @@ class AdaptiveTimeouts:
 
     @property
     def resend_s(self) -> float:
-        """How long to wait before retransmitting a Prepare or Accept."""
+        """How long to wait before retransmitting a Prepare."""
         return max(3 * self._config.heartbeat_s, self.round_trip_timeout_s)
 
     def add_sample(self, round_trip_s: float) -> None:

@@ -3,12 +3,13 @@
 Slot ranges are half-open throughout: `decided_end` is the first slot that is not known to be decided.
 """
 
+import enum
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, NewType
 
 NodeId = NewType("NodeId", int)
-"""A node's `--id`, starting at 1, which etcd's API calls the member ID. It stays the same when the node is replaced."""
+"""A node's number, starting at 1. It stays the same when the node is replaced."""
 
 AcceptorId = NewType("AcceptorId", int)
 """The identity under which a node takes part in Paxos: a node id, plus a generation in the high bits.
@@ -30,23 +31,6 @@ DEFAULT_RECONFIG_DELAY_SLOTS: Final = 64
 NODE_ID_MAX: Final = 2**31 - 1
 _GENERATION_SHIFT: Final = 32
 
-LATEST_CLUSTER_VERSION: Final = 4
-"""The highest cluster version that this release supports.
-
-A new command, message or snapshot format needs a new version, and may be used only once `Configuration.version` has
-reached it.
-"""
-OLDEST_CLUSTER_VERSION: Final = 3
-"""The version of a cluster that was created by a release whose `Configuration` had no version field."""
-CLUSTER_VERSION_WITH_AUTH: Final = 4
-"""The version that introduced users, roles and tokens."""
-CLUSTER_VERSION_WITH_OPTIONAL_ENTRY_FIELDS: Final = 4
-"""The version that added three optional fields to log entries.
-
-They hold the --max-txn-ops limit to enforce on a transaction, the lease ids of a batch of puts, and a flag that lets
-an etcd Alarm request use member ID 0, which stands for no member in particular.
-"""
-
 
 def make_acceptor_id(node_id: NodeId, generation: int) -> AcceptorId:
     """Combine a node id and a generation. The initial members of a cluster have generation 0."""
@@ -54,13 +38,23 @@ def make_acceptor_id(node_id: NodeId, generation: int) -> AcceptorId:
 
 
 def node_id_of(acceptor_id: AcceptorId) -> NodeId:
-    """Return the id by which operators and clients know an acceptor."""
+    """Return the node id without the generation."""
     return NodeId(acceptor_id & (1 << _GENERATION_SHIFT) - 1)
 
 
 def generation_of(acceptor_id: AcceptorId) -> int:
     """Return how many acceptors had this one's node id before it."""
     return acceptor_id >> _GENERATION_SHIFT
+
+
+class Impairment(enum.IntEnum):
+    """Why a node cannot do its job well. An impaired node still votes, but leads only if no healthy node can."""
+
+    NONE = 0
+    LOW_DISK_SPACE = 1
+    NO_ROOM_FOR_SNAPSHOT = 2
+    SLOW_DISK = 3
+    NO_PROGRESS = 4  # as leader, it was in touch with a quorum but got nothing decided
 
 
 class Ballot(NamedTuple):
@@ -75,6 +69,13 @@ class Ballot(NamedTuple):
 
 ZERO_BALLOT = Ballot(0, AcceptorId(0))
 """Below every ballot that a node can propose in."""
+
+
+class Asker(NamedTuple):
+    """A follower that asks for a read index, and its `Paxos.latest_promise` at some time after its reads arrived."""
+
+    acceptor_id: AcceptorId
+    promised: Ballot
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,7 +94,8 @@ class Payload:
 class Configuration:
     """The members of the cluster and the settings that they share.
 
-    A configuration decided in slot s takes effect at slot s + `reconfig_delay_slots`.
+    A configuration decided in slot s takes effect at slot s + `reconfig_delay_slots`. Paxos reads only
+    `epoch`, `voters`, `learners` and `read_lease_ms`. The other fields are optional bookkeeping for the driver.
 
     Attributes:
         epoch: One more than the epoch of the configuration that this one was derived from.
@@ -105,7 +107,7 @@ class Configuration:
         promoting: Learners that become voters once they have caught up.
         leaving: Learners that were voters and are being removed.
         removed: The last acceptor id of each node id that is no longer in use.
-        version: The cluster version, which every member supports.
+        version: The version of the driver's formats that every member supports.
         change_ids: Request ids of the most recent configuration changes, oldest first. The id is empty for a change
             that the leader made by itself, such as an automatic promotion.
     """
@@ -119,7 +121,7 @@ class Configuration:
     promoting: tuple[AcceptorId, ...] = ()
     leaving: tuple[AcceptorId, ...] = ()
     removed: tuple[AcceptorId, ...] = ()
-    version: int = OLDEST_CLUSTER_VERSION
+    version: int = 0
     change_ids: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
@@ -169,11 +171,15 @@ class PaxosConfig:
         reconfig_delay_slots: Number of slots after which a decided configuration takes effect (α in "Paxos Made
             Simple", §3).
         inflight_slots_max: The leader's limit on proposed but undecided slots.
+        inflight_bytes_max: The leader's limit on Accepts that are on their way to one member. A slow link gets less.
         page_entries_max: Entry limit of one Promise or Decided message.
         page_bytes_max: Size limit of one Promise or Decided message.
         cached_slots_max: Number of decided slots kept in memory for lagging peers.
         cached_bytes_max: Size limit of that cache.
-        version: Highest cluster version that this node supports.
+        version: The newest version of the driver's formats that this node supports. Paxos only reports it to the
+            leader, in `Paxos.progress`.
+        priority: Leadership settles on the healthy, caught-up voter with the highest value. With 0, the node leads only
+            while no other voter can.
     """
 
     acceptor_id: AcceptorId
@@ -183,11 +189,13 @@ class PaxosConfig:
     clock_drift_max: float = 0.1
     reconfig_delay_slots: int = DEFAULT_RECONFIG_DELAY_SLOTS
     inflight_slots_max: int = 16
+    inflight_bytes_max: int = 32 << 20
     page_entries_max: int = 256
     page_bytes_max: int = 1 << 20
     cached_slots_max: int = 4096
     cached_bytes_max: int = 64 << 20
-    version: int = LATEST_CLUSTER_VERSION
+    version: int = 0
+    priority: int = 1
 
     def __post_init__(self) -> None:
         if not 0 < self.heartbeat_s < self.election_timeout_s:
@@ -202,3 +210,12 @@ class PaxosConfig:
                 f"inflight_slots_max ({self.inflight_slots_max}) must be from 1 to "
                 f"reconfig_delay_slots ({self.reconfig_delay_slots})"
             )
+
+    @property
+    def lookahead_slots(self) -> int:
+        """How far beyond its `decided_end` an acceptor votes.
+
+        This is at least twice the leader's limit on slots in flight, because a follower learns that slots are decided
+        only from the Accepts of later ones.
+        """
+        return max(self.cached_slots_max, 2 * self.inflight_slots_max)

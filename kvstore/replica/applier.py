@@ -2,9 +2,6 @@
 
 Slots that do not fit into an iteration's budget wait in a backlog, and the first of them may be suspended in the middle
 of a command. Consensus does not depend on the state machine (the store), so heartbeats and votes continue meanwhile.
-
-The budget is in work units of about one small row write each; `Resumable` is a generator that yields the units it
-spends. The store's `applied_end` is its first slot that is not applied, and `durable_end` the first not synced to disk.
 """
 
 from collections import Counter, deque
@@ -76,19 +73,11 @@ class Applier:
         self._suspended: Resumable[None] | None = None
         self._ending_leases_by_slot: deque[list[int]] = deque()  # the leases that each waiting slot may end
         self._ending_leases: Counter[int] = Counter()  # how often each lease id occurs in those lists
-        self.highest_ballot_ever_backlogged = (0, 0)
-        """The highest ballot, as (round, acceptor id), of any batch that `apply` has ever left in the backlog.
-
-        A batch's ballot is the one in which it was first proposed. Once a batch is applied, the store ignores lease
-        expiries with lower ballots. A new leader therefore renews no lease until a batch with its own ballot is
-        decided: before that, an expiry that a former leader proposed could still end the renewed lease. This field
-        lets the leader see that such a batch is decided while the batch is still in the backlog.
-        """
         self.load_configurations(configurations)
 
     def load_configurations(self, configurations: tuple[EffectiveConfiguration, ...]) -> None:
         """Start from the store's configurations. Those of `Paxos` may come from slots that are not applied yet."""
-        # A decided configuration (member list) takes effect `reconfig_delay_slots` slots later.
+        # A decided configuration takes effect `reconfig_delay_slots` slots later.
         self._schedule = ConfigurationSchedule(
             configurations, reconfig_delay_slots=self._paxos.config.reconfig_delay_slots
         )
@@ -99,15 +88,11 @@ class Applier:
         """Sync the store to disk up to the slot at which the newest configuration takes effect, and tell `Paxos`.
 
         The leader holds back the next membership change until a quorum reports having done this.
-
-        An open read transaction, such as a backup's, can block SQLite's checkpoint. A later call then tries again.
         """
         if self._store.durable_end < self.unpersisted_configuration_slot:
             self._store.checkpoint()
-        if self._store.durable_end >= self.unpersisted_configuration_slot:
-            # The epoch is the configuration's sequence number.
-            self._paxos.on_configuration_durable(self._schedule.newest.configuration.epoch)
-            self.unpersisted_configuration_slot = inf
+        self._paxos.on_configuration_durable(self._schedule.newest.configuration.epoch)
+        self.unpersisted_configuration_slot = inf
 
     @property
     def has_backlog(self) -> bool:
@@ -119,25 +104,19 @@ class Applier:
         """Whether the replica must stop taking in new slots to bound its memory."""
         return self._backlog_bytes >= self._config.backlog_bytes_max
 
-    @property
-    def decided_end(self) -> Slot:
-        """The first slot that is neither applied nor in the backlog."""
-        return Slot(self._store.applied_end + len(self._backlog))
-
     def may_end_lease(self, lease_id: int) -> bool:
         """Return whether a slot that `apply` left in the backlog revokes or expires this lease."""
         return lease_id in self._ending_leases
 
-    def enqueue(self, decided: Sequence[DecidedValue]) -> bool:
-        """Add newly decided slots to the backlog, and return whether another node's clients wait for any of them."""
-        has_remote_clients = False
+    def enqueue(self, decided: Sequence[DecidedValue]) -> None:
+        """Add newly decided slots to the backlog."""
         for slot_value in decided:
             match slot_value.value:
                 case Payload(data):
-                    proposal = None if slot_value.proposal_id is None else self._proposals.pop(slot_value.proposal_id)
+                    proposal = None
+                    if slot_value.proposal_id is not None:
+                        proposal = self._proposals.pop(slot_value.proposal_id, decided_in=slot_value.slot)
                     batch = proposal.batch if proposal is not None else decode_batch(data)
-                    # Either another node proposed the batch, or it contains writes that followers forwarded.
-                    has_remote_clients |= proposal is None or proposal.has_forwarded_writes
                     queued = _QueuedSlot(slot_value.slot, batch, len(data))
                 case Configuration() as configuration:
                     queued = _QueuedSlot(slot_value.slot, configuration=configuration)
@@ -147,7 +126,6 @@ class Applier:
                     queued = _QueuedSlot(slot_value.slot)
             self._backlog.append(queued)
             self._backlog_bytes += queued.size_bytes + _SLOT_OVERHEAD_BYTES
-        return has_remote_clients
 
     def apply(self) -> int:
         """Work on the backlog until it is empty or this iteration's budget is spent.
@@ -213,19 +191,16 @@ class Applier:
         return size_bytes
 
     def _scan_new_backlog_slots(self) -> None:
-        """For each backlog slot not scanned yet, record its batch's ballot and the leases that it may end."""
+        """For each backlog slot not scanned yet, record the leases that it may end."""
         while len(self._ending_leases_by_slot) < len(self._backlog):
             batch = self._backlog[len(self._ending_leases_by_slot)].batch
             lease_ids: list[int] = []
             if batch is not None:
-                self.highest_ballot_ever_backlogged = max(
-                    self.highest_ballot_ever_backlogged, (batch.origin.round, batch.origin.acceptor_id)
-                )
                 for entry in batch.entries:
                     match entry.WhichOneof("command"):
                         case "lease_revoke":
                             lease_ids.append(entry.lease_revoke.ID)
-                        case "expire_leases":
-                            lease_ids += entry.expire_leases.ids
+                        case "update_leases":
+                            lease_ids += entry.update_leases.expire
             self._ending_leases_by_slot.append(lease_ids)
             self._ending_leases.update(lease_ids)

@@ -1,7 +1,4 @@
-"""Limits and timeouts of a replica.
-
-A *session* numbers a client's writes so that retries are applied once; it is unrelated to etcd's lease sessions.
-"""
+"""Limits and timeouts of a replica."""
 
 from dataclasses import dataclass
 
@@ -19,10 +16,14 @@ class Overloaded(Exception):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HistoryRetention:
-    """Minimum MVCC history to retain, in seconds or revisions. With neither, auto-compaction is off."""
+    """Minimum MVCC history to retain, in seconds or revisions. With neither, auto-compaction is off.
+
+    `quiet_seconds` extends `seconds` for as long as the history costs little; `AutoCompactor` has the limits.
+    """
 
     seconds: float | None = None
     revisions: int | None = None
+    quiet_seconds: float | None = None
 
     def __post_init__(self) -> None:
         assert self.seconds is None or self.revisions is None, "set seconds or revisions, not both"
@@ -37,6 +38,7 @@ class ReplicaConfig:
 
     Attributes:
         incarnation: Number that increases with every start of this node.
+        start_id: A random 64-bit number for this start. Unlike `incarnation`, a restored directory cannot repeat it.
         request_to_leader_retry_s: Minimum wait before an unanswered read index, lease or membership request is sent to
             the same leader again. It is also the backoff after the leader rejects a request.
         forwarded_write_timeout_s: How long to wait for the result of a write forwarded to the leader before resending.
@@ -55,10 +57,11 @@ class ReplicaConfig:
 
     acceptor_id: AcceptorId
     incarnation: int
+    start_id: int = 0
     request_to_leader_retry_s: float = 0.3
     forwarded_write_timeout_s: float = 1.0
     session_ttl_s: float = 600.0
-    sessionless_writes_max: int = 4096
+    sessionless_writes_max: int = 65536
     pending_requests_max: int = 65536
     batch_requests_max: int = 512
     batch_bytes_max: int = 1 << 20
@@ -69,8 +72,3 @@ class ReplicaConfig:
     index_quota_bytes: int | None = None
     apply_work_max: int = APPLY_WORK_MAX
     backlog_bytes_max: int = 32 << 20
-
-    @property
-    def first_message_id(self) -> int:
-        """The first id for requests to peers. It differs per incarnation, so an old reply matches no new request."""
-        return (self.incarnation << 32) + 1

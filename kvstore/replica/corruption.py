@@ -7,9 +7,6 @@ A check runs every `CHECK_INTERVAL_SLOTS` slots and at every slot that activates
 outdated: an operator may have repaired its cause, or the replica may have replaced its corrupt state before the
 activation was committed. A replica with an alarm therefore activates the alarm again to trigger a check, and clears the
 alarm if the local hash matches the majority's.
-
-A hash covers the slots from its `start_slot` up to, but excluding, its `end`. Hashes with different algorithm versions
-or start slots, as after a rolling upgrade, are not compared (`kvstore.state.state_hash`).
 """
 
 from collections.abc import Callable, Collection
@@ -24,7 +21,6 @@ from kvstore.paxos.types import AcceptorId, Slot, node_id_of
 from kvstore.replica.messages import StateDigest
 from kvstore.state.auth import INTERNAL_CREDENTIAL
 from kvstore.state.errors import StateCorrupt
-from kvstore.state.state_hash import HASH_VERSION
 from kvstore.state.store import Store
 
 CHECK_INTERVAL_SLOTS = 1000
@@ -69,19 +65,19 @@ class DigestTable:
     def find_split(self) -> Slot | None:
         """Return a slot for which all voters have reported and no hash has a majority."""
         for end, (local, voters) in self._local.items():
-            if len(self._comparable_digests(local, voters)) == len(voters) and self._majority(local, voters) is None:
+            if len(self._digests_of_voters(local, voters)) == len(voters) and self._majority(local, voters) is None:
                 return end
         return None
 
     def _majority(self, local: StateDigest, voters: Collection[AcceptorId]) -> bytes | None:
-        digests = self._comparable_digests(local, voters)
+        digests = self._digests_of_voters(local, voters)
         return next((digest for digest in digests if 2 * digests.count(digest) > len(voters)), None)
 
-    def _comparable_digests(self, local: StateDigest, voters: Collection[AcceptorId]) -> list[bytes]:
+    def _digests_of_voters(self, local: StateDigest, voters: Collection[AcceptorId]) -> list[bytes]:
         return [
             other.digest
             for sender, other in (self._remote.get(local.end, {}) | {self._acceptor_id: local}).items()
-            if sender in voters and (other.version, other.start_slot) == (local.version, local.start_slot)
+            if sender in voters
         ]
 
 
@@ -144,7 +140,7 @@ class CorruptionCheck:
             self._activations_seen, self._alarm_slot, self._check_started = activations, end, True
             if self.recheck_at == inf and self._has_alarm:
                 self.recheck_at = -inf
-        digest = StateDigest(end, self._store.state_hash, HASH_VERSION, Slot(self._store.state_hash_start_slot))
+        digest = StateDigest(end, self._store.state_hash)
         self._digests.add_local(digest, configurations.at(end).voters)
         # Send to the current members, including those of any configuration that is about to take effect.
         for member in configurations.members_of_undecided_slots(end):

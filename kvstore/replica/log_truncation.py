@@ -40,7 +40,7 @@ class LogRetention:
         self._bytes = sum(size for _, size in self._segments)
         self._segment_start = applied_end
         self._segment_bytes = 0
-        self._pinned_slot: Slot | None = None
+        self._pins: dict[object, tuple[Slot, int]] = {}
 
     def on_applied(self, applied_end: Slot, *, size_bytes: int) -> None:
         """Account for newly applied slots below `applied_end`, whose values total `size_bytes`."""
@@ -54,9 +54,16 @@ class LogRetention:
             self.first_slot, size = self._segments.popleft()
             self._bytes -= size
 
-    def pin(self, slot: Slot | None) -> None:
-        """Retain the log from `slot` on for a peer that is fetching a snapshot ending there. None releases the pin."""
-        self._pinned_slot = slot
+    def pin(self, owner: object, slot: Slot, *, extra_bytes_max: int) -> None:
+        """Retain the log from `slot` on for a peer that is fetching a snapshot ending there.
+
+        The pin gives way if the log would exceed its size limit by more than `extra_bytes_max`.
+        """
+        self._pins[owner] = slot, max(0, min(extra_bytes_max, (_PINNED_FACTOR - 1) * self._bytes_max))
+
+    def unpin(self, owner: object) -> None:
+        """Release the pin of `owner`, if it has one."""
+        self._pins.pop(owner, None)
 
     def on_snapshot_installed(self, applied_end: Slot) -> None:
         """Restart the accounting after a snapshot replaced all slots below `applied_end`."""
@@ -65,6 +72,8 @@ class LogRetention:
         self.first_slot = self._segment_start = applied_end
 
     def _exceeds_limits(self, applied_end: Slot) -> bool:
-        is_pinned = self._pinned_slot is not None and self._segments[0].end > self._pinned_slot
-        factor = _PINNED_FACTOR if is_pinned else 1
-        return self._bytes > factor * self._bytes_max or applied_end - self.first_slot > factor * self._slots_max
+        if self._bytes <= self._bytes_max and applied_end - self.first_slot <= self._slots_max:
+            return False
+        extras = [extra for slot, extra in self._pins.values() if self.first_slot <= slot < self._segments[0].end]
+        slots_max = self._slots_max * (_PINNED_FACTOR if extras else 1)
+        return self._bytes > self._bytes_max + max(extras, default=0) or applied_end - self.first_slot > slots_max

@@ -1,23 +1,22 @@
 """Background maintenance of a replica, run by `MaintenanceScheduler`.
 
-Every replica commits its state machine's SQLite transaction, collects garbage, checks its quota and truncates its log.
+Every replica commits its state machine's SQLite transaction, collects garbage and truncates its log.
 The leader also expires unused sessions and compacts MVCC history. It times these two tasks with its own clock and
-proposes them as log entries, so that all replicas agree whatever their clocks say.
+proposes them as log entries, so that all replicas agree whatever their clocks say. Followers keep the same timers, so
+that elections do not put the tasks off. Time without a leader does not count, because clients cannot retry during it.
 
-A *session* numbers a client's writes so that retries are applied once; it is unrelated to leases. The store's
-`applied_end` is the first slot not yet applied, and `durable_end` is the first whose effects are not yet synced to
-disk. Entries with `INTERNAL_CREDENTIAL` are authorized as coming from the node itself rather than from a user.
+Entries with `INTERNAL_CREDENTIAL` are authorized as coming from the node itself rather than from a user.
 """
 
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable
 from math import inf
 from typing import Final
 
-from kvproto.command_pb2 import Entry, ExpireSessions
-from kvproto.etcd.rpc_pb2 import NOSPACE, AlarmMember, AlarmRequest, CompactionRequest
+from kvproto.command_pb2 import Entry, ExpireRetrySessions
+from kvproto.etcd.rpc_pb2 import CompactionRequest
 
-from kvstore.paxos.types import Slot, node_id_of
+from kvstore.paxos.types import Slot
 from kvstore.replica.config import HistoryRetention, ReplicaConfig
 from kvstore.replica.log_truncation import LogRetention
 from kvstore.state.auth import INTERNAL_CREDENTIAL
@@ -25,8 +24,9 @@ from kvstore.state.store import Store
 
 _SAMPLES_PER_AGE: Final = 8  # samples that a `CounterSampler` takes per `age_s`
 _REVISIONS_STEP_MIN: Final = 1000  # fewest revisions between two compactions, if retention is by revisions
-_QUOTA_CHECK_INTERVAL_S: Final = 0.1
-_ALARM_RETRY_S: Final = 2.0
+_QUIET_REVISIONS_MAX: Final = 100_000  # adds about 0.3 s to a start
+_QUIET_BYTES_MAX: Final = 256 << 20
+_QUIET_QUOTA_SHARE: Final = 0.25
 _COMMIT_INTERVAL_S: Final = 0.1
 _COMMIT_ROWS_MAX: Final = 2048
 _COMMIT_BYTES_MAX: Final = 4 << 20
@@ -42,45 +42,61 @@ class CounterSampler:
     def __init__(self, *, age_s: float) -> None:
         self._age_s = age_s
         self._samples: deque[tuple[float, int]] = deque()
-        self.next_deadline = inf
+        self._last_returned: int | None = None
+        self.next_deadline = -inf
 
-    def reset(self) -> None:
-        """Discard all samples. A new leader starts without any, so nothing expires early."""
-        self._samples.clear()
-        self.next_deadline = inf
+    def resume(self, *, paused_s: float) -> None:
+        """Leave out a pause from the samples' ages, and have the next `poll` repeat the last result."""
+        self._samples = deque((sampled_at + paused_s, value) for sampled_at, value in self._samples)
+        if self._last_returned is not None:
+            self._samples.appendleft((-inf, self._last_returned))
+            self._last_returned = None
+        self.next_deadline = -inf
 
     def poll(self, now: float, *, counter: int) -> int | None:
-        """Sample `counter` if due, and return a sample that has reached `age_s`, if any. Each is returned once."""
-        if self._samples and now < self.next_deadline:
+        """Sample `counter` if due, and return the newest sample that has reached `age_s` since the last call."""
+        if now < self.next_deadline:
             return None
         old_value, interval_s = None, self._age_s / _SAMPLES_PER_AGE
         if not self._samples or now >= self._samples[-1][0] + interval_s:
             self._samples.append((now, counter))
-        if now >= self._samples[0][0] + self._age_s:
-            _, old_value = self._samples.popleft()
+        while now >= self._samples[0][0] + self._age_s:
+            old_value = self._last_returned = self._samples.popleft()[1]
         self.next_deadline = min(self._samples[-1][0] + interval_s, self._samples[0][0] + self._age_s)
         return old_value
 
 
 class AutoCompactor:
-    """Chooses compaction revisions on the leader, like etcd's periodic and revision compactors."""
+    """Chooses compaction revisions, like etcd's periodic and revision compactors.
 
-    def __init__(self, retention: HistoryRetention) -> None:
+    While `has_room` is true, the latest `_QUIET_REVISIONS_MAX` revisions are kept for `retention.quiet_seconds`.
+    """
+
+    def __init__(self, retention: HistoryRetention, has_room: Callable[[], bool] = lambda: True) -> None:
+        quiet_s = retention.quiet_seconds
+        self._quiet_sampler = None if quiet_s is None else CounterSampler(age_s=quiet_s)
+        self._quiet_target = 0
+        self._has_room = has_room
         self._sampler = None if retention.seconds is None else CounterSampler(age_s=retention.seconds)
         self._revisions = retention.revisions
         self._proposed_revision = 0
 
-    def on_leadership_changed(self) -> None:
-        """Start the retention period again."""
+    def resume(self, *, paused_s: float) -> None:
+        """Continue under a new leader. The previous one may not have proposed the last revision."""
         self._proposed_revision = 0
-        if self._sampler is not None:
-            self._sampler.reset()
+        for sampler in (self._sampler, self._quiet_sampler):
+            if sampler is not None:
+                sampler.resume(paused_s=paused_s)
 
     def poll(self, now: float, *, revision: int, compacted_revision: int) -> int | None:
         """Return the revision to compact now, if any. Each is returned once."""
         step = 1
         if self._sampler is not None:
             target = self._sampler.poll(now, counter=revision)
+            if target is not None and self._quiet_sampler is not None:
+                self._quiet_target = self._quiet_sampler.poll(now, counter=revision) or self._quiet_target
+                if self._has_room():
+                    target = min(target, max(self._quiet_target, revision - _QUIET_REVISIONS_MAX))
         elif self._revisions is not None:
             target = revision - self._revisions
             step = max(self._revisions // 10, _REVISIONS_STEP_MIN)  # avoids a compaction per write
@@ -95,34 +111,6 @@ class AutoCompactor:
     def next_deadline(self) -> float:
         """When to call `poll` next if nothing is written."""
         return inf if self._sampler is None else self._sampler.next_deadline
-
-
-class QuotaMonitor:
-    """Checks the database's size and the key index's memory. Writes between two checks can overshoot the quotas."""
-
-    def __init__(self, config: ReplicaConfig, store: Store) -> None:
-        self._config = config
-        self._store = store
-        self._node_id = node_id_of(config.acceptor_id)
-        self._applied_end = 0
-        self._next_check_at = -inf
-
-    def check(self, now: float) -> Entry | None:
-        """If a quota is exceeded and this node's NOSPACE alarm is off, return the entry that activates the alarm."""
-        store = self._store
-        if now < self._next_check_at or store.applied_end == self._applied_end:
-            return None
-        self._applied_end = store.applied_end
-        self._next_check_at = now + _QUOTA_CHECK_INTERVAL_S
-        if store.is_within_quotas(database_bytes=self._config.quota_bytes, index_bytes=self._config.index_quota_bytes):
-            return None
-        if AlarmMember(memberID=self._node_id, alarm=NOSPACE) in store.alarms():
-            return None
-        self._next_check_at = now + _ALARM_RETRY_S
-        return Entry(
-            credential=INTERNAL_CREDENTIAL,
-            alarm=AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=self._node_id, alarm=NOSPACE),
-        )
 
 
 class BatchCommitter:
@@ -189,28 +177,42 @@ class MaintenanceScheduler:
             applied_end=Slot(store.applied_end),
             log_bytes=log_bytes,
         )
+        self._config = config
         self._store = store
         self._slot_sampler = CounterSampler(age_s=config.session_ttl_s)
-        self._compactor = AutoCompactor(config.history)
+        self._compactor = AutoCompactor(config.history, self._has_room_for_history)
         self._collector = GarbageCollectionScheduler(store)
-        self._quota = QuotaMonitor(config, store)
         self._committer = BatchCommitter(store)
         self._truncation_target = first_slot
+        self._has_leader = False
+        self._leadership_changed_at = 0.0
 
-    def take_due_commands(self, now: float) -> Iterator[Entry]:
-        """Yield the session expiries and compactions for the leader to propose. Losing or repeating one is safe."""
-        store = self._store
+    def _has_room_for_history(self) -> bool:
+        """Return whether the store is small, and so far from its quotas that extra history cannot raise NOSPACE."""
+        config, store = self._config, self._store
+        bytes_max = min(_QUIET_BYTES_MAX, _QUIET_QUOTA_SHARE * (config.quota_bytes or inf))
+        index_bytes_max = _QUIET_QUOTA_SHARE * (config.index_quota_bytes or inf)
+        return store.size_in_use_bytes() <= bytes_max and store.index_size_in_use_bytes() <= index_bytes_max
+
+    def take_due_commands(self, now: float) -> list[Entry]:
+        """Return session expiries and compactions, which a follower must discard. Losing or repeating one is safe."""
+        if not self._has_leader:
+            return []
+        store, commands = self._store, []
         slot = self._slot_sampler.poll(now, counter=store.applied_end)
         if slot is not None and store.has_session_unused_since(slot):
-            yield Entry(expire_sessions=ExpireSessions(unused_since_slot=slot))
+            commands.append(Entry(expire_sessions=ExpireRetrySessions(unused_since_slot=slot)))
         revision = self._compactor.poll(now, revision=store.revision, compacted_revision=store.compacted_revision)
         if revision is not None:
-            yield Entry(credential=INTERNAL_CREDENTIAL, compaction=CompactionRequest(revision=revision))
+            commands.append(Entry(credential=INTERNAL_CREDENTIAL, compaction=CompactionRequest(revision=revision)))
+        return commands
 
-    def on_leadership_changed(self) -> None:
-        """Reset the timers that run only on the leader."""
-        self._slot_sampler.reset()
-        self._compactor.on_leadership_changed()
+    def on_leadership_changed(self, now: float, *, has_leader: bool) -> None:
+        """Pause or resume the timers of session expiry and compaction."""
+        paused_s = 0.0 if self._has_leader else now - self._leadership_changed_at
+        self._has_leader, self._leadership_changed_at = has_leader, now
+        self._slot_sampler.resume(paused_s=paused_s)
+        self._compactor.resume(paused_s=paused_s)
 
     def on_applied(self, now: float, *, size_bytes: int) -> None:
         """Record that this iteration of the node's loop applied slots with a total size of `size_bytes`."""
@@ -219,26 +221,22 @@ class MaintenanceScheduler:
 
     def prepare_truncation(self) -> Slot | None:
         """Return the log's new first slot, if any, after making the effects of all earlier slots durable."""
-        target = self.log_retention.first_slot  # the oldest slot to keep
+        target = self.log_retention.first_slot
         if target == self._truncation_target:
             return None
         self._truncation_target = target
         if target > self._store.durable_end:
             self._store.checkpoint()
-        return min(target, Slot(self._store.durable_end))
+        return target
 
-    def run_due(self, now: float) -> Entry | None:
-        """Run the due tasks, and return an alarm to propose, if any. Never call while a slot is partly applied."""
+    def run_due(self, now: float) -> None:
+        """Run the due tasks. Never call while a slot is partly applied."""
         self._collector.run_due(now)
-        alarm = self._quota.check(now)
         self._committer.run_due(now)
-        return alarm
 
     def next_deadline(self) -> float:
         """Return the time at which the next task is due, assuming that no more slots are applied."""
-        return min(
-            self._slot_sampler.next_deadline,
-            self._compactor.next_deadline,
-            self._collector.next_deadline,
-            self._committer.next_deadline,
-        )
+        collect_at, commit_at = self._collector.next_deadline, self._committer.next_deadline
+        if not self._has_leader:
+            return min(collect_at, commit_at)
+        return min(collect_at, commit_at, self._slot_sampler.next_deadline, self._compactor.next_deadline)

@@ -9,8 +9,8 @@ from dataclasses import dataclass
 
 from kvproto.command_pb2 import CommandBatch
 
-from kvstore.paxos.membership import Change, ChangeOutcome
-from kvstore.paxos.types import Slot
+from kvstore.configuration.changes import Change, ChangeOutcome
+from kvstore.paxos.types import Ballot, Slot
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,10 +29,19 @@ class ForwardRejected:
 
 
 @dataclass(frozen=True, slots=True)
+class ForwardArriving:
+    """Tells a follower that its `Forward` messages are slow, not lost: the leader has received a part of one."""
+
+
+@dataclass(frozen=True, slots=True)
 class ReadIndex:
-    """A request for a read index. The follower may serve its pending reads once it has applied all lower slots."""
+    """A request for a read index. The follower may serve its pending reads once it has applied all lower slots.
+
+    `promised` is the sender's promise after those reads arrived. It stands in for the sender's reply to a heartbeat.
+    """
 
     message_id: int
+    promised: Ballot
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,36 +54,30 @@ class ReadIndexReply:
 
 
 @dataclass(frozen=True, slots=True)
-class LeaseTtl:
-    """A request to the leader for the remaining TTLs of leases, after renewing them if `renew` is set."""
+class RenewLeases:
+    """Leases for the leader to renew."""
 
     message_id: int
-    renew: bool
     lease_ids: tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True)
-class LeaseTtlReply:
-    """Remaining whole seconds by lease id, or -1 for an unknown lease. A request may get several partial replies.
+class RenewLeasesReply:
+    """The TTLs of renewed leases by id, with -1 for an unknown lease. A request may get several partial replies.
 
     An empty reply is a rejection: the sender is overloaded or not the leader.
     """
 
     message_id: int
-    remaining_s: Mapping[int, int]
+    ttls_s: Mapping[int, int]
 
 
 @dataclass(frozen=True, slots=True)
 class StateDigest:
-    """The sender's hash of its state changes in the slots [start_slot, end).
-
-    Two hashes are comparable only if these slots and the `version` of the hash algorithm are equal.
-    """
+    """The sender's state hash after the slots below `end`."""
 
     end: Slot
     digest: bytes
-    version: int
-    start_slot: Slot
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,28 +86,34 @@ class ChangeRequest:
 
     `epoch` is the sequence number of the member list that the sender knew when it first sent the request. The leader
     remembers only the ids of recent changes, so it refuses a request whose epoch is too old to rule out a duplicate.
+
+    Only the leader of `ballot` may act on this copy. `is_inherited` says that an earlier leader was sent one too.
     """
 
     change_id: str
     epoch: int
     change: Change
+    ballot: Ballot
+    is_inherited: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class ChangeReply:
-    """The requested change is in effect or was refused."""
+    """The requested change is in effect, or the leader of `ballot` has refused it."""
 
     change_id: str
     outcome: ChangeOutcome
+    ballot: Ballot
 
 
 ReplicaMessage = (
     Forward
     | ForwardRejected
+    | ForwardArriving
     | ReadIndex
     | ReadIndexReply
-    | LeaseTtl
-    | LeaseTtlReply
+    | RenewLeases
+    | RenewLeasesReply
     | StateDigest
     | ChangeRequest
     | ChangeReply

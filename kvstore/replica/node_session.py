@@ -1,8 +1,8 @@
 """The node's own deduplication session, for writes from clients that have none, such as etcd clients.
 
-A session numbers its writes, and the state machine remembers the result of each number. This lets the node resend a
-write after a leader change without applying it twice. The session is opened through the log on first use. If the
-state machine expires the session, the writes that were certainly not applied move to a new one.
+A retry session lets the node resend a write after a leader change without applying it twice. The session is opened
+through the log on first use. If the state machine expires the session, the writes that were certainly not applied move
+to a new one.
 """
 
 from collections import deque
@@ -12,9 +12,9 @@ from kvproto.command_pb2 import Entry
 
 from kvstore.replica.config import Overloaded
 from kvstore.replica.steps import WriteApplied, WriteFailed, WriteOutcome
-from kvstore.replica.write_queue import count_requests
 from kvstore.replica.writes import WritePipeline
-from kvstore.state.results import PutBatchResult, Rejection, Result
+from kvstore.state.put_batch import count_requests
+from kvstore.state.results import Rejection, Result
 
 _CANCELLED_MAX = 1024  # cancelled writes tolerated in the queue before it is purged
 
@@ -32,7 +32,7 @@ class NodeSession:
     Args:
         writes: The pipeline that sends writes to the leader and collects their results.
         window: How far sequence numbers may run ahead of the lowest one without a result.
-        pending_requests_max: Limit on pending requests. Each put of a `PutBatch` counts as one.
+        pending_requests_max: Limit on pending requests. Each put of a put batch counts as one.
     """
 
     def __init__(self, writes: WritePipeline, *, window: int, pending_requests_max: int) -> None:
@@ -134,7 +134,7 @@ class NodeSession:
         responses: list[WriteApplied | WriteFailed] = []
         for sequence, result in results:
             request_id = self._request_ids.pop((session, sequence), 0)
-            rejection = _entry_rejection(result)
+            rejection = result if isinstance(result, Rejection) else None
             if rejection is not None and rejection.session_expired and session == self._session:
                 self._session = 0
             if not request_id:
@@ -143,7 +143,7 @@ class NodeSession:
                 self._requeue(request_id)
                 continue
             self._pending_count -= self._pending.pop(request_id).request_count
-            if isinstance(result, Rejection) and result.outcome_unknown:
+            if rejection is not None and rejection.outcome_unknown:
                 responses.append(WriteFailed(request_id, WriteOutcome.UNKNOWN))
             else:
                 responses.append(WriteApplied(request_id, result))
@@ -164,11 +164,3 @@ class NodeSession:
         entry.ClearField("acknowledged_below")
         self._pending[request_id] = _PendingWrite(entry, previous.request_count)
         self._queued.append(request_id)
-
-
-def _entry_rejection(result: Result) -> Rejection | None:
-    """Return the rejection of the whole entry, if any. An expired session rejects all puts of a batch alike."""
-    if isinstance(result, PutBatchResult):
-        first = result.rejections.get(0)
-        return first if first is not None and first.session_expired else None
-    return result if isinstance(result, Rejection) else None

@@ -1,16 +1,20 @@
 """Carries out membership changes: any node takes requests, and the leader makes one change at a time.
 
-The leader proposes a configuration (member list) only if a quorum of its voters answers heartbeats. A configuration
+The leader proposes a configuration only if a quorum of its voters answers heartbeats. A configuration
 takes effect a fixed number of slots after the one in which it is decided, so the leader fills those slots with no-ops.
 The leader then waits until the configuration is *settled*: a quorum of its voters has put it into effect and synced the
 resulting state to disk. Before that, a power failure could return the voters to the old configuration, whose members
 would be needed again. Only a settled change is acknowledged or followed by another.
 
+A refusal is final: the change is not made later. Each copy of a request names one ballot, whose leader remembers its
+refusal, and the requester believes only the last leader that it asked. That leader first makes sure that no proposal
+of an earlier one can still be chosen.
+
 Everything that remains to be done is recorded in the configuration, so any leader can continue: it drops leaving
 members and promotes learners that have caught up. The configuration also records the cluster version, which the leader
 raises once every member supports a newer one.
 
-A configuration's `epoch` is its sequence number. Its `storage_ids` maps each member that has started at least once to
+A configuration's `storage_ids` maps each member that has started at least once to
 the id of its log on disk. `promoting` lists the learners that are to become voters, and `leaving` the former voters
 being removed. `change_ids` identifies the latest `CHANGE_IDS_MAX` requests that led to the configuration.
 """
@@ -20,10 +24,7 @@ from dataclasses import dataclass, replace
 from math import inf
 from typing import Final
 
-from kvstore.paxos.configurations import is_quorum
-from kvstore.paxos.core import Paxos
-from kvstore.paxos.effects import ClusterProgress
-from kvstore.paxos.membership import (
+from kvstore.configuration.changes import (
     CHANGE_IDS_MAX,
     Change,
     ChangeOutcome,
@@ -38,8 +39,12 @@ from kvstore.paxos.membership import (
     next_configuration,
     next_epoch,
 )
-from kvstore.paxos.types import AcceptorId, Configuration, node_id_of
+from kvstore.paxos.configurations import is_quorum
+from kvstore.paxos.core import Paxos
+from kvstore.paxos.effects import ClusterProgress
+from kvstore.paxos.types import ZERO_BALLOT, AcceptorId, Configuration, node_id_of
 from kvstore.replica.config import Overloaded, ReplicaConfig
+from kvstore.replica.leader_requests import LeaderRequests
 from kvstore.replica.messages import ChangeReply, ChangeRequest
 from kvstore.replica.steps import MembershipResult
 
@@ -52,7 +57,6 @@ _EXPIRY_RETRIES: Final = 4  # the leader drops a request that is not repeated wi
 class _LocalRequest:
     request_id: int
     message: ChangeRequest
-    send_at: float = -inf
 
 
 @dataclass(slots=True)
@@ -87,23 +91,30 @@ class Membership:
         self.configuration = self._last_taken_configuration = configuration
         self.has_work = True
         self._requests: dict[str, _LocalRequest] = {}
+        self._queued: list[str] = []  # change ids
+        self._sent: LeaderRequests[str] = LeaderRequests(config, requeue=self._queued.append)
         self._request_count = 0
         self._results: list[MembershipResult] = []
-        self._leader: AcceptorId | None = None  # the leader to which the requests were last sent
+        self._ballot = ZERO_BALLOT  # of the leader to which the requests were last sent
 
     def request(self, change: Change) -> int:
         """Start a change and return the request id of its `MembershipResult`. Raises `Overloaded`."""
         if len(self._requests) >= _REQUESTS_MAX:
             raise Overloaded
         self._request_count += 1
-        message = ChangeRequest(self._change_id(self._request_count), self.configuration.epoch, change)
+        message = ChangeRequest(self.change_id(self._request_count), self.configuration.epoch, change, ZERO_BALLOT)
         self._requests[message.change_id] = _LocalRequest(self._request_count, message)
+        self._queued.append(message.change_id)
         self.has_work = True
         return self._request_count
 
+    def change_id(self, request_id: int) -> str:
+        """Return the id under which configurations list a request. It is unique in the cluster."""
+        return f"{self._config.acceptor_id}.{self._config.incarnation}.{request_id}"
+
     def cancel(self, request_id: int) -> None:
         """Stop retrying a request. The change may still be made."""
-        self._requests.pop(self._change_id(request_id), None)
+        self._requests.pop(self.change_id(request_id), None)
 
     def learn(self, configuration: Configuration | None) -> None:
         """Adopt a decided configuration if it is newer than the known one."""
@@ -126,21 +137,15 @@ class Membership:
         if isinstance(message, ChangeRequest):
             self._coordinator.receive(sender, message, now)
         else:
-            self._complete(message.change_id, message.outcome)
+            self._on_reply(message)
             self.learn(message.outcome.configuration)
 
     def run(self, now: float) -> None:
         """Send the requests that are due and, as leader, take the next step of a change."""
-        leader = self._paxos.leader
-        for request in self._requests.values():
-            if now < request.send_at and leader == self._leader:
-                continue
-            request.send_at = now + self._config.request_to_leader_retry_s
-            if leader == self._config.acceptor_id:
-                self._coordinator.receive(leader, request.message, now)
-            elif leader is not None:
-                self._send(leader, request.message)
-        self._leader = leader
+        self._sent.retry_overdue(now, self._config.request_to_leader_retry_s)
+        self._queued[:] = [change_id for change_id in self._queued if change_id in self._requests]
+        if (leader := self._paxos.leader) is not None:
+            self._send_requests(leader, now)
         has_work = self._coordinator.run(self.configuration, now)
         self.has_work = has_work or bool(self._requests) or self._has_output
 
@@ -158,21 +163,39 @@ class Membership:
         """Return when to call `run` next. `Coordinator` needs no timer: each heartbeat leads to a call of `run`."""
         if self._has_output or self._paxos.needs_noop_padding:
             return -inf
-        return min((request.send_at for request in self._requests.values()), default=inf)
+        if self._requests and self._paxos.leader is not None and (self._queued or self._paxos.ballot != self._ballot):
+            return -inf
+        return self._sent.next_retry_at(self._config.request_to_leader_retry_s)
+
+    def _send_requests(self, leader: AcceptorId, now: float) -> None:
+        if self._paxos.ballot != self._ballot:
+            self._ballot = self._paxos.ballot
+            self._sent.retry_all()
+        for request in filter(None, map(self._requests.get, self._queued)):
+            if request.message.ballot != self._ballot:
+                is_inherited = request.message.ballot != ZERO_BALLOT
+                request.message = replace(request.message, ballot=self._ballot, is_inherited=is_inherited)
+            self._sent.track(request.message.change_id, now)
+            if leader == self._config.acceptor_id:
+                self._coordinator.receive(leader, request.message, now)
+            else:
+                self._send(leader, request.message)
+        self._queued.clear()
 
     @property
     def _has_output(self) -> bool:
         return bool(self._results) or self._last_taken_configuration is not self.configuration
 
-    def _change_id(self, request_id: int) -> str:
-        """Return an id that is unique in the cluster. `incarnation` increases with every start of this node."""
-        return f"{self._config.acceptor_id}.{self._config.incarnation}.{request_id}"
-
     def _reply(self, to: AcceptorId, reply: ChangeReply) -> None:
         if to == self._config.acceptor_id:
-            self._complete(reply.change_id, reply.outcome)
+            self._on_reply(reply)
         else:
             self._send(to, reply)
+
+    def _on_reply(self, reply: ChangeReply) -> None:
+        request = self._requests.get(reply.change_id)
+        if request is not None and (reply.outcome.refusal is None or reply.ballot == request.message.ballot):
+            self._complete(reply.change_id, reply.outcome)
 
     def _complete(self, change_id: str, outcome: ChangeOutcome) -> None:
         if (request := self._requests.pop(change_id, None)) is not None:
@@ -190,9 +213,14 @@ class Coordinator:
         self._reply = reply
         self._requests: dict[str, _ReceivedRequest] = {}
         self._refusals: dict[str, Refusal] = {}  # so that a duplicate of a refused request cannot succeed
+        self._ballot = ZERO_BALLOT  # to which the requests, the refusals and the next field belong
+        self._earlier_proposals_end: float = inf  # earlier leaders proposed only below this slot; inf until known
 
     def receive(self, sender: AcceptorId, message: ChangeRequest, now: float) -> None:
         """Queue a request, or drop it if too many are waiting. Its sender repeats it until it gets a reply."""
+        self._forget_earlier_ballot()
+        if message.ballot != self._ballot:
+            return
         if message.change_id in self._requests:
             self._requests[message.change_id].repeated_at = now
         elif len(self._requests) < _REQUESTS_MAX:
@@ -200,6 +228,7 @@ class Coordinator:
 
     def run(self, current: Configuration, now: float) -> bool:
         """Answer requests and propose the next configuration if possible. Return whether a leader has more to do."""
+        self._forget_earlier_ballot()
         progress = self._paxos.progress()
         if progress is None:  # this node is not the leader
             self._requests.clear()
@@ -218,6 +247,24 @@ class Coordinator:
             or current.version < self._paxos.config.version  # this node supports a newer cluster version
             or len(self._paxos.configurations()) > 1  # a decided change is not yet in effect
         )
+
+    def _forget_earlier_ballot(self) -> None:
+        if self._ballot != self._paxos.ballot:
+            self._ballot, self._requests, self._refusals, self._earlier_proposals_end = self._paxos.ballot, {}, {}, inf
+
+    def _displace_earlier_proposals(self, now: float) -> bool:
+        """Fill the slots that earlier leaders may have proposed in, and return whether all of them are decided.
+
+        Phase 1 can miss a proposal that only a minority has accepted, and a later leader could still recover it.
+        """
+        decided_end = self._paxos.status().decided_end
+        if decided_end < self._earlier_proposals_end and self._paxos.may_reconfigure:
+            # All slots that earlier leaders decided are decided here, and no leader proposes further ahead than this.
+            end = min(self._earlier_proposals_end, decided_end + self._paxos.config.reconfig_delay_slots)
+            self._earlier_proposals_end = end
+            for _ in range(min(self._paxos.proposal_capacity, int(end) - decided_end)):
+                self._paxos.propose_noop(now)
+        return decided_end >= self._earlier_proposals_end
 
     def _is_settled(self, current: Configuration, progress: ClusterProgress) -> bool:
         # In its heartbeat replies, each member reports the epoch that is in effect in the state on its disk.
@@ -263,6 +310,8 @@ class Coordinator:
         else:
             result = self._refusals.get(change_id) or self._evaluate(request, current, progress, now)
             if isinstance(result, Refusal):
+                if request.message.is_inherited and not self._displace_earlier_proposals(now):
+                    return
                 self._refusals[change_id] = result
                 if len(self._refusals) > _REQUESTS_MAX:
                     del self._refusals[next(iter(self._refusals))]
@@ -284,7 +333,7 @@ class Coordinator:
         change_id = request.message.change_id
         del self._requests[change_id]
         members = tuple(self._member_progress(member, progress, now) for member in current.members)
-        self._reply(request.sender, ChangeReply(change_id, ChangeOutcome(current, refusal, members)))
+        self._reply(request.sender, ChangeReply(change_id, ChangeOutcome(current, refusal, members), self._ballot))
 
     def _evaluate(
         self, request: _ReceivedRequest, current: Configuration, progress: ClusterProgress, now: float
@@ -330,9 +379,8 @@ class Coordinator:
     def _member_progress(self, member: AcceptorId, progress: ClusterProgress, now: float) -> MemberProgress:
         report = progress.reports.get(member)
         if report is not None and not progress.is_silent(member, now):
-            return MemberProgress(member, is_reachable=True, lag_slots=report.lag_slots)
-        # `decided_end` is the first slot that a node does not know to be decided.
-        lag_slots = self._paxos.status().decided_end - (0 if report is None else report.decided_end)
+            return MemberProgress(member, is_reachable=True, lag_slots=report.lag_slots, impairment=report.impairment)
+        lag_slots = 0 if report is None else self._paxos.status().decided_end - report.decided_end
         return MemberProgress(member, is_reachable=False, lag_slots=max(0, lag_slots))
 
 

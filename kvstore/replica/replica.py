@@ -5,11 +5,6 @@ slots and responds to clients. It does no network or log I/O itself, but yields 
 caller, the *driver*, to perform. Sending precedes appending so that the followers' disks work in parallel with ours;
 `Paxos` releases only messages that do not depend on a log write still in progress. Messages that had to wait for the
 log, such as a follower's votes, are sent before applying, so that the leader is not kept waiting.
-
-A *session* numbers a client's writes so that retries are applied once; *sessionless* writes, such as those of etcd
-clients, share a session that the node opens for itself. A replica is *quarantined* once it has found its state machine
-corrupt. `decided_end` is the first slot that this node does not know to be decided, and `applied_end` the first
-unapplied one.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -17,7 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from math import inf
 
-from kvproto.command_pb2 import Entry
+from kvproto.command_pb2 import Entry, Origin
 
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.durability import EffectiveConfiguration, LogWrite
@@ -35,24 +30,29 @@ from kvstore.paxos.messages import (
 )
 from kvstore.paxos.types import AcceptorId, Ballot, Configuration, Payload, ProposalId, Slot, WriteId
 from kvstore.replica.applier import Applier
+from kvstore.replica.cluster_clock import ClusterClock
 from kvstore.replica.config import Overloaded, ReplicaConfig
 from kvstore.replica.corruption import CorruptionCheck, corrupt_alarm_entry
+from kvstore.replica.health import Health
 from kvstore.replica.leases import LeaseManager
 from kvstore.replica.linearizable_reads import LinearizableReads
+from kvstore.replica.log_truncation import LogRetention
 from kvstore.replica.maintenance import MaintenanceScheduler
 from kvstore.replica.messages import (
     ChangeReply,
     ChangeRequest,
     Forward,
+    ForwardArriving,
     ForwardRejected,
-    LeaseTtl,
-    LeaseTtlReply,
     ReadIndex,
     ReadIndexReply,
+    RenewLeases,
+    RenewLeasesReply,
     ReplicaMessage,
     StateDigest,
 )
 from kvstore.replica.node_session import NodeSession
+from kvstore.replica.quota import Quota
 from kvstore.replica.reconfiguration import Membership
 from kvstore.replica.router import Router
 from kvstore.replica.steps import (
@@ -104,6 +104,7 @@ class Replica:
         latest_configuration: The newest configuration that is stored with the log.
         encode_configurations: Serializes membership configurations for the store, as (first slot, bytes) pairs.
         log_bytes: Size of the log at start-up.
+        clock: The source of the stamps' times. Without one, they are unknown.
     """
 
     def __init__(
@@ -116,7 +117,9 @@ class Replica:
         latest_configuration: Configuration,
         encode_configurations: Callable[[Sequence[EffectiveConfiguration]], Sequence[tuple[int, bytes]]],
         log_bytes: int,
+        clock: ClusterClock | None,
     ) -> None:
+        self._clock = clock
         self._paxos = paxos
         self.store = store
         self.writes = WritePipeline(config)
@@ -130,7 +133,13 @@ class Replica:
         self._maintenance = MaintenanceScheduler(
             config, store, first_slot=paxos.status().first_slot, log_bytes=log_bytes
         )
-        self._proposals = Proposals(paxos, self.writes, requests_max=config.batch_requests_max)
+        self._proposals = Proposals(
+            paxos,
+            self.writes,
+            Quota(config, store),
+            requests_max=config.batch_requests_max,
+            stamp_time=self._stamp_time,
+        )
         self._corruption_check = CorruptionCheck(config.acceptor_id, store, send=self._send, write=self._write_internal)
         self.membership = Membership(config, paxos, latest_configuration, send=self._send)
         self.membership.adopt_newest_configuration()
@@ -146,7 +155,7 @@ class Replica:
             encode_configurations=encode_configurations,
         )
         self._leases = LeaseManager(
-            config, store, self._reads, self._applier, send=self._send, clock_drift_max=paxos.config.clock_drift_max
+            config, paxos, store, proposals=self._proposals, applier=self._applier, send=self._send
         )
         self._router = Router(  # passes requests to the leader, which may be this node
             config,
@@ -159,6 +168,7 @@ class Replica:
             maintenance=self._maintenance,
             send=self._send,
         )
+        self.health = Health(paxos, store, submit=self.writes.submit_without_deduplication)
         self._corrupt_alarm = corrupt_alarm_entry(config.acceptor_id)
         self._corruption: StateCorrupt | None = None  # set while quarantined
         self._quarantine_reported = self._alarm_decided = False
@@ -173,16 +183,12 @@ class Replica:
             case Accept() | Decided():
                 if not self.is_backlogged:  # otherwise retransmission or catch-up brings these slots again
                     self._paxos.receive(sender, message, now)
-            case Forward() | ForwardRejected() | ReadIndex() | ReadIndexReply():
+            case Forward() | ForwardRejected() | ReadIndex() | ReadIndexReply() | RenewLeases() | RenewLeasesReply():
                 self._router.receive(sender, message, now)
-            case LeaseTtl():
-                self._leases.receive(sender, message)
+            case ForwardArriving():
+                self._router.on_slow_transfer(sender, now)
             case StateDigest():
                 self._check_digest(sender, message)
-            case LeaseTtlReply():
-                self._leases.requests.on_reply(message)
-                if not message.remaining_s:  # an empty reply means that the sender is overloaded or not the leader
-                    self._router.back_off(now)
             case ChangeRequest() | ChangeReply():
                 self.membership.receive(sender, message, now)
             case _:
@@ -190,6 +196,13 @@ class Replica:
                 if isinstance(message, SnapshotOffer) and message.first_slot > self._paxos.status().decided_end:
                     self._iteration.snapshot_source = sender
                 self._paxos.receive(sender, message, now)
+
+    def on_partial_message(self, sender: AcceptorId, now: float, *, is_bulk: bool) -> None:
+        """Report that more of an incomplete message has arrived, on the bulk or the consensus channel."""
+        self._paxos.on_partial_message(sender, may_be_decided=is_bulk, now=now)
+        self._router.on_slow_transfer(sender, now)
+        if is_bulk and self._paxos.is_leader:
+            self._send(sender, ForwardArriving())
 
     def is_redundant_vote(self, message: Message | ReplicaMessage) -> bool:
         """Return whether `message` is a vote only for slots already decided. Safe to call during an iteration."""
@@ -208,16 +221,12 @@ class Replica:
         self._reads.cancel(request_id)
 
     def keep_alive(self, lease_ids: Sequence[int]) -> int:
-        """Start renewing leases. The response is `LeaseTtlResult`."""
-        return self._leases.requests.add(lease_ids, renew=True)
+        """Start renewing leases. The response is `LeasesRenewed`."""
+        return self._leases.renewals.add(lease_ids)
 
-    def time_to_live(self, lease_id: int) -> int:
-        """Start a query for a lease's remaining time. The response is `LeaseTtlResult`."""
-        return self._leases.requests.add([lease_id], renew=False)
-
-    def cancel_lease_request(self, request_id: int) -> None:
-        """Cancel a `keep_alive` or `time_to_live`, which then gets no response."""
-        self._leases.requests.cancel(request_id)
+    def cancel_keep_alive(self, request_id: int) -> None:
+        """Cancel a `keep_alive`, which then gets no response."""
+        self._leases.renewals.cancel(request_id)
 
     def cancel_write(self, request_id: int) -> bool:
         """Cancel a `write`, and return whether it is certain never to be proposed."""
@@ -242,9 +251,10 @@ class Replica:
         self.membership.adopt_newest_configuration()
         self._corruption_check.reload_alarms()
 
-    def retain_log_from(self, slot: Slot | None) -> None:
-        """Retain the log from `slot` on for a peer that is fetching a snapshot ending there. None lifts this limit."""
-        self._maintenance.log_retention.pin(slot)
+    @property
+    def log_retention(self) -> LogRetention:
+        """The policy that decides which slots the log keeps."""
+        return self._maintenance.log_retention
 
     def quarantine(self, reason: StateCorrupt) -> None:
         """Stop using a corrupt state machine and propose the CORRUPT alarm. Idempotent.
@@ -254,6 +264,7 @@ class Replica:
         """
         if self._corruption is None:
             self._corruption = reason
+            self.decline_leadership()
             self.writes.submit_without_deduplication(self._corrupt_alarm)
 
     @property
@@ -274,6 +285,19 @@ class Replica:
         """Report that a peer has become unreachable."""
         self._router.link_lost(acceptor_id)
         self._paxos.on_link_lost(acceptor_id, now)
+
+    def host_vanished(self, acceptor_id: AcceptorId, now: float) -> None:
+        """Report that a peer's host has stopped answering. Its connections stay in use, in case it is still there."""
+        self._paxos.on_link_lost(acceptor_id, now)
+
+    @property
+    def leader(self) -> AcceptorId | None:
+        """The presumed leader, which may be this node."""
+        return self._paxos.leader
+
+    def decline_leadership(self) -> None:
+        """Keep leaders from choosing this node for its priority. Call this before stopping."""
+        self._paxos.decline_leadership()
 
     def transfer_leadership(self, now: float, *, to: AcceptorId | None = None) -> AcceptorId | None:
         """Start a transfer to `to` or to the best successor. Return the target, or None if no transfer is possible."""
@@ -321,6 +345,7 @@ class Replica:
         """
         if self.membership.has_work:
             self.membership.run(now)
+        self.health.run_due(now)
         self._node_session.submit()
         self._router.dispatch(now)
         if self.membership.has_work:
@@ -339,19 +364,20 @@ class Replica:
             yield FetchSnapshot(source)
         decided, iteration.decided = iteration.decided, []
         has_slots = bool(decided) or self._applier.has_backlog
-        if has_slots:
-            self._apply(decided, now)
         leadership, iteration.leadership = iteration.leadership, None
         if leadership is not None:
+            self._leases.on_leadership_changed(now)
+        if has_slots:
+            self._apply(decided, now)
+        if leadership is not None:
             self._proposals.requeue_writes_in_flight()
-            self._leases.on_leadership_changed(leadership, now)
         if iteration.lost_proposals:
             self._proposals.discard_lost(iteration.lost_proposals)
-        if responses := self._collect_responses(now):
+        if responses := self._collect_responses():
             yield Respond(responses)
         if leadership is not None:
             self._router.on_leadership_changed(now)
-            self._maintenance.on_leadership_changed()
+            self._maintenance.on_leadership_changed(now, has_leader=leadership.leader is not None)
             yield ReportLeadership(leadership)
         if self.store.is_slot_partly_applied:
             return  # the store commits, syncs and collects garbage only between slots
@@ -365,9 +391,7 @@ class Replica:
             yield TruncateLog(first_slot)
             self._paxos.on_log_truncated(first_slot=first_slot)
         if has_slots or now >= self._maintenance.next_deadline():
-            alarm = self._maintenance.run_due(now)  # collects garbage, checks the space quota and commits
-            if alarm is not None:
-                self._write_internal(alarm)
+            self._maintenance.run_due(now)  # collects garbage and commits
         # While this node's CORRUPT alarm is active, compare state hashes with the peers again from time to time.
         if now >= self._corruption_check.recheck_at:
             self._corruption_check.recheck(now)
@@ -396,7 +420,8 @@ class Replica:
     def next_deadline(self) -> float:
         """Return when to run the next iteration if no input arrives; -inf means immediately."""
         if self._corruption is not None:
-            return min(self._paxos.next_deadline(), self.writes.next_resend_at()) if self._quarantine_reported else -inf
+            deadline = min(self._paxos.next_deadline(), self._router.next_forward_retry_at())
+            return deadline if self._quarantine_reported else -inf
         if self._iteration.messages or self._node_session.can_submit or self._applier.has_backlog:
             return -inf
         return min(
@@ -424,6 +449,10 @@ class Replica:
         """Return the configurations in effect for undecided slots, in slot order."""
         return self._paxos.configurations()
 
+    def read_applied(self, start: Slot) -> Decided | SnapshotOffer | LogRead:
+        """Return a page of the applied slots from `start` on, which must be one of them. See `Paxos.read_decided`."""
+        return self._paxos.read_decided(start, Slot(self.store.applied_end))
+
     def catch_up_reply(self, read: LogRead, entries: tuple[DecidedEntry, ...]) -> Envelope[Decided]:
         """Build the catch-up reply for a `ReadLog` step from the entries that the driver read."""
         return Envelope(read.requester, Decided(entries, self._paxos.status().decided_end))
@@ -437,7 +466,8 @@ class Replica:
         iteration.decided += effects.decided
         iteration.lost_proposals += effects.proposals_lost
         iteration.leadership = effects.leadership_change or iteration.leadership
-        self._router.on_read_index_results(effects)
+        if effects.reads_ready or effects.reads_failed:
+            self._router.on_read_index_results(effects)
         return effects.log_write
 
     def _check_digest(self, sender: AcceptorId, digest: StateDigest) -> None:
@@ -447,18 +477,11 @@ class Replica:
             except StateCorrupt as error:
                 self.quarantine(error)
 
-    def _collect_responses(self, now: float) -> list[ClientResponse]:
-        """Return the responses for clients.
-
-        The lease manager starts reads of its own to confirm leadership, and the node opens a session of its own.
-        Those results go to `_leases` and `_node_session` instead of becoming responses.
-        """
+    def _collect_responses(self) -> list[ClientResponse]:
+        """Return the responses for clients. The results of the node's own retry session go to `_node_session`."""
         allowed = self._reads.take_ready_to_serve(Slot(self.store.applied_end))
-        responses: list[ClientResponse] = [
-            ReadAllowed(read) for read in allowed if not self._leases.claim_read_if_for_lease_request(read)
-        ]
-        self._leases.send_replies(now)
-        responses += self._leases.requests.take_results()
+        responses: list[ClientResponse] = [ReadAllowed(read) for read in allowed]
+        responses += self._leases.renewals.take_results()
         for request_id, session in self.writes.take_new_sessions():
             if not self._node_session.adopt_session_if_requested(request_id, session):
                 responses.append(SessionReady(request_id, session))
@@ -470,14 +493,20 @@ class Replica:
         return responses
 
     def _apply(self, decided: Sequence[DecidedValue], now: float) -> None:
-        # If followers forwarded some of these writes, tell them of the decision at once, so that they can respond.
-        peers_have_waiting_clients = self._applier.enqueue(decided)
+        self._applier.enqueue(decided)
         with self.store.timers.apply:  # measures the duration for metrics
             size_bytes = self._applier.apply()
         self._maintenance.on_applied(now, size_bytes=size_bytes)
-        self._leases.on_applied(now)
-        if peers_have_waiting_clients:
-            self._paxos.announce_decided(now)
+        self._proposals.stopwatch.on_decided(decided, now)
+        self._leases.send_replies()
+
+    def time_ms(self) -> int:
+        """Return the Unix time that this node would stamp a batch with."""
+        return 0 if self._clock is None else self._clock.now_ms(self.membership.configuration)
+
+    def _stamp_time(self, origin: Origin) -> None:
+        if self._clock is not None:
+            self._clock.stamp(origin, self.membership.configuration, latest_ms=self.store.time_ms)
 
     def _write_internal(self, entry: Entry) -> None:
         with suppress(Overloaded):  # the periodic checks that submit these entries will try again

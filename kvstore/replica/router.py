@@ -8,23 +8,24 @@ applied before the read is served. Leases are etcd's key leases; a *lease reques
 
 from collections.abc import Callable
 from math import inf
-
-from kvproto.command_pb2 import Entry
+from typing import Final
 
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.effects import Effects
-from kvstore.paxos.types import AcceptorId, Slot
+from kvstore.paxos.types import AcceptorId, Asker, Slot
 from kvstore.replica.applier import Applier
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.leases import LeaseManager
 from kvstore.replica.linearizable_reads import LinearizableReads, RemoteReader
 from kvstore.replica.maintenance import MaintenanceScheduler
-from kvstore.replica.messages import Forward, ForwardRejected, ReadIndex, ReadIndexReply
+from kvstore.replica.messages import Forward, ForwardRejected, ReadIndex, ReadIndexReply, RenewLeases, RenewLeasesReply
 from kvstore.replica.writes import Proposals, ReceivedForward, WritePipeline
+
+_SLOW_LINK_TIMEOUTS: Final = 30  # how many times longer a forward may take on a link that is busy
 
 
 class Router:
-    """Dispatches queued writes, reads and lease requests. `send` queues a message for a peer."""
+    """Dispatches queued writes, reads and lease renewals. `send` queues a message for a peer."""
 
     def __init__(
         self,
@@ -46,13 +47,18 @@ class Router:
         self._applier = applier
         self._reads = reads
         self._leases = leases
+        self._renewals = leases.renewals
         self._maintenance = maintenance
         self._send = send
         self._reachable: dict[AcceptorId, None] = {}  # used as a set
         self._backoff_until = -inf  # -inf while not backing off
+        self._slow_link_until = -inf  # data to or from the leader counts as under way until then
 
     def receive(
-        self, sender: AcceptorId, message: Forward | ForwardRejected | ReadIndex | ReadIndexReply, now: float
+        self,
+        sender: AcceptorId,
+        message: Forward | ForwardRejected | ReadIndex | ReadIndexReply | RenewLeases | RenewLeasesReply,
+        now: float,
     ) -> None:
         """Handle a follower's request or the leader's reply."""
         match message:
@@ -60,16 +66,35 @@ class Router:
                 if not self._writes.try_queue_forward(ReceivedForward.of(sender, message.message_id, message.batch)):
                     self._send(sender, ForwardRejected(message.message_id))
             case ForwardRejected():
-                self._writes.requeue_forward(message.message_id)
-                self.back_off(now)
+                self._writes.forwards.retry(message.message_id)
+                self._back_off(now)
             case ReadIndex():
-                self._reads.queue_follower_request(RemoteReader(sender, message.message_id))
+                self._on_read_index(sender, message, now)
             case ReadIndexReply():
                 self._reads.on_reply(message.message_id, confirmed=message.confirmed, index=message.index)
                 if not message.confirmed:
-                    self.back_off(now)
+                    self._back_off(now)
+            case RenewLeases():
+                self._leases.receive(sender, message)
+            case RenewLeasesReply():
+                self._leases.renewals.on_reply(message)
+                if not message.ttls_s:
+                    self._back_off(now)
 
-    def back_off(self, now: float) -> None:
+    def _on_read_index(self, sender: AcceptorId, message: ReadIndex, now: float) -> None:
+        if not self._paxos.is_leader:
+            self._send(sender, ReadIndexReply(message.message_id, confirmed=False, index=Slot(0)))
+            return
+        read_id = self._paxos.confirm_leadership(now, Asker(sender, message.promised))
+        self._reads.track_confirmation(read_id, RemoteReader(sender, message.message_id))
+        self._paxos.announce_decided(now)  # the follower cannot serve the reads until it knows of these decisions
+
+    def on_slow_transfer(self, peer: AcceptorId, now: float) -> None:
+        """Note that a message to or from `peer` has arrived in part."""
+        if peer == self._paxos.leader:
+            self._slow_link_until = now + self._config.forwarded_write_timeout_s
+
+    def _back_off(self, now: float) -> None:
         """Stop sending to the leader for `request_to_leader_retry_s` after it rejected a request."""
         self._backoff_until = now + self._config.request_to_leader_retry_s
 
@@ -90,22 +115,17 @@ class Router:
         self._reachable.pop(acceptor_id, None)
 
     def dispatch(self, now: float) -> None:
-        """Dispatch all requests that are due.
-
-        Lease requests go before reads, because the leader queues a read to confirm its leadership for each of them.
-        """
+        """Dispatch all requests that are due."""
         self._expire_backoff(now)
-        self._leases.tick(now)  # after a stall of this node, postpones lease expiry to serve waiting keep-alives
         if self._awaits_reply:
-            self._reads.requeue_timed_out(now, self._retry_timeout_s)
-            self._leases.requests.retry(now, self._retry_timeout_s)
+            timeout_s = 0.0 if self._paxos.leadership_changed else self._retry_timeout_s
+            self._reads.sent.retry_overdue(now, timeout_s)
+            self._renewals.sent.retry_overdue(now, timeout_s)
         # While decided slots wait to be applied, the overdue writes are probably among them and need no resending.
-        if not self._applier.has_backlog:
-            self._writes.resend_overdue(now)
-        if self._leases.requests.has_queued:
-            # The lease manager learns of an election later than Paxos does, so both must agree.
-            is_leader = self._paxos.is_leader and self._leases.is_leader
-            leader = self._config.acceptor_id if is_leader else self._available_leader()
+        if self._writes.forwards.unanswered and not self._applier.has_backlog:
+            self._retry_forwards(now)
+        if self._renewals.has_queued:
+            leader = self._config.acceptor_id if self._paxos.is_leader else self._available_leader()
             if leader is not None:
                 self._leases.dispatch(leader, now)
         if self._reads.has_queued:
@@ -121,7 +141,7 @@ class Router:
         leases, but other nodes can still apply its writes.
         """
         self._expire_backoff(now)
-        self._writes.resend_overdue(now)
+        self._retry_forwards(now)
         if self._paxos.is_leader:
             while self._paxos.proposal_capacity and (proposal := self._writes.take_batch()) is not None:
                 self._proposals.propose(proposal, now)
@@ -131,48 +151,64 @@ class Router:
     def on_read_index_results(self, effects: Effects) -> None:
         """Process Paxos's leadership confirmations and reply to the followers that requested them."""
         for ready in effects.reads_ready:
-            for reader in self._reads.on_confirmed(ready.read_id, ready.index):
+            if reader := self._reads.on_confirmed(ready.read_id, ready.index):
                 self._send(reader.acceptor_id, ReadIndexReply(reader.message_id, confirmed=True, index=ready.index))
         for read_id in effects.reads_failed:
-            for reader in self._reads.on_failed(read_id):
+            if reader := self._reads.on_failed(read_id):
                 self._send(reader.acceptor_id, ReadIndexReply(reader.message_id, confirmed=False, index=Slot(0)))
 
     def next_deadline(self) -> float:
         """Return when to call `dispatch` next if no input arrives; -inf means immediately."""
         if self._proposals.should_propose_now:
             return -inf
-        deadline = self._writes.next_resend_at()
+        deadline = self.next_forward_retry_at() if self._writes.forwards.unanswered else inf
         if self._awaits_reply:
             timeout_s = self._retry_timeout_s
             deadline = min(
-                deadline, self._reads.next_retry_at(timeout_s), self._leases.requests.next_retry_at(timeout_s)
+                deadline, self._reads.sent.next_retry_at(timeout_s), self._renewals.sent.next_retry_at(timeout_s)
             )
-        expiry_due = self._leases.next_expiry_at()
-        if expiry_due < deadline and self._paxos.proposal_capacity:
-            deadline = expiry_due
+        if (
+            self._paxos.is_leader
+            and (lease_due := self._leases.next_proposal_at()) < deadline
+            and self._paxos.proposal_capacity
+        ):
+            deadline = lease_due
         if self._backoff_until > -inf:
-            has_queued = self._writes.queued_count or self._reads.has_queued or self._leases.requests.has_queued
+            has_queued = self._writes.queued_count or self._reads.has_queued or self._renewals.has_queued
             return min(deadline, self._backoff_until) if has_queued else deadline
         return -inf if self._forward_is_due and self._available_leader() is not None else deadline
 
+    def next_forward_retry_at(self) -> float:
+        """Return when the oldest forward times out."""
+        timeout_s = self._config.forwarded_write_timeout_s
+        retry_at = self._writes.forwards.next_retry_at(timeout_s)
+        return max(retry_at, min(self._slow_link_until, retry_at + (_SLOW_LINK_TIMEOUTS - 1) * timeout_s))
+
+    def _retry_forwards(self, now: float) -> None:
+        """Repeat overdue forwards, but wait much longer while they or their results are probably just slow."""
+        timeout_s = self._config.forwarded_write_timeout_s
+        if now < self._writes.forwards.next_retry_at(timeout_s):
+            return
+        if self._paxos.is_catching_up:
+            self._slow_link_until = max(self._slow_link_until, now + self._config.request_to_leader_retry_s)
+        if now < self._slow_link_until:
+            self._writes.forget_applied_forwards()
+            timeout_s *= _SLOW_LINK_TIMEOUTS
+        self._writes.forwards.retry_overdue(now, timeout_s)
+
     def _dispatch_reads(self, now: float) -> None:
         if self._paxos.is_leader:
-            self._reads.track_confirmation(self._paxos.confirm_leadership(now), self._reads.take_all_queued())
-            return
-        # Reject the requests of peers that mistook this node for the leader.
-        for reader in self._reads.take_follower_requests():
-            self._send(reader.acceptor_id, ReadIndexReply(reader.message_id, confirmed=False, index=Slot(0)))
-        if self._reads.has_queued_local and (leader := self._available_leader()) is not None:
-            self._send(leader, ReadIndex(self._reads.start_read_index_request(now)))
+            self._reads.track_confirmation(self._paxos.confirm_leadership(now), self._reads.take_queued())
+        elif (leader := self._available_leader()) is not None:
+            self._send(leader, ReadIndex(self._reads.start_read_index_request(now), self._paxos.latest_promise))
 
     def _dispatch_writes(self, now: float) -> None:
+        commands = self._maintenance.take_due_commands(now)
         if self._paxos.is_leader:
-            # Queue the commands that the leader issues by itself, such as automatic compactions.
-            for entry in self._maintenance.take_due_commands(now):
+            for entry in commands:
                 self._writes.submit_without_deduplication(entry)
-            expiry_due = self._leases.next_expiry_at() <= now and self._paxos.proposal_capacity
-            if expiry_due and (expired := self._leases.take_due_expiry(now)) is not None:
-                self._proposals.propose(self._writes.single_entry_batch(Entry(expire_leases=expired)), now)
+            if self._leases.next_proposal_at() <= now and self._paxos.proposal_capacity:
+                self._leases.propose_due(now)
             if not self._applier.has_backlog:  # backpressure: decide slots no faster than they are applied
                 self._proposals.propose_queued(now)
             return
@@ -202,11 +238,11 @@ class Router:
 
     @property
     def _awaits_reply(self) -> bool:
-        return self._reads.has_in_flight or self._leases.requests.has_in_flight
+        return bool(self._reads.sent.unanswered or self._renewals.sent.unanswered)
 
     @property
     def _retry_timeout_s(self) -> float:
-        """How long to wait for the leader's reply to a read index or lease request.
+        """How long to wait for the leader's reply to a read index request or a renewal.
 
         The reply takes a round trip to the leader and, to confirm leadership, the leader's round trip to a quorum. The
         timeout is recomputed even for requests already sent, so that retries speed up as soon as the network does.

@@ -1,7 +1,7 @@
 """The I/O actions (*steps*) that `Replica.run_loop_iteration` yields for its caller to perform, and client responses.
 
-A *session* numbers a client's writes so that retries are applied once. It is unrelated to leases. A session is
-*attached* to the node that serves its client. *Sessionless* writes come from clients that open none, such as etcdctl.
+A retry session is *attached* to the node that serves its client. *Sessionless* writes come from clients that open none,
+such as etcdctl.
 
 The classes that are created for every request are not frozen, because frozen dataclasses are much slower to create.
 """
@@ -10,9 +10,9 @@ import enum
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from kvstore.configuration.changes import ChangeOutcome
 from kvstore.paxos.durability import LogWrite
 from kvstore.paxos.effects import LeadershipChanged, LogRead
-from kvstore.paxos.membership import ChangeOutcome
 from kvstore.paxos.messages import Envelope, Message
 from kvstore.paxos.types import AcceptorId, Configuration, Slot
 from kvstore.replica.messages import ReplicaMessage
@@ -102,11 +102,11 @@ class ReadAllowed:
 
 
 @dataclass(frozen=True, slots=True)
-class LeaseTtlResult:
-    """Remaining whole seconds by lease id, on the leader's clock, or -1 for an unknown lease."""
+class LeasesRenewed:
+    """The TTLs of renewed leases by id, with -1 for an unknown lease."""
 
     request_id: int
-    remaining_s: Mapping[int, int]
+    ttls_s: Mapping[int, int]
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,7 +134,7 @@ class MembershipResult:
 
 
 ClientResponse = (
-    WriteApplied | WriteFailed | ReadAllowed | LeaseTtlResult | SessionReady | SessionResults | MembershipResult
+    WriteApplied | WriteFailed | ReadAllowed | LeasesRenewed | SessionReady | SessionResults | MembershipResult
 )
 
 

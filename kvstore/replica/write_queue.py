@@ -1,22 +1,19 @@
-"""The queue in which writes wait to be proposed or forwarded, and the merging of consecutive puts.
+"""The queue in which writes wait to be proposed or forwarded.
 
-An `Entry` holds one client request or a `PutBatch` of several. An entry is never split, but each of its puts counts as
-one request towards the limits. An entry's `credential` identifies its user.
-
-A *session* serves to deduplicate retries and is unrelated to leases. A client numbers its requests within its session,
-so the store recognizes a retry by its `session` and `sequence`. An entry without a session has `session` 0.
+An entry is never split, but each put of a put batch counts as one request towards the limits.
 """
 
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Generic, Protocol, Self, TypeVar
+from operator import attrgetter
+from typing import Final, Generic, Protocol, Self, TypeVar
 
 from kvproto.command_pb2 import Entry
 
-from kvstore.state.validation import is_plain_put
+from kvstore.state.put_batch import count_requests
 
-_COALESCED_BYTES_MAX = 16 << 10  # copying a larger put costs more than merging it saves
+_request_count: Final = attrgetter("request_count")
 
 
 @dataclass(slots=True)
@@ -35,49 +32,6 @@ class Submission:
         # Deeply nested unknown fields could exceed protobuf's depth limit once the entry is wrapped in a slot's value.
         entry.DiscardUnknownFields()
         return cls(entry, entry.session, entry.sequence, count_requests(entry), entry.ByteSize())
-
-
-def count_requests(entry: Entry) -> int:
-    """Return the number of client requests in an entry."""
-    return len(entry.put_batch.keys) if entry.HasField("put_batch") else 1
-
-
-def coalesce_puts(submissions: Iterable[Submission]) -> Iterator[Entry]:
-    """Merge consecutive puts without options from one session and user into a `PutBatch`, which is faster to apply.
-
-    The API layer already merges the puts of one connection. This function also merges those of different connections.
-
-    Yields:
-        The put batches and all other entries, in their original order.
-    """
-    puts: list[Entry] = []
-    expected = (0, 0, 0)  # the (session, sequence, credential) that would extend `puts`
-    for submission in submissions:
-        entry, session, sequence = submission.entry, submission.session, submission.sequence
-        is_small_put = entry.HasField("put") and submission.size_bytes <= _COALESCED_BYTES_MAX
-        can_merge = session and is_small_put and is_plain_put(entry.put)
-        # `acknowledged_below` tells the store which cached responses the client has received. A merged entry takes this
-        # field from its first put, so a put that sets the field starts a new put batch.
-        if puts and (not can_merge or entry.acknowledged_below or (session, sequence, entry.credential) != expected):
-            yield _merge_puts(puts)
-            puts = []
-        if can_merge:
-            puts.append(entry)
-            expected = (session, sequence + 1, entry.credential)
-        else:
-            yield entry
-    if puts:
-        yield _merge_puts(puts)
-
-
-def _merge_puts(puts: list[Entry]) -> Entry:
-    if len(puts) == 1:
-        return puts[0]
-    merged = Entry()
-    merged.CopyFrom(puts[0])  # setting `put_batch` clears `put`
-    merged.put_batch.keys.extend([entry.put.key for entry in puts])
-    merged.put_batch.values.extend([entry.put.value for entry in puts])
-    return merged
 
 
 class _QueueItem(Protocol):
@@ -140,4 +94,4 @@ class RequestQueue(Generic[Item]):
 
 def total_requests(items: Iterable[_QueueItem]) -> int:
     """Return the number of client requests in `items`."""
-    return sum([item.request_count for item in items])
+    return sum(map(_request_count, items))

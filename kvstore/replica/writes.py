@@ -1,32 +1,30 @@
 """The write path: queuing, batching, proposing or forwarding, resending, and collecting results.
 
-Every client write has a *session* id (unrelated to etcd's lease sessions) and a sequence number within that session, so
-the state machine applies the write once however often it is proposed. Writes without a result are therefore simply
-resent when the leader changes, the link to the leader is restored, or a *forward* (a batch that a follower sends to the
-leader to propose) is rejected or times out.
+Every client write belongs to a retry session, so the state machine applies it once however often it is proposed. Writes
+without a result are therefore simply resent when the leader changes, the link to the leader is restored, or a *forward*
+(a batch that a follower sends to the leader to propose) is rejected or times out.
 
 A node responds when it applies a write itself, regardless of which node proposed it. Responses thus survive leader
 changes, and clients read their own writes on that node.
-
-A slot holds a batch of entries, and an entry holds one request or a `PutBatch` of several. A `Submission` wraps an
-entry that was submitted on this node.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import chain
-from math import inf
 from typing import NamedTuple, Self
 
-from kvproto.command_pb2 import CommandBatch, Entry, OpenSession
+from kvproto.command_pb2 import CommandBatch, Entry, OpenRetrySession, Origin
 
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.effects import DecidedValue
 from kvstore.paxos.types import AcceptorId, ProposalId
 from kvstore.replica.config import Overloaded, ReplicaConfig
-from kvstore.replica.write_queue import RequestQueue, Submission, coalesce_puts, count_requests, total_requests
-from kvstore.state.limits import COST_LIMITS_VERSION
-from kvstore.state.results import PutBatchResult, Rejection, Result, SessionOpened
+from kvstore.replica.leader_requests import LeaderRequests
+from kvstore.replica.quota import Quota
+from kvstore.replica.stopwatch import Stopwatch
+from kvstore.replica.write_queue import RequestQueue, Submission, total_requests
+from kvstore.state.put_batch import count_requests
+from kvstore.state.results import Rejection, Result, RetrySessionOpened
 
 _CANCELLED_MAX = 1024  # cancelled requests tolerated in the queue before it is purged
 
@@ -38,19 +36,6 @@ def _add_entries(batch: CommandBatch, entries: Iterable[Entry]) -> None:
         add().CopyFrom(entry)
 
 
-def _mark_outcome_unknown(result: Result) -> Result:
-    """Flag a resent write's "session expired" rejections: an earlier copy may have been applied before the expiry."""
-    if isinstance(result, Rejection):
-        return _mark_if_expired(result)
-    if isinstance(result, PutBatchResult) and result.rejections:
-        return replace(result, rejections={index: _mark_if_expired(item) for index, item in result.rejections.items()})
-    return result
-
-
-def _mark_if_expired(rejection: Rejection) -> Rejection:
-    return replace(rejection, outcome_unknown=True) if rejection.session_expired else rejection
-
-
 @dataclass(slots=True)
 class _AttachedSession:
     """A session whose client is connected to this node."""
@@ -59,11 +44,6 @@ class _AttachedSession:
     highest_sent: int = 0  # sequences up to and including this one may have been proposed
     resent: set[int] = field(default_factory=set)  # sequences that may have been proposed more than once
     results: list[tuple[int, Result]] = field(default_factory=list)  # with their sequence numbers
-
-
-class _SentForward(NamedTuple):
-    entries: list[Submission]
-    resend_at: float
 
 
 class ReceivedForward(NamedTuple):
@@ -88,7 +68,8 @@ class ProposedBatch:
     batch: CommandBatch
     request_count: int = 0
     local: list[Submission] = field(default_factory=list)
-    has_forwarded_writes: bool = False
+    forwarded_by: tuple[AcceptorId, ...] = ()
+    decided_in: int | None = None  # the slot
 
 
 class WritePipeline:
@@ -96,8 +77,9 @@ class WritePipeline:
 
     def __init__(self, config: ReplicaConfig) -> None:
         self._config = config
+        self.remote_entries = 0
+        """Counts writes from the clients of other nodes that were applied while local ones were pending."""
         self._next_batch_number = 1
-        self._next_message_id = config.first_message_id
         self._next_open_session_request_id = 1
         self._attached: dict[int, _AttachedSession] = {}
         self._sessions_with_results: dict[int, _AttachedSession] = {}
@@ -106,7 +88,7 @@ class WritePipeline:
         self._pending_count = 0
         self._local_queue: RequestQueue[Submission] = RequestQueue(self._is_cancelled)
         self._received_forwards: RequestQueue[ReceivedForward] = RequestQueue()
-        self._sent_forwards: dict[int, _SentForward] = {}
+        self.forwards: LeaderRequests[list[Submission]] = LeaderRequests(config, requeue=self._requeue)
 
     def attach(self, session: int) -> None:
         """Start accepting writes and collecting results for a session."""
@@ -125,7 +107,7 @@ class WritePipeline:
         request_id = self._next_open_session_request_id
         self._next_open_session_request_id += 1
         # Request ids start again from 1 after a restart, so `incarnation`, which grows with each start, is included.
-        request = OpenSession(
+        request = OpenRetrySession(
             acceptor_id=self._config.acceptor_id,
             incarnation=self._config.incarnation,
             number=request_id,
@@ -201,9 +183,6 @@ class WritePipeline:
 
         The batch exceeds the size limits only if it consists of a single entry or forward. Local and forwarded writes
         alternate in going first, so that neither starves the other.
-
-        Returns:
-            The batch, or None if nothing is queued.
         """
         proposal = ProposedBatch(CommandBatch())
         batch = proposal.batch
@@ -219,63 +198,44 @@ class WritePipeline:
                 for forwarded in taken:
                     _add_entries(batch, forwarded.batch.entries)
                     bytes_max -= forwarded.size_bytes
-                proposal.has_forwarded_writes = bool(taken)
+                proposal.forwarded_by = tuple(dict.fromkeys([forwarded.sender for forwarded in taken]))
                 proposal.request_count += total_requests(taken)
             else:
                 proposal.local = self._take_local(requests_max, bytes_max, at_least_one=is_first)
-                _add_entries(batch, coalesce_puts(proposal.local))
+                _add_entries(batch, [submission.entry for submission in proposal.local])
                 bytes_max -= sum([submission.size_bytes for submission in proposal.local])
                 proposal.request_count += total_requests(proposal.local)
         if not proposal.request_count:
             return None
         return self._stamp_origin(proposal)
 
-    def single_entry_batch(self, entry: Entry) -> ProposedBatch:
-        """Wrap an entry that the leader itself created in a separate batch, which is not resent if it is lost."""
-        return self._stamp_origin(ProposedBatch(CommandBatch(entries=[entry]), request_count=1))
+    def separate_batch(self, entries: Sequence[Entry]) -> ProposedBatch:
+        """Wrap entries that the leader itself created in a batch, which is not resent if it is lost."""
+        return self._stamp_origin(ProposedBatch(CommandBatch(entries=entries)))
 
     def take_forwards(self, now: float) -> Iterator[tuple[int, CommandBatch]]:
         """Dequeue all local entries, and yield the message id and batch of each `Forward` to send."""
         while local := self._take_local(
             self._config.batch_requests_max, self._config.batch_bytes_max, at_least_one=True
         ):
-            message_id = self._next_message_id
-            self._next_message_id += 1
-            self._sent_forwards[message_id] = _SentForward(local, now + self._config.forwarded_write_timeout_s)
             batch = CommandBatch()
-            _add_entries(batch, coalesce_puts(local))
-            yield message_id, batch
+            _add_entries(batch, [submission.entry for submission in local])
+            yield self.forwards.track(local, now), batch
 
     def take_received_forwards(self) -> list[ReceivedForward]:
         """Dequeue all received forwards, for a node that is not the leader to reject."""
         return self._received_forwards.take_all()
 
-    def requeue_forward(self, message_id: int) -> None:
-        """Requeue the pending entries of a forward that was rejected or timed out."""
-        forward = self._sent_forwards.pop(message_id, None)
-        if forward is not None:
-            self._requeue(forward.entries)
+    def forget_applied_forwards(self) -> None:
+        """Release the oldest forwards whose writes all have results, without waiting for their timeout."""
+        self.forwards.forget_oldest_while(lambda sent: not any(map(self._is_pending, sent)))
 
     def resend(self, proposals: Iterable[ProposedBatch]) -> None:
         """Requeue the pending local entries of `proposals` and of all forwards in flight."""
-        sent = [proposal.local for proposal in proposals]
-        sent += [forward.entries for forward in self._sent_forwards.values()]
-        self._sent_forwards.clear()
+        sent = [proposal.local for proposal in proposals] + self.forwards.pop_all()
         self._requeue(chain.from_iterable(sent))
         for local in sent:
             local.clear()  # so that a later call does not requeue them twice
-
-    def resend_overdue(self, now: float) -> None:
-        """Requeue the forwards that were sent at least `forwarded_write_timeout_s` ago."""
-        while self._sent_forwards:
-            message_id, forward = next(iter(self._sent_forwards.items()))
-            if forward.resend_at > now:
-                return
-            self.requeue_forward(message_id)
-
-    def next_resend_at(self) -> float:
-        """Return when the oldest forward times out."""
-        return next(iter(self._sent_forwards.values())).resend_at if self._sent_forwards else inf
 
     def on_applied(self, batch: CommandBatch, results: Sequence[Result]) -> None:
         """Collect the results of an applied batch that local clients are waiting for."""
@@ -285,24 +245,15 @@ class WritePipeline:
         for entry, result in zip(batch.entries, results, strict=True):
             attached = attached_sessions.get(entry.session)
             if attached is None:
-                if type(result) is SessionOpened:
+                self.remote_entries += bool(entry.session)
+                if type(result) is RetrySessionOpened:
                     self._complete_open_session(entry.open_session, result)
                 continue
             submission = attached.pending.get(entry.sequence)
-            # A result normally completes one submission. The result of a `PutBatch` does so only if that submission
-            # has the same number of puts. Otherwise, the result is split below and matched with pending single puts.
-            # `result.revisions` has one item per put.
-            if type(result) is not PutBatchResult or (
-                submission and 1 < submission.request_count == len(result.revisions)
-            ):
+            # The client may have sent the same puts through another node, grouped differently. The pending entry then
+            # waits until it is applied itself.
+            if submission is not None and submission.request_count == count_requests(entry):
                 self._complete(attached, submission, result)
-                continue
-            for sequence, put_result in enumerate(result.results(), start=entry.sequence):
-                submission = attached.pending.get(sequence)
-                # The client may have sent the same puts through another node, which grouped them differently. A
-                # `PutBatch` that is pending here is not answered in part: it waits until it is applied itself.
-                if submission is not None and submission.request_count == 1:
-                    self._complete(attached, submission, put_result)
 
     def take_results(self) -> Iterator[tuple[int, list[tuple[int, Result]]]]:
         """Yield each session that has new results, with its (sequence, result) pairs."""
@@ -310,8 +261,8 @@ class WritePipeline:
             results, attached.results = attached.results, []
             yield session, results
         self._sessions_with_results.clear()
-        if not self._pending_count and not self._open_session_requests:
-            self._sent_forwards.clear()
+        if self.forwards.unanswered and not self._pending_count and not self._open_session_requests:
+            self.forwards.pop_all()
 
     def take_new_sessions(self) -> list[tuple[int, int]]:
         """Return the (request_id, session) pairs opened since the last call."""
@@ -323,8 +274,7 @@ class WritePipeline:
         origin = proposal.batch.origin
         origin.acceptor_id = self._config.acceptor_id
         origin.incarnation = self._config.incarnation
-        # A later release must replay the batch under this release's limits on how much work a request may do.
-        origin.cost_limits_version = COST_LIMITS_VERSION
+        origin.start_id = self._config.start_id
         origin.batch_number = self._next_batch_number
         self._next_batch_number += 1
         return proposal
@@ -361,19 +311,18 @@ class WritePipeline:
             return False
         return submission.session > 0 or submission.entry.HasField("open_session")  # other entries are never pending
 
-    def _complete(self, attached: _AttachedSession, submission: Submission | None, result: Result) -> None:
-        if submission is None:
-            return
+    def _complete(self, attached: _AttachedSession, submission: Submission, result: Result) -> None:
         sequence = submission.sequence
         del attached.pending[sequence]
         self._pending_count -= submission.request_count
         if attached.resent and sequence in attached.resent:
             attached.resent.discard(sequence)
-            result = _mark_outcome_unknown(result)
+            if isinstance(result, Rejection) and result.session_expired:
+                result = replace(result, outcome_unknown=True)  # an earlier copy may have been applied in time
         attached.results.append((sequence, result))
         self._sessions_with_results[submission.session] = attached
 
-    def _complete_open_session(self, request: OpenSession, opened: SessionOpened) -> None:
+    def _complete_open_session(self, request: OpenRetrySession, opened: RetrySessionOpened) -> None:
         is_ours = request.acceptor_id == self._config.acceptor_id and request.incarnation == self._config.incarnation
         if is_ours and self._open_session_requests.pop(request.number, None) is not None:
             self._new_sessions.append((request.number, opened.session))
@@ -387,10 +336,21 @@ class Proposals:
     time.
     """
 
-    def __init__(self, paxos: Paxos, writes: WritePipeline, *, requests_max: int) -> None:
+    def __init__(
+        self,
+        paxos: Paxos,
+        writes: WritePipeline,
+        quota: Quota,
+        *,
+        requests_max: int,
+        stamp_time: Callable[[Origin], None],
+    ) -> None:
+        self._stamp_time = stamp_time
         self._paxos = paxos
         self._writes = writes
+        self._quota = quota
         self._requests_max = requests_max
+        self.stopwatch = Stopwatch(paxos)
         self.in_flight: dict[ProposalId, ProposedBatch] = {}
 
     @property
@@ -404,18 +364,28 @@ class Proposals:
     def propose_queued(self, now: float) -> None:
         """Propose all batches that are due."""
         while self.should_propose_now and (proposal := self._writes.take_batch()) is not None:
+            self._quota.limit(proposal.batch, unapplied=(each.batch for each in self.in_flight.values()), now=now)
             self.propose(proposal, now)
 
     def propose(self, proposal: ProposedBatch, now: float) -> None:
         """Propose a batch in the next slot. Paxos must have room for another proposal in flight."""
-        # The round and `origin.acceptor_id` form the leader's ballot. The state machine uses the ballot to ignore lease
-        # expiries proposed by a deposed leader, which may have missed a renewal.
         proposal.batch.origin.round = self._paxos.ballot.round
-        self.in_flight[self._paxos.propose(proposal.batch.SerializeToString(), now)] = proposal
+        self.stopwatch.stamp(proposal.batch.origin, now)
+        self._stamp_time(proposal.batch.origin)
+        value = proposal.batch.SerializeToString()
+        self.in_flight[self._paxos.propose(value, now, awaited_by=proposal.forwarded_by)] = proposal
 
-    def pop(self, proposal_id: ProposalId) -> ProposedBatch:
+    def propose_entries(self, entries: Sequence[Entry], now: float) -> ProposedBatch:
+        """Like `propose`, but for entries of the leader's own, which go ahead of the queued writes."""
+        proposal = self._writes.separate_batch(entries)
+        self.propose(proposal, now)
+        return proposal
+
+    def pop(self, proposal_id: ProposalId, *, decided_in: int) -> ProposedBatch:
         """Remove and return a decided proposal."""
-        return self.in_flight.pop(proposal_id)
+        proposal = self.in_flight.pop(proposal_id)
+        proposal.decided_in = decided_in
+        return proposal
 
     def discard_decided(self, decided: Iterable[DecidedValue]) -> None:
         """Remove decided proposals that this node will not apply, because its database is corrupt."""

@@ -8,10 +8,10 @@ from typing import Final
 from kvproto.command_pb2 import Entry, PublishMember
 
 from kvstore.api import ApiError
+from kvstore.configuration.changes import UpdateMember
 from kvstore.net import is_wildcard
-from kvstore.paxos.membership import UpdateMember
-from kvstore.paxos.types import AcceptorId
-from kvstore.server.config import ServerConfig
+from kvstore.paxos.types import AcceptorId, node_id_of
+from kvstore.server.config import DEFAULT_PEER, ServerConfig
 from kvstore.server.node import Node
 from kvstore.transport.transport import PeerTransport
 
@@ -19,6 +19,38 @@ logger = logging.getLogger(__name__)
 
 _PUBLISH_RETRY_S: Final = 0.5
 _REACHABILITY_CHECK_S: Final = 2.0
+_PROMOTION_POLL_S: Final = 0.05
+_WAITING_REPORT_S: Final = 5.0
+
+
+async def announce_ready(config: ServerConfig, node: Node, acceptor_id: AcceptorId) -> None:
+    """Log that the node is ready once the member list shows its name and URLs, as etcd does, or else why it is not."""
+    loop = asyncio.get_running_loop()
+    timer: asyncio.TimerHandle
+
+    def is_joining() -> bool:  # such a member is listed without a name
+        return acceptor_id in node.configuration().promoting or acceptor_id in node.status().pending_voters
+
+    def report() -> None:
+        nonlocal timer
+        status = node.status()
+        fields = {
+            "reason": "waiting for a quorum to elect a leader" if status.leader is None else "catching up",
+            "voters": sorted(map(node_id_of, node.configuration().voters)),
+            "connected": sorted(node_id_of(AcceptorId(peer)) for peer in status.connected),
+        }
+        logger.info("not ready", extra=fields)
+        timer = loop.call_later(_WAITING_REPORT_S, report)
+
+    timer = loop.call_later(_WAITING_REPORT_S, report)
+    try:
+        await publish_member(config, node)
+        while is_joining():  # noqa: ASYNC110 - no event marks the slot at which a promotion takes effect
+            await asyncio.sleep(_PROMOTION_POLL_S)
+    finally:
+        timer.cancel()
+    # Tools that launch etcd wait for this exact text.
+    logger.info("ready to serve client requests on %s", config.listen_client)
 
 
 async def publish_member(config: ServerConfig, node: Node) -> None:
@@ -50,13 +82,14 @@ async def publish_peer_address(config: ServerConfig, node: Node, acceptor_id: Ac
     """
     address, is_wildcard_host = str(config.advertise_peer), is_wildcard(config.peers[config.node_id].host)
     # Update the address if --advertise-peer or --peer-addresses sets it. Also do so if this node is the only member
-    # and --peers gives it a wildcard host such as 0.0.0.0, which nodes that join later could not dial.
+    # and nodes that join later could not dial it: it has a wildcard host, or it started on the default address.
+    addresses = list(node.configuration().addresses.values())
     should_update = config.node_id in config.peer_addresses or (
-        is_wildcard_host and len(node.configuration().members) == 1
+        len(addresses) == 1 and (is_wildcard_host or addresses == [str(DEFAULT_PEER)])
     )
     while (listed := node.configuration().addresses.get(acceptor_id, address)) != address:
         if not should_update:
-            if not is_wildcard_host and listed not in map(str, config.peer_listeners):
+            if config.peer_listeners and not is_wildcard_host and listed not in map(str, config.peer_listeners):
                 fields = {"address": listed, "listen_peer": config.listen_peer}
                 logger.warning("peers dial this node at another address; --advertise-peer changes it", extra=fields)
             return

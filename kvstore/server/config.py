@@ -2,46 +2,50 @@
 
 import ipaddress
 import math
+import os
 import re
 import socket
 import tomllib
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
+import click
+
 from kvstore.api.auth.tokens import TOKEN_TTL_S
-from kvstore.api.watch import PROGRESS_INTERVAL_S
-from kvstore.net import is_wildcard
+from kvstore.callers import MEMORY_BYTES_MAX
+from kvstore.net import is_wildcard, unix
 from kvstore.net.tls import TlsConfig
 from kvstore.paxos.types import NODE_ID_MAX, NodeId
-from kvstore.replica.config import RETAIN_ALL, HistoryRetention
+from kvstore.replica.config import HistoryRetention
 from kvstore.replica.log_truncation import LOG_BYTES_MAX, LOG_SLOTS_MAX
-from kvstore.state.limits import REQUEST_BYTES_MAX, TXN_OPERATIONS_MAX
-from kvstore.storage.recovery import read_node_id
+from kvstore.server.logs import LogFormat
+from kvstore.server.settings import ConfigError, pop_fields, setting
+from kvstore.state.limits import REQUEST_BYTES_MAX, TXN_OPERATIONS_MAX, TXN_TOTAL_OPERATIONS_MAX
+from kvstore.storage.opening import read_node_id, try_read_meta
 
-DEFAULT_PEER_PORT = 2380
-LOG_RETENTION_SLOTS_MIN = 100
-DISK_FREE_MIN_MIB = 64
-DEFAULT_RETENTION_BY_MODE = {"periodic": "1h", "revision": "1000000"}  # for auto-compaction
-INDEX_QUOTA_BYTES = 2 << 30  # memory limit of the key index; enough for about 8 million keys of 50 bytes
-QUOTA_BYTES = 8 << 30  # size limit of the state database
-WARNING_APPLY_DURATION = "100ms"  # applying writes for longer than this logs a warning
-WARNING_REQUEST_DURATION = "300ms"  # a unary request that takes longer than this logs a warning
+__all__ = ["Address", "ConfigError", "ServerConfig"]
+
+QUOTA_BYTES = 8 << 30
+REQUEST_BYTES_LIMIT = 32 << 20  # half of the largest message between peers
+RETENTION_HELP = (
+    "MVCC history to keep: a duration such as 30m in periodic mode (a bare number means hours), or a number of "
+    "revisions. 0 disables auto-compaction."
+)
 WATCH_PROGRESS_INTERVAL = "10m"
-WATCH_PROGRESS_MIN_S = 0.1
+WATCH_PROGRESS_HELP = "Interval between progress notifications on idle watches, such as 5s. At least 100ms."
 
+_DEFAULT_RETENTION_BY_MODE = {"periodic": "1h", "revision": "1000000"}
+_QUIET_RETENTION_S = 28 * 24 * 3600.0
 _SECONDS_PER_UNIT = {"h": 3600.0, "m": 60.0, "s": 1.0, "ms": 1e-3, "us": 1e-6, "ns": 1e-9}
-
-
-class ConfigError(Exception):
-    """A setting is invalid. The command prints the one-line message and exits with status 2."""
 
 
 @dataclass(frozen=True, slots=True)
 class Address:
-    """A TCP address. An IPv6 host keeps its brackets."""
+    """A TCP address, in which an IPv6 host keeps its brackets, or a Unix socket: host `unix://PATH` and port 0."""
 
     host: str
     port: int
@@ -54,9 +58,25 @@ class Address:
             raise ConfigError(f"{flag}: {text!r} is not HOST:PORT with a port from 1 to 65535")
         return cls(match[1], int(match[2]))
 
+    @classmethod
+    def parse_listener(cls, text: str, *, flag: str) -> "Address":
+        """Like `parse`, but also accept `unix://PATH`."""
+        if not (text := text.strip()).startswith(unix.SCHEME):
+            return cls.parse(text, flag=flag)
+        if text == unix.SCHEME:
+            raise ConfigError(f"{flag}: {text!r} has no path; expected a value such as unix:///run/kv.sock")
+        return cls(text, 0)
+
+    @property
+    def is_unix(self) -> bool:
+        """Whether this is a Unix socket. It never uses TLS: its file's mode restricts it to the node's user."""
+        return self.port == 0
+
     @property
     def is_loopback(self) -> bool:
         """Whether only this machine can reach the address. This resolves a host name."""
+        if self.is_unix:
+            return True
         try:
             found = socket.getaddrinfo(self.host.strip("[]"), self.port, type=socket.SOCK_STREAM)
         except (OSError, ValueError):
@@ -64,10 +84,10 @@ class Address:
         return all(ipaddress.ip_address(address[0]).is_loopback for *_, address in found)
 
     def __str__(self) -> str:
-        return f"{self.host}:{self.port}"
+        return self.host if self.is_unix else f"{self.host}:{self.port}"
 
 
-_DEFAULT_PEER = Address("127.0.0.1", DEFAULT_PEER_PORT)
+DEFAULT_PEER = Address("127.0.0.1", 2380)
 
 
 def parse_peers(text: str, *, flag: str = "--peers") -> dict[NodeId, Address]:
@@ -103,36 +123,20 @@ def parse_client_urls(text: str, *, flag: str, tls: TlsConfig | None) -> dict[Ad
         For each address, whether its scheme is `https`.
 
     Raises:
-        ConfigError: If an address is malformed, or is `https` although `tls` is None.
+        ConfigError: If an address is malformed, is `https` although `tls` is None, or is to serve both schemes.
     """
     addresses = {}
+    is_https_by_socket: dict[tuple[str, int], bool] = {}
     for url in map(str.strip, text.split(",") if text else ()):
         if (is_https := url.startswith("https://")) and tls is None:
             raise ConfigError(f"{flag}: {url} needs TLS certificates for this node; see --cert-file in --help")
-        addresses[Address.parse(re.sub("^https?://", "", url).rstrip("/"), flag=flag)] = is_https
+        parse = Address.parse_listener if flag.startswith("--listen") else Address.parse
+        address = parse(re.sub("^https?://", "", url).rstrip("/"), flag=flag)
+        bound = ("" if is_wildcard(address.host) else address.host, address.port)
+        if is_https_by_socket.setdefault(bound, is_https) != is_https and flag.startswith("--listen"):
+            raise ConfigError(f"{flag} lists {address} as both https:// and http://; give each scheme its own port")
+        addresses[address] = is_https
     return addresses
-
-
-def parse_retention(mode: str, retention: str) -> HistoryRetention:
-    """Parse etcd's auto-compaction settings.
-
-    Args:
-        mode: `periodic` or `revision`.
-        retention: A duration (a bare number means hours) or a number of revisions. 0 keeps all history.
-
-    Returns:
-        How much history to keep.
-
-    Raises:
-        ConfigError: If `retention` is invalid for the mode.
-    """
-    if mode == "revision":
-        if not retention.isdecimal():
-            raise ConfigError(f"--auto-compaction-retention: {retention!r} is not a number of revisions")
-        return HistoryRetention(revisions=int(retention) or None)
-    if retention.isdecimal():
-        return HistoryRetention(seconds=int(retention) * _SECONDS_PER_UNIT["h"] or None)
-    return HistoryRetention(seconds=parse_duration(retention, flag="--auto-compaction-retention") or None)
 
 
 def parse_duration(text: str, *, flag: str) -> float:
@@ -159,47 +163,265 @@ def load_toml(path: Path) -> dict[str, Any]:
     return {name.replace("-", "_"): value for name, value in settings.items()}
 
 
+def _parse_quota(size_bytes: int, **_: str) -> int | None:
+    return size_bytes if size_bytes > 0 else None
+
+
+def _parse_threshold(text: str, *, flag: str) -> float:
+    return parse_duration(text, flag=flag) or math.inf
+
+
+def _parse_progress_interval(text: str, *, flag: str) -> float:
+    if (interval_s := parse_duration(text, flag=flag)) < 0.1:
+        raise ConfigError(f"{flag} ({text}) must be at least 100ms")
+    return interval_s
+
+
+def _check_audit_log(path: Path, *, flag: str) -> Path:
+    try:
+        if path != Path("-"):
+            os.close(os.open(path, os.O_WRONLY | os.O_CREAT, 0o600))
+    except OSError as error:
+        raise ConfigError(f"{flag}: cannot write {path}: {error.strerror}") from None
+    return path
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServerConfig:
-    """The validated settings of one node. `kv-server --help` describes the corresponding flags."""
+    """The validated settings of one node, which `build` creates. Each `setting` is a flag of `kv-server`."""
 
-    node_id: NodeId
-    peers: dict[NodeId, Address]  # the initial members, or only this node
-    listen_client: Address
-    listen_peer: Address
-    advertise_client: str  # comma-separated URLs
-    data_dir: Path
-    heartbeat_ms: int
-    election_timeout_ms: int
-    may_bootstrap: bool = True  # if true, a node without a cluster forms one with `peers`; if false, it joins one
-    join: tuple[Address, ...] = ()  # client endpoints of the running cluster to join
-    learner: bool = False
-    replace: bool = False  # take the place of the failed member with this id
-    auto_join: bool = False  # ask `peers` whether a cluster exists, then bootstrap, join or replace accordingly
-    peer_addresses: dict[NodeId, Address] = field(default_factory=dict)  # override the addresses in the member list
+    # Membership and addresses. These depend on each other, so `_resolve_addresses` completes them.
+    node_id: NodeId = setting(
+        None, "Id of this node, starting at 1. Required with --peers or --join.", name="id", type=int
+    )
+    peers: dict[NodeId, Address] = setting(  # only this node, if the flag is omitted
+        None,
+        "Peer addresses of the initial members of a new cluster, including this node. Must be equal on all of them. "
+        "Later starts use the stored member list.  [default: 1=127.0.0.1:2380]",
+        metavar="ID=HOST:PORT,…",
+        parse=parse_peers,
+    )
+    join: tuple[Address, ...] = setting(
+        None,
+        "Client endpoints of a running cluster to join. The node fetches a snapshot and votes once it has caught up. "
+        "The same command restarts it. If the cluster has authentication but no TLS, also pass --peer-addresses.",
+        metavar="HOST:PORT,…",
+    )
+    learner: bool = setting(False, "Join as a read replica, which does not vote until it is promoted.")
+    replace: bool = setting(
+        False,
+        "With an empty data directory, take the place of the failed member with this --id. Its old directory can "
+        "never be used again.",
+    )
+    auto_join: bool = setting(
+        False,
+        "For orchestrators. If no node in --peers has data, they form a new cluster. Otherwise a node without data "
+        "joins the existing cluster, or replaces the failed member with its --id. Keep --peers complete: an outdated "
+        "list can create a second cluster. A removed node idles instead of exiting, and joins again at its next start.",
+    )
+    listen_client: Address = setting(
+        None,
+        "Addresses to listen on for clients: HOST:PORT, or unix://PATH for a socket that only this user can open.  "
+        "[default: this node's peer address, with the port minus 1; without --id, the host is 127.0.0.1]",
+        metavar="ADDRESS,…",
+    )
+    listen_peer: Address | None = setting(
+        None,
+        "Address to listen on for peers.  [default: from --advertise-peer or --peers; none for a single node that "
+        "serves only Unix sockets]",
+        metavar="HOST:PORT",
+    )
+    given_advertise_peer: str | None = setting(
+        None,
+        "Address at which peers reach this node. The node updates the member list if that has another address.  "
+        "[default: --listen-peer, unless --peers is given]",
+        name="advertise_peer",
+        metavar="HOST:PORT",
+    )
+    peer_addresses: dict[NodeId, Address] = setting(
+        None,
+        "New peer addresses of members that have moved at the same time. This node's entry acts as --advertise-peer.",
+        metavar="ID=HOST:PORT,…",
+    )
+    advertise_client: str = setting(
+        None,
+        "Client URLs in the member list. A host such as 0.0.0.0 is replaced by this machine's address.  "
+        "[default: from --listen-client]",
+        metavar="URL,…",
+    )
+    listen_metrics: tuple[Address, ...] = setting(
+        None,
+        "Further URLs that serve only /metrics, /health, /livez, /readyz and /version.",
+        name="listen_metrics_urls",
+        metavar="URL,…",
+        shared=True,
+    )
+    data_dir: Path = setting(None, "Data directory, created with mode 0700.  [default: kv-data/ID]", metavar="DIR")
+    insecure: bool = setting(False, "Allow listening without TLS on addresses other than loopback.")
+
+    # Consensus
+    heartbeat_ms: int = setting(100, "Heartbeat interval in milliseconds.")
+    election_timeout_ms: int = setting(1000, "Election timeout in milliseconds. At least 3 heartbeats.")
+    leader_priority: int = setting(
+        1,
+        "Leadership settles on the healthy, caught-up voter with the highest value. With 0, this node leads only while "
+        "no other voter can.",
+        type=click.IntRange(min=0, max=2**32 - 1),
+    )
+    read_mode: str = setting(
+        "quorum",
+        "How the leader confirms its leadership for linearizable reads: by a quorum round trip, or by a lease of half "
+        "the election timeout, which is safe only if clock rates differ by less than 10%. Must be equal on all nodes, "
+        "and cannot be changed after the cluster is created.",
+        type=click.Choice(["quorum", "lease"]),
+    )
+    log_retention_slots: int = setting(
+        LOG_SLOTS_MAX,
+        "Number of decided log slots kept so that lagging followers can catch up without a snapshot.",
+        type=click.IntRange(min=100),
+    )
+    log_retention_mib: int = setting(
+        LOG_BYTES_MAX >> 20, "Size limit of the retained log in MiB.", type=click.IntRange(min=1)
+    )
+
+    # Storage
+    auto_compaction_mode: str = setting(
+        "periodic",
+        "Compact MVCC history by age or by number of revisions.",
+        type=click.Choice(list(_DEFAULT_RETENTION_BY_MODE)),
+        shared=True,
+    )
+    auto_compaction: HistoryRetention = setting(
+        None,
+        RETENTION_HELP
+        + "  [default: {periodic} (4 weeks if small and quiet), or {revision} revisions]".format_map(
+            _DEFAULT_RETENTION_BY_MODE
+        ),
+        name="auto_compaction_retention",
+        metavar="DURATION|N",
+    )
+    quota_bytes: int | None = setting(
+        QUOTA_BYTES,
+        "Database size in bytes above which writes that add data are rejected (NOSPACE alarm). 0 disables the quota.",
+        name="quota_backend_bytes",
+        parse=_parse_quota,
+    )
+    index_quota_bytes: int | None = setting(
+        2 << 30,  # enough for about 8 million keys of 50 bytes
+        "Memory of the key index (210 bytes per key plus its length) that raises the NOSPACE alarm. 0: no quota.",
+        name="quota_index_bytes",
+        parse=_parse_quota,
+        shared=True,
+    )
+    disk_free_min_bytes: int = setting(
+        64,
+        "Free disk space in MiB below which the node steps aside. NOSPACE is raised while no quorum has this much.",
+        name="disk_free_min_mib",
+        parse=lambda mib, **_: max(0, mib) << 20,
+    )
+
+    # Clients
+    request_bytes_max: int = setting(
+        REQUEST_BYTES_MAX,
+        "Size of the largest write that this node accepts.",
+        name="max_request_bytes",
+        type=click.IntRange(1, REQUEST_BYTES_LIMIT),
+        shared=True,
+    )
+    client_memory_max_bytes: int = setting(
+        MEMORY_BYTES_MAX,
+        "Memory that all clients together may make this node hold. At the limit, the heaviest is disconnected.",
+        name="max_client_memory_bytes",
+        type=click.IntRange(min=16 << 20),
+        shared=True,
+    )
+    txn_operations_max: int = setting(
+        TXN_OPERATIONS_MAX,
+        "Maximum number of compares, and of operations per branch, in a transaction sent to this node.",
+        name="max_txn_ops",
+        type=click.IntRange(1, TXN_TOTAL_OPERATIONS_MAX),
+        shared=True,
+    )
+    watch_progress_interval_s: float = setting(
+        WATCH_PROGRESS_INTERVAL,
+        WATCH_PROGRESS_HELP,
+        name="watch_progress_interval",
+        metavar="DURATION",
+        parse=_parse_progress_interval,
+    )
+    auth_token_ttl_s: int = setting(
+        TOKEN_TTL_S,
+        "How long an auth token stays valid without being used.",
+        name="auth_token_ttl",
+        type=click.IntRange(1, 10**9),
+        metavar="SECONDS",
+        shared=True,
+    )
+    host_whitelist: str = setting(
+        "",
+        "Names under which browsers may call the API without TLS, or * for any. IP addresses, localhost and the "
+        "advertised names always work. Other clients are not checked.",
+        metavar="HOST,…",
+        shared=True,
+    )
+
+    # Logs
+    audit_log: Path | None = setting(
+        None,
+        "File that records logins, denials and administrative calls, or - for standard error.",
+        type=click.Path(path_type=Path, dir_okay=False),
+        show_default="audit.log in the data directory",
+        parse=_check_audit_log,
+        shared=True,
+    )
+    slow_request_s: float = setting(
+        "300ms",
+        "Log requests that take longer than this, with the time per stage. 0: never.",
+        name="warning_unary_request_duration",
+        metavar="DURATION",
+        parse=_parse_threshold,
+        shared=True,
+    )
+    slow_apply_s: float = setting(
+        "100ms",
+        "Log when applying decided writes blocks the node for longer than this. 0: never.",
+        name="warning_apply_duration",
+        metavar="DURATION",
+        parse=_parse_threshold,
+        shared=True,
+    )
+    log_level: str = setting(
+        "info",
+        "Lowest level to log to standard error.",
+        type=click.Choice(["debug", "info", "warning", "error"], case_sensitive=False),
+    )
+    log_format: LogFormat = setting("text", "key=value text or JSON lines.", type=click.Choice(["text", "json"]))
+
+    # For programs that start a node
+    embedded_socket: Address | None = setting(
+        None, "Also serve this socket, and open no port by default.", parse=Address.parse_listener, hidden=True
+    )
+    owners_dir: Path | None = setting(
+        None, "Stop once no process holds this directory.", type=click.Path(exists=True, path_type=Path), hidden=True
+    )
+    partitions_file: Path | None = setting(
+        None, "Drop the peer messages that this file blocks.", type=click.Path(path_type=Path), hidden=True
+    )
+
+    # Derived from the settings, or set by `kvstore-etcd`
+    may_bootstrap: bool  # if true, a node without a cluster forms one with `peers`; if false, it joins one
+    client_tls: TlsConfig | None
+    peer_tls: TlsConfig | None
+    plaintext_addresses: frozenset[Address]  # client and metrics addresses exempt from `client_tls`
     name: str = ""  # member name; "node<id>" if empty
     extra_listen_client: tuple[Address, ...] = ()
     extra_listen_peer: tuple[Address, ...] = ()
-    client_tls: TlsConfig | None = None
-    peer_tls: TlsConfig | None = None
-    plaintext_addresses: frozenset[Address] = frozenset()  # client and metrics addresses exempt from `client_tls`
     cluster_token: str = ""  # must be equal on all nodes
-    read_lease_ms: int = 0  # how long the leader may serve reads without asking a quorum again; 0 to always ask
-    log_retention_slots: int = LOG_SLOTS_MAX
-    log_retention_mib: int = LOG_BYTES_MAX >> 20
-    auto_compaction: HistoryRetention = RETAIN_ALL
-    quota_bytes: int | None = None  # size limit of the state database
-    index_quota_bytes: int | None = None  # memory limit of the key index
-    disk_free_min_bytes: int = DISK_FREE_MIN_MIB << 20
-    auth_token_ttl_s: int = TOKEN_TTL_S
-    audit_log: Path | None = None  # by default in the data directory; "-" means standard error
-    watch_progress_interval_s: float = PROGRESS_INTERVAL_S  # time between a watch's progress notifications
-    slow_apply_s: float = math.inf  # a warning is logged if applying writes takes longer
-    slow_request_s: float = math.inf  # a warning is logged if a unary request takes longer
-    listen_metrics: tuple[Address, ...] = ()
-    host_whitelist: str = ""  # comma-separated
-    request_bytes_max: int = REQUEST_BYTES_MAX
-    txn_operations_max: int = TXN_OPERATIONS_MAX
+
+    @property
+    def read_lease_ms(self) -> int:
+        """How long the leader may serve reads without asking a quorum again; 0 to always ask."""
+        return self.election_timeout_ms // 2 if self.read_mode == "lease" else 0
 
     @property
     def advertise_peer(self) -> Address:
@@ -215,12 +437,12 @@ class ServerConfig:
     @property
     def peer_listeners(self) -> tuple[Address, ...]:
         """All addresses on which the node listens for peers."""
-        return self.listen_peer, *self.extra_listen_peer
+        return (self.listen_peer, *self.extra_listen_peer) if self.listen_peer else ()
 
     @property
     def peer_scheme(self) -> str:
         """The scheme of the members' peer URLs."""
-        return "http" if self.peer_tls is None else "https"
+        return "http" if self.peer_tls is None or self.peer_tls.dials_plaintext else "https"
 
     @property
     def trusted_hosts(self) -> set[str]:
@@ -232,198 +454,134 @@ class ServerConfig:
         """Return the client and peer addresses that other machines can reach without TLS."""
         clients = self.client_listeners
         plaintext = [address for address in clients if self.client_tls is None or address in self.plaintext_addresses]
-        plaintext += self.peer_listeners if self.peer_tls is None else ()
+        plaintext += self.peer_listeners if self.peer_tls is None or self.peer_tls.accepts_plaintext else ()
         return [address for address in plaintext if not address.is_loopback]
 
     @classmethod
     def build(
-        cls,
-        *,
-        node_id: int | None = None,
-        peers: str | None = None,
-        join: str | None = None,
-        learner: bool = False,
-        replace: bool = False,
-        auto_join: bool = False,
-        advertise_peer: str | None = None,
-        peer_addresses: str | None = None,
-        listen_client: str | None = None,
-        listen_peer: str | None = None,
-        advertise_client: str | None = None,
-        data_dir: str | None = None,
-        heartbeat_ms: int,
-        election_timeout_ms: int,
-        read_mode: str = "quorum",
-        log_retention_slots: int = LOG_SLOTS_MAX,
-        log_retention_mib: int = LOG_BYTES_MAX >> 20,
-        auto_compaction_mode: str = "periodic",
-        auto_compaction_retention: str | None = None,
-        quota_backend_bytes: int = QUOTA_BYTES,
-        quota_index_bytes: int = INDEX_QUOTA_BYTES,
-        listen_metrics_urls: str | None = None,
-        host_whitelist: str | None = None,
-        client_tls: TlsConfig | None = None,
-        peer_tls: TlsConfig | None = None,
-        max_request_bytes: int = REQUEST_BYTES_MAX,
-        max_txn_ops: int = TXN_OPERATIONS_MAX,
-        disk_free_min_mib: int = DISK_FREE_MIN_MIB,
-        auth_token_ttl: int = TOKEN_TTL_S,
-        audit_log: Path | None = None,
-        warning_apply_duration: str = "0",
-        warning_unary_request_duration: str = "0",
-        watch_progress_interval: str = WATCH_PROGRESS_INTERVAL,
+        cls, *, client_tls: TlsConfig | None = None, peer_tls: TlsConfig | None = None, **settings: Any
     ) -> "ServerConfig":
-        """Validate the values of the `kv-server` flags of the same names, and fill in defaults.
-
-        Returns:
-            The complete configuration.
+        """Parse the given settings, which are named like the flags, and fill in the others.
 
         Raises:
             ConfigError: If a value is invalid or two values conflict.
         """
-        own_id = NodeId(1 if node_id is None else node_id)
-        directory = Path(data_dir) if data_dir else Path("kv-data") / str(own_id)
-        listen = Address.parse(listen_peer, flag="--listen-peer") if listen_peer else None
-        addresses = _parse_address_overrides(own_id, peer_addresses=peer_addresses, advertise_peer=advertise_peer)
-        _check_join_flags(
-            node_id, has_peers=peers is not None, has_join=join is not None, learner=learner, replace=replace
-        )
-        if auto_join and (peers is None or join is not None or replace):
-            raise ConfigError("--auto-join needs --peers with every node, and takes the place of --join and --replace")
-        is_standalone = peers is None and join is None and own_id == 1
-        if peers is not None:
-            members = _parse_initial_members(peers, node_id)
-        elif not (is_standalone or join or read_node_id(directory)):  # a stored node id means that this is a restart
-            raise ConfigError(f"--id {node_id} needs --peers to create a cluster, or --join to join a running one")
-        elif not (is_standalone or listen or own_id in addresses):
-            raise ConfigError("--listen-peer is required without --peers")
-        else:
-            if listen is not None and not is_wildcard(listen.host):
-                addresses.setdefault(own_id, listen)
-            members = {own_id: addresses.get(own_id) or listen or _DEFAULT_PEER}
-        own = (members | addresses)[own_id]
-        peer = listen or own
-        client_host = _DEFAULT_PEER.host if node_id is None else own.host  # without --id, serve loopback only
-        # Without --listen-client, the client port is the peer port minus one.
-        client = _parse_listen_client(listen_client, peer=Address(client_host, own.port))
-        if client == peer:
-            raise ConfigError(f"--listen-client and --listen-peer are both {client}; each needs a port of its own")
-        if heartbeat_ms < 1 or election_timeout_ms < 3 * heartbeat_ms:
-            raise ConfigError(
-                f"--election-timeout-ms ({election_timeout_ms}) must be at least three times "
-                f"--heartbeat-ms ({heartbeat_ms}), which must be at least 1"
-            )
-        if log_retention_slots < LOG_RETENTION_SLOTS_MIN or log_retention_mib < 1:
-            raise ConfigError(
-                f"--log-retention-slots ({log_retention_slots}) must be at least {LOG_RETENTION_SLOTS_MIN}, "
-                f"and --log-retention-mib ({log_retention_mib}) at least 1"
-            )
-        if audit_log is not None and audit_log != Path("-"):
-            _check_audit_log(audit_log)
-        watch_progress_interval_s = parse_duration(watch_progress_interval, flag="--watch-progress-interval")
-        if watch_progress_interval_s < WATCH_PROGRESS_MIN_S:
-            raise ConfigError(f"--watch-progress-interval ({watch_progress_interval}) must be at least 100ms")
-        metrics = parse_client_urls(listen_metrics_urls or "", flag="--listen-metrics-urls", tls=client_tls)
-        client_url = f"{'http' if client_tls is None else 'https'}://{client}"
-        return cls(
-            node_id=own_id,
-            peers=members,
-            may_bootstrap=is_standalone or (peers is not None and join is None and not replace),
-            # An empty --join must be an error, so it is passed as ",", which the parser rejects (it accepts "").
-            join=() if join is None else tuple(parse_client_urls(join or ",", flag="--join", tls=client_tls)),
-            learner=learner,
-            replace=replace,
-            auto_join=auto_join,
-            peer_addresses=addresses,
-            listen_client=client,
-            listen_peer=peer,
-            advertise_client=_advertised_urls(advertise_client or client_url, peer_host=own.host),
-            data_dir=directory,
-            heartbeat_ms=heartbeat_ms,
-            election_timeout_ms=election_timeout_ms,
-            read_lease_ms=election_timeout_ms // 2 if read_mode == "lease" else 0,
-            log_retention_slots=log_retention_slots,
-            log_retention_mib=log_retention_mib,
-            quota_bytes=quota_backend_bytes if quota_backend_bytes > 0 else None,
-            index_quota_bytes=quota_index_bytes if quota_index_bytes > 0 else None,
-            listen_metrics=tuple(metrics),
-            host_whitelist=host_whitelist or "",
-            plaintext_addresses=frozenset(address for address, is_https in metrics.items() if not is_https),
-            client_tls=client_tls,
-            peer_tls=peer_tls,
-            request_bytes_max=max_request_bytes,
-            txn_operations_max=max_txn_ops,
-            disk_free_min_bytes=max(0, disk_free_min_mib) << 20,
-            auto_compaction=parse_retention(
-                auto_compaction_mode, auto_compaction_retention or DEFAULT_RETENTION_BY_MODE[auto_compaction_mode]
-            ),
-            auth_token_ttl_s=auth_token_ttl,
-            audit_log=audit_log,
-            watch_progress_interval_s=watch_progress_interval_s,
-            slow_apply_s=parse_duration(warning_apply_duration, flag="--warning-apply-duration") or math.inf,
-            slow_request_s=parse_duration(warning_unary_request_duration, flag="--warning-unary-request-duration")
-            or math.inf,
-        )
+        given = SimpleNamespace(**pop_fields(cls, settings))
+        assert not settings, f"unknown settings: {settings}"
+        _check_conflicts(given)
+        _resolve_addresses(given, client_tls)
+        given.auto_compaction = _parse_retention(given.auto_compaction_mode, given.auto_compaction)
+        return cls(**vars(given), client_tls=client_tls, peer_tls=peer_tls)
 
 
-def _check_audit_log(path: Path) -> None:
-    try:
-        path.open("a").close()
-    except OSError as error:
-        raise ConfigError(f"--audit-log: cannot write {path}: {error.strerror}") from None
-
-
-def _check_join_flags(node_id: int | None, *, has_peers: bool, has_join: bool, learner: bool, replace: bool) -> None:
-    if has_join and not 0 < (node_id or 0) <= NODE_ID_MAX:
+def _check_conflicts(given: SimpleNamespace) -> None:
+    has_peers, has_join = given.peers is not None, given.join is not None
+    if has_join and not 0 < (given.node_id or 0) <= NODE_ID_MAX:
         raise ConfigError(f"--join needs an --id from 1 to {NODE_ID_MAX}")
-    if replace and not (has_join or has_peers):
+    if given.replace and not (has_join or has_peers):
         raise ConfigError("--replace needs --join, with client endpoints of the running cluster")
-    if learner and not (has_join or replace):
+    if given.learner and not (has_join or given.replace):
         raise ConfigError("--learner needs --join: all initial members of a cluster are voters")
+    if given.auto_join and (not has_peers or has_join or given.replace):
+        raise ConfigError("--auto-join needs --peers with every node, and takes the place of --join and --replace")
+    if has_peers and given.node_id not in given.peers:
+        member_ids = ", ".join(map(str, given.peers))
+        if given.node_id is None:
+            raise ConfigError(f"--peers lists nodes {member_ids}; select this node with --id")
+        raise ConfigError(f"--id {given.node_id} is not in --peers, which lists nodes {member_ids}")
+    if given.heartbeat_ms < 1 or given.election_timeout_ms < 3 * given.heartbeat_ms:
+        raise ConfigError(
+            f"--election-timeout-ms ({given.election_timeout_ms}) must be at least three times "
+            f"--heartbeat-ms ({given.heartbeat_ms}), which must be at least 1"
+        )
 
 
-def _parse_initial_members(peers: str, node_id: int | None) -> dict[NodeId, Address]:
-    members = parse_peers(peers)
-    member_ids = ", ".join(map(str, members))
-    if node_id is None:
-        raise ConfigError(f"--peers lists nodes {member_ids}; select this node with --id")
-    if node_id not in members:
-        raise ConfigError(f"--id {node_id} is not in --peers, which lists nodes {member_ids}")
-    return members
+def _resolve_addresses(given: SimpleNamespace, tls: TlsConfig | None) -> None:
+    """Replace the membership and address settings in `given` by the values of their `ServerConfig` fields."""
+    has_id = given.node_id is not None
+    is_alone = not (
+        given.peers or given.join or given.listen_peer or given.given_advertise_peer or given.peer_addresses
+    )
+    node_id = given.node_id = NodeId(given.node_id if has_id else 1)
+    given.data_dir = Path(given.data_dir or f"kv-data/{node_id}")
+    listen = Address.parse(given.listen_peer, flag="--listen-peer") if given.listen_peer else None
+    moved = parse_peers(given.peer_addresses, flag="--peer-addresses") if given.peer_addresses else {}
+    if given.given_advertise_peer:
+        own = Address.parse(given.given_advertise_peer, flag="--advertise-peer")
+        if moved.setdefault(node_id, own) != own:
+            raise ConfigError(f"--advertise-peer is {own}, but --peer-addresses has {moved[node_id]} for this node")
+    given.may_bootstrap = given.join is None and not given.replace and (given.peers is not None or node_id == 1)
+    if given.peers is None:
+        if not (given.may_bootstrap or given.join or read_node_id(given.data_dir)):  # a stored id means a restart
+            raise ConfigError(f"--id {node_id} needs --peers to create a cluster, or --join to join a running one")
+        if not (given.may_bootstrap or listen or node_id in moved):
+            raise ConfigError("--listen-peer is required without --peers")
+        if listen is not None and not is_wildcard(listen.host):
+            moved.setdefault(node_id, listen)
+        given.peers = {node_id: moved.get(node_id) or listen or DEFAULT_PEER}
+    own = (given.peers | moved)[node_id]
+    given.peer_addresses, given.listen_peer = moved, listen or own
 
-
-def _parse_address_overrides(
-    node_id: NodeId, *, peer_addresses: str | None, advertise_peer: str | None
-) -> dict[NodeId, Address]:
-    addresses = parse_peers(peer_addresses, flag="--peer-addresses") if peer_addresses else {}
-    if advertise_peer:
-        own = Address.parse(advertise_peer, flag="--advertise-peer")
-        if addresses.setdefault(node_id, own) != own:
-            raise ConfigError(f"--advertise-peer is {own}, but --peer-addresses has {addresses[node_id]} for this node")
-    return addresses
-
-
-def _parse_listen_client(text: str | None, *, peer: Address) -> Address:
-    if text is not None:
-        return Address.parse(text, flag="--listen-client")
-    if peer.port == 1:
+    if given.listen_client is not None:
+        clients = [Address.parse_listener(text, flag="--listen-client") for text in given.listen_client.split(",")]
+    elif given.embedded_socket and is_alone:
+        clients = []
+    elif own.port == 1:
         raise ConfigError("--listen-client is required with peer port 1, as it defaults to the port below")
-    return Address(peer.host, peer.port - 1)
+    else:
+        clients = [Address(own.host if has_id else DEFAULT_PEER.host, own.port - 1)]
+    clients += filter(None, [given.embedded_socket])
+    given.listen_client, given.extra_listen_client = clients[0], tuple(clients[1:])
+    ports = [client for client in clients if not client.is_unix]
+    if is_alone and (given.embedded_socket or not ports):
+        given.listen_peer = None
+        _check_has_no_peers(given.data_dir)
+    if given.listen_peer in clients:
+        raise ConfigError(
+            f"--listen-client and --listen-peer are both {given.listen_peer}; each needs a port of its own"
+        )
+    scheme = "http" if tls is None else "https"
+    urls = given.advertise_client or ",".join(f"{scheme}://{client}" for client in ports) or str(clients[0])
+    given.advertise_client = _advertised_urls(urls, peer_host=own.host)
+    # An empty --join must be an error, so it is passed as ",", which the parser rejects (it accepts "").
+    given.join = () if given.join is None else tuple(parse_client_urls(given.join or ",", flag="--join", tls=tls))
+    metrics = parse_client_urls(given.listen_metrics or "", flag="--listen-metrics-urls", tls=tls)
+    given.listen_metrics = tuple(metrics)
+    given.plaintext_addresses = frozenset(address for address, is_https in metrics.items() if not is_https)
+
+
+def _check_has_no_peers(data_dir: Path) -> None:
+    meta = try_read_meta(data_dir / "acceptor.db", immutable=True)
+    if meta and meta.cluster_info and len(members := meta.cluster_info.configuration.members) > 1:
+        raise ConfigError(
+            f"{data_dir} belongs to node {meta.identity.node_id} of a cluster of {len(members)}; "
+            "pass its --id, and --peers or --listen-peer"
+        )
+
+
+def _parse_retention(mode: str, retention: str | None) -> HistoryRetention:
+    quiet_s = None if retention else _QUIET_RETENTION_S
+    retention = retention or _DEFAULT_RETENTION_BY_MODE[mode]
+    if mode == "revision":
+        if not retention.isdecimal():
+            raise ConfigError(f"--auto-compaction-retention: {retention!r} is not a number of revisions")
+        return HistoryRetention(revisions=int(retention) or None)
+    if retention.isdecimal():
+        return HistoryRetention(seconds=int(retention) * _SECONDS_PER_UNIT["h"] or None)
+    seconds = parse_duration(retention, flag="--auto-compaction-retention")
+    return HistoryRetention(seconds=seconds or None, quiet_seconds=quiet_s)
 
 
 def _advertised_urls(urls: str, *, peer_host: str) -> str:
     """Replace the wildcard hosts in comma-separated URLs, because a remote client cannot connect to one.
 
     The replacement is the host by which peers reach this node, unless that is a loopback or wildcard address.
-
-    Returns:
-        The comma-separated URLs, without duplicates.
     """
     is_local = is_wildcard(peer_host) or peer_host in ("localhost", "[::1]") or peer_host.startswith("127.")
     advertised = []
     for url in filter(None, map(str.strip, urls.split(","))):
         scheme, host, rest = re.findall(r"(\w+://)?(\[.*?\]|[^:]*)(.*)", url)[0]
-        if is_wildcard(host):
+        if scheme != unix.SCHEME and is_wildcard(host):
             host = _default_host() if is_local else peer_host
         advertised.append(scheme + host + rest)
     return ",".join(dict.fromkeys(advertised))

@@ -41,7 +41,10 @@ def configure_logging(*, level: str, log_format: LogFormat, node_id: int) -> Non
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(_Formatter(log_format, node_id))
     handler.addFilter(RateLimit())
-    logging.basicConfig(level=level.upper(), handlers=[handler], force=True)
+    # Libraries never log at DEBUG, where they print what passes through them: hpack, for one, prints tokens.
+    lowest = logging.getLevelNamesMapping()[level.upper()]
+    logging.basicConfig(level=max(lowest, logging.INFO), handlers=[handler], force=True)
+    logging.getLogger("kvstore").setLevel(lowest)
 
 
 @dataclass(slots=True)

@@ -3,8 +3,14 @@
 import asyncio
 import ctypes
 import gc
+import mmap
+import os
 import time
+from collections.abc import Callable
+from functools import cache
 from typing import Final
+
+from kvstore.callers import ProcessMemory
 
 _RELEASE_INTERVAL_MIN_S: Final = 30.0
 _RELEASE_CPU_SHARE_MAX: Final = 0.0005  # a collection blocks the event loop, and takes longer with more keys
@@ -37,7 +43,32 @@ def _release_memory(loop: asyncio.AbstractEventLoop) -> None:
     """Free long-lived reference cycles, such as closed connections. `tune_gc_and_malloc` makes full GC runs rare."""
     start = time.thread_time()
     gc.collect()
-    if _IS_GLIBC:
-        _libc.malloc_trim(ctypes.c_size_t(0))
+    _trim_heap()
     interval_s = max(_RELEASE_INTERVAL_MIN_S, (time.thread_time() - start) / _RELEASE_CPU_SHARE_MAX)
     loop.call_later(interval_s, _release_memory, loop)
+
+
+def _trim_heap() -> None:
+    if _IS_GLIBC:
+        _libc.malloc_trim(ctypes.c_size_t(0))
+
+
+def process_memory(excluded_bytes: Callable[[], int]) -> ProcessMemory | None:
+    """Measure this process without its mapped files and without `excluded_bytes`. Return None except on Linux."""
+    if (statm := _open_statm()) is None:
+        return None
+
+    def resident_bytes() -> int:
+        _size, resident, shared, _rest = os.pread(statm, 128, 0).split(maxsplit=3)
+        return (int(resident) - int(shared)) * mmap.PAGESIZE - excluded_bytes()
+
+    return ProcessMemory(resident_bytes, _trim_heap)
+
+
+@cache
+def _open_statm() -> int | None:
+    """Keep the file open: a flood of connections may leave no descriptor to open it with."""
+    try:
+        return os.open("/proc/self/statm", os.O_RDONLY)
+    except OSError:
+        return None

@@ -20,15 +20,16 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.registry import Collector
 
 from kvstore.api import ETCD_API_VERSION
-from kvstore.paxos.types import node_id_of
-from kvstore.platform import monotonic_clock
+from kvstore.paxos.types import Impairment, node_id_of
 from kvstore.replica.replica import Replica
 from kvstore.server.config import ServerConfig
-from kvstore.server.disk_space import DiskSpaceMonitor
 from kvstore.server.node import Node
 from kvstore.state import Store
 from kvstore.storage import SqliteAcceptorLog
-from kvstore.timing import Histogram, StageTimers, doubling_buckets
+from kvstore.storage.space import DiskSpace
+from kvstore.system.platform import monotonic_clock
+from kvstore.system.release import RELEASE
+from kvstore.system.timing import Histogram, StageTimers, doubling_buckets
 from kvstore.transport.handshake import Channel
 from kvstore.transport.transport import PeerTransport
 
@@ -42,6 +43,7 @@ class NodeState(enum.Enum):
     VERIFYING = "verifying"  # checking its database after a crash
     LEARNER = "learner"
     VOTER = "voter"
+    STEPPED_ASIDE = "stepped_aside"  # impaired and not needed for a quorum, or waiting for disk space
     QUARANTINED = "quarantined"  # serving no clients, and about to rebuild its corrupt database
 
 
@@ -51,7 +53,7 @@ class ServerMetrics(Collector):
     Args:
         config: The node's settings.
         timers: The durations of log syncs, of applying entries and of state database commits.
-        disk_monitor: Reports the free disk space.
+        disk_space: Reports the free disk space.
         get_state_and_node: Returns the node's state, and the node once it exists.
     """
 
@@ -59,12 +61,12 @@ class ServerMetrics(Collector):
         self,
         config: ServerConfig,
         timers: StageTimers,
-        disk_monitor: DiskSpaceMonitor,
+        disk_space: DiskSpace,
         get_state_and_node: Callable[[], tuple[NodeState, Node | None]],
     ) -> None:
         self._config = config
         self._timers = timers
-        self._disk_monitor = disk_monitor
+        self._disk_space = disk_space
         self._get_state_and_node = get_state_and_node
         self._loop_lag = Histogram(doubling_buckets(first_s=0.001, count=14))
 
@@ -87,9 +89,20 @@ class ServerMetrics(Collector):
             is_voting = has_leader and not is_learner and not node.replica.is_backlogged
         states = {each.value: each is state for each in NodeState}
         yield _gauge_by("state", "kvstore_node_state", "1 for the node's current state.", states)
+        active = () if node is None else node.health.impairments
+        impairments = {each.name.lower(): each in active for each in Impairment if each}
+        yield _gauge_by("reason", "kvstore_impaired", "1 while the node has this impairment.", impairments)
         yield _gauge_by("server_id", "etcd_server_id", "Member id, in hexadecimal.", {f"{config.node_id:x}": 1})
         yield _gauge_by("server_version", "etcd_server_version", "Version of the etcd API.", {ETCD_API_VERSION: 1})
+        yield _gauge_by("release", "kvstore_build_info", "Release of kvstore.", {RELEASE: 1})
+        settings = GaugeMetricFamily(
+            "kvstore_setting_info", "A setting that should be equal on all nodes.", labels=["flag", "value"]
+        )
+        for flag, value in _cluster_wide_settings(config).items():
+            settings.add_metric([flag, str(value)], 1)
+        yield settings
         yield from _gauges(
+            ("kvstore_time_seconds", "Unix time on this node's clock.", time.time()),
             ("kvstore_voting", "1 if this node is a voter that has a leader and accepts its proposals.", is_voting),
             ("etcd_server_has_leader", "1 if this node knows a leader.", has_leader),
             ("etcd_server_is_leader", "1 if this node is the leader.", is_leader),
@@ -99,9 +112,9 @@ class ServerMetrics(Collector):
             (
                 "kvstore_disk_free_bytes",
                 "Free space on the data directory's file system.",
-                self._disk_monitor.free_bytes,
+                self._disk_space.available_bytes,
             ),
-            ("kvstore_disk_free_min_bytes", "Free space below which NOSPACE is raised.", config.disk_free_min_bytes),
+            ("kvstore_disk_free_min_bytes", "Free space below which the node steps aside.", config.disk_free_min_bytes),
         )
         for name, description, histogram in (
             ("etcd_disk_wal_fsync_duration_seconds", "Time to append to the log and sync it.", timers.log_sync),
@@ -147,6 +160,32 @@ class NodeMetrics(Collector):
             yield from _store_metrics(node.store)
 
 
+def _cluster_wide_settings(config: ServerConfig) -> dict[str, object]:
+    """Return, by flag, the settings with which behaviour would otherwise depend on who leads or which node is asked."""
+    history = config.auto_compaction
+    retention = f"{history.seconds:.12g}s" if history.seconds else str(history.revisions or 0)
+    tls, tls_mode = config.peer_tls, "off"
+    if tls is not None:
+        tls_mode = "allow" if tls.dials_plaintext else "prefer" if tls.accepts_plaintext else "require"
+    return {
+        "--peer-tls-mode": tls_mode,
+        "--heartbeat-ms": config.heartbeat_ms,
+        "--election-timeout-ms": config.election_timeout_ms,
+        "--read-mode": config.read_mode,
+        "--log-retention-slots": config.log_retention_slots,
+        "--log-retention-mib": config.log_retention_mib,
+        "--auto-compaction-mode": config.auto_compaction_mode,
+        "--auto-compaction-retention": "default" if history.quiet_seconds else retention,
+        "--quota-backend-bytes": config.quota_bytes or 0,
+        "--quota-index-bytes": config.index_quota_bytes or 0,
+        "--disk-free-min-mib": config.disk_free_min_bytes >> 20,
+        "--max-request-bytes": config.request_bytes_max,
+        "--max-txn-ops": config.txn_operations_max,
+        "--watch-progress-interval": f"{config.watch_progress_interval_s:.12g}s",
+        "--auth-token-ttl": config.auth_token_ttl_s,
+    }
+
+
 def _store_metrics(store: Store) -> Iterator[Metric]:
     yield from _gauges(
         ("etcd_mvcc_db_total_size_in_bytes", "Size of the state database.", store.size_bytes()),
@@ -157,6 +196,7 @@ def _store_metrics(store: Store) -> Iterator[Metric]:
         ("kvstore_index_size_bytes", "Estimated memory of the key index.", store.key_index.memory_bytes),
         ("kvstore_leases", "Active leases.", store.lease_count()),
     )
+    yield CounterMetricFamily("etcd_mvcc_put", "Puts applied by this node.", store.put_count)
     yield CounterMetricFamily(
         "kvstore_corruption_alarms", "CORRUPT alarms applied.", store.corrupt_alarm_activation_count
     )

@@ -8,21 +8,19 @@ Log writes block the event loop on purpose. A writer thread would cost a context
 and would starve next to a busy loop. Blocking also means that a stalled disk stalls heartbeats, so a leader that cannot
 write is replaced. Messages go to the sockets at once, and the task yields to the request handlers after responding, so
 that neither messages nor responses wait for the next log write.
-
-A *quarantined* node has found its state corrupt: it still votes, but serves no clients. An `AcceptorId` combines a
-node id (etcd's member ID) with the number of times that the node's disk has been replaced.
 """
 
 import asyncio
 import logging
 import math
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import AsyncGenerator, Callable, Sequence
+from contextlib import aclosing
 from functools import partial
-from io import BufferedReader
 from typing import assert_never
 
+from kvproto.etcd.rpc_pb2 import NOSPACE
+from kvproto.log_pb2 import LogReadResponse
 from kvproto.session_pb2 import Leader
 
 from kvstore.api.backend import HeaderFields, NodeLimits, NodeStatus
@@ -32,13 +30,11 @@ from kvstore.api.errors import (
     SnapshotFailed,
 )
 from kvstore.api.pacing import yield_to_requests
-from kvstore.failpoints import failpoint
 from kvstore.paxos.durability import LogWrite
-from kvstore.paxos.effects import LeadershipChanged, Role
-from kvstore.paxos.messages import Envelope, Message
-from kvstore.paxos.types import AcceptorId, Ballot, Configuration, NodeId, node_id_of
-from kvstore.platform import monotonic_clock
-from kvstore.recovery import load_configurations
+from kvstore.paxos.effects import LeadershipChanged, LogRead, Role
+from kvstore.paxos.messages import Decided, Envelope, Message
+from kvstore.paxos.types import AcceptorId, Ballot, Configuration, Impairment, NodeId, Slot, node_id_of
+from kvstore.replica.health import HealthStatus
 from kvstore.replica.messages import ReplicaMessage
 from kvstore.replica.replica import Replica
 from kvstore.replica.steps import (
@@ -54,22 +50,26 @@ from kvstore.replica.steps import (
     TruncateLog,
 )
 from kvstore.server.requests import ClientRequests
-from kvstore.snapshot.create import BackupStream, Snapshotter
+from kvstore.snapshot.send import SnapshotSender, between_iterations
 from kvstore.state.errors import StateCorrupt
 from kvstore.storage import SqliteAcceptorLog
-from kvstore.storage.errors import DiskFull, StorageError
+from kvstore.storage.directory import open_state_read_only
+from kvstore.storage.errors import DiskFull
+from kvstore.storage.records import encode_value
+from kvstore.system.failpoints import failpoint
+from kvstore.system.platform import monotonic_clock
+from kvstore.transport.handshake import Channel
 from kvstore.transport.thrifty import ThriftySender
 from kvstore.transport.transport import PeerTransport
 
 logger = logging.getLogger(__name__)
 
-_LOG_PAGE_BYTES_MAX = 1 << 20
 _APPLY_PAUSE_S = 0.001  # pause between the parts of a slot that is slow to apply, so other threads get the GIL
 _TIMER_RESOLUTION_S = 0.001  # uvloop rounds a shorter delay to zero, which would make the loop spin
 _GATHER_PASSES_MAX = 16  # event loop passes spent collecting client requests for one iteration
 _GATHER_REQUESTS_MAX = 512
 _INBOX_MAX = 65536  # queued peer messages and events
-_BACKUPS_MAX = 8  # each holds a file descriptor and a copy of the state on disk
+_BACKUPS_MAX = 8  # each holds a few frames in memory
 # As in etcd, streams that require a leader end once the node has had none for this many election timeouts.
 _ELECTION_GRACE_TIMEOUTS = 3
 
@@ -127,12 +127,15 @@ class Node(ClientRequests):
         log: The replica's acceptor log.
         transport: Carries messages to other nodes.
         release_disk_reserve: Called when the disk is full; returns whether it freed any space.
+        room_bytes: Returns by how much the node's files can grow before it refuses writes.
+        on_snapshot_offer: Called with a peer whose log lacks slots that this node needs.
         election_timeout_s: The configured election timeout, which determines how long clients wait for a leader.
         limits: The limits on request size, operations per transaction and database size.
 
     Attributes:
         corruption: Why the node is quarantined, or None if it is not.
         dropped_messages: Number of peer messages dropped because the inbox was full.
+        health: The node's impairments, and whether it has stepped aside.
         leader_changes: Number of elections whose winner this node has seen.
     """
 
@@ -143,6 +146,8 @@ class Node(ClientRequests):
         transport: PeerTransport,
         *,
         release_disk_reserve: Callable[[], bool],
+        room_bytes: Callable[[], int],
+        on_snapshot_offer: Callable[[AcceptorId], None],
         election_timeout_s: float,
         limits: NodeLimits,
     ) -> None:
@@ -152,7 +157,15 @@ class Node(ClientRequests):
         self.limits = limits
         self._cluster_id = int.from_bytes(log.cluster_info.cluster_id, "big")
         self._member_id = log.identity.node_id
-        self._snapshotter = Snapshotter(log.directory.state)
+        self.snapshots = SnapshotSender(
+            replica,
+            name=f"{log.acceptor_id}/{log.identity.incarnation}",
+            connect=partial(open_state_read_only, log.directory.state),
+            room_bytes=room_bytes,
+            on_corruption=self.quarantine,
+            post=self.post,
+        )
+        self._on_snapshot_offer = on_snapshot_offer
         self._release_disk_reserve = release_disk_reserve
         self._log = log
         self._transport = transport
@@ -164,15 +177,17 @@ class Node(ClientRequests):
         self._inbox: deque[Callable[[float], None]] = deque()  # each action is called with the current time
         self.dropped_messages = self.leader_changes = 0
         self._leader_ballot: Ballot | None = None
+        self.health = HealthStatus()
         self._awaits_promotion = self.status().is_learner
         self._wakeup_timer = _WakeupTimer(self._has_work)
-        self._notified_applied_end = replica.store.applied_end  # the first slot that has not been applied
+        self._notified_applied_end = replica.store.applied_end
         self._stopping = False
         self._leadership_changed = asyncio.Event()
         self._leader_listeners = _Listeners()
         self._membership_listeners = _Listeners()
         self._apply_listeners = _Listeners()
-        self._snapshot_offer: asyncio.Future[AcceptorId] | None = None
+        self._health_listeners = _Listeners()
+        self._has_nospace_alarm = False
         self.corruption: StateCorrupt | None = None
         self._quarantined = asyncio.Event()
         self._corrupt_alarm_decided = asyncio.Event()
@@ -190,6 +205,10 @@ class Node(ClientRequests):
             if not self.replica.is_redundant_vote(message):  # a vote beyond the quorum changes nothing
                 self._add_to_inbox(partial(self.replica.receive, sender, message))
 
+    def on_partial_message(self, sender: AcceptorId, channel: Channel) -> None:
+        """Notify the replica that a large message is still arriving."""
+        self._add_to_inbox(partial(self.replica.on_partial_message, sender, is_bulk=channel is Channel.BULK))
+
     def link_up(self, peer: AcceptorId) -> None:
         """Notify the replica that the link to a peer is connected."""
         self._connected |= {peer}
@@ -199,6 +218,11 @@ class Node(ClientRequests):
         """Notify the replica that the link to a peer has failed."""
         self._connected -= {peer}
         self._add_to_inbox(lambda now: self.replica.link_lost(peer, now))
+
+    def host_vanished(self, peer: AcceptorId) -> None:
+        """Notify the replica that the leader's host has stopped answering."""
+        logger.warning("the leader's host does not answer", extra={"leader": node_id_of(peer)})
+        self._add_to_inbox(partial(self.replica.host_vanished, peer))
 
     def learn_configuration(self, configuration: Configuration) -> None:
         """Tell the replica of a decided configuration that a peer reported, if it is newer (has a higher epoch)."""
@@ -231,12 +255,14 @@ class Node(ClientRequests):
         leaderless_s = 0.0 if self._leaderless_since is None else monotonic_clock() - self._leaderless_since
         return NodeStatus(
             leader=status.leader and node_id_of(status.leader),
-            decided_end=status.decided_end,  # the first slot not known to be decided
+            decided_end=status.decided_end,
             is_learner=status.acceptor_id not in newest or status.acceptor_id not in in_effect,
             pending_voters=() if newest == in_effect else tuple(voter for voter in newest if voter not in in_effect),
             connected=self._connected,
+            peer_releases=self._transport.peer_releases,
             # How much longer client calls may wait for a leader to be elected.
             election_grace_s=max(0.0, self._election_grace_s - leaderless_s),
+            step_aside_reason=self.health.reason if self.health.has_stepped_aside else "",
         )
 
     def configuration(self) -> Configuration:
@@ -254,6 +280,41 @@ class Node(ClientRequests):
     def add_apply_listener(self, callback: Callable[[], None]) -> Callable[[], None]:
         """Call `callback` after each iteration that applies slots. Return a function that unsubscribes."""
         return self._apply_listeners.add(callback)
+
+    # Stepping aside
+
+    def set_impairment(self, impairment: Impairment, reason: str | None) -> None:
+        """Step aside for `reason` if the cluster can spare this node, or with None come back. See `Health`."""
+        self.replica.health.set_impairment(impairment, reason)
+
+    def add_health_listener(self, callback: Callable[[], None]) -> Callable[[], None]:
+        """Call `callback` when an impairment begins or ends, or the node steps aside or comes back."""
+        return self._health_listeners.add(callback)
+
+    def _report_health(self) -> None:
+        before, health = self.health, self.replica.health.status
+        self.health = health
+        if (health.impairments, health.has_stepped_aside) != (before.impairments, before.has_stepped_aside):
+            if health.has_stepped_aside:
+                logger.warning("stepped aside", extra={"reason": health.reason})
+            elif health.impairments:
+                logger.warning("impaired, but still needed as leader or voter", extra={"reason": health.reason})
+            else:
+                logger.info("no longer impaired")
+            self._health_listeners.notify()
+        had_alarm, self._has_nospace_alarm = (
+            self._has_nospace_alarm,
+            any(each.alarm == NOSPACE for each in self.store.alarms()),
+        )
+        if self._has_nospace_alarm == had_alarm:
+            return
+        if had_alarm:
+            logger.info("the NOSPACE alarm has ended")
+        elif members := self.store.members_out_of_disk():
+            logger.warning("NOSPACE alarm is active; no quorum has enough disk space", extra={"members": members})
+        else:
+            sizes = {"database_bytes": self.store.size_bytes(), "index_bytes": self.store.key_index.memory_bytes}
+            logger.warning("NOSPACE alarm is active; check --quota-backend-bytes and --quota-index-bytes", extra=sizes)
 
     # Leadership
 
@@ -295,68 +356,44 @@ class Node(ClientRequests):
 
     # Snapshots
 
-    @asynccontextmanager
-    async def snapshot(self) -> AsyncIterator[BackupStream]:
-        """Yield a copy of the current state for a backup, or raise `ApiError`."""
+    async def snapshot(self) -> AsyncGenerator[bytes, None]:
+        """Stream the current state for a backup, or raise `ApiError`."""
         if self._backup_semaphore.locked():
             raise SnapshotFailed(f"{_BACKUPS_MAX} are being downloaded already; retry later")
-        async with self._backup_semaphore:
-            self._check_not_quarantined()
-            self.store.commit_to_sqlite()  # the copy sees only committed data
-            try:
-                file = await self.copy_state()
-            except StorageError as error:
-                raise SnapshotFailed(str(error)) from error
-            with file:
-                yield BackupStream(file)
+        async with self._backup_semaphore, aclosing(self.snapshots.stream()) as chunks:
+            async for chunk in chunks:
+                yield chunk
 
-    async def copy_state(self) -> BufferedReader:
-        """Return a verified copy of the state as committed to SQLite, for a peer or a backup. The caller closes it.
+    def time_ms(self) -> int:
+        """Return the cluster's Unix time."""
+        return self.replica.time_ms()
 
-        Raises:
-            Quarantined: If the state is known to be corrupt, or turns out to be.
-            StorageError: If the copy cannot be written.
-        """
-        self._check_not_quarantined()
-        try:
-            file = await self._snapshotter.create()
-        except StateCorrupt as error:
-            self.quarantine(error)
-            raise Quarantined from error
-        if self.corruption is not None:
-            file.close()
-            raise Quarantined
-        return file
+    async def read_log(self, first_slot: int) -> LogReadResponse:
+        """Return a page of applied slots from `first_slot` on."""
+        store = self.replica.store
+        while True:
+            await between_iterations(self.post, lambda _now: None)
+            if self.replica.is_quarantined:
+                raise Quarantined
+            if not store.is_slot_partly_applied:
+                break
+        response = LogReadResponse(applied_end=store.applied_end, state_hash=store.state_hash)
+        response.header.revision, response.time_ms = store.revision, max(self.time_ms(), store.time_ms)
+        if first_slot < store.applied_end:
+            match self.replica.read_applied(Slot(first_slot)):
+                case Decided(entries):
+                    pass
+                case LogRead() as read:
+                    entries = self._log.read_decided(read.start, read.end, bytes_max=read.bytes_max)
+                case _:
+                    entries = ()
+            response.values.extend(encode_value(entry.value) for entry in entries)
+            response.is_truncated = not entries
+        return response
 
-    async def next_snapshot_offer(self) -> AcceptorId:
-        """Wait until a peer offers a snapshot that this node needs.
-
-        Offers that arrive while no caller is waiting are dropped; peers repeat them.
-
-        Returns:
-            That peer's id.
-        """
-        self._snapshot_offer = asyncio.get_running_loop().create_future()
-        return await self._snapshot_offer
-
-    async def replace_state(self, install: Callable[[], bool]) -> bool:
-        """Call `install` between two iterations. If `install` returns True, resynchronize the replica with the store.
-
-        Returns:
-            The result of `install`. False, without calling it, if the node is quarantined or has decided slots that
-            must first be applied to the current database.
-        """
-        outcome: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
-
-        def action(now: float) -> None:
-            done = self.corruption is None and not self.replica.has_unapplied_slots and install()
-            if done:
-                self.replica.on_snapshot_installed(load_configurations(self.store), now)
-            if not outcome.done():
-                outcome.set_result(done)
-
+    def post(self, action: Callable[[float], None]) -> None:
+        """Call `action` with the current time before the next iteration."""
         self._add_to_inbox(action)
-        return await outcome
 
     # Quarantine
 
@@ -365,7 +402,7 @@ class Node(ClientRequests):
         if self.corruption is None:
             self.corruption = error
             self._reads.fail_all(Quarantined)
-            self._lease_requests.fail_all(Quarantined)
+            self._renewals.fail_all(Quarantined)
             self._quarantined.set()
             self._add_to_inbox(lambda _now: self.replica.quarantine(error))
 
@@ -378,10 +415,6 @@ class Node(ClientRequests):
     async def wait_corrupt_alarm(self) -> None:
         """Wait until the log entry that raises this node's CORRUPT alarm is decided."""
         await self._corrupt_alarm_decided.wait()
-
-    def _check_not_quarantined(self) -> None:
-        if self.corruption is not None:
-            raise Quarantined
 
     # The loop
 
@@ -405,6 +438,8 @@ class Node(ClientRequests):
                 self._send(())  # sends only the messages that `_thrifty_sender` has delayed
             if not self.replica.is_quarantined:
                 self._notify_applied()
+            if self.replica.health.status is not self.health:
+                self._report_health()
             if self._awaits_promotion and not self.status().is_learner:
                 self._awaits_promotion = False
                 logger.info("promoted to voter")
@@ -465,13 +500,16 @@ class Node(ClientRequests):
                 self._send(messages)
             case AppendLog(write):
                 failpoint("log_write.before")
+                started_at = monotonic_clock()
                 with self.store.timers.log_sync:  # records the duration for the metrics
                     self._append(write)
+                now = monotonic_clock()
+                self.replica.health.on_log_write(now - started_at, now)
                 failpoint("log_write.after")
-                self.replica.on_persisted(write.write_id, monotonic_clock())
+                self.replica.on_persisted(write.write_id, now)
                 failpoint("apply.before")
             case ReadLog(read):  # a lagging peer has asked for decided slots
-                entries = self._log.read_decided(read.start, read.end, bytes_max=_LOG_PAGE_BYTES_MAX)
+                entries = self._log.read_decided(read.start, read.end, bytes_max=read.bytes_max)
                 self._send([self.replica.catch_up_reply(read, entries)])
             case Respond(responses):
                 self._notify_applied()
@@ -487,8 +525,7 @@ class Node(ClientRequests):
                 self._log.truncate(first_slot=first_slot)
                 failpoint("truncate.after")
             case FetchSnapshot(source):
-                if self._snapshot_offer is not None and not self._snapshot_offer.done():
-                    self._snapshot_offer.set_result(source)
+                self._on_snapshot_offer(source)
             case StateQuarantined():
                 self.quarantine(step.reason)
                 if step.alarm_decided:

@@ -13,16 +13,21 @@ from dataclasses import replace
 from typing import Final, NoReturn
 
 from kvstore.frontend import Frontend
+from kvstore.net.partitions import Partitions
+from kvstore.recovery.replica import HistoryDiverged
 from kvstore.server.config import ServerConfig
 from kvstore.server.server import Server
 from kvstore.server.startup import ClusterExists, ClusterMismatch, NodeRemoved
 from kvstore.server.tls import NodeTls
-from kvstore.state.errors import StateCorrupt, StateUnusable
-from kvstore.storage.errors import LogRollbackDetected, StorageError
+from kvstore.state.errors import StateCorrupt, StateFull, StateUnusable
+from kvstore.storage.errors import DiskFull, LogRollbackDetected, StorageError
+from kvstore.system.owners import terminate_without_owners
+from kvstore.system.platform import monotonic_clock
+from kvstore.system.release import RELEASE
 
 logger = logging.getLogger(__name__)
 
-_DISK_ERROR_CODES: Final = (sqlite3.SQLITE_IOERR, sqlite3.SQLITE_FULL, sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_READONLY)
+_DISK_ERROR_CODES: Final = (sqlite3.SQLITE_IOERR, sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_READONLY)
 
 
 async def serve(config: ServerConfig) -> None:
@@ -31,8 +36,8 @@ async def serve(config: ServerConfig) -> None:
     With `--auto-join`, the node asks its peers whether to create a new cluster or join an existing one.
 
     If the key-value database (state.db) is corrupt, or the acceptor log (the Paxos log) has lost its latest records,
-    the process restarts and repairs the damage at start-up. After any other failure of a running node, it exits with
-    status 1.
+    the process restarts and repairs the damage at start-up. If the disk is full, it closes its databases and
+    recovers once there is room. After any other failure of a running node, it exits with status 1.
 
     Raises:
         ConfigError: If a port cannot be bound.
@@ -41,24 +46,36 @@ async def serve(config: ServerConfig) -> None:
         StateUnusable: If the state database cannot be opened.
         ClusterMismatch: If the node cannot join its peers.
     """
+    logger.info("starting", extra={"release": RELEASE})
     loop = asyncio.get_running_loop()
     stop = asyncio.Event()
     for signal_number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(signal_number, stop.set)
+    if config.owners_dir is not None:
+        terminate_without_owners(config.owners_dir)
+    message_filter = Partitions(config.partitions_file).can_send if config.partitions_file else None
+    disk_space = None
     while not stop.is_set():
-        server = Server(config)
+        server = Server(config, message_filter=message_filter, disk_space=disk_space, owns_process=True)
+        disk_space = server.disk_space
         try:
             await _run(server, stop)
+        except (DiskFull, StateFull) as error:
+            disk_space.on_write_failed(monotonic_clock())
+            logger.warning("a write found the disk full; closed the databases", extra={"reason": error})
         except ClusterExists:
             logger.info("found an existing cluster; joining it")
             config = replace(config, may_bootstrap=False)
+        except HistoryDiverged as divergence:
+            logger.critical("history has diverged; idling until stopped", extra={"reason": divergence})
+            await _idle(config, stop, str(divergence))
         except NodeRemoved as removal:
             if not config.auto_join:
                 logger.warning("no longer a member; exiting", extra={"reason": removal})
                 return
             if server.has_been_member:  # a node that was removed before this start joins again in the next iteration
                 logger.warning("no longer a member; idling until stopped")
-                await _idle(config, stop)
+                await _idle(config, stop, "this node was removed from the cluster; restart it to join again")
 
 
 async def _run(server: Server, stop: asyncio.Event) -> None:
@@ -66,33 +83,40 @@ async def _run(server: Server, stop: asyncio.Event) -> None:
     loop = asyncio.get_running_loop()
     stop_task = loop.create_task(stop.wait())
     start_task = loop.create_task(server.start())
+    end = server.stop
     try:
         await asyncio.wait((start_task, server.failure, stop_task), return_when=asyncio.FIRST_COMPLETED)
         if start_task.done():
             start_task.result()
             await asyncio.wait((server.failure, stop_task), return_when=asyncio.FIRST_COMPLETED)
         if server.failure.done():
-            if isinstance(failure := server.failure.result(), ClusterMismatch):
-                raise failure  # `serve` handles the subclasses `ClusterExists` and `NodeRemoved`
+            if isinstance(failure := server.failure.result(), ClusterMismatch | DiskFull | StateFull | HistoryDiverged):
+                raise failure  # `serve` handles a full disk, a divergence, `ClusterExists` and `NodeRemoved`
             if isinstance(failure, StateCorrupt | LogRollbackDetected):
                 _restart_process(failure)
             _abort_process(failure)
         logger.info("stopping")
+    except (DiskFull, StateFull):
+        end = server.crash  # SQLite has rolled back, so the state in memory is ahead of the disk
+        raise
     finally:
         for task in (start_task, stop_task):
             task.cancel()
         await asyncio.gather(start_task, stop_task, return_exceptions=True)
-        await server.stop()
+        await end()
 
 
-async def _idle(config: ServerConfig, stop: asyncio.Event) -> None:
-    """Answer liveness probes, but never become ready.
+async def _idle(config: ServerConfig, stop: asyncio.Event, reason: str) -> None:
+    """Answer liveness probes, but never become ready. HTTP clients and the console get `reason`.
 
-    If a removed node exited instead, its orchestrator would restart it, and it would join again.
+    If the node exited instead, its orchestrator would keep restarting it, and a removed node would join again.
     """
-    frontend, tls = Frontend(methods={}), NodeTls(config)
-    frontend.suspend("this node was removed from the cluster; restart it to join again")
-    for address in config.listen_metrics or (config.listen_client,):
+    frontend, tls = Frontend({}, trusted_hosts=config.trusted_hosts), NodeTls(config)
+    frontend.set_grpc_refused(refused=True)
+    frontend.suspend(reason)
+    for address in config.client_listeners:
+        frontend.listen(str(address), tls=tls.credentials_for(address))
+    for address in config.listen_metrics:
         frontend.listen(str(address), tls=tls.credentials_for(address), probes_only=True)
     await frontend.start()
     await stop.wait()

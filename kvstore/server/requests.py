@@ -1,8 +1,4 @@
-"""Client requests on a node: each is passed to the replica, and waits until the node loop delivers its result.
-
-A *session* here is not etcd's lease-based one. It numbers a client's writes and caches their responses, so that a retry
-is applied only once. A session is *attached* to the node that serves its client and delivers its results.
-"""
+"""Client requests on a node: each is passed to the replica, and waits until the node loop delivers its result."""
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
@@ -19,12 +15,12 @@ from kvstore.api.errors import (
     TooManyRequests,
     write_rejection_to_error,
 )
-from kvstore.paxos.membership import Change, ChangeOutcome
+from kvstore.configuration.changes import Change, ChangeOutcome
 from kvstore.replica.config import Overloaded
 from kvstore.replica.replica import Replica
 from kvstore.replica.steps import (
     ClientResponse,
-    LeaseTtlResult,
+    LeasesRenewed,
     MembershipResult,
     ReadAllowed,
     SessionReady,
@@ -86,7 +82,7 @@ class ClientRequests:
         self._has_work = asyncio.Event()  # wakes the node loop
         self._writes: _PendingRequests[Result] = _PendingRequests()
         self._reads: _PendingRequests[None] = _PendingRequests()
-        self._lease_requests: _PendingRequests[Mapping[int, int]] = _PendingRequests()
+        self._renewals: _PendingRequests[Mapping[int, int]] = _PendingRequests()
         self._session_opens: _PendingRequests[int] = _PendingRequests()
         self._member_changes: _PendingRequests[ChangeOutcome] = _PendingRequests()
         self._session_callbacks: dict[int, SessionResultsCallback] = {}
@@ -176,22 +172,11 @@ class ClientRequests:
 
     async def keep_alive(self, lease_ids: Sequence[int]) -> Mapping[int, int]:
         """Renew leases and return the TTL of each in seconds, or -1 if it does not exist."""
-        return await self._request_lease_ttls(lambda: self.replica.keep_alive(lease_ids))
-
-    async def time_to_live(self, lease_id: int) -> int:
-        """Return the lease's remaining seconds, or -1 if it does not exist."""
-        return (await self._request_lease_ttls(lambda: self.replica.time_to_live(lease_id)))[lease_id]
-
-    async def _request_lease_ttls(self, start_request: Callable[[], int]) -> Mapping[int, int]:
-        return await self._lease_requests.wait(
-            self._start_request(start_request), cleanup=self.replica.cancel_lease_request
-        )
+        request_id = self._start_request(lambda: self.replica.keep_alive(lease_ids))
+        return await self._renewals.wait(request_id, cleanup=self.replica.cancel_keep_alive)
 
     async def change_members(self, change: Change) -> ChangeOutcome:
         """Send `change` to the leader, and wait until it is in effect or refused.
-
-        Returns:
-            The leader's answer.
 
         Raises:
             TooManyRequests: If too many changes are pending.
@@ -222,8 +207,8 @@ class ClientRequests:
                 self._writes.resolve(request_id, Rejection(lost.code, lost.message, outcome_unknown=True))
             case ReadAllowed(request_id):
                 self._reads.resolve(request_id, None)
-            case LeaseTtlResult(request_id, remaining_s):
-                self._lease_requests.resolve(request_id, remaining_s)
+            case LeasesRenewed(request_id, ttls_s):
+                self._renewals.resolve(request_id, ttls_s)
             case MembershipResult(request_id, outcome):
                 self._member_changes.resolve(request_id, outcome)
             case SessionReady(request_id, session):

@@ -9,14 +9,12 @@ Start-up order:
 4. Start the node loop, connect to peers and serve clients. Before this step, clients get UNAVAILABLE.
 
 A graceful stop transfers leadership, drains requests, and closes peer connections and databases.
-
-A *quarantined* node has found its state corrupt: it still votes, but serves no clients. A node's *storage id*
-is the random id of its data directory, and its *incarnation* counts its starts.
 """
 
 import asyncio
 import contextlib
 import logging
+import secrets
 import time
 from collections.abc import Coroutine, Iterator
 from functools import partial
@@ -29,10 +27,13 @@ from prometheus_client import CollectorRegistry, ProcessCollector
 
 from kvstore.api import ApiError, NodeLimits, all_methods
 from kvstore.api.auth.audit import AuditLog
-from kvstore.api.auth.recovery import apply_root_password_reset
+from kvstore.api.auth.root_reset import apply_root_password_reset
+from kvstore.api.callers import CallerMetrics
 from kvstore.api.metrics import RequestMetrics
+from kvstore.callers import Scheduler
+from kvstore.configuration.versions import LATEST_CLUSTER_VERSION
 from kvstore.frontend import Frontend
-from kvstore.integrity import consume_shutdown_marker, mark_clean_shutdown, scrub, verify_state
+from kvstore.membership.divergence import Divergence
 from kvstore.membership.handshaker import LogHandshaker
 from kvstore.membership.initial_cluster import ClusterBootstrap, ClusterIdentity
 from kvstore.membership.join import make_join_reply, parse_join_request
@@ -40,10 +41,12 @@ from kvstore.net.http2 import CallRejected
 from kvstore.net.ports import check_bind
 from kvstore.net.tls import Certificate
 from kvstore.paxos.effects import Status
-from kvstore.paxos.types import AcceptorId, Configuration, PaxosConfig
-from kvstore.platform import monotonic_clock, notify_systemd_ready
-from kvstore.recovery import (
+from kvstore.paxos.types import AcceptorId, Configuration, Impairment, PaxosConfig
+from kvstore.recovery.integrity import consume_shutdown_marker, mark_clean_shutdown, scrub, verify_state
+from kvstore.recovery.replica import (
     SnapshotNeeded,
+    check_not_diverged,
+    mark_diverged,
     mark_log_rolled_back,
     mark_state_corrupt,
     open_log,
@@ -51,17 +54,20 @@ from kvstore.recovery import (
     recover_replica,
     reset_log_if_removed,
 )
+from kvstore.replica.cluster_clock import ClusterClock
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.replica import Replica
-from kvstore.server.advertise import publish_member, publish_peer_address, warn_while_unreachable
+from kvstore.server.advertise import announce_ready, publish_peer_address, warn_while_unreachable
 from kvstore.server.config import ConfigError, ServerConfig
-from kvstore.server.disk_space import DiskSpaceMonitor
+from kvstore.server.disk_space import report_low_space, wait_for_space
+from kvstore.server.memory import process_memory
 from kvstore.server.metrics import NodeMetrics, NodeState, ServerMetrics
 from kvstore.server.node import Node
 from kvstore.server.startup import ClusterMismatch, Startup, membership_error
+from kvstore.server.stuck_readers import leave_stuck_readers
 from kvstore.server.tls import NodeTls
-from kvstore.snapshot.create import SnapshotCache
-from kvstore.snapshot.install import SnapshotFetcher
+from kvstore.snapshot.files import DiskSnapshotFiles
+from kvstore.snapshot.install import SnapshotFetcher, SnapshotFiles
 from kvstore.state import Store
 from kvstore.state.auth import ROOT
 from kvstore.state.errors import StateCorrupt
@@ -69,10 +75,14 @@ from kvstore.state.restore import bump_revision_after_restore, describe_restored
 from kvstore.storage import SqliteAcceptorLog
 from kvstore.storage.directory import DataDirectory
 from kvstore.storage.errors import LogRollbackDetected
-from kvstore.timing import StageTimers
+from kvstore.storage.opening import reassign_unused_log
+from kvstore.storage.space import DirectoryVolume, DiskSpace
+from kvstore.system.platform import monotonic_clock, notify_systemd_ready
+from kvstore.system.release import RELEASE
+from kvstore.system.timing import StageTimers
 from kvstore.transport.connector import Connector
+from kvstore.transport.host_monitor import HostMonitor
 from kvstore.transport.identity import PeerCertificateChecker
-from kvstore.transport.snapshots import SnapshotSource
 from kvstore.transport.transport import MessageFilter, PeerTransport
 
 logger = logging.getLogger(__name__)
@@ -81,6 +91,8 @@ _LEADERSHIP_TRANSFER_TIMEOUT_S: Final = 2.0
 _CLIENT_GRACE_S: Final = 1.5
 _PEER_GRACE_S: Final = 0.5
 _QUARANTINE_TIMEOUT_S: Final = 5.0
+_COMPARISON_TIMEOUT_S: Final = 3.0  # how long a starting node waits for a peer that neither answers nor refuses
+_COMPARISON_POLL_S: Final = 0.005
 _REBUILD_BACKOFF_S: Final = 60.0
 
 
@@ -90,21 +102,32 @@ class Server:
     Args:
         config: The node's settings.
         message_filter: Decides which peer messages are delivered. Tests use it to create partitions.
+        disk_space: That of the previous `Server` of this node, which remembers whether the disk was full.
+        owns_process: Nothing else runs in this process, so that its growth counts against the limit for clients.
 
     Attributes:
         failure: Completes with the cause when the node must exit or restart.
         has_been_member: Whether the cluster has accepted the node at some time since `start`.
     """
 
-    def __init__(self, config: ServerConfig, *, message_filter: MessageFilter | None = None) -> None:
+    def __init__(
+        self,
+        config: ServerConfig,
+        *,
+        message_filter: MessageFilter | None = None,
+        disk_space: DiskSpace | None = None,
+        owns_process: bool = False,
+    ) -> None:
         self._config = config
         self._message_filter = message_filter
+        self.disk_space = disk_space or DiskSpace(
+            DirectoryVolume(config.data_dir), free_min_bytes=config.disk_free_min_bytes
+        )
         self._rng = Random()  # noqa: S311  only used for jitter
         self._cleanup = contextlib.AsyncExitStack()
         self._audit = AuditLog(config.audit_log or config.data_dir / "audit.log")
         self._cleanup.callback(self._audit.close)
         self._node: Node | None = None
-        self._snapshots: SnapshotCache | None = None
         self._node_task: asyncio.Task[None] | None = None
         self._metrics = CollectorRegistry()
         ProcessCollector(registry=self._metrics)
@@ -113,15 +136,24 @@ class Server:
         # These measure how long it takes to sync the log, to apply commands and to commit the state database.
         self._timers = StageTimers(time.perf_counter, slow_apply_s=config.slow_apply_s)
         self._request_metrics = RequestMetrics(self._timers, slow_s=config.slow_request_s)
+        self._scheduler = Scheduler(
+            memory_max=config.client_memory_max_bytes,
+            process=process_memory(self._index_bytes) if owns_process else None,
+            is_applying=lambda: self._node is not None and self._node.store.is_slot_partly_applied,
+        )
+        self._metrics.register(CallerMetrics(self._scheduler))
         self._frontend = Frontend(
             {},  # The RPC methods are added by `resume` once the node runs.
             metrics=self._metrics,
             request_metrics=self._request_metrics,
             request_bytes_max=config.request_bytes_max,
+            scheduler=self._scheduler,
             trusted_hosts=config.trusted_hosts,
             on_corruption=lambda error: self._started_node().quarantine(error),
         )
-        self._crashing = self._is_leaving = False
+        self._start_id = secrets.randbits(64)
+        self._clock = ClusterClock(wall=time.time, monotonic=monotonic_clock)
+        self._crashing = self._is_serving = self._is_suspended = False
         self._is_verified = False  # whether state.db was closed cleanly or has been checked for corruption
         self.has_been_member = False
         self.failure: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
@@ -132,12 +164,14 @@ class Server:
         _check_listen_addresses(config)
         self._run_until_stop(self._tls.watch(), name="certificates")
         peers = {node_id: str(address) for node_id, address in config.peers.items()}
-        disk_monitor = DiskSpaceMonitor(DataDirectory(config.data_dir).path, free_min_bytes=config.disk_free_min_bytes)
-        await disk_monitor.wait_for_space()
+        await wait_for_space(self.disk_space, config, self._tls)
+        check_not_diverged(DataDirectory(config.data_dir))  # this also creates the directory
         # A node that may not form a new cluster joins an existing one, so it has peers even if none are listed.
         has_peers = len(peers) > 1 or not config.may_bootstrap
         if config.auto_join:  # With this flag, a node that was removed from the cluster joins it again.
             reset_log_if_removed(config.data_dir, node_id=config.node_id)
+        if config.may_bootstrap:
+            reassign_unused_log(config.data_dir, node_id=config.node_id)
         log = open_log(config.data_dir, node_id=config.node_id, has_peers=has_peers, read_lease_ms=config.read_lease_ms)
         self._cleanup.callback(self._close_log, log)
         self._is_verified = consume_shutdown_marker(log.directory.state)
@@ -145,7 +179,7 @@ class Server:
         self._cleanup.callback(store.close)
         self._cleanup.callback(self._commit_state, store)
 
-        metrics = ServerMetrics(config, self._timers, disk_monitor, lambda: (self._node_state(), self._node))
+        metrics = ServerMetrics(config, self._timers, self.disk_space, lambda: (self._node_state(), self._node))
         self._metrics.register(metrics)
         self._run_until_stop(metrics.sample_loop_lag(), name="event loop lag")
         await self._open_client_ports()
@@ -160,7 +194,10 @@ class Server:
             peers=peers if cluster is None else cluster.peers,
             settings=_describe_shared_settings(config, restored_from=describe_restored_backup(connection)),
             identity=None if cluster is None else ClusterIdentity(cluster.cluster_id, cluster.storage_ids),
+            auto_join=config.auto_join,
+            peers_flag="--initial-cluster" if config.name else "--peers",  # only `kvstore-etcd` names its node
         )
+        self._divergence = Divergence(log.acceptor_id)
         transport = self._create_transport(log, store, bootstrap)
         self._cleanup.push_async_callback(lambda: transport.close(self._grace_s(_PEER_GRACE_S)))
         with _reporting_bind_errors("--listen-peer"):
@@ -169,8 +206,9 @@ class Server:
         self.has_been_member = is_first_start  # a restarting node may have been removed while it was down
         # A cluster restored from a backup raises its revision, so as not to reuse any that clients have already seen.
         bump_revision_after_restore(connection, store, bootstrap_time_ms=cluster.created_at_ms)
-        replica = await self._recover(log, store, startup, transport)
-        await self._start_node(replica, log, transport, disk_monitor)
+        files = DiskSnapshotFiles(log.directory.state, lambda: self.disk_space.available_bytes)
+        replica = await self._recover(log, store, startup, transport, files)
+        await self._start_node(replica, log, transport, files)
 
     async def _open_client_ports(self) -> None:
         """Serve health probes and metrics. Clients get UNAVAILABLE until the node runs."""
@@ -186,27 +224,24 @@ class Server:
         await self._frontend.start(self._spawn)
 
     async def _start_node(
-        self, replica: Replica, log: SqliteAcceptorLog, transport: PeerTransport, disk_monitor: DiskSpaceMonitor
+        self, replica: Replica, log: SqliteAcceptorLog, transport: PeerTransport, files: SnapshotFiles
     ) -> None:
         config, frontend, store = self._config, self._frontend, replica.store
         timeout_s = config.election_timeout_ms / 1000
         limits = NodeLimits(config.request_bytes_max, config.txn_operations_max, config.quota_bytes)
+        fetcher = SnapshotFetcher(store, files, fetch=transport.fetch_snapshot, report=self._report_room_for_snapshot)
         node = self._node = Node(
             replica,
             log,
             transport,
-            release_disk_reserve=disk_monitor.release_reserve,  # deletes a placeholder file when the disk is full
+            release_disk_reserve=self.disk_space.release_reserve,
+            room_bytes=partial(self._room_bytes, store),
+            on_snapshot_offer=fetcher.offer,
             election_timeout_s=timeout_s,
             limits=limits,
         )
-        snapshots = self._snapshots = SnapshotCache(node)  # keeps a recent snapshot for peers to download
-        self._cleanup.push_async_callback(snapshots.close)
-        # When this node lags too far, a peer offers it a snapshot. The fetcher downloads that, and installs it through
-        # `replace_state`, which keeps the replica from using the store meanwhile.
-        fetcher = SnapshotFetcher(
-            log.directory.state, store, fetch=transport.fetch_snapshot, run_exclusive=node.replace_state
-        )
-        self._run_until_stop(fetcher.run(node.next_snapshot_offer), name="snapshot fetcher")
+        node.add_apply_listener(transport.on_applied)  # before the watches, which are notified in order
+        self._run_until_stop(fetcher.run(replica, node.post), name="snapshot fetcher")
         methods = all_methods(
             node,
             peer_scheme=config.peer_scheme,
@@ -216,9 +251,11 @@ class Server:
             metrics=self._request_metrics,
         )
         self._metrics.register(NodeMetrics(node, log, transport))
-        self._run_until_stop(self._restart_when_quarantined(node, frontend, snapshots), name="quarantine")
+        self._run_until_stop(self._restart_when_quarantined(node, frontend), name="quarantine")
         node.add_leader_listener(lambda: self._on_leader_change(has_leader=replica.status().leader is not None))
-        node.add_membership_listener(lambda: self._on_membership_change(node, log.acceptor_id))
+        node.add_health_listener(lambda: self._on_health_change(node))
+        node.add_membership_listener(lambda: self._on_membership_change(node))
+        self._inform_write_window(node)
         self._cleanup.push_async_callback(self._stop_node)
         self._cleanup.push_async_callback(lambda: frontend.stop(grace_s=self._grace_s(_CLIENT_GRACE_S)))
         if not self._is_verified:
@@ -227,19 +264,23 @@ class Server:
         self._node_task = self._spawn(node.run(), name="node")
         assert log.cluster_info is not None
         transport.connect(log.cluster_info.cluster_id, node.configuration())
+        self._run_until_stop(self._monitor_leader_host(node, transport), name="host monitor")
         if not self._is_verified:
             return  # quarantined: the node has connected to its peers only to raise the CORRUPT alarm
+        await self._compare_timelines(transport)
         frontend.resume(methods)
-        self._start_maintenance(node, log, store, disk_monitor)
+        self._is_serving = True
+        self._update_suspension()
+        self._start_maintenance(node, log)
         # An operator may have left a new root password in the data directory while the node was stopped.
         self._run_until_stop(apply_root_password_reset(config.data_dir, node, self._audit), name="root password")
         self._run_until_stop(warn_while_unreachable(config, transport), name="reachability")
-        # Tools that launch a node wait for this exact text.
-        logger.info("ready to serve client requests on %s", config.listen_client)
+        logger.info("accepting client requests on %s", config.listen_client)  # `kvstore.devcluster` waits for this
 
     async def stop(self) -> None:
         """Transfer leadership, drain requests and release all resources. Calling it again does nothing."""
         if self._node_task is not None and not self.failure.done():
+            self._started_node().replica.decline_leadership()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_LEADERSHIP_TRANSFER_TIMEOUT_S):
                     await self._started_node().transfer_leadership()
@@ -267,25 +308,40 @@ class Server:
             return NodeState.QUARANTINED
         if not self._is_verified:
             return NodeState.VERIFYING
+        if self._node.health.has_stepped_aside:
+            return NodeState.STEPPED_ASIDE
         return NodeState.LEARNER if self._node.status().is_learner else NodeState.VOTER
 
     # Start-up and background tasks
 
-    def _start_maintenance(
-        self, node: Node, log: SqliteAcceptorLog, store: Store, disk_monitor: DiskSpaceMonitor
-    ) -> None:
+    def _start_maintenance(self, node: Node, log: SqliteAcceptorLog) -> None:
         config = self._config
         # Bring this node's name, URLs and peer address up to date in the replicated member list.
-        self._run_until_stop(publish_member(config, node), name="publish")
+        self._run_until_stop(announce_ready(config, node, log.acceptor_id), name="publish")
         self._run_until_stop(publish_peer_address(config, node, log.acceptor_id), name="peer address")
-        database_starts_within_quota = store.is_within_quotas(
-            database_bytes=config.quota_bytes, index_bytes=config.index_quota_bytes
-        )
-        self._run_until_stop(
-            disk_monitor.run(node, node_id=config.node_id, database_starts_within_quota=database_starts_within_quota),
-            name="disk space",
-        )
+        self._run_until_stop(report_low_space(self.disk_space, node), name="disk space")
+        self._run_until_stop(leave_stuck_readers(node, log.directory.state, self.disk_space), name="readers")
         self._run_until_stop(scrub(log), name="scrub")  # rereads both databases to find corruption
+
+    def _index_bytes(self) -> int:
+        return 0 if self._node is None else self._node.store.key_index.memory_bytes
+
+    def _inform_write_window(self, node: Node) -> None:
+        """Tell the write window what writes cost, and whether the clients of other nodes are writing too."""
+        window, timers, writes = self._scheduler.writes, self._timers, node.replica.writes
+        apply_s, sync_s, remote_entries = timers.apply.sum_s, timers.log_sync.sum_s + timers.state_commit.sum_s, 0
+
+        def on_applied() -> None:
+            nonlocal apply_s, sync_s, remote_entries
+            total_sync_s = timers.log_sync.sum_s + timers.state_commit.sum_s
+            window.charge(apply_s=timers.apply.sum_s - apply_s, sync_s=total_sync_s - sync_s)
+            if writes.remote_entries != remote_entries:
+                window.narrow()
+            apply_s, sync_s, remote_entries = timers.apply.sum_s, total_sync_s, writes.remote_entries
+
+        node.add_apply_listener(on_applied)
+        node.add_leader_listener(window.forget_latency)
+        node.add_membership_listener(window.forget_latency)
 
     def _run_until_stop(self, work: Coroutine[Any, Any, None], *, name: str) -> None:
         """Run `work` in a supervised task that is cancelled when the server stops."""
@@ -308,9 +364,14 @@ class Server:
             logger.error("background task failed", extra={"task": task.get_name(), "reason": repr(error)})
             self._fail(error)
 
-    def _open_snapshot(self, snapshot_id: bytes) -> contextlib.AbstractAsyncContextManager[SnapshotSource]:
-        assert self._snapshots is not None, "peers are accepted only once the node runs"
-        return self._snapshots.acquire(snapshot_id)
+    def _room_bytes(self, store: Store) -> int:
+        """Return by how much the database can grow before the disk is nearly full or the quota is reached."""
+        room_bytes = self.disk_space.available_bytes - self._config.disk_free_min_bytes
+        quota_bytes = self._config.quota_bytes
+        return room_bytes if quota_bytes is None else min(room_bytes, quota_bytes - store.size_in_use_bytes())
+
+    def _report_room_for_snapshot(self, problem: str | None) -> None:
+        self._started_node().set_impairment(Impairment.NO_ROOM_FOR_SNAPSHOT, problem)
 
     def _create_transport(self, log: SqliteAcceptorLog, store: Store, bootstrap: ClusterBootstrap) -> PeerTransport:
         addresses = {node_id: str(address) for node_id, address in self._config.peer_addresses.items()}
@@ -324,7 +385,14 @@ class Server:
         )
         return PeerTransport(
             # The handshake introduces this node to a peer by the identity that is stored in its log.
-            handshaker=LogHandshaker(log, address=str(self._config.advertise_peer)),
+            handshaker=LogHandshaker(
+                log,
+                store,
+                start_id=self._start_id,
+                address=str(self._config.advertise_peer),
+                release=RELEASE,
+                clock=self._clock,
+            ),
             listen_addresses=list(map(str, self._config.peer_listeners)),
             connector=Connector(self._tls.peer),
             certificate_checker=certificate_checker,
@@ -334,14 +402,17 @@ class Server:
             handle_join=partial(self._handle_join, log),
             on_configuration=lambda configuration: self._started_node().learn_configuration(configuration),
             on_messages=lambda sender, messages: self._started_node().receive(sender, messages),
-            on_up=lambda peer: self._started_node().link_up(peer),
-            on_lost=lambda peer: self._started_node().link_lost(peer),
+            on_partial_message=lambda sender, channel: self._started_node().on_partial_message(sender, channel),
+            on_up=self._on_link_up,
+            on_lost=self._on_link_lost,
+            on_diverged=self._on_diverged,
             on_log_rollback=self._on_log_rollback,
             on_stale_incarnation=self._on_stale_incarnation,
             on_wrong_cluster=lambda reason: self._fail(ClusterMismatch(reason)),
-            open_snapshot=self._open_snapshot,
+            open_snapshot=lambda request: self._started_node().snapshots.stream(request),  # noqa: PLW0108
             message_filter=self._message_filter,
             spawn=self._spawn,
+            scheduler=self._scheduler,
         )
 
     def _is_unprivileged_user(self, store: Store, common_name: str) -> bool:
@@ -373,18 +444,21 @@ class Server:
         return make_join_reply(log.cluster_info, outcome)
 
     async def _recover(
-        self, log: SqliteAcceptorLog, store: Store, startup: Startup, transport: PeerTransport
+        self, log: SqliteAcceptorLog, store: Store, startup: Startup, transport: PeerTransport, files: SnapshotFiles
     ) -> Replica:
         """Recover the replica, first fetching a snapshot if the node is new or has lost its state."""
         config = self._config
         timing = PaxosConfig(
+            version=LATEST_CLUSTER_VERSION,
             acceptor_id=log.acceptor_id,
             heartbeat_s=config.heartbeat_ms / 1000,
             election_timeout_s=config.election_timeout_ms / 1000,
+            priority=config.leader_priority,
         )
         settings = ReplicaConfig(
             acceptor_id=log.acceptor_id,
             incarnation=log.identity.incarnation,
+            start_id=self._start_id,
             request_to_leader_retry_s=3 * timing.heartbeat_s,
             forwarded_write_timeout_s=timing.election_timeout_s,
             log_slots_max=config.log_retention_slots,
@@ -393,14 +467,16 @@ class Server:
             quota_bytes=config.quota_bytes,
             index_quota_bytes=config.index_quota_bytes,
         )
-        recover = partial(recover_replica, log, store, paxos_config=timing, replica_config=settings, rng=self._rng)
+        recover = partial(
+            recover_replica, log, store, paxos_config=timing, replica_config=settings, rng=self._rng, clock=self._clock
+        )
         try:
             replica = recover(now=monotonic_clock())
         except SnapshotNeeded as needed:
             logger.info("waiting for a snapshot from a peer", extra={"reason": needed})
             # The snapshot must cover all slots below `min_applied_end`.
-            await startup.fetch_state(transport, min_applied_end=needed.min_applied_end)
-            self._is_verified = True  # the sender verified the snapshot, and its digest matched
+            await startup.fetch_state(transport, files, min_applied_end=needed.min_applied_end)
+            self._is_verified = True  # the sender verified the snapshot, and its checksums matched
             replica = recover(now=monotonic_clock())
         _, log_end = log.slot_range
         logger.info(
@@ -431,9 +507,22 @@ class Server:
             self._is_verified = True
             logger.info("verified state.db")
 
+    async def _compare_timelines(self, transport: PeerTransport) -> None:
+        """Wait until a quorum shares this node's timeline, or until no further peer can be asked.
+
+        A node that reaches no peer then serves serializable reads, as in etcd.
+        """
+        self._frontend.suspend("this node is starting and comparing its history with its peers")
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_COMPARISON_TIMEOUT_S):
+                while not self._divergence.is_confirmed(self.configuration()):
+                    if transport.has_dialed_all_peers:
+                        return
+                    await asyncio.sleep(_COMPARISON_POLL_S)
+
     # Failure and shutdown
 
-    async def _restart_when_quarantined(self, node: Node, frontend: Frontend, snapshots: SnapshotCache) -> None:
+    async def _restart_when_quarantined(self, node: Node, frontend: Frontend) -> None:
         """Once the node is quarantined, take it out of service and request a restart that rebuilds its state.
 
         The acceptor log is intact, so the node keeps voting until its CORRUPT alarm is decided and another node leads.
@@ -442,7 +531,6 @@ class Server:
         logger.error("quarantined: no longer serving clients or snapshots", extra={"reason": corruption})
         mark_state_corrupt(self._config.data_dir)
         was_corrupt_before = AlarmMember(memberID=self._config.node_id, alarm=CORRUPT) in node.store.alarms()
-        snapshots.clear()
         # Unlike `suspend`, this is permanent and also ends the calls in progress.
         await frontend.disable("this node has found its data corrupt and is about to rebuild it")
         with contextlib.suppress(TimeoutError):  # there may be no quorum
@@ -455,7 +543,7 @@ class Server:
         self._fail(corruption)
 
     def _on_leader_change(self, *, has_leader: bool) -> None:
-        self._frontend.set_health_status(serving=has_leader)
+        self._frontend.set_health_status(serving=has_leader and not self._started_node().health.has_stepped_aside)
         if has_leader:
             self.has_been_member = True
             try:
@@ -463,17 +551,64 @@ class Server:
             except OSError as error:
                 logger.warning("cannot report readiness to systemd", extra={"reason": error})
 
-    def _on_membership_change(self, node: Node, acceptor_id: AcceptorId) -> None:
-        configuration = node.configuration()
+    def _on_health_change(self, node: Node) -> None:
+        self._frontend.set_health_status(serving=node.status().leader is not None and not node.health.has_stepped_aside)
+        self._frontend.set_grpc_refused(refused=node.health.turns_clients_away)
+
+    def _on_membership_change(self, node: Node) -> None:
+        configuration, acceptor_id = node.configuration(), node.replica.status().acceptor_id
         if (error := membership_error(configuration, acceptor_id)) is not None:
             self._fail(error)
-        elif acceptor_id in configuration.leaving:
-            # Refuse new requests: once the node is removed, it cannot learn the outcome of those still in progress.
-            self._frontend.suspend("this node is being removed from the cluster")
-            self._is_leaving = True
-        elif self._is_leaving:  # the removal was called off: this node was promoted back to a voter
+        else:
+            self._update_suspension()
+
+    async def _monitor_leader_host(self, node: Node, transport: PeerTransport) -> None:
+        monitor = HostMonitor(
+            heartbeat_s=self._config.heartbeat_ms / 1000,
+            election_timeout_s=self._config.election_timeout_ms / 1000,
+            traffic=transport.traffic,
+            send_probe=transport.send_probe,
+            on_vanished=node.host_vanished,
+        )
+        while True:
+            await asyncio.sleep(monitor.interval_s)
+            monitor.poll(node.replica.leader)
+
+    def _on_link_up(self, peer: AcceptorId) -> None:
+        self._started_node().link_up(peer)
+        self._divergence.on_link_up(peer)
+        self._update_suspension()
+
+    def _on_link_lost(self, peer: AcceptorId) -> None:
+        self._started_node().link_lost(peer)
+        self._divergence.on_link_lost(peer)
+        self._update_suspension()
+
+    def _on_diverged(self, peer: AcceptorId, slot: int) -> None:
+        self._divergence.on_diverged(peer, slot)
+        self._update_suspension()
+        if peer == self._started_node().replica.status().leader:
+            self._frontend.close_connections()  # waiting reads may have a read index from the other timeline
+        if self._divergence.is_outvoted(self.configuration()) and not self.failure.done():
+            self._fail(mark_diverged(self._config.data_dir, self._divergence.describe()))
+
+    def _update_suspension(self) -> None:
+        """Refuse new requests for as long as the node is being removed, or its timeline is in doubt."""
+        if not self._is_serving:
+            return
+        node, reason = self._started_node(), None
+        if self._divergence.is_in_doubt(node.configuration()):
+            reason = f"{self._divergence.describe()}; waiting for the other members to show which history has a quorum"
+            if not self._is_suspended:
+                self._frontend.close_connections()  # ends the streams, which a suspension leaves open
+        elif node.replica.status().acceptor_id in node.configuration().leaving:
+            # Once the node is removed, it cannot learn the outcome of the requests still in progress.
+            reason = "this node is being removed from the cluster"
+        if reason is not None and node.corruption is None:
+            self._frontend.suspend(reason)
+        elif self._is_suspended:
             self._frontend.resume({})  # with the same methods as before
-            self._is_leaving = False
+        self._is_suspended = reason is not None
 
     def _on_stale_incarnation(self, reason: str) -> None:
         # A peer has seen a later start of this node, so this directory is an old copy. The next start resets its log.
@@ -515,7 +650,8 @@ class Server:
             log.abandon()  # closes the files without committing anything more
             return
         if self._is_verified and self._is_stopping_cleanly:
-            mark_clean_shutdown(log.directory.state)
+            with contextlib.suppress(OSError):  # without the marker, the next start verifies the state
+                mark_clean_shutdown(log.directory.state)
         stats = log.stats()
         log.close()
         logger.info("stopped", extra={"commits": stats.commits, "log_records": stats.records})
@@ -525,7 +661,7 @@ def _check_listen_addresses(config: ServerConfig) -> None:
     """Raise `ConfigError` if a port cannot be bound, and warn about ports that expose plaintext."""
     for flag, addresses in (("--listen-client", config.client_listeners), ("--listen-peer", config.peer_listeners)):
         for address in addresses:
-            if problem := check_bind(str(address)):
+            if not address.is_unix and (problem := check_bind(str(address))):
                 raise ConfigError(f"{flag}: cannot listen on {address}; {problem}")
     if exposed := config.exposed_plaintext_addresses():
         logger.warning("listening without TLS; traffic can be read and forged", extra={"addresses": exposed})

@@ -6,28 +6,24 @@ takes. Every step can be interrupted, and the next start with the same settings 
 With `--auto-join`, an empty node tries to bootstrap, and joins instead as soon as any peer reports a cluster. A peer
 that does not answer might belong to a cluster, so a bootstrap needs every node in `--peers` to answer and to be empty.
 A member that has discarded its corrupt log never bootstraps: it must rejoin its cluster.
-
-A *storage id* is the random id of a member's data directory, which the cluster records when the member first starts.
-An *acceptor id* combines a node's `--id` with the number of times that its disk was replaced.
-A `Configuration` is one version of the cluster's membership, numbered by its `epoch`.
 """
 
 import asyncio
 import logging
 import math
+import socket
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from random import Random
 from typing import Final
 
 from kvproto import paxos_pb2 as pb
 from kvproto.etcd.rpc_pb2 import MemberListRequest, MemberListResponse
 
-from kvstore.failpoints import failpoint
+from kvstore.configuration.changes import RefusalReason, reason_node_must_exit
 from kvstore.frontend import Frontend
 from kvstore.membership.initial_cluster import BootstrapFailure, ClusterBootstrap, bootstrap_cluster
-from kvstore.membership.join import Joiner, JoinFailed, must_rejoin, store_reported_membership
-from kvstore.paxos.membership import RefusalReason, reason_node_must_exit
+from kvstore.membership.join import ClusterContact, Joiner, JoinFailed, must_rejoin
 from kvstore.paxos.types import (
     DEFAULT_RECONFIG_DELAY_SLOTS,
     AcceptorId,
@@ -36,16 +32,17 @@ from kvstore.paxos.types import (
     Slot,
     node_id_of,
 )
-from kvstore.recovery import load_configurations
+from kvstore.recovery.replica import load_configurations
 from kvstore.server.config import Address, ServerConfig
 from kvstore.server.tls import NodeTls
-from kvstore.snapshot.install import SnapshotFetcher
+from kvstore.snapshot.install import SnapshotFetcher, SnapshotFiles
 from kvstore.state import Store
 from kvstore.state.auth import ACCESS_DENIED_MESSAGES
 from kvstore.storage import SqliteAcceptorLog
 from kvstore.storage.types import ClusterInfo
 from kvstore.transport.codec import configuration_from_wire
 from kvstore.transport.connector import Connector
+from kvstore.transport.snapshots import ChunkHandler
 from kvstore.transport.transport import PeerTransport
 from kvstore.transport.wire import JOIN_METHOD
 
@@ -56,7 +53,6 @@ _QUERY_TIMEOUT_S: Final = 2.0
 # A request to replace a member is slow: the leader needs an election timeout to see that the old node is down.
 _ELECTION_TIMEOUTS_PER_JOIN_CALL: Final = 5
 _JOIN_RETRY_S: Final = 0.2
-_FETCH_RETRY_S: Final = 1.0
 _REPORT_INTERVAL_S: Final = 5.0
 
 
@@ -107,6 +103,7 @@ class Startup:
         self._log = log
         self._store = store
         self._frontend = frontend
+        self._contact = ClusterContact(log, call=self._call_join, find_seeds=self._find_seeds)
         # The reasons for waiting that were logged since `_reported_at`. Each member may give a different one.
         self._reported: set[str] = set()
         self._reported_at = -math.inf
@@ -124,7 +121,13 @@ class Startup:
 
     async def bootstrap(self, bootstrap: ClusterBootstrap, rng: Random) -> ClusterInfo:
         """Form a new cluster with the initial peers. The caller must meanwhile serve their bootstrap RPCs."""
-        outcome = await bootstrap_cluster(bootstrap, self._connector, rng=rng, report=self._report)
+        advice = await asyncio.to_thread(describe_peer_listener, self._config)
+
+        def report(reason: str) -> None:
+            level = logging.WARNING if bootstrap.differences else logging.INFO
+            self._report(reason + _describe_access_errors(self._connector.connection_errors) + advice, level)
+
+        outcome = await bootstrap_cluster(bootstrap, self._connector, rng=rng, report=report)
         if isinstance(outcome, BootstrapFailure):
             if outcome.cluster_exists and self._config.auto_join:
                 raise ClusterExists(outcome.reason)
@@ -146,33 +149,32 @@ class Startup:
         logger.info("cluster bootstrapped", extra={"cluster_id": outcome.cluster_id.hex(), "nodes": [*bootstrap.peers]})
         return self._cluster
 
-    async def fetch_state(self, transport: PeerTransport, *, min_applied_end: Slot) -> None:
+    async def fetch_state(self, transport: PeerTransport, files: SnapshotFiles, *, min_applied_end: Slot) -> None:
         """Fetch snapshots from the other members in turn, until the store has all slots below `min_applied_end`."""
-        log, store = self._log, self._store
-        fetcher = SnapshotFetcher(
-            log.directory.state, store, fetch=transport.fetch_snapshot, run_exclusive=_install_now
+
+        async def fetch(source: AcceptorId, request: pb.SnapshotRequest, on_chunk: ChunkHandler) -> None:
+            self._frontend.suspend(f"this node is fetching a snapshot from node {node_id_of(source)}")
+            await transport.fetch_snapshot(source, request, on_chunk)
+
+        async def refresh_peers() -> None:
+            addresses = [*map(transport.address_of, transport.peers), *transport.early_callers]
+            configuration = await self._contact.refresh_membership(addresses)
+            if (failure := membership_error(configuration, self._log.acceptor_id)) is not None:
+                raise failure
+            transport.set_members(configuration)
+
+        def report(reason: str | None) -> None:
+            self._frontend.suspend(reason or "this node is fetching a snapshot")
+
+        transport.set_members(self._cluster.configuration)
+        await SnapshotFetcher(self._store, files, fetch=fetch, report=report).install_first(
+            min_applied_end=min_applied_end, peers=lambda: transport.peers, refresh_peers=refresh_peers
         )
-        while True:
-            transport.set_members(self._cluster.configuration)
-            for source in transport.peers:
-                self._frontend.suspend(f"this node is fetching a snapshot from node {node_id_of(source)}")
-                await fetcher.fetch_and_install(source)
-                if store.applied_end >= min_applied_end:
-                    return
-            await self._refresh_membership([transport.address_of(peer) for peer in transport.peers])
-            await asyncio.sleep(_FETCH_RETRY_S)
 
     @property
     def _cluster(self) -> ClusterInfo:
         assert self._log.cluster_info is not None, "the node has no cluster yet"
         return self._log.cluster_info
-
-    async def _refresh_membership(self, addresses: Sequence[str]) -> None:
-        """Ask peers for the membership, because this node does not yet receive the log entries that change it."""
-        for reply in await _describe_cluster(self._connector, addresses):
-            store_reported_membership(self._log, reply)
-        if (failure := membership_error(self._cluster.configuration, self._log.acceptor_id)) is not None:
-            raise failure
 
     async def _check_cluster(self, cluster: ClusterInfo) -> None:
         """Check that a restarting node is still a member, and that its flags do not point to another cluster."""
@@ -196,27 +198,22 @@ class Startup:
         joiner = Joiner(
             self._log,
             address=self._own_address(),
-            seeds=await self._find_seeds(),
+            seeds=await self._wait_for_seeds(),
             stored_configurations=load_configurations(self._store),
             has_applied_entries=self._store.applied_end > 0,
             is_learner=config.learner,
             replace=config.replace,  # whether to take over from the member with the same node id
             auto_join=config.auto_join,
         )
-        timeout_s = _QUERY_TIMEOUT_S + _ELECTION_TIMEOUTS_PER_JOIN_CALL * config.election_timeout_ms / 1000
         self._frontend.suspend("this node is joining the cluster")
-        while True:
-            address = joiner.next_address()
-            reply = await self._connector.call_unary(
-                address, JOIN_METHOD, joiner.request, pb.JoinReply, timeout_s=timeout_s
-            )
-            failpoint("join.replied")
-            has_joined = joiner.on_reply(reply)
-            if has_joined:
-                break
-            self._report(f"waiting to join the cluster: {joiner.waiting_for}")
-            await asyncio.sleep(_JOIN_RETRY_S)
+        await self._contact.join(joiner, self._report)
         logger.info("joined the cluster as a learner", extra={"cluster_id": self._cluster.cluster_id.hex()})
+
+    async def _call_join(self, address: str, request: pb.JoinRequest) -> pb.JoinReply | None:
+        timeout_s = _QUERY_TIMEOUT_S
+        if request.HasField("join"):
+            timeout_s += _ELECTION_TIMEOUTS_PER_JOIN_CALL * self._config.election_timeout_ms / 1000
+        return await self._connector.call_unary(address, JOIN_METHOD, request, pb.JoinReply, timeout_s=timeout_s)
 
     def _own_address(self) -> str:
         """Return the peer address to register.
@@ -237,15 +234,15 @@ class Startup:
         addresses = self._config.peers | self._config.peer_addresses
         return [str(address) for node_id, address in addresses.items() if node_id != self._config.node_id]
 
-    async def _find_seeds(self) -> list[str]:
-        """Return peer addresses of other members, from the settings and from the `--join` endpoints."""
-        config = self._config
-        seeds = self._other_peers()
-        while not (responses := await _list_members(self._client_connector, config.join)):
-            if seeds or not config.join or must_rejoin(self._log):
-                break
+    async def _wait_for_seeds(self) -> list[str]:
+        while not (seeds := await self._find_seeds()) and self._config.join and not must_rejoin(self._log):
             self._report_unusable_endpoints()
             await asyncio.sleep(_JOIN_RETRY_S)
+        return seeds
+
+    async def _find_seeds(self) -> list[str]:
+        """Return peer addresses of other members, from the settings and from the `--join` endpoints that answer."""
+        responses = await _list_members(self._client_connector, self._config.join)
         if len(clusters := {f"{response.header.cluster_id:016x}" for response in responses}) > 1:
             raise ClusterMismatch(f"--join lists endpoints of different clusters: {', '.join(sorted(clusters))}")
         # Members that have just answered come first. Of the rest, those without a name are left out, because they have
@@ -253,7 +250,7 @@ class Startup:
         answered = [m for response in responses for m in response.members if response.header.member_id == m.ID]
         named = [m for response in responses for m in response.members if m.name]
         urls = [url for member in answered + named for url in member.peerURLs]
-        return list(dict.fromkeys([url.rpartition("://")[2] for url in urls] + seeds))
+        return list(dict.fromkeys([url.rpartition("://")[2] for url in urls] + self._other_peers()))
 
     def _report_unusable_endpoints(self) -> None:
         """Explain why no `--join` endpoint has listed the members. Raise `ClusterMismatch` if waiting cannot help."""
@@ -268,7 +265,7 @@ class Startup:
         reason = f"waiting for a client endpoint in --join to answer: {','.join(map(str, self._config.join))}"
         self._report(f"{reason}; correct the TLS settings, or {remedy}" if refusals else reason)
 
-    def _report(self, reason: str) -> None:
+    def _report(self, reason: str, level: int = logging.INFO) -> None:
         """Show what the node is waiting for on `/readyz`, in errors to clients and in the log."""
         access_errors = self._client_connector.access_errors | self._connector.access_errors
         reason += _describe_access_errors(access_errors)
@@ -277,7 +274,7 @@ class Startup:
             self._reported, self._reported_at = set(), time.monotonic()
         if reason not in self._reported:
             self._reported.add(reason)
-            logger.info("not ready", extra={"reason": reason})
+            logger.log(level, "not ready", extra={"reason": reason})
 
 
 async def find_own_node_id(connector: Connector, address: Address, peers: Sequence[Address]) -> NodeId:
@@ -301,8 +298,25 @@ async def find_own_node_id(connector: Connector, address: Address, peers: Sequen
     return node_id_of(member)
 
 
+def describe_peer_listener(config: ServerConfig) -> str:
+    """Say which address the peer port is bound to, with a remedy if other hosts cannot reach it. Resolves names."""
+    if (listener := config.listen_peer) is None:
+        return ""
+    try:
+        bound = socket.gethostbyname(listener.host)
+    except OSError:  # IPv6 only
+        bound = listener.host
+    text = f"; this node listens for peers on {bound}:{listener.port}"
+    if all(own.is_loopback for own in config.peer_listeners) and not all(p.is_loopback for p in config.peers.values()):
+        text += (
+            f", which other hosts cannot reach: map {listener.host} to this host's network address in /etc/hosts, "
+            f"or pass --listen-peer 0.0.0.0:{listener.port}"
+        )
+    return text
+
+
 def _describe_access_errors(access_errors: dict[str, str]) -> str:
-    """Format the TLS or permission error of the last call to each address."""
+    """Format the error of the last call to each address."""
     return "".join(f"; {address}: {refusal}" for address, refusal in sorted(access_errors.items()))
 
 
@@ -325,8 +339,3 @@ async def _list_members(connector: Connector, endpoints: Sequence[Address]) -> l
         for endpoint in endpoints
     )
     return [response for response in await asyncio.gather(*calls) if response is not None]
-
-
-async def _install_now(install: Callable[[], bool]) -> bool:
-    """Install a snapshot immediately: the node is not applying log entries yet, so nothing has to pause."""
-    return install()

@@ -1,8 +1,10 @@
 """A node's TLS credentials for its client port and for its peers, and their metrics."""
 
 import asyncio
+import logging
 from collections.abc import Iterator
 from functools import partial
+from typing import Final
 from urllib.parse import urlsplit
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
@@ -10,6 +12,10 @@ from prometheus_client.registry import Collector
 
 from kvstore.net.tls import Certificate, TlsConfigError, TlsCredentials
 from kvstore.server.config import Address, ServerConfig
+
+logger = logging.getLogger(__name__)
+
+_PLAINTEXT_WARNING_INTERVAL_S: Final = 60.0
 
 
 class NodeTls(Collector):
@@ -44,11 +50,16 @@ class NodeTls(Collector):
 
     def credentials_for(self, address: Address) -> TlsCredentials | None:
         """Return the credentials for a client or metrics address, or None if it is to use plaintext."""
-        return None if address in self._config.plaintext_addresses else self.client
+        return None if address.is_unix or address in self._config.plaintext_addresses else self.client
 
     async def watch(self) -> None:
-        """Reload changed files and warn about expiring certificates, until cancelled."""
-        await asyncio.gather(*(tls.watch() for tls in self._by_port.values()))
+        """Reload changed files and warn about expiring certificates and optional TLS, until cancelled."""
+        await asyncio.gather(*(tls.watch() for tls in self._by_port.values()), self._warn_while_optional())
+
+    async def _warn_while_optional(self) -> None:
+        while self.peer and self.peer.config.accepts_plaintext:
+            logger.warning("peers are not authenticated until this node runs with --peer-tls-mode require")
+            await asyncio.sleep(_PLAINTEXT_WARNING_INTERVAL_S)
 
     def collect(self) -> Iterator[Metric]:
         """Yield the TLS metrics, which have no samples for a plaintext port."""

@@ -1,8 +1,8 @@
 """A deterministic simulator that runs production code under faults and checks invariants after every step.
 
-Paxos, request routing, the state machine (on in-memory SQLite), watches, locks, log verification and the peer handshake
-are production code. Time, the network, disks and processes are simulated. gRPC, the wire encoding and real files are
-not covered: messages travel as objects and snapshots arrive in one piece.
+Paxos, request routing, the state machine (on in-memory SQLite), watches, locks, log verification, the peer handshake,
+joins and snapshot transfers are production code. Time, the network, disks and processes are simulated. gRPC, the wire
+encoding and real files are not covered: messages travel as objects.
 
 `Simulation` draws a cluster, a workload and a fault plan from a seed. The same seed always gives the same trace:
 

@@ -3,15 +3,12 @@
 The administrator is careless: requests overlap, go to any node and ignore the cluster's health, so the production code
 has to refuse those that would lose the quorum. A removed node's disk may be destroyed as soon as the removal is
 acknowledged. Only the loss of members' disks is limited, because no protocol survives the loss of a majority.
-
-A node votes under an *acceptor id*, which combines its node id with the number of times that its disk was replaced.
-Configurations list their members by acceptor id.
 """
 
 from itertools import count
 from random import Random
 
-from kvstore.paxos.membership import AddMember, Change, ChangeOutcome, PromoteMember, RemoveMember
+from kvstore.configuration.changes import AddMember, Change, ChangeOutcome, PromoteMember, RemoveMember
 from kvstore.paxos.types import AcceptorId, NodeId, node_id_of
 from kvstore.sim.engine.addresses import address_of
 from kvstore.sim.engine.events import MachineId

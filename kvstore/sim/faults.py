@@ -37,6 +37,7 @@ class FaultKind(enum.Enum):
     DUPLICATION = "duplication"
     REORDERING = "reordering"
     DELAY = "delay"
+    SLOW_LINK = "slow link"  # the links share a limited bandwidth and a long queue
     LINK_STALL = "link stall"
     ONE_WAY_PARTITION = "one-way partition"
     # Partitions
@@ -70,6 +71,9 @@ class FaultKind(enum.Enum):
     DISK_ERROR = "disk error"
     CLOCK_DRIFT = "clock drift"
     CLOCK_JUMP = "clock jump"
+    # Impairments, which make a node step aside
+    DISK_FULL = "disk full"  # another program takes all or most of the free space
+    ACCEPT_LOSS = "accept loss"  # heartbeats pass on a node's links, but Accepts do not
     # Log corruption
     LOST_DISK = "lost disk"
     LOST_FILE = "lost file"  # either the log or the file that records its length disappears
@@ -82,6 +86,9 @@ class FaultKind(enum.Enum):
 
 MEMBERSHIP_FAULTS: Final = (FaultKind.MEMBERSHIP, FaultKind.REPLACEMENT)
 """Faults that change the membership and need spare machines."""
+
+IMPAIRMENT_FAULTS: Final = (FaultKind.DISK_FULL, FaultKind.ACCEPT_LOSS, FaultKind.SLOW_LINK)
+"""Faults that must last several election timeouts to make a node step aside, or to fill a queue."""
 
 CORRUPTION_FAULTS: Final = (
     FaultKind.LOST_DISK,
@@ -100,6 +107,7 @@ _LINK_FAULTS: Final = (
     FaultKind.DUPLICATION,
     FaultKind.REORDERING,
     FaultKind.DELAY,
+    FaultKind.SLOW_LINK,
     FaultKind.LINK_STALL,
     FaultKind.ONE_WAY_PARTITION,
     FaultKind.FLAPPING,
@@ -127,7 +135,7 @@ class Fault:
         node: The target, unless `targets_leader` is set and there is a leader.
         links: The affected (sender, receiver) pairs. Empty means all links of the target.
         amount: Depending on `kind`, the probability that a message is affected, a disk's slowdown factor, a clock's
-            rate, a duration in seconds, or how often the failpoint must be reached to cause the crash.
+            rate, the MiB left free, bytes per second, seconds, or how often the failpoint must be reached.
         failpoint: The failpoint to arm.
         detected_after_s: Time until a broken connection is detected, or None if it is not.
     """
@@ -197,9 +205,6 @@ def draw_plan(
     Each plan uses a random subset of `kinds`, because some faults mask others (swarm testing). A nonzero `clock_drift`
     bounds the relative difference between two clocks' rates. The mean number of faults is drawn from
     `mean_fault_count_choices`.
-
-    Returns:
-        The faults, or none if `kinds` is empty.
     """
     if not kinds:
         return ()
@@ -234,7 +239,7 @@ def draw_fixed_count(
     end_s: float,
     election_timeout_s: float,
 ) -> tuple[Fault, ...]:
-    """Draw `count` membership changes or log corruptions to append to a plan, with ids from `first_id`."""
+    """Draw `count` membership changes, impairments or log corruptions to append to a plan, with ids from `first_id`."""
     faults = []
     for fault_id, at in enumerate(
         sorted(rng.uniform(election_timeout_s, 0.95 * end_s) for _ in range(count)), first_id
@@ -244,6 +249,8 @@ def draw_fixed_count(
         length_s = election_timeout_s * (
             rng.uniform(0.5, 4.0) if kind is FaultKind.REPLACEMENT else rng.uniform(0.01, 0.5)
         )
+        if kind in IMPAIRMENT_FAULTS:
+            length_s = election_timeout_s * rng.uniform(1.0, 8.0)
         fault = _draw(
             rng,
             kind,
@@ -253,7 +260,7 @@ def draw_fixed_count(
             until=min(at + length_s, end_s),
             election_timeout_s=election_timeout_s,
         )
-        faults.append(replace(fault, targets_leader=rng.random() < 0.25))
+        faults.append(replace(fault, targets_leader=rng.random() < (0.6 if kind in IMPAIRMENT_FAULTS else 0.25)))
     return tuple(faults)
 
 
@@ -289,6 +296,8 @@ def _draw_amount(rng: Random, kind: FaultKind, election_timeout_s: float) -> flo
             return rng.choice((0.05, 0.2, 0.5))
         case FaultKind.DELAY:
             return election_timeout_s * rng.choice((0.01, 0.05, 0.3))
+        case FaultKind.SLOW_LINK:
+            return rng.choice((1_000, 5_000, 25_000)) / election_timeout_s
         case FaultKind.FLAPPING:
             return election_timeout_s * rng.uniform(0.05, 0.5)
         case FaultKind.SLOW_DISK:
@@ -299,6 +308,8 @@ def _draw_amount(rng: Random, kind: FaultKind, election_timeout_s: float) -> flo
             return rng.choice((0.5, 0.9, 1.1, 2.0))
         case FaultKind.CLOCK_JUMP:
             return election_timeout_s * rng.choice((0.1, 1.0, 10.0))
+        case FaultKind.DISK_FULL:
+            return rng.choice((0.0, 0.0, 1.0, 3.0))
         case FaultKind.FAILPOINT:
             return float(rng.randint(1, 6))
         case _:

@@ -12,11 +12,12 @@ from typing import Final, assert_never
 
 from kvstore.paxos.types import node_id_of
 from kvstore.sim.administrator import Administrator
+from kvstore.sim.engine.bottleneck import Bottleneck
 from kvstore.sim.engine.events import FaultBegan, FaultEnded, MachineId
 from kvstore.sim.engine.log_files import LogFiles
 from kvstore.sim.engine.machine import Machine, ProcessState
 from kvstore.sim.engine.network import LinkFault
-from kvstore.sim.engine.startup import JoinOptions
+from kvstore.sim.engine.peer_calls import JoinOptions
 from kvstore.sim.faults import Fault, FaultKind, Links
 from kvstore.sim.world import World
 
@@ -95,6 +96,10 @@ class Nemesis:
                 return self._degrade_links(fault, node, LinkFault(reorder=amount))
             case FaultKind.DELAY:
                 return self._degrade_links(fault, node, LinkFault(delay_s=amount))
+            case FaultKind.SLOW_LINK:
+                queue_s = self._world.config.election_timeout_s * self._rng(fault).choice((0.1, 0.4, 2.0))
+                bottleneck = Bottleneck(self._world.scheduler, bytes_per_s=amount, queue_s=queue_s)
+                return self._degrade_links(fault, node, LinkFault(bottleneck=bottleneck))
             case FaultKind.LINK_STALL:
                 return self._degrade_links(fault, node, LinkFault(stalled=True))
             case (
@@ -153,6 +158,10 @@ class Nemesis:
             case FaultKind.SLOW_DISK:
                 machine.disk.slowdowns[fault.id] = amount
                 return lambda: machine.disk.slowdowns.pop(fault.id, None)
+            case FaultKind.DISK_FULL:
+                return self._fill_disk(fault, machine)
+            case FaultKind.ACCEPT_LOSS:
+                return self._degrade_links(fault, node, LinkFault(loses_accepts=True))
             case FaultKind.DISK_STALL:
                 machine.disk.next_write_stalls_s = amount
                 return _no_undo
@@ -306,6 +315,20 @@ class Nemesis:
                 self._world.scheduler.after(wait_s, partial(_ensure_started, machine))
 
         return restart_all
+
+    def _fill_disk(self, fault: Fault, machine: Machine) -> _Undo:
+        """Fill a disk. Some programs go on to take the space that the node frees by deleting its reserve."""
+        volume, is_greedy = machine.disk.volume, self._rng(fault).random() < 0.5
+
+        def fill() -> None:
+            # The first call, at `fault.at`, comes before the fault is recorded as active.
+            if fault.id in self._active or self._world.scheduler.now <= fault.at:
+                volume.fill(leave_bytes=int(fault.amount) << 20)
+                if is_greedy:
+                    self._world.scheduler.after(self._world.config.heartbeat_s, fill)
+
+        fill()
+        return volume.clear
 
     def _lose_disk(self, machine: Machine) -> _Undo | None:
         """Erase a node's disk, and later start it with `--replace`."""

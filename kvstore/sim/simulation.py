@@ -16,7 +16,7 @@ from kvstore.paxos.effects import Role
 from kvstore.paxos.types import Ballot
 from kvstore.sim.engine.events import Event, LeadershipChanged, MachineId, PhaseBegan
 from kvstore.sim.engine.network import LinkFault
-from kvstore.sim.engine.startup import RPC_TIMEOUT_IN_ELECTION_TIMEOUTS
+from kvstore.sim.engine.peer_calls import RPC_TIMEOUT_IN_ELECTION_TIMEOUTS
 from kvstore.sim.faults import CORRUPTION_FAULTS, MEMBERSHIP_FAULTS, FaultKind
 from kvstore.sim.linearizability.model import prefix_end
 from kvstore.sim.nemesis import Nemesis
@@ -86,7 +86,7 @@ class Simulation:
             # The timeout also doubles, because removing the leader causes another election.
             self._recovery_timeout_s *= 2
             self._recovery_timeout_s += RPC_TIMEOUT_IN_ELECTION_TIMEOUTS * self.config.world.election_timeout_s
-        self._healed_at = 0.0
+        self._healed_at = self._faults_end_at = 0.0
         self._recovery_s: float | None = None
         self._steps = self._run_phases()
 
@@ -139,10 +139,10 @@ class Simulation:
 
         The cluster must recover within the recovery timeout after healing. A run that then waits for leases to expire
         must satisfy `_has_recovered` again, within the same timeout after the deadline for that expiry. An election
-        postpones that deadline, because a new leader restarts all lease TTLs.
+        postpones that deadline. `LeaseChecker` checks by how much.
         """
         config, next_event_at = self.config.world, self.world.scheduler.next_at
-        recovery_starts_at = self._healed_at
+        recovery_starts_at = self._faults_end_at
         if self._recovery_s is not None:
             idle_since = max(self._healed_at + self._recovery_s, *self._elected_at.values())
             leases_deadline = idle_since + config.lease_expiry_timeout_s(LEASE_TTL_S)
@@ -202,8 +202,6 @@ class Simulation:
                 self.world.add_client,
                 self.world.lock_checker,
                 keys=self.config.keys,
-                # The TTL plus the margin that the leader adds for clock drift.
-                lease_lifetime_s=self.config.world.lease_lifetime_s(LEASE_TTL_S),
                 timeout_s=timeout_s * self._rng.uniform(0.3, 2.0),
             )
             self._workers += holder.clients
@@ -250,6 +248,9 @@ class Simulation:
         with self.world.errors_as_invariant_violations():
             self.nemesis.stop()
             self._isolate_minority(minority)
+            # Writes that were queued on a slow disk stay slow, so that fault lasts until they are done.
+            busy_until = (self.world.machines[machine_id].disk.busy_until for machine_id in self.healed_nodes)
+            self._faults_end_at = max(self._healed_at, *busy_until)
             for machine_id in self.healed_nodes:
                 client = self.world.add_client(f"probe{machine_id}")
                 self._probe_clients[machine_id] = client
@@ -295,13 +296,11 @@ class Simulation:
             f"nodes without a successful write: {[n for n, client in self._probe_clients.items() if not client.done]}",
             f"unfinished membership changes: {self.world.unfinished_membership_changes()}",
             f"watchers behind: {self._watchers_behind()}",
-            # `decided_end` is the first slot that no node has learned to be decided.
             f"a quorum has accepted the slots below {checker.chosen_end}; decided_end is {checker.decided_end}",
         ]
         for machine in self.world.machines.values():
             line = f"node {machine.id} is {machine.state.value} with {machine.pending_requests} pending requests"
             if machine.is_up:
-                # `applied_end` is the first slot that has not been applied.
                 line += f": {machine.status()} applied_end={machine.store.applied_end}"
             lines.append(line)
         return "\n  ".join(lines)

@@ -14,17 +14,28 @@ from random import Random
 from typing import Final
 
 from kvstore.sim.engine.scheduler import seeded_rng
-from kvstore.sim.faults import CORRUPTION_FAULTS, MEMBERSHIP_FAULTS, Fault, FaultKind, draw_fixed_count, draw_plan
+from kvstore.sim.faults import (
+    CORRUPTION_FAULTS,
+    IMPAIRMENT_FAULTS,
+    MEMBERSHIP_FAULTS,
+    Fault,
+    FaultKind,
+    draw_fixed_count,
+    draw_plan,
+)
 from kvstore.sim.world import WorldConfig
 from kvstore.state.limits import StateLimits
 
 _READ_LEASE_CHANCE: Final = 0.25
 _LOG_TRUNCATION_CHANCE: Final = 0.5
+_HOST_MONITOR_CHANCE: Final = 0.3
 _THRIFTY_LEADER_CHANCE: Final = 0.5  # A thrifty leader, when busy, delays messages to its slower followers.
+_LEADER_PRIORITIES_CHANCE: Final = 0.2
 _COMPACTIONS_CHANCE: Final = 0.5
 _AWAIT_LEASE_EXPIRY_CHANCE: Final = 0.5
 _MEMBERSHIP_CHANGES_CHANCE: Final = 0.3
 _CORRUPTION_CHANCE: Final = 0.4
+_IMPAIRMENT_CHANCE: Final = 0.25
 _CLOCK_DRIFT: Final = 0.1
 """Relative drift between two clocks in runs with read leases: the most that the nodes tolerate."""
 
@@ -70,16 +81,14 @@ class SimulationConfig:
             nodes: The cluster sizes to choose from.
             kinds: The faults that may occur.
             membership_profile: Whether to draw a short run with few client operations and many membership changes.
-
-        Returns:
-            The cluster's settings, its workload and its fault plan.
         """
         rng = seeded_rng(seed, "configuration")
         allowed = tuple(kinds)
         kinds = tuple(kind for kind in FaultKind if kind in allowed)  # The caller's order must not matter.
         membership_kinds = tuple(kind for kind in kinds if kind in MEMBERSHIP_FAULTS)
         corruption_kinds = tuple(kind for kind in kinds if kind in CORRUPTION_FAULTS)
-        kinds = tuple(kind for kind in kinds if kind not in MEMBERSHIP_FAULTS + CORRUPTION_FAULTS)
+        impairment_kinds = tuple(kind for kind in kinds if kind in IMPAIRMENT_FAULTS)
+        kinds = tuple(kind for kind in kinds if kind not in MEMBERSHIP_FAULTS + CORRUPTION_FAULTS + IMPAIRMENT_FAULTS)
         changes_members = bool(membership_kinds) and (
             membership_profile or not kinds or rng.random() < _MEMBERSHIP_CHANGES_CHANCE
         )
@@ -129,7 +138,10 @@ class SimulationConfig:
             count = fault_rng.randint(1, 4) if membership_profile else fault_rng.randint(3, 9)
             plan += draw(kinds=corruption_kinds, count=count, first_id=len(plan) + 1)
         # After a membership change or a corrupt log, the cluster may be unable to recover unless all nodes are healed.
-        return config if plan == config.plan else replace(config, plan=plan, heal_majority_only=False)
+        heal_majority_only = config.heal_majority_only and plan == config.plan
+        if impairment_kinds and (not kinds or fault_rng.random() < _IMPAIRMENT_CHANCE):
+            plan += draw(kinds=impairment_kinds, count=fault_rng.randint(2, 6), first_id=len(plan) + 1)
+        return replace(config, plan=plan, heal_majority_only=heal_majority_only)
 
 
 def _draw_features(seed: int, world: WorldConfig, *, allow_read_leases: bool) -> WorldConfig:
@@ -142,6 +154,10 @@ def _draw_features(seed: int, world: WorldConfig, *, allow_read_leases: bool) ->
         world = replace(world, log_slots_max=retention_rng.choice((32, 48, 96)))
     if seeded_rng(seed, "history").random() < _COMPACTIONS_CHANCE:
         world = replace(world, compaction_retention_s=2 * world.election_timeout_s)
+    priority_rng = seeded_rng(seed, "priorities")
+    if priority_rng.random() < _LEADER_PRIORITIES_CHANCE:
+        world = replace(world, leader_priorities=tuple(priority_rng.choices(range(4), k=world.nodes)))
+    world = replace(world, monitors_hosts=seeded_rng(seed, "hosts").random() < _HOST_MONITOR_CHANCE)
     return replace(world, thrifty_leader=seeded_rng(seed, "thrifty").random() < _THRIFTY_LEADER_CHANCE)
 
 

@@ -3,8 +3,7 @@
 A world injects no faults by itself. Scenarios call methods such as `crash` and `partition`, and the `simulation`
 module applies a random fault plan.
 
-A *configuration* is a member list, numbered by its *epoch*. It lists *acceptor ids*: a node id plus a count of the
-replacements of that node's disk. A *machine* is a simulated host, which can run different acceptors over time.
+A *machine* is a simulated host, which can run different acceptors over time.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -14,33 +13,39 @@ from itertools import count, permutations, product
 from random import Random
 from typing import Final
 
+from kvstore.configuration.changes import Change, ChangeOutcome
+from kvstore.configuration.versions import LATEST_CLUSTER_VERSION
 from kvstore.paxos.effects import Role
-from kvstore.paxos.membership import Change, ChangeOutcome
 from kvstore.paxos.types import AcceptorId, NodeId, PaxosConfig
 from kvstore.replica.config import APPLY_WORK_MAX, HistoryRetention, ReplicaConfig
 from kvstore.sim.checkers.consensus import ConsensusChecker
 from kvstore.sim.checkers.invariants import CheckFailed, InvariantTracker, InvariantViolation
-from kvstore.sim.checkers.leases import LockChecker
+from kvstore.sim.checkers.leases import ClockReadings, LockChecker
 from kvstore.sim.checkers.membership import ReconfigurationChecker
 from kvstore.sim.checkers.post_run import PostRunChecker
 from kvstore.sim.checkers.state import StateChecker
 from kvstore.sim.engine.addresses import bootstrapped_cluster, machine_of
+from kvstore.sim.engine.bottleneck import Bottleneck
 from kvstore.sim.engine.disk import SimulatedDisk
 from kvstore.sim.engine.events import MachineId, Trace
 from kvstore.sim.engine.machine import Machine, ProcessState
 from kvstore.sim.engine.network import LinkFault, Network
+from kvstore.sim.engine.peer_calls import JoinOptions
 from kvstore.sim.engine.process import NodeSettings
 from kvstore.sim.engine.scheduler import Scheduler, seeded_rng, vary_clock_rate
-from kvstore.sim.engine.startup import JoinOptions
 from kvstore.sim.engine.state_file import StateFile
 from kvstore.sim.linearizability.history import Recorder
 from kvstore.sim.workloads.clients import Client, ClientLink, SerializableRead
 from kvstore.sim.workloads.watchers import Watcher
+from kvstore.state.leases import TICK_MS, lifetime_ms
 from kvstore.state.limits import StateLimits
 from kvstore.storage.types import ClusterInfo
 
 _SCRIPTED_FAULT_ID: Final = 0
 """Identifies the link cuts that a scenario makes. The faults of a plan have positive ids."""
+
+START_TIME_S = 2_000_000_000
+"""The true Unix time at which a simulation starts."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -59,10 +64,13 @@ class WorldConfig:
         log_write_s: Mean latency of a log write.
         blocks_on_log_writes: Whether a node's main loop blocks on each log write, instead of running on meanwhile.
         thrifty_leader: Whether a busy leader delays messages to members outside the majority that replies fastest.
+        monitors_hosts: Whether followers detect a leader whose host has vanished, as they do on Linux.
+        leader_priorities: The priorities of machines 1, 2 and so on. Further machines repeat them.
         read_lease_ms: Duration of the lease under which a leader reads without asking a quorum; 0 disables it.
         clock_drift: Largest relative difference between two clocks' rates, even under injected faults. The value 0 is
             special: clocks are normally exact, but an injected fault may change them by any amount.
         clock_drift_max: The drift that the nodes are configured to tolerate.
+        wall_clock_errors_s: How far ahead each node's wall clock is, repeated as needed. Empty for no stamped times.
         state_checkpoint_chance: Probability that SQLite syncs the state database after a transaction.
         log_slots_max: Number of decided slots that a node keeps when truncating its log.
         session_ttl_s: How long the store remembers an idle client, to deduplicate its retries.
@@ -85,9 +93,12 @@ class WorldConfig:
     log_write_s: float = 0.001
     blocks_on_log_writes: bool = True
     thrifty_leader: bool = False
+    monitors_hosts: bool = False
+    leader_priorities: tuple[int, ...] = (1,)
     read_lease_ms: int = 0
     clock_drift: float = 0.0
     clock_drift_max: float = 0.1
+    wall_clock_errors_s: tuple[float, ...] = ()
     state_checkpoint_chance: float = 0.05
     log_slots_max: int = 1_000_000
     session_ttl_s: float = 600.0
@@ -104,19 +115,12 @@ class WorldConfig:
         # Election timeouts are randomized, up to twice the configured value.
         return (4 * 2 * self.election_timeout_s + self.read_lease_ms / 1000) / (1 - self.clock_drift / 2)
 
-    def lease_lifetime_s(self, ttl_s: int) -> float:
-        """Return how long a leader keeps an unrenewed client lease (etcd's kind), on its own clock.
-
-        The leader waits longer than the TTL in case its clock runs fast.
-        """
-        return ttl_s / (1 - self.clock_drift_max)
-
     def lease_expiry_timeout_s(self, ttl_s: int) -> float:
         """Return the longest true time from the last renewal or election until a client lease is deleted.
 
-        This assumes the slowest clock, and allows one election timeout to replicate the deletion.
+        This assumes the slowest clock, and allows a lost tick and one election timeout to replicate the deletion.
         """
-        return self.lease_lifetime_s(ttl_s) / (1 - self.clock_drift / 2) + self.election_timeout_s
+        return (lifetime_ms(ttl_s) + TICK_MS) / 1000 / (1 - self.clock_drift / 2) + self.election_timeout_s
 
 
 class World:
@@ -166,6 +170,7 @@ class World:
             latency_s=config.latency_s,
             is_up=lambda machine_id: self.machines[machine_id].is_up,
             deliver=lambda packet: self.machines[packet.to].deliver(packet),
+            deliver_partial=lambda packet: self.machines[packet.to].deliver_partial(packet),
             shake_hands=lambda one, other: self.machines[one].shake_hands(self.machines[other]),
             link_up=lambda machine_id, peer: self.machines[machine_id].link_up(peer),
             link_lost=lambda machine_id, peer: self.machines[machine_id].link_lost(peer),
@@ -178,7 +183,6 @@ class World:
         self.serializable_reads: list[SerializableRead] = []
         self.watchers: list[Watcher] = []
         self.lock_checker = LockChecker(self.invariant_tracker, bounded_drift=bool(config.clock_drift))
-        self._snapshot_rng = self.rng("snapshots")
         self._call_ids = count(1)
 
     def _create_machine(self, machine_id: MachineId, cluster: ClusterInfo, disk_rng: Random) -> Machine:
@@ -194,7 +198,7 @@ class World:
         state_rng = self.rng(f"state file {machine_id}")
         return Machine(
             machine_id,
-            settings=_node_settings(self.config),
+            settings=_node_settings(self.config, machine_id),
             machines=self.machines,
             scheduler=self.scheduler,
             network=self.network,
@@ -205,7 +209,6 @@ class World:
             trace=self.trace,
             rng=self.rng(f"process {machine_id}"),
             watch_rng=self.rng(f"watch desk {machine_id}"),  # The label is arbitrary, but saved seeds depend on it.
-            fetch_snapshot=self._fetch_snapshot,
         )
 
     def rng(self, purpose: str) -> Random:
@@ -291,6 +294,13 @@ class World:
         """Drop messages from `sender` to `to`, in that direction only."""
         self.network.add_fault(_SCRIPTED_FAULT_ID, sender, to, LinkFault(cut=True))
 
+    def limit_bandwidth(self, links: Iterable[tuple[int, int]], *, bytes_per_s: float, queue_s: float) -> Bottleneck:
+        """Make the (sender, receiver) links share one bottleneck, until `heal`."""
+        bottleneck = Bottleneck(self.scheduler, bytes_per_s=bytes_per_s, queue_s=queue_s)
+        for sender, to in links:
+            self.network.add_fault(_SCRIPTED_FAULT_ID, sender, to, LinkFault(bottleneck=bottleneck))
+        return bottleneck
+
     def isolate(self, machine_id: int) -> None:
         """Cut all links of a node."""
         self.partition([machine_id], [other for other in self.machine_ids if other != machine_id])
@@ -334,24 +344,12 @@ class World:
         self.clients.append(client)
         return client
 
-    def _fetch_snapshot(self, to: MachineId, source: MachineId) -> None:
-        """Deliver a snapshot after a delay, if the nodes are connected both now and on arrival."""
-
-        def arrive() -> None:
-            if self.network.is_connected(source, to):
-                self.machines[to].receive_snapshot(source, content)
-
-        if self.network.is_connected(source, to):
-            if self.machines[source].is_up and self.machines[source].store.is_slot_partly_applied:
-                return  # an in-memory database cannot be copied mid-transaction; the snapshot will be offered again
-            content = self.machines[source].take_snapshot()
-            self.scheduler.after(self._snapshot_rng.uniform(1, 50) * self.config.latency_s, arrive)
-
-    def _read_clocks(self) -> dict[MachineId, float]:
-        """Return the clocks on which lease TTLs are guaranteed: true time if drift is bounded, else each node's own."""
+    def _read_clocks(self) -> ClockReadings:
+        """Bound the nodes' clocks. If their drift is bounded, leases must last their TTL in true time."""
+        now, clocks = self.scheduler.now, [machine.clock for machine in self.machines.values()]
         if self.config.clock_drift:
-            return dict.fromkeys(self.machine_ids, self.scheduler.now)
-        return {machine_id: machine.clock.elapsed_with_jumps_s for machine_id, machine in self.machines.items()}
+            return ClockReadings(slowest=now * (1 - self.config.clock_drift / 2), fastest=now)
+        return ClockReadings(now - sum(clock.lost_s for clock in clocks), now + sum(clock.gained_s for clock in clocks))
 
     # Inspection
 
@@ -451,10 +449,12 @@ class World:
         return InvariantViolation(invariant, detail, seed=self.seed, at=self.scheduler.now, events=self.trace.recent)
 
 
-def _node_settings(config: WorldConfig) -> NodeSettings:
+def _node_settings(config: WorldConfig, machine_id: MachineId) -> NodeSettings:
     placeholder_id = AcceptorId(1)  # Replaced at start-up.
+    errors_s = config.wall_clock_errors_s
     return NodeSettings(
         paxos=PaxosConfig(
+            version=LATEST_CLUSTER_VERSION,
             acceptor_id=placeholder_id,
             heartbeat_s=config.heartbeat_s,
             election_timeout_s=config.election_timeout_s,
@@ -463,6 +463,7 @@ def _node_settings(config: WorldConfig) -> NodeSettings:
             page_entries_max=config.page_entries_max,
             cached_slots_max=config.cached_slots_max,
             clock_drift_max=config.clock_drift_max,
+            priority=config.leader_priorities[(machine_id - 1) % len(config.leader_priorities)],
         ),
         replica=ReplicaConfig(
             acceptor_id=placeholder_id,
@@ -479,4 +480,6 @@ def _node_settings(config: WorldConfig) -> NodeSettings:
         limits=config.limits,
         blocks_on_log_writes=config.blocks_on_log_writes,
         thrifty_leader=config.thrifty_leader,
+        monitors_hosts=config.monitors_hosts,
+        wall_clock_start_s=START_TIME_S + errors_s[(machine_id - 1) % len(errors_s)] if errors_s else None,
     )

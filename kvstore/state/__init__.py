@@ -4,8 +4,6 @@
 `apply`, which deduplicates it (`sessions`), authorizes it (`auth`) and limits how much it may read and return
 (`cost_budget`). `txn` then executes it on the versioned keys in `mvcc`.
 
-A client opens a *session* to have its retried writes deduplicated. Sessions are unrelated to leases.
-
 Applying a command gives a `Result`, such as `MemberPublished` (a node has announced its name and URLs). A `Change` is
 one put or deletion in a key's history.
 """
@@ -21,8 +19,8 @@ from kvstore.state.results import (
     Rejection,
     Response,
     Result,
-    SessionOpened,
-    SessionsExpired,
+    RetrySessionOpened,
+    RetrySessionsExpired,
 )
 from kvstore.state.store import Store
 from kvstore.state.txn import txn_is_readonly
@@ -36,8 +34,8 @@ __all__ = [
     "Rejection",
     "Response",
     "Result",
-    "SessionOpened",
-    "SessionsExpired",
+    "RetrySessionOpened",
+    "RetrySessionsExpired",
     "StateLimits",
     "Store",
     "open_state",

@@ -6,59 +6,98 @@ are no longer a majority. Neither alarm blocks reads.
 """
 
 import sqlite3
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
-from kvproto.command_pb2 import Entry
-from kvproto.etcd.rpc_pb2 import CORRUPT, NONE, NOSPACE, AlarmMember, AlarmRequest, RequestOp
+from kvproto.command_pb2 import CommandBatch, Entry
+from kvproto.etcd.rpc_pb2 import CORRUPT, NONE, NOSPACE, AlarmMember, AlarmRequest, PutRequest, RequestOp, TxnRequest
 
 from kvstore.state.database.tables import ALARMS
 from kvstore.state.errors import CorruptCluster, MemberNotFound, NoSpace
 from kvstore.state.members import Members
+from kvstore.state.mvcc.history_table import ROW_HEADER, make_header
+from kvstore.state.mvcc.key_index import KeyIndex
 from kvstore.state.state_hash import StateHash
 
 _IN_ORDER = "ORDER BY member_id, alarm"
 _DELETE_ALARM = "DELETE FROM alarms WHERE member_id = ? AND alarm = ?"
 
-_BLOCKED_BY_NOSPACE = ("put", "lease_grant")
-_BLOCKED_BY_CORRUPT = (*_BLOCKED_BY_NOSPACE, "delete_range", "txn", "lease_revoke", "compaction")
+# The stored type of a NOSPACE alarm for lack of disk space. Unlike one for a quota, it ends without an operator.
+_DISK_NOSPACE = 100
+_ROW_OVERHEAD_BYTES = 160  # the approximate size of a row apart from its key and value
+_BLOCKED_BY_CORRUPT = ("put", "increment", "lease_grant", "delete_range", "txn", "lease_revoke", "compaction")
 
 
 class Alarms:
     """The active alarms: at most one of each type per member."""
 
-    def __init__(self, connection: sqlite3.Connection, state_hash: StateHash, members: Members) -> None:
+    def __init__(
+        self, connection: sqlite3.Connection, state_hash: StateHash, members: Members, index: KeyIndex
+    ) -> None:
         self._connection = connection
         self._hash = state_hash  # a running hash of all changes, which is compared between replicas
         self._members = members
+        self._index = index
+        self._room_bytes: int | None = None  # what the current batch may still add, or None if it has no limit
+        self._leader_id = 0
         self.active: list[tuple[int, int]] = list(ALARMS.read(connection, _IN_ORDER))  # (member id, alarm type)
         self.corrupt_alarm_activation_count = 0
         """Number of CORRUPT activations applied by this object, including repeated ones."""
 
     def all(self) -> list[AlarmMember]:
         """Return the active alarms, sorted by member and type."""
-        return [AlarmMember(memberID=member_id, alarm=alarm) for member_id, alarm in self.active]  # type: ignore[arg-type]
+        return _to_messages(self.active)
 
-    def check(self, entry: Entry) -> None:
-        """Raise `CorruptCluster` or `NoSpace` if an alarm blocks the command."""
+    @property
+    def members_out_of_disk(self) -> list[int]:
+        """The sorted ids of the members whose lack of disk space has raised NOSPACE."""
+        return [member_id for member_id, alarm in self.active if alarm == _DISK_NOSPACE]
+
+    def set_members_out_of_disk(self, member_ids: Sequence[int]) -> None:
+        """Execute `DiskAlarm`."""
+        self._deactivate([(id_, _DISK_NOSPACE) for id_ in self.members_out_of_disk if id_ not in member_ids])
+        for member_id in member_ids:
+            self._activate((member_id, _DISK_NOSPACE))
+
+    def begin_batch(self, batch: CommandBatch) -> None:
+        """Limit the batch's commands to the room that the leader found under its quota."""
+        room = batch.quota_room
+        self._room_bytes, self._leader_id = room.size_bytes if batch.HasField("quota_room") else None, room.member_id
+
+    def may_put(self, keys: Sequence[bytes], values: Sequence[bytes]) -> bool:
+        """Return whether `admit` would pass all of these plain puts."""
+        return not self.active and (self._room_bytes is None or _puts_bytes(keys, values) <= self._room_bytes)
+
+    def charge_puts(self, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
+        """Charge to the quota the puts that `may_put` has allowed."""
+        if self._room_bytes is not None:
+            self._room_bytes -= _puts_bytes(keys, values)
+
+    def admit(self, entry: Entry) -> None:
+        """Charge a command to the quota. Raise `CorruptCluster` or `NoSpace` if an alarm or the quota blocks it."""
+        if not self.active and self._room_bytes is None:
+            return
         command = entry.WhichOneof("command")
         kinds = [alarm for _, alarm in self.active]
         if CORRUPT in kinds and command in _BLOCKED_BY_CORRUPT:
             voters = self._members.voters()
             if 2 * sum((voter, CORRUPT) in self.active for voter in voters) >= len(voters):
                 raise CorruptCluster
-        if NOSPACE in kinds and (
-            command in _BLOCKED_BY_NOSPACE
-            or (command == "txn" and _contains_put((*entry.txn.success, *entry.txn.failure)))
-        ):
+        if not (size_bytes := added_bytes(entry, self._index)):
+            return
+        if NOSPACE in kinds or _DISK_NOSPACE in kinds:
             raise NoSpace
+        if self._room_bytes is None:
+            return
+        if size_bytes > self._room_bytes:
+            if self._leader_id:
+                self._activate((self._leader_id, NOSPACE))
+            raise NoSpace
+        self._room_bytes -= size_bytes
 
-    def apply(self, request: AlarmRequest, *, allows_member_zero: bool = False) -> list[AlarmMember]:
+    def apply(self, request: AlarmRequest) -> list[AlarmMember]:
         """Execute etcd's `Maintenance.Alarm`. Member 0 and type NONE are wildcards, except in an activation.
 
-        Args:
-            request: The action, member and alarm type.
-            allows_member_zero: Whether NOSPACE may be activated with member id 0, meaning no member in particular.
-                It is false for log entries from older releases, which rejected such a request.
+        NOSPACE may be activated for member 0, which then means no member in particular.
 
         Returns:
             The alarms that were activated, deactivated or listed.
@@ -69,33 +108,82 @@ class Alarms:
         matching = [
             (member_id, alarm)
             for member_id, alarm in self.active
-            if request.memberID in (0, member_id) and request.alarm in (NONE, alarm)
+            if request.memberID in (0, member_id) and request.alarm in (NONE, _public_type(alarm))
         ]
         match request.action:
             case AlarmRequest.ACTIVATE if request.alarm in (NOSPACE, CORRUPT):
                 alarm_key = (request.memberID, request.alarm)
-                needs_member = not (allows_member_zero and alarm_key == (0, NOSPACE))
+                needs_member = alarm_key != (0, NOSPACE)
                 if needs_member and request.memberID not in {member.node_id for member in self._members.all()}:
                     raise MemberNotFound
                 self.corrupt_alarm_activation_count += request.alarm == CORRUPT
                 matching = [alarm_key]
-                if alarm_key not in self.active:
-                    ALARMS.write(self._connection, matching)
-                    self._hash.add_event("alarm raised", *alarm_key)
+                self._activate(alarm_key)
             case AlarmRequest.DEACTIVATE:
-                self._connection.executemany(_DELETE_ALARM, matching)
-                for member_id, alarm in matching:
-                    self._hash.add_event("alarm ended", member_id, alarm)
-        self.active = list(ALARMS.read(self._connection, _IN_ORDER))
-        return [AlarmMember(memberID=member_id, alarm=alarm) for member_id, alarm in matching]  # type: ignore[arg-type]
+                self._deactivate(matching)
+        return _to_messages(matching)
+
+    def _activate(self, alarm: tuple[int, int]) -> None:
+        if alarm not in self.active:
+            ALARMS.write(self._connection, [alarm])
+            self._hash.add_event("alarm raised", *alarm)
+            self.active = sorted([*self.active, alarm])
+
+    def _deactivate(self, alarms: list[tuple[int, int]]) -> None:
+        self._connection.executemany(_DELETE_ALARM, alarms)
+        for alarm in alarms:
+            self._hash.add_event("alarm ended", *alarm)
+        self.active = [alarm for alarm in self.active if alarm not in alarms]
 
 
-def _contains_put(operations: Iterable[RequestOp]) -> bool:
-    return any(
-        operation.HasField("request_put")
-        or (
-            operation.HasField("request_txn")
-            and _contains_put((*operation.request_txn.success, *operation.request_txn.failure))
-        )
-        for operation in operations
-    )
+def _public_type(alarm: int) -> int:
+    return NOSPACE if alarm == _DISK_NOSPACE else alarm
+
+
+def _to_messages(alarms: Iterable[tuple[int, int]]) -> list[AlarmMember]:
+    public = sorted({(member_id, _public_type(alarm)) for member_id, alarm in alarms})
+    return [AlarmMember(memberID=member_id, alarm=alarm) for member_id, alarm in public]  # type: ignore[arg-type]
+
+
+def added_bytes(entry: Entry, index: KeyIndex) -> int:
+    """Estimate how much a command adds to the database. Deletes count as 0, so that they can always make room."""
+    match entry.WhichOneof("command"):
+        case "put":
+            return _put_bytes(entry.put, index)
+        case "put_batch":
+            return _puts_bytes(entry.put_batch.keys, entry.put_batch.values)
+        case "txn":
+            return _txn_bytes(entry.txn, index)
+        case "increment":
+            return len(entry.increment.deltas) * _puts_bytes([entry.increment.key], [])
+        case "lease_grant":
+            return _ROW_OVERHEAD_BYTES
+        case _:
+            return 0
+
+
+def _puts_bytes(keys: Sequence[bytes], values: Sequence[bytes]) -> int:
+    # A row holds its key twice: as a column, and in the encoded pair.
+    return len(keys) * _ROW_OVERHEAD_BYTES + 2 * sum(map(len, keys)) + sum(map(len, values))
+
+
+def _put_bytes(put: PutRequest, index: KeyIndex) -> int:
+    size_bytes = _puts_bytes([put.key], [put.value])
+    if put.ignore_value and (header := index.get(put.key)) is not None:  # the new row repeats the current value
+        size_bytes += make_header(ROW_HEADER.unpack(header)).value_length
+    return size_bytes
+
+
+def _txn_bytes(txn: TxnRequest, index: KeyIndex) -> int:
+    """Return the size of the larger branch, as etcd does."""
+    return max(_branch_bytes(txn.success, index), _branch_bytes(txn.failure, index))
+
+
+def _branch_bytes(operations: Iterable[RequestOp], index: KeyIndex) -> int:
+    size_bytes = 0
+    for operation in operations:
+        if operation.HasField("request_put"):
+            size_bytes += _put_bytes(operation.request_put, index)
+        elif operation.HasField("request_txn"):
+            size_bytes += _txn_bytes(operation.request_txn, index)
+    return size_bytes

@@ -3,18 +3,17 @@
 A rejected command changes nothing except the session that caches the rejection. An unknown command type comes from a
 newer release and stops the replica, because skipping it would make the replicas diverge.
 
-A *session* (unrelated to etcd's lease-based sessions) caches the responses to a client's numbered writes, so that a
-retried write is applied only once. The client no longer needs the responses numbered below `acknowledged_below`. A
-*batch* holds the entries of one slot, whereas a *put batch* is one entry with several puts. An entry's `credential` is
-a number that identifies its sender for authorization.
+The client no longer needs the responses numbered below `acknowledged_below`. A *batch* holds the entries of one slot,
+whereas a *put batch* is one entry with several puts. An entry's `credential` is a number that identifies its sender for
+authorization.
 
 Methods that return `Resumable` are generators that yield the cost of each step, so that the caller can pause them.
 These costs are estimates, in which writing a small row counts as 1. `CostBudget` is separate: it rejects commands that
 would read or return too much.
 """
 
-from google.protobuf.message import DecodeError, Message
-from kvproto.command_pb2 import CommandBatch, Entry, ExpireLeases, Origin, PutBatch
+from google.protobuf.message import Message
+from kvproto.command_pb2 import CommandBatch, Entry, UpdateLeases
 from kvproto.etcd.rpc_pb2 import (
     AlarmResponse,
     AuthStatusResponse,
@@ -33,10 +32,12 @@ from kvproto.etcd.rpc_pb2 import (
 from kvstore.state.alarms import Alarms
 from kvstore.state.auth import AccessDenied, Auth
 from kvstore.state.cost_budget import CostBudget
-from kvstore.state.errors import LeaseNotFound, RequestRejected, ResponseDropped, UnknownCommand
+from kvstore.state.counters import execute_increment
+from kvstore.state.errors import LeaseNotFound, RequestRejected, UnknownCommand
 from kvstore.state.limits import StateLimits
 from kvstore.state.members import Members
 from kvstore.state.mvcc.keyspace import Keyspace
+from kvstore.state.put_batch import split_entry
 from kvstore.state.response_cache import logical_size
 from kvstore.state.results import (
     CommandResult,
@@ -48,7 +49,8 @@ from kvstore.state.results import (
     Result,
 )
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable
-from kvstore.state.sessions import Sessions
+from kvstore.state.retry_sessions import RetrySessions
+from kvstore.state.stamps import LEASE_EXPIRY, NO_AUTHOR, Stamps
 from kvstore.state.txn import (
     check_key_exists_if_required,
     check_put_lease,
@@ -62,28 +64,8 @@ from kvstore.state.validation import check_delete_range, check_put, check_txn
 
 
 def decode_batch(data: bytes) -> CommandBatch:
-    """Decode the value of a slot.
-
-    Earlier releases logged a request's unknown protobuf fields. These can nest so deeply that the entry parses alone,
-    but exceeds protobuf's depth limit inside its batch. The leader may have acknowledged such an entry, so it has to be
-    applied.
-
-    Returns:
-        The batch. If its entries had to be parsed one by one, their unknown fields are dropped.
-
-    Raises:
-        DecodeError: If `data` is not a batch.
-    """
-    try:
-        return CommandBatch.FromString(data)
-    except DecodeError:
-        # `PutBatch` serves only to split the data. Its `keys` and `values` have the same field numbers as the batch's
-        # `entries` and `origin` (which identifies the proposer), but are bytes and so stay unparsed.
-        parts = PutBatch.FromString(data)
-    entries = [Entry.FromString(encoded) for encoded in parts.keys]
-    for entry in entries:
-        entry.DiscardUnknownFields()
-    return CommandBatch(entries=entries, origin=Origin.FromString(b"".join(parts.values)))
+    """Decode the value of a slot."""
+    return CommandBatch.FromString(data)
 
 
 def _decoded(result: CommandResult | EncodedTxnResponse) -> CommandResult:
@@ -98,12 +80,14 @@ class Executor:
         keyspace: Keyspace,
         members: Members,
         alarms: Alarms,
-        sessions: Sessions,
+        sessions: RetrySessions,
         limits: StateLimits,
         *,
         budget: CostBudget,
         auth: Auth,
+        stamps: Stamps,
     ) -> None:
+        self._stamps = stamps
         self._auth = auth
         self._keyspace = keyspace
         self._members = members
@@ -114,57 +98,52 @@ class Executor:
 
     def apply(self, slot: int, entry: Entry) -> Resumable[Result]:
         """Apply one entry of the batch decided in `slot`, or return the cached result if it is a retry."""
+        user = self._auth.user_with_credential(entry.credential) if self._auth.is_enabled else None
+        self._stamps.set_author(NO_AUTHOR if user is None else user.id)
         if entry.HasField("put_batch"):
             return self._apply_put_batch(slot, entry)
-        return self._apply(slot, entry, entry.session, entry.sequence, entry.acknowledged_below)
+        return self._apply(slot, entry)
 
-    def _apply(
-        self, slot: int, entry: Entry, session: int, sequence: int, acknowledged_below: int
-    ) -> Resumable[CommandResult]:
+    def _apply(self, slot: int, entry: Entry) -> Resumable[CommandResult]:
+        session, sequence = entry.session, entry.sequence
         if not session:
             return _decoded((yield from self._execute(slot, entry)))
         try:
-            result = self._sessions.lookup(session, sequence, slot, acknowledged_below)
+            result = self._sessions.lookup(session, sequence, slot, entry.acknowledged_below)
         except RequestRejected as error:
             return Rejection.from_error(error)  # not cached: the command was never executed
         if result is None:
             executed = yield from self._execute(slot, entry)
             self._sessions.record(session, sequence, executed)
             result = _decoded(executed)
-            if not self._budget.enforced:  # the batch was logged by a release that had no `CostBudget`
-                # The response's size was not measured in advance. If the slot's unmeasured responses are too large in
-                # total, this one is dropped, but the write stays applied.
-                try:
-                    self._budget.count_unmeasured_response(logical_size(result))
-                except ResponseDropped as dropped:
-                    return Rejection.from_error(dropped)
         else:
             yield logical_size(result) // BYTES_PER_WORK_UNIT  # a retry's cost depends on the keys and values returned
         return result
 
-    def _apply_put_batch(self, slot: int, entry: Entry) -> Resumable[PutBatchResult]:
+    def _apply_put_batch(self, slot: int, entry: Entry) -> Resumable[PutBatchResult | Rejection]:
         """Apply the puts in bulk if none is a retry and none can fail, otherwise one by one."""
         puts = entry.put_batch
         keys, values = puts.keys[:], puts.values[:]
         leases = puts.leases[:] or [0] * len(keys)
         assert len(keys) == len(values) == len(leases) > 0, f"slot {slot}: malformed put batch of {len(keys)} keys"
         session, sequence, acknowledged_below = entry.session, entry.sequence, entry.acknowledged_below
-        cannot_fail = all(keys) and not self._alarms.active and self._auth.may_put(entry.credential, keys)
+        cannot_fail = all(keys) and self._alarms.may_put(keys, values) and self._auth.may_put(entry.credential, keys)
         if cannot_fail and any(leases):
             cannot_fail = yield from self._may_attach_to_leases(entry.credential, set(leases) - {0})
         # Marking the session as used postpones its expiry. On the path below, `lookup` does that for each put.
         if cannot_fail and self._sessions.mark_used_if_no_retries(
             session, sequence, len(keys), slot, acknowledged_below
         ):
+            self._alarms.charge_puts(keys, values)
             put_revisions = self._keyspace.put_batch(keys, values, leases)
             self._sessions.record_puts(session, sequence, put_revisions)
             yield len(keys) // 2  # a put in bulk costs about half as much as a single one
             return PutBatchResult(put_revisions)
         results = []
-        for index, (key, value, lease) in enumerate(zip(keys, values, leases, strict=True)):
-            put = Entry(put=PutRequest(key=key, value=value, lease=lease), credential=entry.credential)
-            # The client's acknowledgement needs to be processed only once, with the first put.
-            result = yield from self._apply(slot, put, session, sequence + index, 0 if index else acknowledged_below)
+        for put in split_entry(entry):
+            result = yield from self._apply(slot, put)
+            if isinstance(result, Rejection) and result.session_expired:
+                return result  # which rejects the whole entry
             results.append(result)
         return PutBatchResult(
             [result.header.revision if isinstance(result, Message) else 0 for result in results],
@@ -184,8 +163,7 @@ class Executor:
         try:
             if self._auth.is_enabled:
                 yield from self._auth.authorize(entry)
-            if self._alarms.active:
-                self._alarms.check(entry)  # raises if an alarm blocks this command
+            self._alarms.admit(entry)
             # Puts and transactions bypass `_dispatch`, because every nested generator slows them down measurably.
             if not entry.HasField("put"):
                 if entry.HasField("txn"):
@@ -207,22 +185,28 @@ class Executor:
         match entry.WhichOneof("command"):
             case "delete_range":
                 return (yield from self._delete_range(entry.delete_range))
+            case "increment":
+                response = execute_increment(self._keyspace, entry.increment)
+                yield len(response.values) // 2 + len(entry.increment.key) // BYTES_PER_WORK_UNIT
+                return response
             case "lease_grant":
-                lease = self._keyspace.leases.grant(slot, entry.lease_grant.ID, entry.lease_grant.TTL)
+                lease = self._keyspace.leases.grant(entry.lease_grant.ID, entry.lease_grant.TTL)
                 return LeaseGrantResponse(header=self._header(), ID=lease.id, TTL=lease.ttl_s)
             case "lease_revoke":
                 if not (yield from self._revoke(entry.lease_revoke.ID)):
                     raise LeaseNotFound
                 return LeaseRevokeResponse(header=self._header())
-            case "expire_leases":
-                return (yield from self._expire_leases(entry.expire_leases))
+            case "update_leases":
+                return (yield from self._update_leases(entry.update_leases))
             case "compaction":
                 self._keyspace.compact(entry.compaction.revision)
                 return CompactionResponse(header=self._header())
             case "alarm":
-                # Earlier releases rejected a NOSPACE alarm for member id 0, and their entries must keep that result.
-                alarms = self._alarms.apply(entry.alarm, allows_member_zero=entry.allows_member_zero)
+                alarms = self._alarms.apply(entry.alarm)
                 return AlarmResponse(header=self._header(), alarms=alarms)
+            case "disk_alarm":
+                self._alarms.set_members_out_of_disk(entry.disk_alarm.member_ids)
+                return AlarmResponse(header=self._header())
             case "auth":
                 self._auth.apply(entry.auth, entry.credential)
                 return AuthStatusResponse(header=self._header())
@@ -253,12 +237,10 @@ class Executor:
         response = DeleteRangeResponse()
         yield from execute_delete_range(self._keyspace, request, response, self._budget)
         self._keyspace.end_write_txn()
-        self._budget.raise_if_response_too_large()  # the write stays applied
         return response
 
     def _txn(self, request: TxnRequest, operations_max: int) -> Resumable[TxnResponse | EncodedTxnResponse]:
-        # Entries logged before `CostBudget` existed are also exempt from the limit on the total of nested operations.
-        parsed = check_txn(request, self._limits, operations_max=operations_max, limit_total=self._budget.enforced)
+        parsed = check_txn(request, self._limits, operations_max=operations_max)
         self._budget.begin_command()
         # Planning evaluates the comparisons and selects the operations to run, without writing anything.
         plan = yield from plan_txn(self._keyspace, parsed, self._budget)
@@ -268,20 +250,19 @@ class Executor:
         else:
             response = yield from execute_txn(self._keyspace, plan, self._budget)
         self._keyspace.end_write_txn()
-        self._budget.raise_if_response_too_large()  # the write stays applied
         return response
 
-    def _expire_leases(self, command: ExpireLeases) -> Resumable[LeasesExpired]:
+    def _update_leases(self, command: UpdateLeases) -> Resumable[LeasesExpired]:
         leases = self._keyspace.leases
-        # Skip a lease that a later leader may have renewed, or whose id was granted again after this was proposed.
-        # `applied_end` is the first slot that the leader had not applied when it proposed the command.
-        expired = [id_ for id_ in command.ids if leases.may_expire(id_, applied_end=command.applied_end)]
-        revoked = []
-        for lease_id in expired:
-            if (yield from self._revoke(lease_id)):
-                revoked.append(lease_id)
+        yield from leases.renew(command.renew)
+        self._stamps.set_author(LEASE_EXPIRY)
+        expired = []
+        for lease_id in command.expire:
+            if leases.is_due(lease_id):  # it may have been renewed or granted again since the leader looked
+                yield from self._revoke(lease_id)
+                expired.append(lease_id)
             yield 2  # the cost of removing the lease itself
-        return LeasesExpired(tuple(revoked))
+        return LeasesExpired(tuple(expired))
 
     def _revoke(self, lease_id: int) -> Resumable[bool]:
         """Delete a lease and, in one revision, its keys. Return whether the lease existed."""

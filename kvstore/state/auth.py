@@ -26,7 +26,7 @@ from kvproto.command_pb2 import AuthCommand, Entry, StoreToken
 from kvproto.etcd import rpc_pb2 as rpc
 from kvproto.status import Code
 
-from kvstore.state.database.tables import META, delete_meta_value
+from kvstore.state.database.tables import AUTHORS, META, delete_meta_value
 from kvstore.state.errors import LimitExceeded, RequestRejected, StateCorrupt, UnknownCommand
 from kvstore.state.mvcc.keyspace import Keyspace
 from kvstore.state.permissions import UNRESTRICTED, Grant, Permissions, flatten_txn
@@ -45,10 +45,10 @@ USERS_AND_ROLES_BYTES_MAX: Final = 4 << 20  # stored size of all users and roles
 AUTH_TOKEN_ROWS_GLOB: Final = "auth/token/*"  # noqa: S105 - a pattern of row names
 
 _CACHE_MAX: Final = 4096
-_NODE_COMMANDS: Final = frozenset({"publish_member", "open_session", "expire_sessions", "expire_leases"})
+_NODE_COMMANDS: Final = frozenset({"publish_member", "disk_alarm", "open_session", "expire_sessions", "update_leases"})
 """Commands that only nodes construct, and that therefore carry no credential.
 
-"publish_member" announces a node's name and URLs. A session is the record that deduplicates a client's retried writes.
+"publish_member" announces a node's name and URLs.
 """
 
 
@@ -301,6 +301,7 @@ class Auth:
                 self._check_users_and_roles_size()
                 self._last_credential += 1
                 user = User(name, id=self._last_credential, password_id=0, password_hash=None, roles=[])
+                AUTHORS.write(self._connection, [(user.id, name)])
                 self._set_password(user, None if request.options.no_password else request.hashedPassword)
             case rpc.AuthUserDeleteRequest(name=name):
                 self._protect_root(name)

@@ -5,11 +5,7 @@ instead of values, stops at the first limit, and gives an upper bound on what th
 
 Every replica must get the same result. Only logical quantities are therefore counted: live keys, the lengths of keys
 and values, and history since the compacted revision. Rows awaiting garbage collection, caches and encoded sizes never
-count. Any change to a limit or to the way of counting needs a new `COST_LIMITS_VERSION`. Each slot's batch of commands
-records that version, so that replaying an older batch still gives its original outcome.
-
-Batches of version 0 predate the limits. Their writes may have been acknowledged, so they are never rejected. If
-a response of theirs is too large, the writes are applied and only the response is dropped.
+count. Any change to a limit or to the way of counting needs a new cluster version.
 
 Each change of a key is a row of the history table, and row ids increase with revisions. Generators yield *work units*,
 which only tell the caller when to pause and never affect an outcome.
@@ -31,7 +27,7 @@ from kvstore.state.limits import (
 )
 from kvstore.state.mvcc.garbage_collection import GarbageCollector
 from kvstore.state.mvcc.history_table import ROW_HEADER, make_header
-from kvstore.state.mvcc.keyspace import Keyspace, RevisionPin
+from kvstore.state.mvcc.keyspace import Keyspace
 from kvstore.state.mvcc.ranges import match_filters
 from kvstore.state.resumable import Resumable
 from kvstore.state.validation import Interval, Operation, interval
@@ -47,7 +43,7 @@ _SLOT_LIMIT_FACTOR: Final = 4
 """A slot may cost as much as this many commands at their limits. Beyond that, only small commands are accepted."""
 
 _SKIPPED_VALUE_DIVISOR: Final = 256
-"""A value that a scan skips is charged its length divided by this. Changing it needs a new `COST_LIMITS_VERSION`."""
+"""A value that a scan skips is charged its length divided by this."""
 
 _PAGE_KEYS: Final = 1024
 
@@ -66,24 +62,20 @@ class CostBudget:
         keyspace: The key space.
         gc: Removes compacted rows. Background collection waits while a slot is being applied, so scans may have to
             run it themselves. None for a read-only transaction, during which background collection continues.
-
-    Attributes:
-        enforced: False while a batch that predates the limits is applied.
     """
 
     def __init__(self, keyspace: Keyspace, gc: GarbageCollector | None = None) -> None:
         self._gc = gc
         self._keyspace = keyspace
         self._unreported_points = 0
-        self.begin_slot(enforced=True)
+        self.begin_slot()
 
-    def begin_slot(self, *, enforced: bool) -> None:
+    def begin_slot(self) -> None:
         """Reset all counters."""
-        self.enforced = enforced
         # A compaction within this slot does not lower the charges until the next slot.
         self._compacted = self._keyspace.compacted_revision
         self._tombstones_passed = 0
-        self._slot_points = self._slot_read_bytes = self._slot_response_bytes = self._unmeasured_response_bytes = 0
+        self._slot_points = self._slot_read_bytes = self._slot_response_bytes = self._cached_response_bytes = 0
         # The counters of the current command. `_response_bytes` is the upper bound that is measured in advance.
         self._points = self._read_bytes = self._response_bytes = self._actual_response_bytes = 0
 
@@ -100,7 +92,7 @@ class CostBudget:
 
     def charge_put(self, request: PutRequest) -> int:
         """Charge for the previous value if the put needs it, and return the length of the value it will store."""
-        if self.enforced and (request.prev_kv or request.ignore_value):
+        if request.prev_kv or request.ignore_value:
             previous = self._charge_key(request.key, with_value=True, returned=request.prev_kv)
             if request.ignore_value:
                 return previous
@@ -108,13 +100,11 @@ class CostBudget:
 
     def charge_delete(self, request: DeleteRangeRequest) -> Resumable[None]:
         """Charge for the pairs that a delete returns. Deleting itself is free, however many keys it removes."""
-        if self.enforced and request.prev_kv:
+        if request.prev_kv:
             yield from self._charge_range(RangeRequest(key=request.key, range_end=request.range_end))
 
     def charge_compare(self, compare: Compare) -> Resumable[None]:
         """Charge for a compare of a range or of a value. Other compares are free and must not be passed in."""
-        if not self.enforced:
-            return
         if compare.range_end:
             keys_only = compare.target != Compare.VALUE
             yield from self._charge_scan(
@@ -126,8 +116,6 @@ class CostBudget:
 
     def charge_operations(self, operations: Iterable[Operation]) -> Resumable[None]:
         """Charge for the operations that a transaction will run, given in order and including nested ones."""
-        if not self.enforced:
-            return
         puts: list[tuple[bytes, int]] = []  # key and value length, sorted
         deletes: list[Interval] = []
         after_write = False
@@ -152,21 +140,21 @@ class CostBudget:
             yield from self._charge_overlaps(deletes)
         self._charge()  # checks the limits, since the overhead per operation was added without a check
 
+    @property
+    def measured_bytes(self) -> int:
+        """The most that the command will read or return, according to the charges so far."""
+        return max(self._read_bytes, self._response_bytes)
+
     # While a command runs
 
     @property
     def response_bytes_left(self) -> int:
-        """How much the response may still grow. Only a command that was not measured can make this negative."""
+        """How much the response may still grow. Only a read-only transaction can make this negative."""
         return RESPONSE_BYTES_MAX - self._actual_response_bytes
 
     def add_to_response(self, size_bytes: int) -> None:
         """Record that the response has grown."""
         self._actual_response_bytes += size_bytes
-
-    def raise_if_response_too_large(self) -> None:
-        """Raise `ResponseDropped` if the command has been applied, but its response exceeded the size limit."""
-        if self._actual_response_bytes > RESPONSE_BYTES_MAX:
-            raise ResponseDropped
 
     def check_read_only_response_size(self) -> None:
         """Raise `LimitExceeded` if the response of a read-only transaction exceeded the size limit.
@@ -176,19 +164,14 @@ class CostBudget:
         if self.response_bytes_left < 0:
             self._charge(response_bytes=self._actual_response_bytes)
 
-    def count_unmeasured_response(self, size_bytes: int) -> None:
-        """Count a response whose size was not charged in advance.
-
-        It is either the cached response to a retried write, or belongs to a batch that predates the limits.
+    def count_cached_response(self, size_bytes: int) -> None:
+        """Count the cached response to a retried write, whose size was not charged in advance.
 
         Raises:
             ResponseDropped: If the slot holds too many such responses. The state is the same either way.
         """
-        self._unmeasured_response_bytes += size_bytes
-        if (
-            size_bytes > SMALL_COMMAND_BYTES
-            and self._unmeasured_response_bytes > _SLOT_LIMIT_FACTOR * RESPONSE_BYTES_MAX
-        ):
+        self._cached_response_bytes += size_bytes
+        if size_bytes > SMALL_COMMAND_BYTES and self._cached_response_bytes > _SLOT_LIMIT_FACTOR * RESPONSE_BYTES_MAX:
             raise ResponseDropped
 
     # Measuring
@@ -221,19 +204,21 @@ class CostBudget:
 
         With a positive `matches_max`, keys beyond that many matches cost only their index entries, as in a count.
 
-        Yields:
-            The units of work done in each step.
-
         Returns:
             The response size in bytes of each key that passes the range's filters.
         """
         keyspace = self._keyspace
         is_historical = 0 < request.revision < keyspace.revision
-        # Writes and compaction continue while a read-only transaction is measured. The pin keeps the revision's rows
-        # from being garbage-collected meanwhile.
         keyspace.check_readable(request.revision, current=keyspace.revision)
-        pin = RevisionPin(keyspace, request.revision if is_historical else keyspace.revision)
-        row_id_end = keyspace.first_row_id_after(pin.revision)  # rows from this id on are too new
+        revision = request.revision if is_historical else keyspace.revision
+        with keyspace.pin(revision):  # writes and compaction continue while a read-only transaction is measured
+            row_id_end = keyspace.first_row_id_after(revision)
+            return (yield from self._charge_rows(request, row_id_end, matches_max, is_historical=is_historical))
+
+    def _charge_rows(
+        self, request: RangeRequest, row_id_end: int, matches_max: int, *, is_historical: bool
+    ) -> Resumable[list[int]]:
+        keyspace = self._keyspace
         keys = interval(request.key, request.range_end)
         entries, changed = yield from self._charge_index(keys, row_id_end if is_historical else None)
         if request.revision > 0:
@@ -269,9 +254,6 @@ class CostBudget:
 
     def _charge_index(self, keys: Interval, row_id_end: int | None = None) -> Resumable[tuple[int, int]]:
         """Charge for one pass over the index entries in `keys`.
-
-        Yields:
-            The units of work done in each step.
 
         Returns:
             The number of entries charged, and the number of keys whose newest row has an id of at least `row_id_end`.
@@ -315,11 +297,9 @@ class CostBudget:
         self._tombstones_passed += garbage
         if not garbage or self._tombstones_passed <= _TOMBSTONES_PASSED_MAX:
             return garbage // _KEY_POINTS
-        # Keep the rows that this slot itself compacts. The slot's scans are still charged for those rows, which may
-        # also be needed to compute the hash by which replicas compare their states.
-        _pin = RevisionPin(self._keyspace, self._compacted)  # protects them until this method returns
         rows = garbage // 2 + 1
-        gc.step(rows)
+        with self._keyspace.pin(self._compacted):  # the slot's scans are still charged for the rows that it compacts
+            gc.step(rows)
         return rows
 
     def _charge_own_puts(self, request: RangeRequest, puts: list[tuple[bytes, int]]) -> None:

@@ -2,9 +2,6 @@
 
 A `RequestRejected` is reported to the client. etcd's Go client compares the messages byte for byte, so those taken from
 etcd must not change. `UnknownCommand` and `StateUnusable` mean that the replica cannot continue.
-
-A *session* caches the responses to a client's numbered writes, so that a retried write is applied only once. Sessions
-are unrelated to leases.
 """
 
 import sqlite3
@@ -38,6 +35,13 @@ class LeaseProvided(RequestRejected):
     """A put with `ignore_lease` that carries a lease."""
 
     message = "etcdserver: lease is provided"
+
+
+class NotAnInteger(RequestRejected):
+    """An increment of a key that holds something other than a counter."""
+
+    code = Code.FAILED_PRECONDITION
+    message = "kvstore: the value is not a 64-bit decimal integer"
 
 
 class ReadInterruptedBySnapshot(RequestRejected):
@@ -168,7 +172,7 @@ class Compacted(RequestRejected):
         self.first_revision = first_revision
 
 
-class SessionExpired(RequestRejected):
+class RetrySessionExpired(RequestRejected):
     """The deduplication session does not exist. Its earlier requests may or may not have been applied."""
 
     code = Code.FAILED_PRECONDITION
@@ -212,7 +216,7 @@ class StateFormatError(StateUnusable):
 
 
 class StateFull(StateUnusable):
-    """The disk is full. The same log entries may be applied again after a restart, once there is space."""
+    """The disk is full. The same log entries may be applied again after reopening the database, once there is space."""
 
 
 class StateFailed(StateUnusable):
@@ -229,7 +233,8 @@ class StateCorrupt(StateFailed):
 def translate_error(error: sqlite3.Error) -> StateUnusable:
     """Convert an SQLite error to the matching `StateUnusable`."""
     code = getattr(error, "sqlite_errorcode", 0) & 0xFF  # the low byte is the primary result code
-    if code == sqlite3.SQLITE_FULL:
+    # SQLite reports a full disk as an I/O error if it is the WAL's index that cannot grow.
+    if code == sqlite3.SQLITE_FULL or getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_IOERR_SHMSIZE:
         return StateFull(f"no space to write the state database: {error}")
     if code in {sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB}:
         return StateCorrupt(str(error))

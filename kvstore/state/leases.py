@@ -1,29 +1,66 @@
-"""The replicated part of leases: their ids and TTLs.
+"""Leases, their deadlines, and the replicated clock that the deadlines refer to.
 
 Which keys are attached to a lease is tracked elsewhere. Leases are stored on disk behind a small cache, so the database
-size quota bounds their number. This module reads no clock, because all replicas must reach the same state: the leader
-runs the timers and proposes expiry through the log. Every change is also added to a `StateHash`, a running hash that
-replicas compare to detect divergence.
+size quota bounds their number.
 """
 
 import sqlite3
-from typing import NamedTuple
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+from kvproto.command_pb2 import Origin
 
 from kvstore.state.database.tables import LEASES
 from kvstore.state.errors import LeaseExists, LeaseNotFound, LeaseTtlTooLarge
+from kvstore.state.resumable import Resumable
 from kvstore.state.state_hash import StateHash
 
-TTL_MIN_S = 2
+TTL_MIN_S: Final = 2
 """etcd's default minimum. A shorter lease would not survive a leader election."""
-TTL_MAX_S = 9_000_000_000
+TTL_MAX_S: Final = 9_000_000_000
+TICK_MS: Final = 400
+"""While leases exist, the leader proposes a batch at least this often. A crash loses no more time than this."""
 
-_DELETE = "DELETE FROM leases WHERE id = ?"
-_CACHED_MAX = 16_384
-_PENDING_MAX = 1024
+_DELETE: Final = "DELETE FROM leases WHERE id = ?"
+_CACHED_MAX: Final = 16_384
+_PENDING_MAX: Final = 1024
+
+
+@dataclass(slots=True)
+class LeaseClock:
+    """A clock that the log advances, and that never runs faster than the leaders' own clocks.
+
+    Each batch carries an interval that its proposer measured on its monotonic clock, and that ends with the proposal.
+    The interval counts only if it began after all batches in earlier slots were proposed. The counted intervals then
+    follow each other without overlap, so between two batches the clock gains at most the time between their proposals.
+
+    The proposer vouches for that below the slot `Origin.decided_end`, and it holds for the batches of its own
+    ballot. Any other batch may come from a rival leader that was active at the same time, so it voids the interval.
+
+    Attributes:
+        round: With `acceptor_id`, the ballot in which the latest batch was first proposed.
+        batches_end: The slot after that batch.
+        other_ballots_end: The slot after the latest batch of any other ballot.
+    """
+
+    now_ms: int = 0
+    round: int = 0
+    acceptor_id: int = 0
+    batches_end: int = 0
+    other_ballots_end: int = 0
+
+    def advance(self, slot: int, origin: Origin) -> None:
+        """Account for a batch, before its commands are applied."""
+        if origin.round != self.round or origin.acceptor_id != self.acceptor_id:
+            self.round, self.acceptor_id, self.other_ballots_end = origin.round, origin.acceptor_id, self.batches_end
+        self.batches_end = slot + 1
+        if origin.decided_end >= self.other_ballots_end:
+            self.now_ms += origin.elapsed_ms
 
 
 class Lease(NamedTuple):
-    """A lease and its granted TTL. In a list of changes, a TTL of 0 means revoked or expired."""
+    """A lease and its granted TTL."""
 
     id: int
     ttl_s: int
@@ -32,37 +69,48 @@ class Lease(NamedTuple):
 class _LeaseRow(NamedTuple):
     id: int
     ttl_s: int
-    granted_in_slot: int
+    expires_at_ms: int  # on the lease clock
+
+
+def lifetime_ms(ttl_s: int) -> int:
+    """Return how long an unrenewed lease lasts on the lease clock: its TTL, and a margin for a leader's fast clock.
+
+    Two clocks' rates differ by up to 10 % while NTP slews one of them, which moves it by at most a second.
+    """
+    return ttl_s * 1000 + min(ttl_s * 1000 // 9 + 2, 1000)  # 2 ms for rounding
+
+
+def restart_leases(connection: sqlite3.Connection, *, clock_ms: int) -> None:
+    """Give every lease of a database that no store is using its full TTL."""
+    rows = [(id_, ttl_s, clock_ms + lifetime_ms(ttl_s)) for id_, ttl_s, _ in LEASES.read(connection)]
+    LEASES.write(connection, rows)
 
 
 class LeaseTable:
     """Access to the `leases` table.
 
     Attributes:
-        highest_ballot: The highest ballot, as (round, proposer's id), in which an applied batch was proposed. A batch
-            holds the commands of one slot.
+        earliest_expiry_ms: No lease is due before this time. It may be too early until the next call of `due`.
     """
 
-    def __init__(
-        self, connection: sqlite3.Connection, state_hash: StateHash, *, highest_ballot: tuple[int, int]
-    ) -> None:
+    def __init__(self, connection: sqlite3.Connection, state_hash: StateHash, clock: LeaseClock) -> None:
         self._connection = connection
         self._hash = state_hash
         self._cache: dict[int, _LeaseRow] = {}
-        self._pending: dict[int, _LeaseRow] = {}  # granted, but not yet written
-        self._changed: dict[int, Lease] = {}
-        self.highest_ballot = highest_ballot
-        self._batch_is_stale = False  # whether a later leader's batch was applied before the current one
+        self._pending: dict[int, _LeaseRow] = {}  # granted or renewed, but not yet written
+        self.clock = clock
+        self.count: int = connection.execute("SELECT count(*) FROM leases").fetchone()[0]
+        self.earliest_expiry_ms = 0
 
     def all(self) -> list[Lease]:
         """Return the leases, sorted by id."""
         self.flush()
         return [Lease(id_, ttl_s) for id_, ttl_s, _ in LEASES.read(self._connection, "ORDER BY id")]
 
-    def count(self) -> int:
-        """Return the number of leases."""
+    def ids_by_expiry(self) -> list[int]:
+        """Return the ids of the leases, the first to expire first."""
         self.flush()
-        return int(self._connection.execute("SELECT count(*) FROM leases").fetchone()[0])
+        return [id_ for id_, _, _ in LEASES.read(self._connection, "ORDER BY expires_at_ms, id")]
 
     def get(self, lease_id: int) -> Lease | None:
         """Return the lease, or None if it does not exist."""
@@ -72,33 +120,33 @@ class LeaseTable:
     def __contains__(self, lease_id: int) -> bool:
         return lease_id in self._cache or self._find(lease_id) is not None
 
-    def begin_batch(self, ballot: tuple[int, int]) -> None:
-        """Record the ballot in which the batch about to be applied was first proposed."""
-        self._batch_is_stale = ballot < self.highest_ballot
-        if ballot > self.highest_ballot:
-            self.highest_ballot = ballot
-            self._hash.add_event("leadership", *ballot)
-
-    def may_expire(self, lease_id: int, *, applied_end: int) -> bool:
-        """Return whether an expiry in the current batch is still valid.
-
-        The expiry is invalid if a later leader may have renewed the lease, or if the id was granted again after the
-        expiry was proposed.
-
-        Args:
-            lease_id: The lease to expire.
-            applied_end: The leader's first unapplied slot when it proposed the expiry, or 0 if unknown.
-        """
-        if self._batch_is_stale:
-            return False
+    def remaining_s(self, lease_id: int) -> int:
+        """Return the whole seconds that are left of an existing lease's TTL, allowing for a tick that is under way."""
         found = self._find(lease_id)
-        return found is not None and (not applied_end or found.granted_in_slot < applied_end)
+        assert found is not None, f"lease {lease_id} does not exist"
+        age_ms = self.clock.now_ms + TICK_MS - (found.expires_at_ms - lifetime_ms(found.ttl_s))
+        return max(0, (found.ttl_s * 1000 - age_ms) // 1000)
 
-    def grant(self, slot: int, lease_id: int, ttl_s: int) -> Lease:
+    def is_due(self, lease_id: int) -> bool:
+        """Return whether the lease exists and the clock has reached its deadline."""
+        found = self._find(lease_id)
+        return found is not None and found.expires_at_ms <= self.clock.now_ms
+
+    def due(self, clock_ms: int, *, count_max: int) -> list[int]:
+        """Return the ids of the leases that will be due at `clock_ms`, earliest first."""
+        self.flush()
+        ids: list[int] = []
+        for id_, _, expires_at_ms in LEASES.read(self._connection, "ORDER BY expires_at_ms, id LIMIT ?", count_max):
+            if not ids:
+                self.earliest_expiry_ms = expires_at_ms
+            if expires_at_ms <= clock_ms:
+                ids.append(id_)
+            else:
+                break
+        return ids
+
+    def grant(self, lease_id: int, ttl_s: int) -> Lease:
         """Create a lease with a TTL of at least `TTL_MIN_S`.
-
-        Returns:
-            The lease, with the TTL that was granted.
 
         Raises:
             LeaseExists: If the id is in use.
@@ -111,27 +159,40 @@ class LeaseTable:
             raise LeaseTtlTooLarge
         if lease_id in self:
             raise LeaseExists
-        lease = Lease(lease_id, max(ttl_s, TTL_MIN_S))
-        self._pending[lease_id] = _LeaseRow(*lease, slot)
-        if len(self._pending) >= _PENDING_MAX:
-            self.flush()
-        self._changed[lease_id] = lease
-        self._hash.add_event("lease granted", *lease, slot)
-        return lease
+        row = self._start(lease_id, max(ttl_s, TTL_MIN_S))
+        self.count += 1
+        self.earliest_expiry_ms = min(self.earliest_expiry_ms, row.expires_at_ms)
+        self._hash.add_event("lease granted", *row)
+        return Lease(lease_id, row.ttl_s)
+
+    def renew(self, lease_ids: Iterable[int]) -> Resumable[None]:
+        """Restart those of the leases that exist, even if they are overdue."""
+        for lease_id in lease_ids:
+            if (found := self._find(lease_id)) is not None:
+                self._hash.add_event("lease renewed", lease_id, self._start(lease_id, found.ttl_s).expires_at_ms)
+            yield 1
 
     def remove(self, lease_id: int) -> None:
         """Delete an existing lease whose keys have already been deleted."""
         self._cache.pop(lease_id, None)
-        if self._pending.pop(lease_id, None) is None:
-            self._connection.execute(_DELETE, (lease_id,))
-        self._changed[lease_id] = Lease(lease_id, ttl_s=0)
+        self._pending.pop(lease_id, None)
+        self._connection.execute(_DELETE, (lease_id,))
+        self.count -= 1
         self._hash.add_event("lease ended", lease_id)
 
     def flush(self) -> None:
-        """Write the buffered grants to SQLite."""
+        """Write the buffered grants and renewals to SQLite."""
         if self._pending:
             LEASES.write(self._connection, self._pending.values())
             self._pending.clear()
+
+    def _start(self, lease_id: int, ttl_s: int) -> _LeaseRow:
+        row = self._pending[lease_id] = _LeaseRow(lease_id, ttl_s, self.clock.now_ms + lifetime_ms(ttl_s))
+        if lease_id in self._cache:
+            self._cache[lease_id] = row
+        if len(self._pending) >= _PENDING_MAX:
+            self.flush()
+        return row
 
     def _find(self, lease_id: int) -> _LeaseRow | None:
         found = self._cache.get(lease_id) or self._pending.get(lease_id)
@@ -140,8 +201,3 @@ class LeaseTable:
                 self._cache.clear()
             found = self._cache[lease_id] = _LeaseRow(*row)
         return found
-
-    def take_changes(self) -> list[Lease]:
-        """Return the leases granted or removed since the last call."""
-        changed, self._changed = self._changed, {}
-        return list(changed.values())

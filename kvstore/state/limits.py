@@ -1,18 +1,7 @@
-"""Limits on requests, responses and the response cache.
-
-A *session*, unrelated to etcd's lease sessions, caches the responses to a client's numbered writes, so that a retried
-write is applied only once.
-"""
+"""Limits on requests, responses and the response cache."""
 
 from dataclasses import dataclass
 from typing import Final
-
-COST_LIMITS_VERSION: Final = 1
-"""Version of the limits below, and of how `cost_budget.py` measures a command (a request in the log) against them.
-
-The leader records this version in every batch of commands that it proposes, so that a later release with other limits
-still replays the batch with the same result.
-"""
 
 READ_KEYS_MAX: Final = 100_000
 """Keys that one command may read. A key that is only counted or skipped is charged as a fraction of a key."""

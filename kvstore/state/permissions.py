@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
 from google.protobuf.message import Message
+from kvproto.command_pb2 import Increment
 from kvproto.etcd import rpc_pb2 as rpc
 
 from kvstore.state.validation import Interval, interval
@@ -90,6 +91,8 @@ class Permissions:
         if kind is rpc.DeleteRangeRequest:
             keys = request.key, request.range_end
             return self.writable.covers(*keys) and (not request.prev_kv or self.readable.covers(*keys))
+        if kind is Increment:  # the response reveals the value
+            return self.writable.covers(request.key) and self.readable.covers(request.key)
         if kind is rpc.TxnRequest:
             return all(map(self.allows, flatten_txn(request)))
         return kind in (rpc.LeaseGrantRequest, rpc.LeaseRevokeRequest)

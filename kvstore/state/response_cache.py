@@ -1,7 +1,4 @@
-"""The size and the stored form of the responses that are cached for retried writes.
-
-A client opens a *session* and gives each of its writes a sequence number, under which the response is cached.
-"""
+"""The size and the stored form of the responses that are cached for retried writes."""
 
 import struct
 from bisect import bisect_right
@@ -9,7 +6,7 @@ from itertools import chain
 from typing import Any, Self
 
 from google.protobuf.message import Message
-from kvproto.command_pb2 import ExpireLeases
+from kvproto.command_pb2 import IncrementResponse, UpdateLeases
 from kvproto.etcd.rpc_pb2 import (
     AlarmResponse,
     AuthStatusResponse,
@@ -30,16 +27,17 @@ from kvstore.state.results import (
     LeasesExpired,
     MemberPublished,
     Rejection,
-    SessionOpened,
-    SessionsExpired,
+    RetrySessionOpened,
+    RetrySessionsExpired,
 )
 
-# Values of the `kind` column, fixed by the file format.
-_REJECTION_KIND = "refused"
+# Values of the `kind` column.
+_REJECTION_KIND = "rejection"
 _MESSAGE_TYPES: dict[str, Any] = {
     "put": PutResponse,
     "delete_range": DeleteRangeResponse,
     "txn": TxnResponse,
+    "increment": IncrementResponse,
     "auth": AuthStatusResponse,
     "alarm": AlarmResponse,
     "compaction": CompactionResponse,
@@ -60,6 +58,8 @@ def logical_size(result: CommandResult) -> int:
         return _pair_size(result.prev_kv) if result.HasField("prev_kv") else 0
     if type(result) is DeleteRangeResponse:
         return sum(map(_pair_size, result.prev_kvs))
+    if type(result) is IncrementResponse:
+        return 8 * len(result.values)
     if type(result) is Rejection and result.outcome_unknown:
         # The write was applied, but this rejection replaced its oversized response. Count the maximum size, so that
         # the cache evicts the same entries as if it held that response.
@@ -91,10 +91,10 @@ def encode_result(result: CommandResult) -> tuple[str, int, bytes]:
         case Message():
             return MESSAGE_KINDS[type(result)], result.header.revision, result.SerializeToString(deterministic=True)
         case LeasesExpired():
-            return "leases_expired", 0, ExpireLeases(ids=result.lease_ids).SerializeToString()
-        case SessionOpened():
+            return "leases_expired", 0, UpdateLeases(expire=result.lease_ids).SerializeToString()
+        case RetrySessionOpened():
             return "session_opened", result.session, b""
-        case SessionsExpired():
+        case RetrySessionsExpired():
             return "sessions_expired", result.count, b""
         case MemberPublished():  # a node has announced its name and URLs
             return "member_published", result.node_id, b""
@@ -109,11 +109,11 @@ def decode_result(kind: str, number: int, body: bytes) -> CommandResult:
             message: CommandResult = _MESSAGE_TYPES[name].FromString(body)
             return message
         case ["leases_expired"]:
-            return LeasesExpired(tuple(ExpireLeases.FromString(body).ids))
+            return LeasesExpired(tuple(UpdateLeases.FromString(body).expire))
         case ["session_opened"]:
-            return SessionOpened(number)
+            return RetrySessionOpened(number)
         case ["sessions_expired"]:
-            return SessionsExpired(number)
+            return RetrySessionsExpired(number)
         case ["member_published"]:
             return MemberPublished(number)
         case [name, code] if name == _REJECTION_KIND:

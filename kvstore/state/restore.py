@@ -16,16 +16,17 @@ import sqlite3
 from kvstore.state.auth import AUTH_TOKEN_ROWS_GLOB
 from kvstore.state.database.schema import clear_installed_snapshot_mark, read_progress, write_progress
 from kvstore.state.database.tables import META, RESPONSES, delete_meta_value, read_meta_value
+from kvstore.state.leases import restart_leases
 from kvstore.state.members import MEMBER_SET_ROW
-from kvstore.state.sessions import SESSION_TOKEN_ROW_PREFIX
+from kvstore.state.retry_sessions import SESSION_TOKEN_ROW_PREFIX
 from kvstore.state.store import Store
 
 _RESTORED_FROM = "restored_from"
 _BUMP_PENDING = "revision_bump_pending"
-"""The `meta` row that requests the bump. It holds `applied_end`, the first unapplied slot, as of the restore."""
+"""The `meta` row that requests the bump. It holds `applied_end`, as of the restore."""
 _FALLBACK_BUMP = 1_000_000_000
 """Added if the time in microseconds does not exceed the backup's revision. The value is from etcd's documentation."""
-_CLUSTER_TABLES = ("members", "configurations", "sessions", RESPONSES.name, "alarms")
+_CLUSTER_TABLES = ("members", "configurations", "retry_sessions", RESPONSES.name, "alarms")
 
 
 def prepare_for_restore(connection: sqlite3.Connection, *, origin: str, bump_revision_at_start: bool) -> None:
@@ -46,11 +47,8 @@ def prepare_for_restore(connection: sqlite3.Connection, *, origin: str, bump_rev
     # Never start at slot 0: an empty node could then catch up by replaying the log instead of fetching a snapshot, and
     # would miss the revision bump, which is not in the log.
     applied_end = max(progress.applied_end, 1)
-    # The new cluster's ballots start again from zero, so forget the highest ballot among the applied log entries.
-    # A ballot consists of a round and the id of the acceptor that proposed it.
-    write_progress(
-        connection, progress._replace(applied_end=applied_end, highest_ballot_round=0, highest_ballot_acceptor=0)
-    )
+    write_progress(connection, progress._replace(applied_end=applied_end))
+    restart_leases(connection, clock_ms=progress.clock_ms)  # their holders may have renewed them after the backup
     if bump_revision_at_start:
         META.write(connection, [(_BUMP_PENDING, str(applied_end))])
     clear_installed_snapshot_mark(connection)  # forget whether the old node got its state from a peer's snapshot

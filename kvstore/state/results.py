@@ -1,13 +1,13 @@
 """The results of applying log entries.
 
-etcd requests produce etcd's response messages, in whose header only `revision` is set. A *session* caches the responses
-to a client's numbered writes, so that a retried write is applied only once. A rejection is a value rather than an
-exception, because sessions cache and replay it like any other result.
+etcd requests produce etcd's response messages, in whose header only `revision` is set. A rejection is a value rather
+than an exception, because sessions cache and replay it like any other result.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
+from kvproto.command_pb2 import IncrementResponse
 from kvproto.etcd.rpc_pb2 import (
     AlarmResponse,
     AuthStatusResponse,
@@ -20,26 +20,26 @@ from kvproto.etcd.rpc_pb2 import (
 )
 from kvproto.status import Code
 
-from kvstore.state.errors import RequestRejected, ResponseDropped, ResponseEvicted, SessionExpired
+from kvstore.state.errors import RequestRejected, ResponseDropped, ResponseEvicted, RetrySessionExpired
 
 
 @dataclass(frozen=True, slots=True)
-class SessionOpened:
-    """Result of `OpenSession`: the new session's id."""
+class RetrySessionOpened:
+    """Result of `OpenRetrySession`: the new session's id."""
 
     session: int
 
 
 @dataclass(frozen=True, slots=True)
-class SessionsExpired:
-    """Result of `ExpireSessions`: the number of sessions dropped."""
+class RetrySessionsExpired:
+    """Result of `ExpireRetrySessions`: the number of sessions dropped."""
 
     count: int
 
 
 @dataclass(frozen=True, slots=True)
 class LeasesExpired:
-    """Result of `ExpireLeases`: the leases that were deleted, along with their keys."""
+    """Result of `UpdateLeases`: the leases that were deleted, along with their keys."""
 
     lease_ids: tuple[int, ...]
 
@@ -68,7 +68,7 @@ class Rejection:
         return cls(
             error.code,
             error.message,
-            session_expired=isinstance(error, SessionExpired),
+            session_expired=isinstance(error, RetrySessionExpired),
             outcome_unknown=isinstance(error, ResponseEvicted | ResponseDropped),
         )
 
@@ -79,16 +79,6 @@ class PutBatchResult:
 
     revisions: Sequence[int]
     rejections: Mapping[int, Rejection] = field(default_factory=dict)
-
-    def results(self) -> Iterator[PutResponse | Rejection]:
-        """Yield the result that each put would have had as a separate entry."""
-        for index, revision in enumerate(self.revisions):
-            if index in self.rejections:
-                yield self.rejections[index]
-            else:
-                response = PutResponse()
-                response.header.revision = revision
-                yield response
 
 
 @dataclass(slots=True)
@@ -104,14 +94,15 @@ Response = (
     PutResponse
     | DeleteRangeResponse
     | TxnResponse
+    | IncrementResponse
     | CompactionResponse
     | AlarmResponse
     | AuthStatusResponse
     | LeaseGrantResponse
     | LeaseRevokeResponse
     | LeasesExpired
-    | SessionOpened
-    | SessionsExpired
+    | RetrySessionOpened
+    | RetrySessionsExpired
     | MemberPublished
 )
 CommandResult = Response | Rejection

@@ -10,13 +10,12 @@ applied one. Other connections see only what was committed to SQLite.
 
 Methods named `*_in_steps` are generators that the caller can pause, so that long operations do not delay heartbeats.
 They yield the cost of each step in *units of work*, where one unit is about the cost of writing one small row.
-
-A *session* is unrelated to leases: it caches the responses to a client's writes, so that a retry is not applied again.
 """
 
 import sqlite3
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
+from pathlib import Path
 from typing import TypeVar
 
 from kvproto.command_pb2 import CommandBatch, PublishMember
@@ -35,42 +34,43 @@ from kvstore.state.apply import Executor
 from kvstore.state.auth import Auth
 from kvstore.state.cost_budget import CostBudget
 from kvstore.state.database.connection import Database
-from kvstore.state.database.migration import migrate
 from kvstore.state.database.schema import (
-    FORMAT_VERSION,
     Progress,
     create_or_validate,
     installed_snapshot_end,
     read_progress,
     write_progress,
 )
-from kvstore.state.database.tables import CONFIGURATIONS
+from kvstore.state.database.tables import CONFIGURATIONS, META, read_meta_value
 from kvstore.state.errors import (
     KeyNotProvided,
     ReadInterruptedBySnapshot,
     StateCorrupt,
-    UnknownCommand,
     translate_open_error,
 )
-from kvstore.state.leases import Lease, LeaseTable
-from kvstore.state.limits import COST_LIMITS_VERSION, StateLimits
+from kvstore.state.leases import Lease, LeaseClock, LeaseTable
+from kvstore.state.limits import StateLimits
 from kvstore.state.members import Members, MemberSet
 from kvstore.state.mvcc.garbage_collection import GarbageCollector
 from kvstore.state.mvcc.history_scans import ChangeReader, KvHash
 from kvstore.state.mvcc.history_table import Change, HistoryTable
-from kvstore.state.mvcc.key_index import KeyIndex
-from kvstore.state.mvcc.keyspace import Keyspace, RevisionPin
+from kvstore.state.mvcc.key_index import KeyIndex, load_key_index
+from kvstore.state.mvcc.keyspace import Keyspace
 from kvstore.state.mvcc.ranges import RangeScan
+from kvstore.state.mvcc.spilled_headers import SpilledHeaders
 from kvstore.state.results import Result
 from kvstore.state.resumable import Resumable, finish
-from kvstore.state.sessions import Sessions
-from kvstore.state.state_hash import EMPTY_DIGEST, HASH_VERSION, StateHash
+from kvstore.state.retry_sessions import RetrySessions
+from kvstore.state.stamps import IMPORT, RESTORE, Stamp, Stamps
+from kvstore.state.state_hash import StateHash
+from kvstore.state.timeline import Timeline
 from kvstore.state.txn import execute_txn, plan_txn, txn_is_readonly
 from kvstore.state.validation import check_range, check_txn, parse_txn
-from kvstore.timing import StageTimers
+from kvstore.system.timing import StageTimers
 
 # Up to this size, decoding a range's pairs into the response is cheaper than sending their stored bytes separately.
 _PARSED_BYTES_MAX = 2048
+_BUMPED_TO = "revision_bumped_to"  # the `meta` row that holds the first revision after a restore
 
 
 T = TypeVar("T")
@@ -85,15 +85,18 @@ class Store:
     Args:
         connection: The database. The store takes ownership, and must be used from one thread only.
         limits: Must equal the limits that the database was created with.
-        in_background: Load the in-memory index of all keys more slowly, but without blocking other threads.
         timers: Measure the duration of commits, for metrics. They have no influence on the state.
+        spilled_headers: Trades speed for memory: the key index keeps its headers there, and rows are not cached.
+            Such a store cannot load another database.
 
     Attributes:
         applied_end: The first slot that has not been applied.
         sqlite_committed_end: `applied_end` as of the last SQLite commit. Earlier slots survive a process crash.
-        durable_end: `applied_end` as of the last complete `checkpoint`. Earlier slots survive a power loss.
+        durable_end: `applied_end` as of the last `checkpoint`. Earlier slots survive a power loss.
+        history_version: Changes whenever rows of the history may have been deleted or replaced.
         is_slot_partly_applied: Whether `apply_in_steps` is paused.
         auth: Users, roles and tokens. Installing a snapshot replaces this object, so callers must not keep it.
+        timeline: Identifies the applied slots. It is replaced like `auth`.
     """
 
     def __init__(
@@ -101,36 +104,40 @@ class Store:
         connection: sqlite3.Connection,
         limits: StateLimits = StateLimits(),  # noqa: B008 - frozen
         *,
-        in_background: bool = False,
         timers: StageTimers | None = None,
+        spilled_headers: SpilledHeaders | None = None,
     ) -> None:
         self.limits = limits
+        self._spilled_headers = spilled_headers
         self.timers = timers or StageTimers()
         self._is_applying = False
         self.is_slot_partly_applied = False
+        self.history_version = 0
+        self.load_database(connection)
 
-        self.load_database(connection, in_background=in_background)
-
-    def _load(self, index: KeyIndex | None, *, in_background: bool = False) -> None:
+    def _load(self, index: KeyIndex | None) -> None:
+        self.history_version += 1
         progress = read_progress(self._connection)
-        self._rows = HistoryTable(self._connection, next_row_id=progress.next_row_id)
+        self._hash = StateHash(bytes.fromhex(progress.state_hash))
+        self._rows = HistoryTable(
+            self._connection, self._hash, next_row_id=progress.next_row_id, is_cached=self._spilled_headers is None
+        )
         if index is None:
-            index = KeyIndex()
-            index.load(self._rows.all_keys_and_headers(), in_background=in_background)
+            index = load_key_index(self._rows.all_keys_and_headers(), self._spilled_headers)
             granted = {lease_id for (lease_id,) in self._connection.execute("SELECT id FROM leases")}
             if not granted.issuperset(index.lease_ids()):
                 raise StateCorrupt("a key is attached to a missing lease")
         self.key_index = index
         self.applied_end = progress.applied_end
-        if progress.hash_version == HASH_VERSION:
-            self._hash = StateHash(bytes.fromhex(progress.state_hash), start_slot=progress.state_hash_start_slot)
-        else:
-            self._hash = StateHash(EMPTY_DIGEST, start_slot=progress.applied_end)
-        self._leases = LeaseTable(
-            self._connection,
-            self._hash,
-            highest_ballot=(progress.highest_ballot_round, progress.highest_ballot_acceptor),
+        self.timeline = Timeline(self._connection, applied_end=progress.applied_end)
+        clock = LeaseClock(
+            progress.clock_ms,
+            progress.clock_round,
+            progress.clock_acceptor_id,
+            progress.clock_batches_end,
+            progress.clock_other_ballots_end,
         )
+        self._leases = LeaseTable(self._connection, self._hash, clock)
         self._keyspace = Keyspace(
             self._rows,
             index,
@@ -143,12 +150,13 @@ class Store:
         self._gc = GarbageCollector(self._keyspace, gc_revision=progress.gc_revision)
         self._changes = ChangeReader(self._keyspace, self._gc)
         self._budget = CostBudget(self._keyspace, self._gc)  # limits how much a batch may read and return
-        self._sessions = Sessions(
+        self._sessions = RetrySessions(
             self._connection, self._hash, self.limits, self._budget, last_id=progress.sessions_opened
         )
         self._members = Members(self._connection, self._hash)
-        self._alarms = Alarms(self._connection, self._hash, self._members)
+        self._alarms = Alarms(self._connection, self._hash, self._members, index)
         self.auth = Auth(self._connection, self._hash, self._keyspace)
+        self._stamps = Stamps(self._connection, self._hash, self._keyspace, progress.time_ms)
         self._executor = Executor(
             self._keyspace,
             self._members,
@@ -157,6 +165,7 @@ class Store:
             self.limits,
             budget=self._budget,
             auth=self.auth,
+            stamps=self._stamps,
         )
         self._mark_committed()
 
@@ -193,13 +202,13 @@ class Store:
 
     @property
     def state_hash(self) -> bytes:
-        """The digest of the slots from `state_hash_start_slot` to `applied_end`."""
+        """The digest of the changes in the slots below `applied_end`."""
         return self._hash.digest
 
     @property
-    def state_hash_start_slot(self) -> int:
-        """The first slot that `state_hash` covers. Only hashes with the same start slot are comparable."""
-        return self._hash.start_slot
+    def put_count(self) -> int:
+        """The number of puts applied since the database was opened, including increments and those of transactions."""
+        return self._keyspace.put_count
 
     @property
     def corrupt_alarm_activation_count(self) -> int:
@@ -207,9 +216,19 @@ class Store:
         return self._alarms.corrupt_alarm_activation_count
 
     @property
-    def highest_ballot(self) -> tuple[int, int]:
-        """The highest (round, acceptor id) in which an applied batch was proposed; initially (0, 0)."""
-        return self._leases.highest_ballot
+    def time_ms(self) -> int:
+        """The Unix time of the latest batch, which no stamp exceeds; 0 before the first."""
+        return self._stamps.time_ms
+
+    @property
+    def lease_clock_ms(self) -> int:
+        """The time on the `LeaseClock`."""
+        return self._leases.clock.now_ms
+
+    @property
+    def earliest_lease_expiry_ms(self) -> int:
+        """A time on the lease clock before which no lease is due. `leases_due` makes it exact."""
+        return self._leases.earliest_expiry_ms
 
     # Applying slots
 
@@ -219,7 +238,6 @@ class Store:
         if not self._database.in_transaction():
             with self._database.translated_errors():
                 self._connection.execute("BEGIN IMMEDIATE")
-        self._leases.take_changes()  # discard the changes that nobody took
         self._is_applying = True
 
     def apply(
@@ -249,9 +267,6 @@ class Store:
             configuration: The decided cluster membership. It is hashed, so its encoding must be canonical.
             members: The members of that configuration. All other nodes lose their published URLs and their alarms.
 
-        Yields:
-            The units of work done in each step.
-
         Returns:
             One result per entry of the batch.
 
@@ -265,9 +280,10 @@ class Store:
         results = []
         try:
             if batch is not None:
-                self._select_limits(slot, batch)
-                # The lease table needs the ballot, so that it can ignore expiries proposed by a deposed leader.
-                self._leases.begin_batch((batch.origin.round, batch.origin.acceptor_id))
+                self._budget.begin_slot()
+                self._leases.clock.advance(slot, batch.origin)
+                self._stamps.begin_batch(batch.origin)
+                self._alarms.begin_batch(batch)
                 for entry in batch.entries:
                     yield 1
                     results.append((yield from self._executor.apply(slot, entry)))
@@ -277,27 +293,13 @@ class Store:
                 # `reconfigure` returns the members that were removed or replaced.
                 for node_id in self._members.reconfigure(members):
                     self._alarms.apply(AlarmRequest(action=AlarmRequest.DEACTIVATE, memberID=node_id))
-            # Add the slot's changes to the state hash. The callback reads back rows that the hash did not buffer.
-            yield from self._hash.end_slot(slot, self._keyspace.decoded_row_pages)
+            self._hash.end_slot(slot)
+            self.timeline.add_slot(slot, batch, configuration)
         except sqlite3.Error as error:
             raise self._database.on_error(error) from error
         self.is_slot_partly_applied = False
         self.applied_end = slot + 1
         return results
-
-    def _select_limits(self, slot: int, batch: CommandBatch) -> None:
-        """Select the limits on how much the batch may read and return.
-
-        They are the limits that its proposer recorded in `batch.origin`, so that a replay gives the same state.
-
-        Raises:
-            UnknownCommand: If they come from a newer release.
-        """
-        version = batch.origin.cost_limits_version if batch.HasField("origin") else COST_LIMITS_VERSION
-        if version > COST_LIMITS_VERSION:
-            raise UnknownCommand(f"slot {slot} needs cost limits version {version}: upgrade this node")
-        # Version 0 predates these limits. Its writes may have been acknowledged, so a replay must not reject them.
-        self._budget.begin_slot(enforced=version > 0)
 
     def set_configurations(self, configurations: Sequence[tuple[int, bytes]]) -> None:
         """Replace the stored (first slot in effect, encoded configuration) pairs, without changing the state hash."""
@@ -330,7 +332,7 @@ class Store:
         self._mark_committed()
 
     def _progress_to_persist(self) -> Progress:
-        highest_ballot_round, highest_ballot_acceptor = self._leases.highest_ballot
+        clock = self._leases.clock
         return Progress(
             applied_end=self.applied_end,
             revision=self._keyspace.revision,
@@ -338,55 +340,52 @@ class Store:
             gc_revision=self._gc.gc_revision,
             next_row_id=self._rows.next_row_id,
             sessions_opened=self._sessions.last_id,
-            highest_ballot_round=highest_ballot_round,
-            highest_ballot_acceptor=highest_ballot_acceptor,
+            clock_ms=clock.now_ms,
+            clock_round=clock.round,
+            clock_acceptor_id=clock.acceptor_id,
+            clock_batches_end=clock.batches_end,
+            clock_other_ballots_end=clock.other_ballots_end,
+            time_ms=self._stamps.time_ms,
             state_hash=self._hash.digest.hex(),
-            state_hash_start_slot=self._hash.start_slot,
         )
 
     def checkpoint(self) -> None:
-        """Commit, and copy SQLite's WAL into the database file.
-
-        This advances `durable_end`, unless another connection's read transaction keeps part of the WAL from being
-        copied.
-        """
+        """Commit durably, which advances `durable_end`, and copy SQLite's WAL into the database file."""
         assert not self._is_applying, "checkpoint before end_applying"
         self.commit_to_sqlite()
         with self.timers.state_commit:
-            if self._database.checkpoint():
-                self.durable_end = self.sqlite_committed_end
+            self._database.checkpoint()
+        self.durable_end = self.sqlite_committed_end
 
-    def try_checkpoint_and_close(self) -> bool:
-        """Commit, move SQLite's WAL into the database file and close it, so that the file can be renamed or replaced.
+    def copy_if_blocked(self, copy: Path) -> bool:
+        """Commit, and if a reader then blocks the checkpoint, copy the database to a new file and return True.
 
-        Returns:
-            False if another connection is still reading from the WAL. The database then stays open.
+        Raises:
+            sqlite3.Error: If the copy cannot be written. The store remains usable.
         """
-        assert not self._is_applying, "try_checkpoint_and_close before end_applying"
         self.commit_to_sqlite()
-        return self._database.close_without_wal()
+        if self.is_slot_partly_applied or self._database.checkpoint():
+            return False
+        self._connection.execute("VACUUM INTO ?", (str(copy),))
+        return True
 
-    def load_database(
-        self, connection: sqlite3.Connection, index: KeyIndex | None = None, *, in_background: bool = False
-    ) -> None:
-        """Validate, migrate and load a database. To switch to a snapshot, call `try_checkpoint_and_close` first.
+    def load_database(self, connection: sqlite3.Connection, index: KeyIndex | None = None) -> None:
+        """Validate and load a database. To switch to another one, call `close` first.
 
         Args:
             connection: The database.
             index: The index of another store that has just closed this database. If None, it is rebuilt.
-            in_background: See the constructor.
 
         Raises:
             StateUnusable: If the database is corrupt, unreadable or in an unsupported format.
-        """  # noqa: DOC501 - ruff takes the factory function for an exception class
+        """
         connection.isolation_level = None  # disable implicit transactions
         self._connection = connection
         self._database = Database(connection)
         self.durable_end = 0
         try:
-            if create_or_validate(connection, self.limits) < FORMAT_VERSION:
-                migrate(connection)
-            self._load(index, in_background=in_background)
+            create_or_validate(connection, self.limits)
+            self._load(index)
         except (sqlite3.Error, UnicodeDecodeError) as error:
             raise translate_open_error(error) from error
 
@@ -400,36 +399,42 @@ class Store:
             revision: New current revision; not lower than the present one.
         """
         self.begin_applying()
+        self._rows.set_stamp(self.time_ms, RESTORE)
         self._keyspace.bump_revision_to(revision)
+        META.write(self._connection, [(_BUMPED_TO, str(revision))])
         self.commit_to_sqlite()
         self._load(self.key_index)
 
-    def import_keys(self, pairs: Iterable[KeyValue], leases: Iterable[tuple[int, int]], revision: int) -> None:
+    def import_keys(
+        self, pairs: Iterable[KeyValue], leases: Iterable[tuple[int, int]], revision: int, *, time_ms: int = 0
+    ) -> None:
         """Fill an empty store with another system's data, outside the log, and commit.
 
         Args:
             pairs: The live keys, sorted by mod revision. They keep their revisions, versions and leases.
             leases: The id and TTL in seconds of each lease.
             revision: New current and compacted revision; not lower than any mod revision.
+            time_ms: Unix time of the import, for the stamps.
         """
         assert self.key_change_count == 0, "the store is not empty"
         self.begin_applying()
         with self._database.translated_errors():
+            self._stamps.time_ms = time_ms
+            self._rows.set_stamp(time_ms, IMPORT)
             for lease_id, ttl_s in leases:
-                self._leases.grant(slot=0, lease_id=lease_id, ttl_s=ttl_s)
+                self._leases.grant(lease_id, ttl_s)
             for pair in pairs:
                 self._keyspace.import_pair(pair)
             self._keyspace.bump_revision_to(revision)
-        self.applied_end = max(self.applied_end, 1)  # the leases count as granted in slot 0
+        self.applied_end = max(self.applied_end, 1)  # the imported data is not in the log
         self.commit_to_sqlite()
         self._load(self.key_index)  # keeps the imported data out of the next slot's state hash
 
     def verify_key_index(self) -> None:
         """Derive the key index from the database again, and raise `StateCorrupt` if the one in use differs."""
-        derived = KeyIndex()
         with self._database.translated_errors():
             self._rows.flush()
-            derived.load(self._rows.all_keys_and_headers())
+            derived = load_key_index(self._rows.all_keys_and_headers())
         if derived != self.key_index:
             raise StateCorrupt("the key index does not match the revisions table")
 
@@ -457,9 +462,10 @@ class Store:
         Returns:
             Whether garbage remains, including rows that a read in progress still needs.
         """
-        if self.is_slot_partly_applied or not self._gc.has_garbage:
+        if self.is_slot_partly_applied or not self._gc.has_garbage or self._is_garbage_collection_paused:
             return self._gc.has_garbage
         assert not self._is_applying, "garbage collection before end_applying"
+        self.history_version += 1
         with self._transaction():
             self._gc.step(rows_max)
         return self._gc.has_garbage
@@ -467,13 +473,22 @@ class Store:
     @property
     def is_garbage_needed_by_reads(self) -> bool:
         """Whether `collect_garbage` can delete no more until a read in progress has finished."""
-        return self._gc.is_blocked
+        return self._gc.is_blocked or self._is_garbage_collection_paused
+
+    def pause_garbage_collection(self, owner: object, *, size_bytes_max: int) -> None:
+        """Delete no row until `owner` resumes collection, or `size_in_use_bytes` exceeds `size_bytes_max`."""
+        self._gc.pause(owner, size_bytes_max=size_bytes_max)
+
+    def resume_garbage_collection(self, owner: object) -> None:
+        """End the pause of `owner`, if it has one."""
+        self._gc.paused_by.discard(owner)
+
+    @property
+    def _is_garbage_collection_paused(self) -> bool:
+        return bool(self._gc.paused_by) and self.size_in_use_bytes() <= self._gc.paused_size_bytes_max
 
     def vacuum(self, *, pages_max: int) -> bool:
         """Release up to `pages_max` free pages to the file system.
-
-        A file created without incremental vacuum never shrinks. To convert it, stop the node and run
-        `PRAGMA auto_vacuum = 2; VACUUM`.
 
         Returns:
             Whether more pages can be released.
@@ -487,18 +502,19 @@ class Store:
         return self._database.size_bytes()
 
     def size_in_use_bytes(self) -> int:
-        """Return the size of the database without free pages."""
+        """Return the size of the database without free pages, including everything that has been applied."""
+        with self._database.translated_errors():
+            self._rows.flush()
+            self._leases.flush()
         return self._database.size_bytes() - self._database.free_bytes()
 
-    def is_within_quotas(self, *, database_bytes: int | None, index_bytes: int | None) -> bool:
-        """Return whether the database's used pages and the key index's memory are within the given quotas."""
+    def index_size_in_use_bytes(self) -> int:
+        """Return the memory of the key index that counts toward its quota."""
         # Keys deleted at the compacted revision stay in the index until a later revision is compacted. The NOSPACE
         # alarm blocks the puts that would create that revision, so counting these keys could make the alarm permanent.
         # They stay exempt until the garbage collection for the next compaction has finished.
         exempt_bytes = sum(map(self.key_index.deleted_bytes, {self.compacted_revision, self._gc.gc_revision}))
-        if index_bytes is not None and self.key_index.memory_bytes - exempt_bytes > index_bytes:
-            return False
-        return database_bytes is None or self.size_in_use_bytes() <= database_bytes
+        return self.key_index.memory_bytes - exempt_bytes
 
     # Reads. These are local: for a linearizable read, the caller first waits for the read index to be applied.
 
@@ -522,12 +538,6 @@ class Store:
     def range_in_steps(self, request: RangeRequest) -> Resumable[RangeResponse]:
         """Read a range as of the revision at which the work starts.
 
-        Yields:
-            The units of work done in each step.
-
-        Returns:
-            The response, with its key-value pairs decoded.
-
         Raises:
             RequestRejected: If the request is invalid, its revision is unavailable, or a snapshot replaces the database
                 meanwhile.
@@ -536,9 +546,6 @@ class Store:
 
     def encoded_range_in_steps(self, request: RangeRequest) -> Resumable[tuple[list[bytes], RangeResponse]]:
         """Read like `range_in_steps`, but leave the pairs encoded as they are stored.
-
-        Yields:
-            The units of work done in each step.
 
         Returns:
             A list of byte strings that hold the pairs, and a response with the other fields. Concatenating the strings
@@ -551,9 +558,6 @@ class Store:
 
     def range_page_in_steps(self, request: RangeRequest, bytes_max: int) -> Resumable[RangeResponse]:
         """Read like `range_in_steps`, but stop after about `bytes_max` bytes.
-
-        Yields:
-            The units of work done in each step.
 
         Returns:
             A response whose `count` covers only the pairs read, and whose `more` is set if others remain.
@@ -568,9 +572,9 @@ class Store:
 
     def _read(self, work: Resumable[T]) -> Resumable[T]:
         """Run a resumable read. Translate its SQLite errors, and end it if a snapshot replaces the database."""
-        index = self.key_index
+        keyspace = self._keyspace
         try:
-            while index is self.key_index:
+            while keyspace is self._keyspace:
                 yield next(work)
         except StopIteration as done:
             result: T = done.value
@@ -584,26 +588,26 @@ class Store:
             work.close()
         raise ReadInterruptedBySnapshot
 
-    def dry_run_txn_in_steps(self, request: TxnRequest) -> Resumable[None]:
-        """Check a validated transaction against the current state without executing it.
+    def value_bytes(self, keys: list[bytes]) -> int:
+        """Return the total length of the current values of `keys`, without reading them."""
+        return sum([header.value_length for header in map(self._keyspace.live_header, keys) if header is not None])
 
-        Yields:
-            The units of work done in each step.
+    def dry_run_txn_in_steps(self, request: TxnRequest) -> Resumable[int]:
+        """Check a validated transaction against the current state, and return the bytes that it would read or return.
 
         Raises:
             RequestRejected: If the transaction would be rejected, for example with `LimitExceeded`.
         """
-        pin = self.pin(self.revision)
-        parsed = parse_txn(request, self.limits)
-        yield from self._read(plan_txn(self._keyspace, parsed, CostBudget(self._keyspace), pin.revision))
+        revision = self.revision
+        parsed, budget = parse_txn(request, self.limits), CostBudget(self._keyspace)
+        with self.pin(revision):
+            yield from self._read(plan_txn(self._keyspace, parsed, budget, revision))
+        return budget.measured_bytes
 
     def begin_hash_kv(self, revision: int) -> KvHash:
         """Start the scan for etcd's HashKV.
 
         The caller must finish garbage collection first, so that all replicas hash the same rows.
-
-        Returns:
-            The scan to pass to `hash_kv_in_steps`.
         """
         assert not self._gc.has_garbage, "garbage collection must finish before hashing"
         with self._database.translated_errors():
@@ -611,9 +615,6 @@ class Store:
 
     def hash_kv_in_steps(self, scan: KvHash) -> Resumable[int]:
         """Compute the hash that `begin_hash_kv` started.
-
-        Returns:
-            Resumable work that returns the hash.
 
         Raises:
             ReadInterruptedBySnapshot: If a snapshot replaces the database meanwhile.
@@ -627,9 +628,6 @@ class Store:
             request: The transaction.
             operations_max: The node's `--max-txn-ops`, or 0 for the default.
 
-        Yields:
-            The units of work done in each step.
-
         Returns:
             Whether the compares succeeded, and the responses of the branch that ran.
 
@@ -638,14 +636,15 @@ class Store:
         """
         parsed = check_txn(request, self.limits, operations_max=operations_max)
         assert txn_is_readonly(request), "a transaction that may write must be decided first"
-        pin = self.pin(self.revision)
+        revision = self.revision
         budget = CostBudget(self._keyspace)
-        plan = yield from self._read(plan_txn(self._keyspace, parsed, budget, pin.revision))
-        return (yield from self._read(execute_txn(self._keyspace, plan, budget, pin.revision)))
+        with self.pin(revision):
+            plan = yield from self._read(plan_txn(self._keyspace, parsed, budget, revision))
+            return (yield from self._read(execute_txn(self._keyspace, plan, budget, revision)))
 
-    def pin(self, revision: int) -> RevisionPin:
-        """Protect `revision` and later ones from garbage collection while the result is referenced."""
-        return RevisionPin(self._keyspace, revision)
+    def pin(self, revision: int) -> AbstractContextManager[None]:
+        """Protect `revision` and later ones from garbage collection during a `with` block."""
+        return self._keyspace.pin(revision)
 
     def changes(self, *, from_revision: int, rows_max: int, bytes_max: int, from_row: int = 0) -> list[Change]:
         """Return a page of the changes since `from_revision`, inclusive, in order.
@@ -669,6 +668,15 @@ class Store:
         except sqlite3.Error as error:
             raise self._database.on_error(error) from error
 
+    def is_unchanged_until_compaction(self, key: bytes, *, since: int) -> bool:
+        """Return whether `key` existed, and was not changed, from revision `since` through the compacted revision."""
+        with self._database.translated_errors():
+            # Before a restore, the key may have had changes that the backup lacks.
+            if not int(read_meta_value(self._connection, _BUMPED_TO) or 0) <= since < self.compacted_revision:
+                return False
+        pairs = self.range(RangeRequest(key=key, revision=self.compacted_revision, keys_only=True)).kvs
+        return bool(pairs) and pairs[0].mod_revision < since
+
     def position_after(self, change: Change) -> tuple[int, int]:
         """Return the `from_revision` and `from_row` that follow `change`. The row is 0 at the start of a revision."""
         try:
@@ -683,15 +691,49 @@ class Store:
         except sqlite3.Error as error:
             raise self._database.on_error(error) from error
 
+    def stamps_in_steps(self, credential: int, changes: Sequence[tuple[bytes, int]]) -> Resumable[list[Stamp]]:
+        """Return the stamp of each (key, revision), or an empty one unless the history has such a change.
+
+        Raises:
+            RequestRejected: If `credential` may not read a key, or a snapshot replaces the database meanwhile.
+        """
+        for key, _ in changes:
+            self.auth.check_get(credential, key)
+        return (yield from self._read(self._stamps.find(changes)))
+
+    def revision_at(self, time_ms: int) -> int | None:
+        """Return the newest revision made at or before a Unix time, or None if it has been compacted."""
+        with self._database.translated_errors():
+            return self._stamps.revision_at(time_ms)
+
+    def oldest_time_ms(self) -> int:
+        """Return the earliest time for which `revision_at` has an answer, or 0 if the history is complete."""
+        with self._database.translated_errors():
+            return self._stamps.oldest_time_ms()
+
     def leases(self) -> list[Lease]:
         """Return the leases, sorted by id."""
         with self._database.translated_errors():
             return self._leases.all()
 
+    def lease_ids_by_expiry(self) -> list[int]:
+        """Return the ids of the leases, the first to expire first."""
+        with self._database.translated_errors():
+            return self._leases.ids_by_expiry()
+
     def lease_count(self) -> int:
         """Return the number of leases, without reading them."""
+        return self._leases.count
+
+    def lease_remaining_s(self, lease_id: int) -> int:
+        """Return the whole seconds for which an existing lease will last without a renewal."""
         with self._database.translated_errors():
-            return self._leases.count()
+            return self._leases.remaining_s(lease_id)
+
+    def leases_due(self, clock_ms: int, *, count_max: int) -> list[int]:
+        """Return the ids of the leases that are due when the lease clock shows `clock_ms`, earliest first."""
+        with self._database.translated_errors():
+            return self._leases.due(clock_ms, count_max=count_max)
 
     def lease(self, lease_id: int) -> Lease | None:
         """Return the lease, or None if it does not exist."""
@@ -700,9 +742,6 @@ class Store:
 
     def lease_keys_in_steps(self, lease_id: int) -> Resumable[list[bytes]]:
         """List a lease's keys as of the revision at which the work starts.
-
-        Yields:
-            The units of work done in each step.
 
         Returns:
             The sorted keys.
@@ -717,17 +756,10 @@ class Store:
 
         `credential` is the number by which `auth` identifies the user who sent the request.
 
-        Returns:
-            Resumable work that performs the check.
-
         Raises:
             RequestRejected: If access is denied, or a snapshot replaces the database meanwhile.
         """
         return self._read(self.auth.check_lease(credential, lease_id, read=read))
-
-    def take_lease_changes(self) -> list[Lease]:
-        """Return the leases that were granted or removed since `begin_applying`. A removed one has `ttl_s` 0."""
-        return self._leases.take_changes()
 
     def session_token_hash(self, session: int) -> bytes:
         """Return the hash of the secret needed to resume the session, or empty bytes if it cannot be resumed."""
@@ -741,6 +773,10 @@ class Store:
     def alarms(self) -> list[AlarmMember]:
         """Return the active alarms, sorted by member and type."""
         return self._alarms.all()
+
+    def members_out_of_disk(self) -> list[int]:
+        """Return the sorted ids of the members whose lack of disk space has raised NOSPACE."""
+        return self._alarms.members_out_of_disk
 
     def members(self) -> list[PublishMember]:
         """Return the names and URLs that members have announced, sorted by node id."""

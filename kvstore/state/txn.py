@@ -81,6 +81,8 @@ def _operation_is_readonly(operation: RequestOp) -> bool:
 
 def txn_may_be_expensive(request: TxnRequest) -> bool:
     """Return whether the transaction has a range of keys, a nested transaction, or more than a few reads."""
+    if len(request.compare) > _CHEAP_READS_MAX:
+        return True
     reads = 0
     for compare in request.compare[:]:  # iterating over a slice is faster than over the protobuf container
         if compare.range_end:
@@ -98,6 +100,23 @@ def txn_may_be_expensive(request: TxnRequest) -> bool:
             case _:
                 return True
     return reads > _CHEAP_READS_MAX
+
+
+def keys_read(request: object) -> list[bytes]:
+    """List the keys whose values a write may read. Key ranges and nested transactions are not covered."""
+    if type(request) is PutRequest:
+        return [request.key] if request.prev_kv or request.ignore_value else []
+    if type(request) is DeleteRangeRequest:
+        return [request.key] if request.prev_kv else []
+    if type(request) is not TxnRequest:
+        return []
+    keys = [compare.key for compare in request.compare[:] if compare.target == _VALUE]
+    for operation in request.success[:] + request.failure[:]:
+        if (kind := operation.WhichOneof("request")) == "request_range":
+            keys.append(operation.request_range.key)
+        elif kind in ("request_put", "request_delete_range"):
+            keys += keys_read(getattr(operation, kind))
+    return keys
 
 
 @dataclass(slots=True)
@@ -120,9 +139,6 @@ def plan_txn(
         request: The transaction.
         budget: Limits what the transaction reads and returns.
         pinned_revision: For a read-only transaction that bypasses the log, the revision that all its reads see.
-
-    Yields:
-        The units of work done in each step.
 
     Returns:
         Whether the compares succeeded, and the operations that will run.
@@ -183,7 +199,7 @@ def execute_put(keyspace: Keyspace, request: PutRequest, response: PutResponse, 
     key, value, lease = request.key, request.value, request.lease
     size = len(key)
     if (request.prev_kv or request.ignore_value or request.ignore_lease) and (header := keyspace.live_header(key)):
-        if request.prev_kv and budget.response_bytes_left >= 0:
+        if request.prev_kv:
             response.MergeFromString(_previous_record(keyspace, key, header, budget))
             size += header.value_length
         if request.ignore_value:
@@ -206,7 +222,7 @@ def execute_delete_range(
         pages = [[request.key]] if keyspace.live_header(request.key) else []
     for keys in pages:
         for key in keys if with_previous else ():
-            if budget.response_bytes_left >= 0 and (header := keyspace.live_header(key)):
+            if header := keyspace.live_header(key):
                 response.MergeFromString(as_prev_kv(_previous_record(keyspace, key, header, budget)))
                 yield 1 + header.value_length // BYTES_PER_WORK_UNIT
         yield from keyspace.delete(keys)

@@ -10,7 +10,6 @@ from dataclasses import dataclass
 from math import inf
 from typing import Any, NamedTuple
 
-from google.protobuf.message import Message
 from kvproto.etcd.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
 
 from kvstore.state.errors import (
@@ -21,12 +20,10 @@ from kvstore.state.errors import (
     KeyNotProvided,
     LeaseProvided,
     LimitExceeded,
-    RequestTooLarge,
     TooManyOperations,
     ValueProvided,
 )
 from kvstore.state.limits import (
-    REQUEST_BYTES_MAX,
     TXN_TOTAL_OPERATIONS_MAX,
     StateLimits,
 )
@@ -62,12 +59,6 @@ def interval(key: bytes, range_end: bytes) -> Interval:
     return Interval(key, None if range_end == b"\0" else range_end)
 
 
-def check_size(request: Message, bytes_max: int = REQUEST_BYTES_MAX) -> None:
-    """Check the encoded size. Only the API does this: a decided entry is applied regardless of its size."""
-    if request.ByteSize() > bytes_max:
-        raise RequestTooLarge
-
-
 def check_range(request: RangeRequest) -> None:
     """Check that the key is set and the sort options are known."""
     if not request.key:
@@ -84,11 +75,6 @@ def check_put(request: PutRequest) -> None:
         raise ValueProvided
     if request.ignore_lease and request.lease:
         raise LeaseProvided
-
-
-def is_plain_put(request: PutRequest) -> bool:
-    """Return whether the put has a key and no options, so that it is valid and can be batched with other puts."""
-    return bool(request.key) and not (request.lease or request.prev_kv or request.ignore_value or request.ignore_lease)
 
 
 def check_delete_range(request: DeleteRangeRequest) -> None:
@@ -118,16 +104,13 @@ def parse_txn(request: TxnRequest, limits: StateLimits) -> ParsedTxn:
     )
 
 
-def check_txn(
-    request: TxnRequest, limits: StateLimits, *, operations_max: int = 0, limit_total: bool = True
-) -> ParsedTxn:
+def check_txn(request: TxnRequest, limits: StateLimits, *, operations_max: int = 0) -> ParsedTxn:
     """Check a transaction. Sizes are checked first, which bounds the search for duplicate keys.
 
     Args:
         request: The transaction.
         limits: The limits on operations and nesting.
         operations_max: Overrides `limits.txn_operations_max`, unless it is 0.
-        limit_total: Whether `TXN_TOTAL_OPERATIONS_MAX` applies. False for entries logged before that limit existed.
 
     Returns:
         The compares and the operations of both branches.
@@ -138,7 +121,7 @@ def check_txn(
         written,
         operations_max or limits.txn_operations_max,
         limits.txn_depth_max,
-        TXN_TOTAL_OPERATIONS_MAX if limit_total else inf,
+        TXN_TOTAL_OPERATIONS_MAX,
     )
     # Writes can conflict only if there is a delete (recorded as None) or two puts have the same key.
     if len(written) > 1 and (None in written or len(set(written)) < len(written)):

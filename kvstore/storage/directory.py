@@ -11,28 +11,34 @@ An existing directory keeps its mode, because it may be the root of a volume tha
 are private regardless: kvstore's programs create them under umask 077, and `DataDirectory.lock` restores their modes.
 """
 
+import errno
 import fcntl
 import logging
 import os
 import sqlite3
 import stat
 import threading
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
 from pathlib import Path
+from typing import TypeVar
 
-from kvstore import platform
-from kvstore.storage.errors import DirectoryLocked, DirectoryUnusable
+from kvstore.storage.errors import DirectoryLocked, DirectoryUnusable, DiskFull, OlderFormat
+from kvstore.system import platform
+from kvstore.system.sqlite import is_from_development_build
 
 logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 # Files whose names start with one of these belong to kvstore, and `DataDirectory.lock` makes them private.
 _OWN_PREFIXES = (
     "acceptor.db",
     "audit.log",
+    "diverged",
     "high-water",
     "lock",
-    "log-put-back",  # marks the acceptor log as an outdated copy
+    "log-rolled-back",  # marks the acceptor log as an outdated copy
     "new-cluster",
     "old-cluster",  # the files that `kv-admin force-new-cluster` replaced
     "reserve",  # disk space that is released when the disk is full
@@ -44,11 +50,12 @@ _STATE_SWAP_LOCK = threading.Lock()
 
 @contextmanager
 def translate_os_errors(path: Path) -> Iterator[None]:
-    """Convert any `OSError` into `DirectoryUnusable`."""
+    """Convert any `OSError` into `DiskFull` or `DirectoryUnusable`."""
     try:
         yield
     except OSError as error:
-        raise DirectoryUnusable(path, reason=error.strerror or str(error)) from error
+        kind = DiskFull if error.errno == errno.ENOSPC else DirectoryUnusable
+        raise kind(path, reason=error.strerror or str(error)) from error
 
 
 class DataDirectory:
@@ -56,6 +63,7 @@ class DataDirectory:
 
     Raises:
         DirectoryUnusable: If it cannot be created or is not a directory.
+        OlderFormat: If an earlier build wrote it.
     """
 
     def __init__(self, path: Path) -> None:
@@ -65,6 +73,7 @@ class DataDirectory:
         self.high_water = path / "high-water"
         self.state = path / "state.db"
         self.staged_new_cluster = path / "new-cluster"  # exists while `kv-admin force-new-cluster` swaps the files
+        self.diverged_marker = path / "diverged"  # exists if the node is on another timeline than its cluster
         self._lock_file = path / "lock"
         self._lock_fd: int | None = None
         with translate_os_errors(path):
@@ -75,6 +84,7 @@ class DataDirectory:
             status = path.stat()
         if not stat.S_ISDIR(status.st_mode):
             raise DirectoryUnusable(path, reason="it is not a directory")
+        refuse_older_format(path)
 
     def lock(self) -> None:
         """Take the exclusive lock, or raise `DirectoryLocked` if it is held, even by this process."""
@@ -94,6 +104,9 @@ class DataDirectory:
             raise DirectoryUnusable(self._lock_file, reason=error.strerror or str(error)) from error
         self._lock_fd = fd
         self._make_files_private()
+        with translate_os_errors(self.path):
+            for database in (self.acceptor_db, self.state):
+                _finish_replacement(database)
 
     def _make_files_private(self) -> None:
         """Take away the access that Kubernetes grants to a pod's `fsGroup` each time it mounts the volume."""
@@ -118,6 +131,13 @@ class DataDirectory:
         return sum(file.stat().st_size for file in files if file.exists())
 
 
+def refuse_older_format(directory: Path) -> None:
+    """Raise `OlderFormat` if an earlier build wrote a database in `directory`, without touching any file."""
+    for name in ("acceptor.db", "state.db"):
+        if is_from_development_build(directory / name):
+            raise OlderFormat(directory / name)
+
+
 def sync_directory(path: Path) -> None:
     """Make file creations and renames in `path` durable."""
     fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
@@ -127,10 +147,56 @@ def sync_directory(path: Path) -> None:
         os.close(fd)
 
 
+def replace_database(new: Path, database: Path, *, reopen: Callable[[], T]) -> T:
+    """Replace `database` by the closed database `new`, atomically and durably, whoever is reading it.
+
+    Readers keep the old file and its WAL. SQLite notices that their file has moved, so closing never checkpoints or
+    deletes the new WAL. A connection whose first read comes after the swap does open the new WAL, and an explicit
+    checkpoint on it would move commits into the old file: see `kvstore.storage.schema.CheckpointLock`.
+
+    `reopen` must open and read `database`, and its result is returned. The caller must close its old connection only
+    afterwards, and must not write to it again even if this raises `OSError` or `sqlite3.Error`.
+    """
+    with closing(sqlite3.connect(new)) as connection:
+        connection.execute("PRAGMA journal_mode = WAL")
+    with new.open("rb") as file:
+        platform.fsync(file.fileno())
+    # The new WAL index (-shm) is moved into place while it is in use. If its name were free for a moment, a reader
+    # that had just opened the old WAL could build the index from that.
+    with closing(sqlite3.connect(new)) as connection:
+        connection.execute("SELECT count(*) FROM sqlite_master").fetchone()
+        new.rename(pending_replacement(database))  # after a crash, `DataDirectory.lock` continues from here
+        sync_directory(database.parent)
+        for suffix in ("-shm", "-wal"):
+            os.rename(f"{new}{suffix}", f"{database}{suffix}")
+        _move_into_place(database)
+        return reopen()
+
+
+def pending_replacement(database: Path) -> Path:
+    """Return the file that supersedes `database` and its WAL, if it exists."""
+    return database.with_name(f"{database.name}.next")
+
+
+def _finish_replacement(database: Path) -> None:
+    if pending_replacement(database).exists():
+        for suffix in ("-wal", "-shm"):
+            Path(f"{database}{suffix}").unlink(missing_ok=True)
+        _move_into_place(database)
+
+
+def _move_into_place(database: Path) -> None:
+    sync_directory(database.parent)  # the old WAL must be gone first, or SQLite would apply it to the new file
+    pending_replacement(database).rename(database)
+    sync_directory(database.parent)
+
+
 def open_state_read_only(state: Path) -> sqlite3.Connection:
     """Open the state database read-only, even while a snapshot replaces it. May raise `sqlite3.Error`."""
     with _STATE_SWAP_LOCK:
-        connection = sqlite3.connect(f"{state.absolute().as_uri()}?mode=ro", uri=True, isolation_level=None)
+        connection = sqlite3.connect(
+            f"{state.absolute().as_uri()}?mode=ro", uri=True, isolation_level=None, check_same_thread=False
+        )
         try:
             # The first read opens the -wal and -shm files. Replacing the database after that is harmless.
             connection.execute("SELECT count(*) FROM sqlite_master").fetchone()

@@ -1,8 +1,8 @@
 """Storage errors. Each message is one line for the operator: what happened, the values involved and what to do.
 
-The acceptor log holds a node's Paxos promises and votes, like etcd's WAL. It converts every `sqlite3.Error` and
-`OSError` into one of these errors. The *high-water mark* records the log's end in a separate file, to detect lost
-writes. A *reset* replaces a corrupt log with an empty one, after which the node joins the cluster again.
+The acceptor log converts every `sqlite3.Error` and
+`OSError` into one of these errors. A *reset* replaces a corrupt log with an empty one, after which the node joins the
+cluster again.
 """
 
 from pathlib import Path
@@ -83,6 +83,16 @@ class UnknownFormat(StorageError):
         )
 
 
+class OlderFormat(StorageError):
+    """A data directory or a backup was written by a development build, whose formats no release reads."""
+
+    def __init__(self, path: Path) -> None:
+        super().__init__(
+            f"{path} is in the format of an earlier build; nothing was touched; run the old cluster with that build, "
+            "copy it with `kv-admin import-etcd ENDPOINT FILE`, and restore FILE into new data directories"
+        )
+
+
 class PragmaRejected(StorageError):
     """SQLite ignored a setting that durability depends on."""
 
@@ -120,11 +130,7 @@ class LogRollbackDetected(_CorruptLog):
 
 
 class UnfinishedReset(_CorruptLog):
-    """A reset of the log was interrupted.
-
-    Earlier kvstore releases emptied a corrupt log and then fetched the lost votes from peers. A log that still lacks
-    those votes also raises this error.
-    """
+    """A reset of the log was interrupted."""
 
     def __init__(self) -> None:
         super().__init__("an earlier reset of the acceptor log has not finished")
@@ -193,17 +199,3 @@ class DiskFull(StorageError):
 
     def __init__(self, path: Path | str, *, reason: str) -> None:
         super().__init__(f"no space to write {path}: {reason}; free disk space to resume writes")
-
-
-class CorruptSnapshot(StorageError):
-    """A snapshot received from a peer failed verification."""
-
-    def __init__(self, path: Path, *, reason: str) -> None:
-        super().__init__(f"the received snapshot {path} is corrupt: {reason}; it will be fetched again")
-
-
-class SnapshotCopyFailed(StorageError):
-    """Copying the state database for a snapshot failed. The original is unaffected."""
-
-    def __init__(self, path: Path, *, reason: str) -> None:
-        super().__init__(f"cannot copy the state database {path}: {reason}; nothing in it was changed")

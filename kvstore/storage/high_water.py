@@ -22,12 +22,12 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from kvstore import platform
 from kvstore.paxos.types import AcceptorId, Ballot, NodeId, Slot
 from kvstore.storage.directory import sync_directory, translate_os_errors
 from kvstore.storage.errors import LogIntegrityError, LogWriteFailed, UnknownFormat
 from kvstore.storage.records import CHAIN_HASH_BYTES
 from kvstore.storage.types import STORAGE_ID_BYTES
+from kvstore.system import platform
 
 BLOCKS = 3
 BLOCK_BYTES = 4096
@@ -56,7 +56,7 @@ class HighWaterMark:
     chain_hash: bytes  # hash over all records up to `sequence`
     promised: Ballot
     highest_slot: int
-    first_slot: Slot  # the oldest slot that has not been truncated
+    first_slot: Slot
 
 
 class HighWaterFile:

@@ -4,8 +4,7 @@ The index is rebuilt from verified records at every start. An index on disk woul
 and a flipped bit in it could silently hide a vote.
 
 A record's `sequence` is its number in append order, and its `chain_hash` is a hash of that record and all earlier ones.
-A slot can have several records. The *high-water mark* stores the log's end in a separate file, to detect lost records.
-A `LEARN` record holds a value that a peer reported as decided.
+A slot can have several records. A `LEARN` record holds a value that a peer reported as decided.
 """
 
 from array import array
@@ -67,7 +66,7 @@ class SlotIndex:
 
     def oldest_sequence(self, *, from_slot: Slot) -> int | None:
         """Return the lowest sequence that a slot ≥ `from_slot` refers to, if any."""
-        return min((sequence for _, sequence in self.items(from_slot=from_slot)), default=None)  # noqa: PERF102 - not a dict
+        return min((sequence for _, sequence in self.items(from_slot=from_slot)), default=None)
 
     def items(self, *, from_slot: int) -> Iterator[tuple[Slot, int]]:
         """Yield (slot, sequence) for each recorded slot ≥ `from_slot`, in slot order."""
@@ -94,7 +93,7 @@ class LogIndex:
         if row.slot is not None:
             self.slots.set(row.slot, row.sequence)
         # Every record except `LEARN` implies a promise of its ballot, which is the pair (round, node).
-        if row.implies_promise and (row.round, row.node) > self.promised:
+        if row.implies_promise and (row.round, row.acceptor_id) > self.promised:
             self.promised = row.ballot
 
     @property

@@ -1,9 +1,6 @@
 """An in-memory acceptor log for the simulator and tests.
 
-The acceptor log holds a node's Paxos promises and votes, like etcd's WAL. A record's *sequence* is its number in append
-order, and its *chain hash* covers that record and all earlier ones. A *commit* here is one atomic write to the disk.
-The *high-water mark* records the log's end in a separate file, to detect lost commits. A log's `identity` includes a
-random *storage id*, by which peers detect a replaced disk, and an *incarnation*, which counts the openings of the log.
+A *commit* here is one atomic write to the disk.
 
 `MemoryDisk` holds the same rows, metadata and high-water mark as a data directory, so it can be corrupted in the same
 ways and is verified by the same code. To simulate a crash, drop the log and open its disk again.
@@ -19,8 +16,8 @@ from kvstore.storage.high_water import HighWaterMark
 from kvstore.storage.index import LogIndex
 from kvstore.storage.log import AcceptorLog
 from kvstore.storage.meta import LogMetadata
+from kvstore.storage.opening import build_reset_meta, verify_files_present, verify_identity_against_mark, verify_log
 from kvstore.storage.records import LogRow, build_rows
-from kvstore.storage.recovery import build_reset_meta, verify_files_present, verify_identity_against_mark, verify_log
 from kvstore.storage.types import STORAGE_ID_BYTES, LogStats
 
 
@@ -71,9 +68,6 @@ class MemoryAcceptorLog(AcceptorLog):
     @classmethod
     def open(cls, disk: MemoryDisk, *, node_id: NodeId, rng: Random) -> "MemoryAcceptorLog":
         """Initialize or verify the log like `SqliteAcceptorLog.open`. `rng` generates a new disk's storage id.
-
-        Returns:
-            The open log.
 
         Raises:
             WrongNode: If the log belongs to another node.

@@ -11,15 +11,13 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Self
 
-from kvstore.paxos.types import OLDEST_CLUSTER_VERSION, AcceptorId, Ballot, NodeId, Slot
+from kvstore.paxos.types import AcceptorId, Ballot, NodeId, Slot
 from kvstore.storage.errors import CorruptMeta
 from kvstore.storage.records import TruncatedPrefix, configuration_from_json, configuration_to_json, empty_prefix
 from kvstore.storage.types import ClusterInfo, Identity, ReplacedLog
 
-# Row names and JSON keys are part of the stored format, so some differ from the names used in the code.
-_IDENTITY, _TRUNCATED_PREFIX, _CLUSTER_INFO, _PEERS = "identity", "anchor", "formation", "peer_sequences"
-_REPLACED_LOG = "predecessor"
-_STORAGE_ID, _STORAGE_IDS, _WAS_RESET_IN_PLACE = "birth_id", "births", "is_amnesiac"
+_IDENTITY, _TRUNCATED_PREFIX, _CLUSTER_INFO = "identity", "truncated_prefix", "cluster_info"
+_PEERS, _REPLACED_LOG = "peer_log_sequences", "replaced_log"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -72,17 +70,15 @@ def read_meta(connection: sqlite3.Connection) -> LogMetadata | None:
     return LogMetadata(
         identity=Identity(
             node_id=NodeId(identity["node_id"]),
-            storage_id=bytes.fromhex(identity[_STORAGE_ID]),
+            storage_id=bytes.fromhex(identity["storage_id"]),
             incarnation=identity["incarnation"],
             cluster_id=cluster_info.cluster_id if cluster_info else None,
         ),
         truncated_prefix=TruncatedPrefix(
             sequence=truncated_prefix["sequence"],
-            chain_hash=bytes.fromhex(truncated_prefix["chain"]),
+            chain_hash=bytes.fromhex(truncated_prefix["chain_hash"]),
             promised=Ballot(truncated_prefix["promised"][0], AcceptorId(truncated_prefix["promised"][1])),
             first_slot=Slot(truncated_prefix["first_slot"]),
-            # Set by earlier releases, which emptied a corrupt log instead of replacing it with a new one.
-            was_reset_in_place=truncated_prefix.get(_WAS_RESET_IN_PLACE, False),
         ),
         cluster_info=cluster_info,
         peer_log_sequences={AcceptorId(int(node)): sequence for node, sequence in rows.get(_PEERS, {}).items()},
@@ -92,7 +88,7 @@ def read_meta(connection: sqlite3.Connection) -> LogMetadata | None:
 
 def write_identity(connection: sqlite3.Connection, identity: Identity) -> None:
     """Store the identity, except for the cluster id, which `write_cluster_info` stores."""
-    fields = {"node_id": identity.node_id, _STORAGE_ID: identity.storage_id.hex(), "incarnation": identity.incarnation}
+    fields = {"node_id": identity.node_id, "storage_id": identity.storage_id.hex(), "incarnation": identity.incarnation}
     _write(connection, _IDENTITY, fields)
 
 
@@ -100,10 +96,9 @@ def write_truncated_prefix(connection: sqlite3.Connection, truncated_prefix: Tru
     """Store the summary of the log's truncated prefix."""
     fields = {
         "sequence": truncated_prefix.sequence,
-        "chain": truncated_prefix.chain_hash.hex(),
+        "chain_hash": truncated_prefix.chain_hash.hex(),
         "promised": truncated_prefix.promised,
         "first_slot": truncated_prefix.first_slot,
-        _WAS_RESET_IN_PLACE: truncated_prefix.was_reset_in_place,
     }
     _write(connection, _TRUNCATED_PREFIX, fields)
 
@@ -112,13 +107,14 @@ def write_cluster_info(connection: sqlite3.Connection, cluster_info: ClusterInfo
     """Store the cluster's initial settings and members, and its latest known membership."""
     fields = {
         "cluster_id": cluster_info.cluster_id.hex(),
-        _STORAGE_IDS: {str(node): storage_id.hex() for node, storage_id in cluster_info.storage_ids.items()},
+        "storage_ids": {str(node): storage_id.hex() for node, storage_id in cluster_info.storage_ids.items()},
         "peers": {str(node): address for node, address in cluster_info.peers.items()},
-        "alpha": cluster_info.reconfig_delay_slots,  # slots until a membership change takes effect
-        "lease_ms": cluster_info.read_lease_ms,
+        "reconfig_delay_slots": cluster_info.reconfig_delay_slots,  # slots until a membership change takes effect
+        "read_lease_ms": cluster_info.read_lease_ms,
         "version": cluster_info.version,  # the cluster's initial version of the message and command formats
         "generation": cluster_info.generation,  # how many times this node's log has been replaced
-        "latest": cluster_info.latest_configuration and configuration_to_json(cluster_info.latest_configuration),
+        "latest_configuration": cluster_info.latest_configuration
+        and configuration_to_json(cluster_info.latest_configuration),
     }
     _write(connection, _CLUSTER_INFO, fields)
 
@@ -151,13 +147,15 @@ def _decode_replaced_log(fields: dict[str, Any]) -> ReplacedLog:
 def _decode_cluster_info(fields: dict[str, Any]) -> ClusterInfo:
     return ClusterInfo(
         cluster_id=bytes.fromhex(fields["cluster_id"]),
-        storage_ids={NodeId(int(node)): bytes.fromhex(storage_id) for node, storage_id in fields[_STORAGE_IDS].items()},
+        storage_ids={
+            NodeId(int(node)): bytes.fromhex(storage_id) for node, storage_id in fields["storage_ids"].items()
+        },
         peers={NodeId(int(node)): address for node, address in fields["peers"].items()},
-        reconfig_delay_slots=fields["alpha"],
-        read_lease_ms=fields["lease_ms"],
-        version=fields.get("version", OLDEST_CLUSTER_VERSION),
-        generation=fields.get("generation", 0),
-        latest_configuration=configuration_from_json(fields["latest"]) if fields.get("latest") else None,
+        reconfig_delay_slots=fields["reconfig_delay_slots"],
+        read_lease_ms=fields["read_lease_ms"],
+        version=fields["version"],
+        generation=fields["generation"],
+        latest_configuration=fields["latest_configuration"] and configuration_from_json(fields["latest_configuration"]),
     )
 
 

@@ -18,26 +18,15 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple, assert_never
 
 from kvstore.paxos.durability import AcceptRecord, LearnRecord, PromiseRecord, Record
-from kvstore.paxos.types import (
-    OLDEST_CLUSTER_VERSION,
-    ZERO_BALLOT,
-    AcceptorId,
-    Ballot,
-    Configuration,
-    NodeId,
-    Noop,
-    Payload,
-    Slot,
-    Value,
-)
+from kvstore.paxos.types import ZERO_BALLOT, AcceptorId, Ballot, Configuration, NodeId, Noop, Payload, Slot, Value
 from kvstore.storage.errors import BrokenChain, CorruptRecord, MissingRecord, UnknownFormat
 
-# Kinds of row. LEARN stores a decided value without voting for it. For RECOVERY_DONE, see `TruncatedPrefix`.
-PROMISE, ACCEPT, LEARN, RECOVERY_DONE = 1, 2, 3, 4
+# Kinds of row. LEARN stores a decided value without voting for it.
+PROMISE, ACCEPT, LEARN = 1, 2, 3
 CHAIN_HASH_BYTES = 16
 
-_CHECKSUM_INPUT = struct.Struct("<QBqQQq")  # sequence, kind, slot or -1, round, node, value length or -1
-_CHAIN_INPUT = struct.Struct("<QBqQQI")  # sequence, kind, slot or -1, round, node, checksum
+_CHECKSUM_INPUT = struct.Struct("<QBqQQq")  # sequence, kind, slot or -1, round, acceptor id, value length or -1
+_CHAIN_INPUT = struct.Struct("<QBqQQI")  # sequence, kind, slot or -1, round, acceptor id, checksum
 
 _VERSION = 1
 _NOOP, _PAYLOAD, _CONFIGURATION = 0, 1, 2
@@ -84,7 +73,7 @@ def configuration_to_json(configuration: Configuration) -> dict[str, Any]:
         "voters": configuration.voters,
         "learners": configuration.learners,
         "addresses": {str(member): address for member, address in configuration.addresses.items()},
-        "lease_ms": configuration.read_lease_ms,  # how long the leader may serve reads without a quorum
+        "read_lease_ms": configuration.read_lease_ms,  # how long the leader may serve reads without a quorum
         # The unique id of each member's log.
         "storage_ids": {str(member): storage_id.hex() for member, storage_id in configuration.storage_ids.items()},
         "promoting": configuration.promoting,  # learners that become voters once they have caught up
@@ -96,19 +85,19 @@ def configuration_to_json(configuration: Configuration) -> dict[str, Any]:
 
 
 def configuration_from_json(fields: dict[str, Any]) -> Configuration:
-    """Read a stored configuration. Releases with fixed membership did not write the fields after "lease_ms"."""
+    """Read a stored configuration."""
     return Configuration(
         epoch=fields["epoch"],
         voters=tuple(AcceptorId(n) for n in fields["voters"]),
         learners=tuple(AcceptorId(n) for n in fields["learners"]),
         addresses={AcceptorId(n): fields["addresses"][str(n)] for n in sorted(map(int, fields["addresses"]))},
-        read_lease_ms=fields["lease_ms"],
-        storage_ids={AcceptorId(int(n)): bytes.fromhex(text) for n, text in fields.get("storage_ids", {}).items()},
-        promoting=tuple(fields.get("promoting", ())),
-        leaving=tuple(fields.get("leaving", ())),
-        removed=tuple(fields.get("removed", ())),
-        version=fields.get("version", OLDEST_CLUSTER_VERSION),
-        change_ids=tuple(fields.get("change_ids", ())),
+        read_lease_ms=fields["read_lease_ms"],
+        storage_ids={AcceptorId(int(n)): bytes.fromhex(text) for n, text in fields["storage_ids"].items()},
+        promoting=tuple(fields["promoting"]),
+        leaving=tuple(fields["leaving"]),
+        removed=tuple(fields["removed"]),
+        version=fields["version"],
+        change_ids=tuple(fields["change_ids"]),
     )
 
 
@@ -119,15 +108,15 @@ class LogRow(NamedTuple):
     kind: int
     slot: int | None
     round: int
-    node: int
+    acceptor_id: int
     value: bytes | None
     checksum: int
     chain_hash: bytes
 
     @property
     def ballot(self) -> Ballot:
-        """The row's ballot. The `node` column holds the acceptor id of the ballot's proposer."""
-        return Ballot(self.round, AcceptorId(self.node))
+        """The row's ballot."""
+        return Ballot(self.round, AcceptorId(self.acceptor_id))
 
     @property
     def implies_promise(self) -> bool:
@@ -162,27 +151,21 @@ def verify_checksum(row: LogRow) -> None:
         raise CorruptRecord(row.sequence, stored=row.checksum, computed=None) from None
     if computed != row.checksum:
         raise CorruptRecord(row.sequence, stored=row.checksum, computed=computed)
-    if row.kind not in (PROMISE, ACCEPT, LEARN, RECOVERY_DONE):
-        raise UnknownFormat(f"record {row.sequence} of the acceptor log", found=row.kind, supported=RECOVERY_DONE)
-    is_slotless = row.kind in (PROMISE, RECOVERY_DONE)
+    if row.kind not in (PROMISE, ACCEPT, LEARN):
+        raise UnknownFormat(f"record {row.sequence} of the acceptor log", found=row.kind, supported=LEARN)
+    is_slotless = row.kind == PROMISE
     assert (row.slot is None) == is_slotless, f"record {row.sequence}: slot {row.slot} in kind {row.kind}"
     assert (row.value is None) == is_slotless, f"record {row.sequence}: a value in kind {row.kind}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TruncatedPrefix:
-    """The start of the hash chain, and a summary of the truncated records up to and including `sequence`.
-
-    `was_reset_in_place` is set only in logs written by old kvstore releases. Those releases emptied a corrupt log and
-    let the node continue as the same acceptor, instead of making it rejoin as a new one. Such a node has forgotten its
-    votes, unless a RECOVERY_DONE record shows that it has since recovered them from its peers.
-    """
+    """The start of the hash chain, and a summary of the truncated records up to and including `sequence`."""
 
     sequence: int
     chain_hash: bytes
     promised: Ballot
     first_slot: Slot
-    was_reset_in_place: bool = False
 
 
 def empty_prefix(*, node_id: NodeId, storage_id: bytes) -> TruncatedPrefix:

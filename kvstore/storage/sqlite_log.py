@@ -3,11 +3,11 @@
 Each `append` is one transaction with one fsync, followed by an update of the high-water file. That file records
 how far the log has been written (the *mark*), so that the next start can detect lost records.
 
-The log holds a node's Paxos promises and votes, like etcd's WAL. A record's *sequence* is its number in append order,
-and its *chain hash* covers that record and all earlier ones. The database also stores the *peer sequences*: the highest
-sequence that each peer has reported for its own log. A peer that later reports a lower one has lost data.
+The database also stores the *peer sequences*: the highest sequence that each peer has reported for its own log. A peer
+that later reports a lower one has lost data.
 """
 
+import logging
 import sqlite3
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -18,7 +18,7 @@ from typing import Self
 from kvstore.paxos.durability import LogWrite
 from kvstore.paxos.types import NodeId, Slot
 from kvstore.storage import schema
-from kvstore.storage.directory import DataDirectory
+from kvstore.storage.directory import DataDirectory, replace_database
 from kvstore.storage.errors import DiskFull, LogIntegrityError, LogWriteFailed, StorageError, WrongNode, WrongReadMode
 from kvstore.storage.high_water import HighWaterFile, read_mark
 from kvstore.storage.index import LogIndex
@@ -30,8 +30,7 @@ from kvstore.storage.meta import (
     write_peer_log_sequences,
     write_truncated_prefix,
 )
-from kvstore.storage.records import LogRow, build_rows
-from kvstore.storage.recovery import (
+from kvstore.storage.opening import (
     check_files_belong_to_same_log,
     check_mark_belongs_to_node,
     check_no_reset_pending,
@@ -41,13 +40,14 @@ from kvstore.storage.recovery import (
     verify_identity_against_mark,
     verify_log,
 )
-from kvstore.storage.schema import is_disk_full, translate_errors
+from kvstore.storage.records import LogRow, build_rows
+from kvstore.storage.schema import is_busy, is_disk_full, translate_errors
 from kvstore.storage.types import LogStats
 
-_INSERT = (
-    "INSERT INTO records (sequence, kind, slot, round, node, value, checksum, chain) VALUES (?, ?, ?, ?, ?, ?, ?, ?)"
-)
-_SELECT = "SELECT sequence, kind, slot, round, node, value, checksum, chain FROM records WHERE sequence = ?"
+logger = logging.getLogger(__name__)
+
+_INSERT = "INSERT INTO records VALUES (?, ?, ?, ?, ?, ?, ?, ?)"
+_SELECT = "SELECT * FROM records WHERE sequence = ?"
 _ROW_OVERHEAD_BYTES = 64
 _TRUNCATION_PAGES = 16  # roughly how many SQLite pages a truncation rewrites
 _PEER_SEQUENCE_INTERVAL = 64  # in commits; storing the peers' sequences makes a commit about a sixth slower
@@ -68,9 +68,6 @@ class SqliteAcceptorLog(AcceptorLog):
             read_lease_ms: How long the leader's lease for serving reads lasts, or 0 if a quorum confirms each read.
                 If given, it must equal the stored duration. That is not checked on a node that joined an existing
                 cluster, because such a node takes the duration from the cluster.
-
-        Returns:
-            The open log, which holds the directory's lock.
 
         Raises:
             WrongNode: If the log belongs to another node.
@@ -124,6 +121,9 @@ class SqliteAcceptorLog(AcceptorLog):
         self._high_water = high_water
         self._peer_sequences_due_at = 0  # commit count at which the peer sequences are next stored
         self._wal_bytes = 0
+        self._blocked_wal_bytes = 0  # written since the last complete checkpoint
+        self._replaced_connections: list[sqlite3.Connection] = []  # to former files that still have readers
+        self._checkpoint_locks: dict[sqlite3.Connection, schema.CheckpointLock] = {}
         self._failure: str | None = None
 
     @property
@@ -149,7 +149,7 @@ class SqliteAcceptorLog(AcceptorLog):
 
     def truncate(self, *, first_slot: Slot) -> None:
         """Discard the slots below `first_slot`, keeping the promise and the last deleted sequence and chain hash."""
-        index, connection = self._index, self._connection
+        index = self._index
         # Records after the last synced mark must stay, because a restart may have to verify the log against that mark.
         end = index.last_deletable_sequence(
             first_slot=first_slot, durable_mark_sequence=self._high_water.durable_sequence
@@ -157,19 +157,19 @@ class SqliteAcceptorLog(AcceptorLog):
         with self._transaction():
             chain_hash = index.truncated_prefix.chain_hash
             if end > index.truncated_prefix.sequence:
-                (chain_hash,) = connection.execute("SELECT chain FROM records WHERE sequence = ?", (end,)).fetchone()
-                connection.execute("DELETE FROM records WHERE sequence <= ?", (end,))
+                chain_hash = LogRow._make(self._connection.execute(_SELECT, (end,)).fetchone()).chain_hash
+                self._connection.execute("DELETE FROM records WHERE sequence <= ?", (end,))
             truncated_prefix = index.summarize_records_through(end, chain_hash=chain_hash, first_slot=first_slot)
-            write_truncated_prefix(connection, truncated_prefix)
+            write_truncated_prefix(self._connection, truncated_prefix)
         index.truncate(truncated_prefix)
         self._meta = replace(self._meta, truncated_prefix=truncated_prefix)
         self._write_high_water_mark()
         with translate_errors(self.directory.acceptor_db):
-            pages_to_release = schema.count_pages_to_release(connection)
+            pages_to_release = schema.count_pages_to_release(self._connection)
         if pages_to_release:
             with suppress(DiskFull), self._transaction():  # the next truncation tries again
                 for _ in range(pages_to_release):
-                    connection.execute("PRAGMA incremental_vacuum(1)")  # sqlite3 releases only one page per call
+                    self._connection.execute("PRAGMA incremental_vacuum(1)")  # sqlite3 releases one page per call
         self._wal_bytes += _TRUNCATION_PAGES * schema.PAGE_BYTES
         if pages_to_release or self._wal_bytes >= schema.CHECKPOINT_BYTES:
             self._checkpoint()
@@ -186,7 +186,7 @@ class SqliteAcceptorLog(AcceptorLog):
         self._closed = True
         with ExitStack() as steps:  # Unlock last, even if an earlier step fails.
             steps.callback(self.directory.unlock)
-            steps.callback(self._connection.close)
+            steps.callback(self._close_connections)
             steps.callback(self._high_water.close)
             if self._has_unstored_peer_sequences and self._failure is None:
                 self._peer_sequences_due_at = self._commits
@@ -200,16 +200,27 @@ class SqliteAcceptorLog(AcceptorLog):
         self._closed = True
         with ExitStack() as steps:
             steps.callback(self.directory.unlock)
-            steps.callback(self._connection.close)
+            steps.callback(self._close_connections)
             steps.callback(self._high_water.abandon)
+
+    def _close_connections(self) -> None:
+        for connection in (self._connection, *self._replaced_connections):
+            connection.close()
+        for lock in self._checkpoint_locks.values():
+            lock.close()
+
+    def _lock_checkpoints(self) -> None:
+        if self._connection not in self._checkpoint_locks:
+            self._checkpoint_locks[self._connection] = schema.CheckpointLock(self.directory.acceptor_db)
+        self._checkpoint_locks[self._connection].take()
 
     def _begin_incarnation(self) -> None:
         self._meta = replace(self._meta, identity=replace(self.identity, incarnation=self.identity.incarnation + 1))
         schema.preallocate_wal(self._connection, self.directory.acceptor_db_wal)
         with self._transaction():
-            schema.migrate(self._connection)
             write_identity(self._connection, self._meta.identity)
         self._high_water.write_durably(self._index.high_water_mark(self._meta.identity))
+        self._lock_checkpoints()
         self._high_water.start_sync_thread()
 
     def _commit_cluster_info(self, meta: LogMetadata) -> None:
@@ -221,16 +232,18 @@ class SqliteAcceptorLog(AcceptorLog):
 
     def _insert(self, rows: list[LogRow]) -> None:
         """Commit `rows`. A single statement is atomic by itself, so one row needs no BEGIN and COMMIT."""
-        if len(rows) > 1 or self._peer_sequences_are_due or self._failure is not None:
-            with self._transaction():
-                self._connection.executemany(_INSERT, map(tuple, rows))  # a fifth faster than named tuples
-            return
-        assert not self._connection.in_transaction, "the row would not be committed"
-        try:
-            self._connection.execute(_INSERT, tuple(rows[0]))
-        except sqlite3.Error as error:
-            raise self._write_error(error) from error
-        self._commits += 1
+        if len(rows) == 1 and not self._peer_sequences_are_due and self._failure is None:
+            assert not self._connection.in_transaction, "the row would not be committed"
+            try:
+                self._connection.execute(_INSERT, tuple(rows[0]))
+            except sqlite3.Error as error:
+                if not is_busy(error):
+                    raise self._write_error(error) from error
+            else:
+                self._commits += 1
+                return
+        with self._transaction():
+            self._connection.executemany(_INSERT, map(tuple, rows))  # a fifth faster than named tuples
 
     @property
     def _peer_sequences_are_due(self) -> bool:
@@ -242,7 +255,7 @@ class SqliteAcceptorLog(AcceptorLog):
         if self._failure is not None:
             raise LogWriteFailed(self.directory.acceptor_db, reason=f"an earlier write failed: {self._failure}")
         try:
-            self._connection.execute("BEGIN IMMEDIATE")
+            self._begin()
             yield
             stores_peer_sequences = self._peer_sequences_are_due
             if stores_peer_sequences:
@@ -254,6 +267,35 @@ class SqliteAcceptorLog(AcceptorLog):
         if stores_peer_sequences:
             self._meta = replace(self._meta, peer_log_sequences=dict(self._peer_log_sequences))
             self._peer_sequences_due_at = self._commits + _PEER_SEQUENCE_INTERVAL
+
+    def _begin(self) -> None:
+        try:
+            self._connection.execute("BEGIN IMMEDIATE")
+        except sqlite3.OperationalError as error:
+            if not is_busy(error):
+                raise
+            self._move_to_new_file()
+            self._connection.execute("BEGIN IMMEDIATE")
+
+    def _move_to_new_file(self) -> None:
+        """Continue in a copy of the database, and leave the old file to the program that is holding it."""
+        path = self.directory.acceptor_db
+        logger.warning("another program is holding acceptor.db; continuing in a copy", extra={"path": path})
+        try:
+            copy = schema.clear_scratch_file(path)
+            try:
+                self._connection.execute("VACUUM INTO ?", (str(copy),))
+            except sqlite3.Error as error:
+                schema.clear_scratch_file(path)
+                raise self._write_error(error) from error
+            copy.chmod(0o600)
+            old, self._connection = self._connection, replace_database(copy, path, reopen=lambda: schema.connect(path))
+            self._replaced_connections.append(old)
+            self._lock_checkpoints()
+        except (OSError, sqlite3.Error) as error:
+            self._failure = str(error)
+            raise LogWriteFailed(path, reason=self._failure) from error
+        self._wal_bytes = self._blocked_wal_bytes = 0
 
     def _write_error(self, error: sqlite3.Error) -> StorageError:
         try:
@@ -274,14 +316,25 @@ class SqliteAcceptorLog(AcceptorLog):
             raise
 
     def _checkpoint(self) -> None:
+        self._replaced_connections = [old for old in self._replaced_connections if not schema.close_if_unread(old)]
+        for closed in self._checkpoint_locks.keys() - {self._connection, *self._replaced_connections}:
+            self._checkpoint_locks.pop(closed).close()
+        self._blocked_wal_bytes += self._wal_bytes
         self._wal_bytes = 0
         try:
-            busy, _, _ = self._connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
+            busy, frames, copied_frames = self._connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
         except sqlite3.Error as error:
             if is_disk_full(error):
                 return  # The commit is durable in the WAL; a later write may raise DiskFull.
             raise self._write_error(error) from error
-        assert not busy, "checkpoint blocked despite the exclusive lock"
+        finally:
+            self._lock_checkpoints()
+        if not busy and copied_frames == frames:
+            self._blocked_wal_bytes = 0
+        elif self._blocked_wal_bytes >= schema.BLOCKED_WAL_BYTES_MAX:
+            self._blocked_wal_bytes = 0
+            with suppress(DiskFull):  # The commit is durable, and a later checkpoint tries again.
+                self._move_to_new_file()
 
     def _read(self, sequence: int) -> LogRow | None:
         with translate_errors(self.directory.acceptor_db):

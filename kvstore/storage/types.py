@@ -1,20 +1,11 @@
-"""The values that describe an acceptor log: its owner, its cluster and its contents.
-
-The acceptor log holds a node's Paxos promises and votes, like etcd's WAL.
-"""
+"""The values that describe an acceptor log: its owner, its cluster and its contents."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from kvstore.configuration.versions import LATEST_CLUSTER_VERSION
 from kvstore.paxos.durability import AcceptedValue
-from kvstore.paxos.types import (
-    LATEST_CLUSTER_VERSION,
-    Ballot,
-    Configuration,
-    NodeId,
-    Slot,
-    make_acceptor_id,
-)
+from kvstore.paxos.types import Ballot, Configuration, NodeId, Slot, make_acceptor_id
 
 STORAGE_ID_TIME_BYTES = 6
 """Like a ULID, a storage id starts with its Unix creation time in milliseconds; the other bytes are random."""
@@ -87,10 +78,7 @@ class ClusterInfo:
 
     @property
     def created_at_ms(self) -> int:
-        """Unix time at which the last initial member first started; equal on all nodes.
-
-        Meaningless for clusters created by older releases, whose storage ids were entirely random.
-        """
+        """Unix time at which the last initial member first started; equal on all nodes."""
         return int.from_bytes(max(self.storage_ids.values())[:STORAGE_ID_TIME_BYTES], "big")
 
 
@@ -119,7 +107,6 @@ class RecoveredLog:
     Attributes:
         promised: Highest ballot promised or accepted. Values that the node only learned to be chosen do not count.
         accepted: Latest record of each slot, starting at the `from_slot` passed to `AcceptorLog.recover`.
-        first_slot: The oldest slot that has not been truncated.
         log_end: One past the highest recorded slot.
     """
 

@@ -1,4 +1,4 @@
-"""The pytest plugin that provides the `kv_cluster` and `kv_client` fixtures.
+"""The pytest plugin that provides the `kv_cluster` and `kv_client` fixtures, and their session-scoped versions.
 
     def test_write_survives_leader_crash(kv_cluster, kv_client):
         kv_client.put("greeting", "hello")
@@ -18,7 +18,7 @@ import pytest
 if TYPE_CHECKING:
     from kvclient import Client
 
-    from kvstore.testing.cluster import InProcessCluster
+    from kvstore.testing.base import TestCluster
 
 
 _DEFAULT_NODES = 3
@@ -32,32 +32,54 @@ def pytest_configure(config: pytest.Config) -> None:
     )
 
 
+@pytest.fixture(scope="session")
+def kv_cluster_class() -> "type[TestCluster]":
+    """Choose `ProcessCluster` for the other fixtures. Override this fixture to get `InProcessCluster`."""
+    from kvstore.testing.base import ProcessCluster  # noqa: PLC0415
+
+    return ProcessCluster
+
+
 @pytest.fixture
-def kv_cluster(request: pytest.FixtureRequest, tmp_path: Path) -> "Iterator[InProcessCluster]":
-    """Start a fresh `InProcessCluster` of three nodes.
+def kv_cluster(
+    request: pytest.FixtureRequest, tmp_path: Path, kv_cluster_class: "type[TestCluster]"
+) -> "Iterator[TestCluster]":
+    """Start a fresh cluster of three nodes.
 
     `@pytest.mark.kv_cluster(nodes=5, secure=True)` changes the size, and enables mutual TLS and authentication.
-
-    Yields:
-        The running cluster, which is stopped after the test.
     """
     nodes, secure = _marker_settings(request)
-
-    from kvstore.testing.cluster import InProcessCluster  # noqa: PLC0415
-
-    with InProcessCluster(tmp_path / "kv-cluster", nodes=nodes, secure=secure) as cluster:
+    with kv_cluster_class(tmp_path / "kv-cluster", nodes=nodes, secure=secure) as cluster:
         yield cluster
 
 
 @pytest.fixture
-def kv_client(kv_cluster: "InProcessCluster") -> "Iterator[Client]":
+def kv_client(kv_cluster: "TestCluster") -> "Iterator[Client]":
     """Provide a `Client` that follows `kv_cluster`'s membership changes. With `secure=True`, its user is root."""
+    with _connect(kv_cluster) as client:
+        yield client
+
+
+@pytest.fixture(scope="session")
+def kv_cluster_session(
+    tmp_path_factory: pytest.TempPathFactory, kv_cluster_class: "type[TestCluster]"
+) -> "Iterator[TestCluster]":
+    """Start one cluster of three nodes for all tests. Its data and its faults carry over from test to test."""
+    with kv_cluster_class(tmp_path_factory.mktemp("kv-cluster")) as cluster:
+        yield cluster
+
+
+@pytest.fixture(scope="session")
+def kv_client_session(kv_cluster_session: "TestCluster") -> "Iterator[Client]":
+    """Provide one `Client` of `kv_cluster_session` for all tests."""
+    with _connect(kv_cluster_session) as client:
+        yield client
+
+
+def _connect(cluster: "TestCluster") -> "Client":
     from kvclient import Client  # noqa: PLC0415
 
-    with Client(
-        kv_cluster.endpoints, refresh_members=_MEMBER_REFRESH_INTERVAL_S, **kv_cluster.client_options
-    ) as client:
-        yield client
+    return Client(cluster.endpoints, refresh_members=_MEMBER_REFRESH_INTERVAL_S, **cluster.client_options)
 
 
 def _marker_settings(request: pytest.FixtureRequest) -> tuple[int, bool]:

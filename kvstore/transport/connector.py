@@ -44,17 +44,23 @@ class Connector:
         check: Checks that a certificate belongs to the intended node. By default any node at the address will do.
         is_for_peer_port: False for client ports, which are exempt from the allowlist of peer certificate names.
         access_errors: By address, why the latest unary call was refused (TLS, permission or invalid argument).
+        connection_errors: By address, why the latest unary call got no connection or no reply.
     """
 
     tls: TlsCredentials | None
     check: CertificateCheck | None = None
     is_for_peer_port: bool = True
     access_errors: dict[str, str] = field(default_factory=dict)
+    connection_errors: dict[str, str] = field(default_factory=dict)
 
     @property
     def scheme(self) -> str:
         """The URL scheme of the connections."""
-        return "http" if self.tls is None else "https"
+        return "http" if self._dialing_tls is None else "https"
+
+    @property
+    def _dialing_tls(self) -> TlsCredentials | None:
+        return None if self.tls and self.tls.config.dials_plaintext and self.is_for_peer_port else self.tls
 
     def with_certificate_check(self, check: CertificateCheck) -> "Connector":
         """Return a connector that accepts only certificates that pass `check`."""
@@ -70,7 +76,7 @@ class Connector:
         """
         host, _, port = address.rpartition(":")
         host = host.strip("[]")
-        secured = None if self.tls is None else TlsTransport(self.tls)
+        secured = None if (tls := self._dialing_tls) is None else TlsTransport(tls)
         try:
             with contextlib.ExitStack() as cleanup:
                 async with asyncio.timeout(CONNECT_TIMEOUT_S):
@@ -92,9 +98,6 @@ class Connector:
     @contextlib.asynccontextmanager
     async def channel(self, address: str) -> AsyncIterator[grpc.aio.Channel]:
         """Open a grpcio channel on a new connection, so that no earlier stalled connection can affect it.
-
-        Yields:
-            The channel, which is closed when the block ends.
 
         Raises:
             ConnectionError: As for `connect`.
@@ -130,7 +133,7 @@ class Connector:
     ) -> ReplyT | None:
         """Call a gRPC method on a new connection. Return None if no valid reply arrives in time."""
         fields = {"address": address, "method": method}
-        reply = refusal = None
+        reply = refusal = failure = None
         try:
             async with asyncio.timeout(timeout_s), self.channel(address) as channel:
                 call: Any = channel.unary_unary(method, None, None)
@@ -142,9 +145,13 @@ class Connector:
             if error.code() in (grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.INVALID_ARGUMENT):
                 refusal = error.details()
         except OSError as error:
+            failure = str(error) or f"no reply within {timeout_s:g} s"
             logger.debug("peer did not answer", extra={**fields, "reason": error})
         except DecodeError as error:
             logger.warning("malformed reply; check the address", extra={**fields, "reason": error})
+        self.connection_errors.pop(address, None)
+        if failure:
+            self.connection_errors[address] = failure
         previous = self.access_errors.pop(address, None)
         if refusal:
             self.access_errors[address] = refusal

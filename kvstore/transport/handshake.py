@@ -1,29 +1,29 @@
 """The handshake that opens every peer stream, and its verification. Free of I/O, so that the simulator runs it too.
 
 A node whose data directory was wiped or restored from an old copy may have lost promises, so its peers reject it. A
-wiped node has a new *storage id*, the random id of its data directory. A restored node shows a lower *log sequence*,
-the number of its last durable log record: each node reports that number periodically, and its peers persist the highest
-value. Peers also reject a node whose *incarnation*, the count of its starts, has gone down.
+wiped node has a new storage id. A restored node shows a lower log sequence: each node reports that number periodically,
+and its peers persist the highest value. Peers also reject a node whose incarnation has gone down.
 
-The listener compares its newest decided configuration (member list) with the dialer's. The configuration with the
-higher *epoch*, which counts membership changes, says who is a member. A lagging node thus admits a leader that it has
-never heard of, and a removed node learns of its removal when it dials.
-
-An acceptor id combines the node id (`--id`) with a *generation* that counts replacements of the node's disk.
+The listener compares its newest decided configuration with the dialer's. The one with the higher epoch says who is a
+member. A lagging node thus admits a leader that it has never heard of, and a removed node learns of its removal when it
+dials.
 """
 
 import enum
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final, Protocol
 
 from kvproto import paxos_pb2 as pb
 
-from kvstore.paxos.membership import check_version, format_nodes
-from kvstore.paxos.types import LATEST_CLUSTER_VERSION, AcceptorId, Configuration, node_id_of
+from kvstore.configuration.changes import check_version, format_nodes
+from kvstore.configuration.versions import LATEST_CLUSTER_VERSION
+from kvstore.paxos.types import AcceptorId, Configuration, node_id_of
+from kvstore.state.timeline import TAIL_RUNS_MAX, Run, TimelineTail
 from kvstore.transport.codec import configuration_from_wire, configuration_to_wire
 from kvstore.transport.wire import SQLITE_INTEGER_MAX, MalformedMessage
 
 PROTOCOL_VERSION: Final = LATEST_CLUSTER_VERSION
+_RELEASE_CHARACTERS_MAX: Final = 64
 
 
 class Channel(enum.Enum):
@@ -42,30 +42,37 @@ class Handshake:
     """The dialing node's identity.
 
     Attributes:
-        configuration: The newest decided configuration that the dialer knows. None if it runs an old release that does
-            not support membership changes.
+        configuration: The newest decided configuration that the dialer knows.
         log_sequence: Sequence number of its last durable log record.
         address: Its advertised peer address.
+        start_id: Random for each of its starts, or 0 if unknown.
+        time_ms: Unix time on its clock, or 0 if unknown.
         version: Highest cluster version that it supports. As in etcd, that version gates features during an upgrade.
+        release: The release of its software, only to show to operators.
     """
 
     cluster_id: bytes
     acceptor_id: AcceptorId
     storage_id: bytes
     incarnation: int
-    configuration: Configuration | None
+    configuration: Configuration
     log_sequence: int
     to_acceptor_id: AcceptorId
     channel: Channel
     address: str = ""
+    start_id: int = 0
+    time_ms: int = 0
+    timeline: TimelineTail = TimelineTail()  # noqa: RUF009 - immutable
     version: int = LATEST_CLUSTER_VERSION
+    release: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HandshakeContext:
     """The listening node's view of the cluster.
 
-    The `_seen` fields are the highest values that the dialer has reported before, or 0.
+    The `_seen` fields are the highest values that the dialer has reported before, or 0. `diverged_slot` is the
+    result of comparing the two nodes' timelines.
     """
 
     acceptor_id: AcceptorId
@@ -73,6 +80,8 @@ class HandshakeContext:
     configuration: Configuration
     incarnation_seen: int
     log_sequence_seen: int
+    diverged_slot: int | None = None
+    timeline: TimelineTail = TimelineTail()  # noqa: RUF009 - immutable
     version: int = LATEST_CLUSTER_VERSION
 
 
@@ -81,7 +90,8 @@ class HandshakeRejection:
     """Why a handshake was rejected.
 
     Each optional field holds the listener's own value, and is set only if the corresponding check failed. For
-    `configuration`, those are the checks of version, membership and destination.
+    `configuration`, those are the checks of version, membership and destination. `timeline` accompanies the `_seen`
+    fields, because the dialer may have left that timeline since it sent its handshake.
     """
 
     reason: str  # gives the expected and actual values, because it is all that the rejected node's operator sees
@@ -89,6 +99,8 @@ class HandshakeRejection:
     incarnation_seen: int = 0
     cluster_id: bytes = b""
     configuration: Configuration | None = None
+    diverged_slot: int | None = None
+    timeline: TimelineTail = field(default=TimelineTail(), compare=False)
 
 
 class Handshaker(Protocol):
@@ -96,6 +108,10 @@ class Handshaker(Protocol):
 
     acceptor_id: AcceptorId
     incarnation: int
+
+    @property
+    def last_run(self) -> Run | None:
+        """The newest run of this node's timeline."""
 
     def create(self, to: AcceptorId, channel: Channel) -> Handshake:
         """Return this node's handshake for the peer `to`."""
@@ -105,6 +121,12 @@ class Handshaker(Protocol):
 
     def record_accepted_handshake(self, handshake: Handshake) -> None:
         """Remember a peer's incarnation and log sequence."""
+
+    def find_divergence(self, peer: TimelineTail) -> int | None:
+        """Return a slot at or before which a peer's timeline differs from this node's, or None."""
+
+    def find_diverged_peers(self) -> dict[AcceptorId, int]:
+        """Return a differing slot for each accepted peer that is now on another timeline."""
 
 
 def verify_handshake(handshake: Handshake, context: HandshakeContext) -> HandshakeRejection | None:
@@ -116,8 +138,15 @@ def verify_handshake(handshake: Handshake, context: HandshakeContext) -> Handsha
             f"this node to cluster {context.cluster_id.hex()}",
             cluster_id=context.cluster_id,
         )
+    # This comes first: the membership and the log sequences of another timeline mean nothing in this one.
+    if context.diverged_slot is not None:
+        return HandshakeRejection(
+            f"node {peer} and node {node_id_of(context.acceptor_id)} have different histories: they applied different "
+            f"values at or before slot {context.diverged_slot}",
+            diverged_slot=context.diverged_slot,
+        )
     newest = context.configuration
-    if handshake.configuration is not None and handshake.configuration.epoch > newest.epoch:
+    if handshake.configuration.epoch > newest.epoch:
         newest = handshake.configuration
     # Each check returns an error message or None. Both nodes must support the cluster version that `newest` records.
     reason = (
@@ -133,12 +162,14 @@ def verify_handshake(handshake: Handshake, context: HandshakeContext) -> Handsha
             f"node {peer} has incarnation {handshake.incarnation}, below the last seen, "
             f"{context.incarnation_seen}; is it running twice, or on an old copy of its data directory?",
             incarnation_seen=context.incarnation_seen,
+            timeline=context.timeline,
         )
     if handshake.log_sequence < context.log_sequence_seen:
         return HandshakeRejection(
             f"node {peer} has log sequence {handshake.log_sequence}, below the last seen, "
             f"{context.log_sequence_seen}; was its data directory restored from an old copy?",
             log_sequence_seen=context.log_sequence_seen,
+            timeline=context.timeline,
         )
     return None
 
@@ -175,19 +206,33 @@ def rejection_to_wire(rejection: HandshakeRejection) -> pb.HandshakeReply:
         log_sequence_seen=rejection.log_sequence_seen,
         incarnation_seen=rejection.incarnation_seen,
         cluster_id=rejection.cluster_id,
+        diverged_slot=rejection.diverged_slot,
+        applied_end=rejection.timeline.applied_end,
+        runs=_runs_to_wire(rejection.timeline),
         configuration=configuration_to_wire(rejection.configuration) if rejection.configuration else None,
     )
 
 
 def rejection_from_wire(reply: pb.HandshakeReply) -> HandshakeRejection:
     """Extract the rejection from a reply. Raises `MalformedMessage` if its configuration is invalid."""
+    configuration = configuration_from_wire(reply.configuration) if reply.HasField("configuration") else None
     return HandshakeRejection(
-        reply.reason, reply.log_sequence_seen, reply.incarnation_seen, reply.cluster_id, _configuration_of(reply)
+        reply.reason,
+        reply.log_sequence_seen,
+        reply.incarnation_seen,
+        reply.cluster_id,
+        configuration,
+        reply.diverged_slot if reply.HasField("diverged_slot") else None,
+        _timeline_from_wire(reply),
     )
 
 
-def _configuration_of(wire: pb.Handshake | pb.HandshakeReply) -> Configuration | None:
-    return configuration_from_wire(wire.configuration) if wire.HasField("configuration") else None
+def _runs_to_wire(timeline: TimelineTail) -> list[pb.Run]:
+    return [pb.Run(first_slot=first_slot, digest=digest) for first_slot, digest in timeline.runs]
+
+
+def _timeline_from_wire(wire: pb.Handshake | pb.HandshakeReply) -> TimelineTail:
+    return TimelineTail(wire.applied_end, tuple(Run(run.first_slot, run.digest) for run in wire.runs))
 
 
 def handshake_to_wire(handshake: Handshake) -> pb.Handshake:
@@ -198,8 +243,13 @@ def handshake_to_wire(handshake: Handshake) -> pb.Handshake:
         acceptor_id=handshake.acceptor_id,
         storage_id=handshake.storage_id,
         incarnation=handshake.incarnation,
-        configuration=configuration_to_wire(handshake.configuration) if handshake.configuration else None,
+        configuration=configuration_to_wire(handshake.configuration),
         address=handshake.address,
+        start_id=handshake.start_id,
+        time_ms=handshake.time_ms,
+        release=handshake.release,
+        applied_end=handshake.timeline.applied_end,
+        runs=_runs_to_wire(handshake.timeline),
         log_sequence=handshake.log_sequence,
         to_acceptor_id=handshake.to_acceptor_id,
         channel=_CHANNEL_TO_WIRE[handshake.channel],
@@ -217,17 +267,25 @@ def handshake_from_wire(frame: pb.Frame | pb.SnapshotRequest) -> Handshake:
         raise MalformedMessage(f"node {peer} requested unknown channel {wire.channel}")
     if wire.acceptor_id == 0:
         raise MalformedMessage("handshake has the invalid node id 0")
-    for name in ("acceptor_id", "incarnation", "log_sequence"):
+    for name in ("acceptor_id", "incarnation", "log_sequence", "time_ms"):
         if getattr(wire, name) > SQLITE_INTEGER_MAX:
             raise MalformedMessage(f"node {peer} has {name} {getattr(wire, name)}, above {SQLITE_INTEGER_MAX}")
+    if len(wire.runs) > TAIL_RUNS_MAX:
+        raise MalformedMessage(f"node {peer} sent {len(wire.runs)} runs, more than {TAIL_RUNS_MAX}")
+    if not wire.HasField("configuration"):
+        raise MalformedMessage(f"node {peer} sent a handshake without a configuration")
     return Handshake(
         version=wire.protocol_version,
         cluster_id=wire.cluster_id,
         acceptor_id=AcceptorId(wire.acceptor_id),
         storage_id=wire.storage_id,
         incarnation=wire.incarnation,
-        configuration=_configuration_of(wire),
+        configuration=configuration_from_wire(wire.configuration),
         address=wire.address,
+        start_id=wire.start_id,
+        time_ms=wire.time_ms,
+        release=wire.release[:_RELEASE_CHARACTERS_MAX],
+        timeline=_timeline_from_wire(wire),
         log_sequence=wire.log_sequence,
         to_acceptor_id=AcceptorId(wire.to_acceptor_id),
         channel=channel,

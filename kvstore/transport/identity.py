@@ -12,7 +12,7 @@ the updated list arrives from another member.
 Every node is a TLS server for its peers, so `Certificate.node_mismatch_reason` accepts only server certificates.
 
 Peers make four calls: `Link` streams messages, `Snapshot` downloads the database, `Hello` asks for a node's identity,
-and `Join` asks to become a member. A node's *storage id* identifies its data directory.
+and `Join` asks to become a member.
 """
 
 from collections.abc import Callable, Mapping

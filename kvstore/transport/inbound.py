@@ -14,11 +14,11 @@ from kvproto.status import Code
 
 from kvstore.net import Http2Socket, StreamWriter
 from kvstore.net.http2 import (
-    BufferQuota,
     CallRejected,
     Calls,
     CallStarted,
     Cancelled,
+    Compressed,
     Drained,
     HalfClosed,
     MessageReceived,
@@ -26,9 +26,9 @@ from kvstore.net.http2 import (
     UnaryCallReceived,
 )
 from kvstore.net.tls import Certificate, warn_if_tls_on_plaintext_port
-from kvstore.transport.wire import FRAME_BYTES_MAX, KEEPALIVE_S
+from kvstore.transport.wire import ACK_INTERVAL_S, FRAME_BYTES_MAX
 
-_ACK_INTERVAL_S: Final = KEEPALIVE_S / 2
+_UNVERIFIED_BYTES_MAX: Final = 64 << 10  # the largest message that is parsed before a handshake has been accepted
 
 
 class CallHandler(Protocol):
@@ -63,12 +63,13 @@ class ReplyStream(StreamWriter):
         self.send_nowait(message.SerializeToString())
         self.end()
 
-    def start_acknowledging(self) -> None:
+    def start_acknowledging(self, on_partial_message: Callable[[], None]) -> None:
         """Send an empty message whenever bytes arrive, at a limited rate, to show the peer that the connection works.
 
-        This does not wait for a complete message, which could take long if it is large and the link is slow.
+        This does not wait for a complete message, which could take long if it is large and the link is slow. If the
+        bytes leave a message incomplete, `on_partial_message` is called too.
         """
-        self.connection.acknowledge_on(self._stream_id)
+        self.connection.acknowledge_on(self._stream_id, on_partial_message)
 
     def end(self, status: Code = Code.OK, text: str = "") -> None:
         """End the call with a gRPC status."""
@@ -80,28 +81,27 @@ class InboundConnection(Http2Socket[ReplyStream]):
 
     Args:
         open_call: Returns the handler for a method path, or None for an unknown method.
-        buffers: Receive buffer quota shared by all peer connections.
         handshake_timeout_s: Minimum time before an unused connection, or a call without a message, is closed.
         on_closed: Called when the connection has closed.
 
     Attributes:
-        certificate: The dialer's verified certificate. None only on a port without TLS.
+        certificate: The dialer's verified certificate. None only on a port that accepts plaintext.
     """
 
     def __init__(
         self,
         open_call: Callable[[str, ReplyStream], CallHandler | None],
         *,
-        buffers: BufferQuota,
         handshake_timeout_s: float,
         on_closed: Callable[["InboundConnection"], None],
     ) -> None:
-        super().__init__(ServerConnection(message_bytes_max=FRAME_BYTES_MAX, quota=buffers), lambda: on_closed(self))
+        super().__init__(ServerConnection(message_bytes_max=FRAME_BYTES_MAX), lambda: on_closed(self))
         self.certificate: Certificate | None = None
         self._open_call = open_call
         self._handshake_timeout_s = handshake_timeout_s
         self._handlers: dict[int, CallHandler] = {}
         self._ack_stream_id = 0
+        self._on_partial_message: Callable[[], None] = lambda: None
         self._next_ack_at = inf
         self._last_checked_stream_id = 0
         self._calls_without_message: set[int] = set()  # as of the last idle check
@@ -116,14 +116,11 @@ class InboundConnection(Http2Socket[ReplyStream]):
         """Return None during a call. Otherwise return 0, so the connection counts as long idle and can be evicted."""
         return None if self._handlers else 0.0
 
-    def disable_flood_protection(self) -> None:
-        """Exempt a verified peer from HTTP/2 flood protection, which would take its many small frames for abuse."""
-        self._connection.disable_flood_limit()
-
-    def acknowledge_on(self, stream_id: int) -> None:
+    def acknowledge_on(self, stream_id: int, on_partial_message: Callable[[], None]) -> None:
         """Acknowledge this connection's incoming bytes on the given stream for as long as it is open."""
         self._ack_stream_id = stream_id
-        self._next_ack_at = self._loop.time() + _ACK_INTERVAL_S
+        self._on_partial_message = on_partial_message
+        self._next_ack_at = self._loop.time() + ACK_INTERVAL_S
 
     def end(self, stream_id: int, status: Code, text: str) -> None:
         """End a call with a gRPC status."""
@@ -142,10 +139,10 @@ class InboundConnection(Http2Socket[ReplyStream]):
         if not self._calls.last_stream_id and self._transport is not None:  # no call has been opened yet
             warn_if_tls_on_plaintext_port(data, self._transport)
         now = self._loop.time()
-        if now >= self._next_ack_at and self._ack_stream_id in self._handlers:
-            self._next_ack_at = now + _ACK_INTERVAL_S
+        if acknowledges := now >= self._next_ack_at and self._ack_stream_id in self._handlers:
+            self._next_ack_at = now + ACK_INTERVAL_S
             self._calls.send(self._ack_stream_id, b"")
-        for event in self._connection.receive(data, now):
+        for event in self._receive(data):
             match event:
                 case MessageReceived(stream_id, message):
                     self._deliver(stream_id, message)
@@ -164,8 +161,12 @@ class InboundConnection(Http2Socket[ReplyStream]):
                         reply.resume()
                 case _:
                     assert_never(event)
+        if acknowledges and self._calls.has_incomplete_message(self._ack_stream_id):
+            self._on_partial_message()
         if self._connection.has_output:  # usually false, which saves the event loop pass that a flush takes
             self._flush_soon()
+        else:
+            self._count_buffers()
 
     def connection_lost(self, error: Exception | None) -> None:
         """End all open calls."""
@@ -189,6 +190,10 @@ class InboundConnection(Http2Socket[ReplyStream]):
             return
         self._calls.consume(stream_id, len(message))  # replenishes the flow-control window
         try:
+            if type(message) is Compressed:
+                raise CallRejected(Code.UNIMPLEMENTED, "the peer port takes no compressed messages")
+            if len(message) > _UNVERIFIED_BYTES_MAX and not self.account.is_exempt:
+                raise CallRejected(Code.RESOURCE_EXHAUSTED, f"first message exceeds {_UNVERIFIED_BYTES_MAX} bytes")
             handler.on_message(message)
         except CallRejected as rejection:
             self.end(stream_id, rejection.status, rejection.text)

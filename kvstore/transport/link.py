@@ -10,9 +10,8 @@ which Paxos tolerates.
 An idle link sends empty frames as keepalives. The peer acknowledges incoming bytes, and a `Watchdog` replaces the
 connection when the acknowledgements stop.
 
-A node's *log sequence* is the number of its last durable log record. The handshake carries this number, and is sent
-again (*refreshed*) on the open consensus connection as the log grows. A peer that later sees a lower number knows that
-this node's log was restored from an old copy.
+The handshake carries the node's log sequence, and is sent again (*refreshed*) on the open consensus connection as the
+log grows. A peer that later sees a lower number knows that this node's log was restored from an old copy.
 """
 
 import asyncio
@@ -32,9 +31,10 @@ from kvproto import paxos_pb2 as pb
 from kvstore.net import Spawn
 from kvstore.net.http2.client import ClientCall
 from kvstore.paxos.types import AcceptorId, node_id_of
-from kvstore.timing import Histogram, doubling_buckets
+from kvstore.system.timing import Histogram, doubling_buckets
 from kvstore.transport.connector import Connector
 from kvstore.transport.handshake import Channel, Handshake, HandshakeRejection, handshake_to_wire, rejection_from_wire
+from kvstore.transport.host_monitor import Traffic, read_traffic
 from kvstore.transport.watchdog import ConnectionStalled, Watchdog
 from kvstore.transport.wire import FRAME_BYTES_MAX, LINK_METHOD, MalformedMessage, encode_frame
 
@@ -46,7 +46,7 @@ _HANDSHAKE_REPLY_TIMEOUT_S: Final = 3.0
 _FRAME_BATCH_BYTES: Final = 4 << 20  # bounds how long a heartbeat waits behind one frame
 _HANDSHAKE_REFRESH_INTERVAL_S: Final = 1.0
 _PING_INTERVAL_S: Final = 1.0
-_OVERHEAD_BYTES: Final = 1 << 10  # room in a frame for a handshake and for one message's protobuf tag and length
+_OVERHEAD_BYTES: Final = 2 << 10  # room in a frame for a handshake and for one message's protobuf tag and length
 
 
 class OutboundQueue:
@@ -130,6 +130,10 @@ class _LinkCall(asyncio.Protocol):
         self._call.send(frame)
         self._write()
 
+    def traffic(self) -> Traffic | None:
+        sock = None if self._transport is None else self._transport.get_extra_info("socket")
+        return None if sock is None else read_traffic(sock)
+
     def ping_if_due(self) -> None:
         """Start measuring a round trip. The ping goes out with the next `send`."""
         now = time.perf_counter()
@@ -186,11 +190,10 @@ class _LinkCall(asyncio.Protocol):
 
 @dataclass(slots=True)
 class _Stream:
-    """An accepted call, with the handshake that was last sent on it and the one for the next refresh."""
+    """An accepted call, with the handshake that was last sent on it."""
 
     call: _LinkCall
-    last_handshake: Handshake
-    next_handshake: Handshake
+    handshake: Handshake
     refreshed_at: float
 
 
@@ -234,7 +237,7 @@ class PeerLink:
         self._on_rejected = on_rejected
         self._connector = connector
         self._stream: _Stream | None = None
-        self._watchdog = Watchdog(connector, address, send_keepalive=self._send_keepalive)
+        self._watchdog = Watchdog(connector, address, send_keepalive=self.send_keepalive)
         self._redial = asyncio.Event()
         self._closing = False
         self._task: asyncio.Task[None] | None = None
@@ -273,10 +276,26 @@ class PeerLink:
         if self._closing and stream.call.is_writable:
             stream.call.half_close()  # the peer ends the call once it has read everything
 
+    def send_keepalive(self) -> None:
+        """Send an empty frame, unless the link is down or congested."""
+        if self._stream is not None and self._stream.call.is_writable:
+            if self.channel is Channel.CONSENSUS:
+                self._stream.call.ping_if_due()
+            self._stream.call.send(encode_frame((), handshake=self._refresh_handshake(self._stream)))
+
+    def traffic(self) -> Traffic | None:
+        """Return the kernel's view of the open connection, or None if it is unknown."""
+        return None if self._stream is None else self._stream.call.traffic()
+
     def set_addresses(self, addresses: Sequence[str]) -> None:
         """Set the addresses that later dials try in turn, until one works. An open connection is kept."""
         if set(addresses) != set(self._addresses):
             self._addresses = deque(dict.fromkeys(addresses))
+
+    def refresh_handshake_now(self) -> None:
+        """Make the next frame carry the current handshake."""
+        if self._stream is not None:
+            self._stream.refreshed_at = -math.inf
 
     def redial_now(self) -> None:
         """Skip the current backoff because the peer is known to be up. Works at most once per `BACKOFF_MAX_S`."""
@@ -380,7 +399,7 @@ class PeerLink:
         self._last_failure.clear()
         if self._addresses[-1] == self.address:
             self._addresses.rotate(1)  # this address works, so redial it first
-        self._stream = _Stream(call, handshake, handshake, time.monotonic())
+        self._stream = _Stream(call, handshake, -math.inf)  # the handshake may have changed while it was in transit
         self._watchdog.record_progress()
         logger.info("peer link up", extra=self._log_fields)
         self._on_up(self.peer)
@@ -392,24 +411,9 @@ class PeerLink:
             if not self._closing:
                 self._on_lost(self.peer)
 
-    def _send_keepalive(self) -> None:
-        if self._stream is not None and self._stream.call.is_writable:
-            if self.channel is Channel.CONSENSUS:
-                self._stream.call.ping_if_due()
-            self._stream.call.send(encode_frame(()))
-
     def _refresh_handshake(self, stream: _Stream) -> pb.Handshake | None:
-        """Return the handshake to send if a refresh is due and the log sequence has grown, or else None."""
-        if (
-            self.channel is not Channel.CONSENSUS
-            or time.monotonic() - stream.refreshed_at < _HANDSHAKE_REFRESH_INTERVAL_S
-        ):
+        """Return the handshake to send if a refresh is due and the handshake has changed, or else None."""
+        if (now := time.monotonic()) - stream.refreshed_at < _HANDSHAKE_REFRESH_INTERVAL_S:
             return None
-        # Send the handshake built at the previous refresh. A new one could overtake a handshake in transit on the bulk
-        # channel. The peer would then see the log sequence drop, as if the log had been restored from an old copy.
-        due, stream.next_handshake = stream.next_handshake, self._make_handshake()
-        stream.refreshed_at = time.monotonic()
-        if due.log_sequence <= stream.last_handshake.log_sequence:
-            return None
-        stream.last_handshake = due
-        return handshake_to_wire(due)
+        previous, stream.handshake, stream.refreshed_at = stream.handshake, self._make_handshake(), now
+        return None if stream.handshake == previous else handshake_to_wire(stream.handshake)

@@ -47,6 +47,10 @@ class LinkState(Generic[PeerId]):
         self._on_lost = on_lost
         self._missing: defaultdict[PeerId, set[tuple[Direction, Channel]]] = defaultdict(lambda: set(_REQUIRED))
 
+    def is_usable(self, peer: PeerId) -> bool:
+        """Return whether all required connections are open."""
+        return not self._missing[peer]
+
     def opened(self, peer: PeerId, direction: Direction, channel: Channel) -> None:
         """Record an accepted handshake. Does nothing if the connection already counts as open."""
         missing = self._missing[peer]

@@ -3,16 +3,13 @@
 `Link` streams Paxos messages, `Hello` returns this node's identity, `Join` adds the caller to the cluster, and
 `Snapshot` sends the database.
 
-Each peer opens one `Link` stream per *channel*: one for consensus messages and one for bulk data. A peer is identified
-by its *acceptor id*, which combines its node id with the number of times that its disk has been replaced. Its
-*incarnation* counts how often it has started.
+Each peer opens one `Link` stream per *channel*: one for consensus messages and one for bulk data.
 
 A `Link` stream delivers messages only after its handshake is accepted. The stream then replaces the peer's previous one
 on the same channel and all those of older incarnations, so messages from before a restart never follow newer ones.
 Invalid input ends only the call that sent it.
 
-A peer periodically *refreshes* (resends) its handshake to report its *log sequence*, the number of its last durable log
-record. The handshake's `storage_id` is the random id of the peer's data directory.
+A peer periodically *refreshes* (resends) its handshake to report its log sequence.
 """
 
 import asyncio
@@ -26,10 +23,11 @@ from google.protobuf.message import DecodeError, Message
 from kvproto import paxos_pb2 as pb
 from kvproto.status import Code
 
+from kvstore.callers import Scheduler
 from kvstore.net import Listener, Spawn, connection_limits
-from kvstore.net.http2 import BufferQuota, CallRejected
+from kvstore.net.http2 import CallRejected
 from kvstore.net.tls import Certificate, TlsCredentials
-from kvstore.paxos.types import AcceptorId, node_id_of
+from kvstore.paxos.types import AcceptorId, NodeId, node_id_of
 from kvstore.transport import wire
 from kvstore.transport.codec import PeerMessage, decode_messages
 from kvstore.transport.handshake import Channel, Handshake, HandshakeRejection, handshake_from_wire, rejection_to_wire
@@ -63,6 +61,9 @@ class PeerListener:
         verify: Returns a handshake's rejection, or None to accept it.
         handle_join: Answers `Join`. Unlike the other callbacks, it may raise `CallRejected` or `MalformedMessage`.
         on_handshake: Called with every accepted or refreshed handshake.
+        scheduler: Charges a connection as an anonymous caller until its handshake is accepted.
+        on_diverged: Called with a peer on another timeline, and a slot at or before which the two differ.
+        on_partial_message: Called at a limited rate while parts of an incomplete message arrive from a peer.
         on_lost: Called when a peer's consensus stream ends without being replaced.
     """
 
@@ -79,8 +80,11 @@ class PeerListener:
         handle_join: Callable[[pb.JoinRequest, Certificate | None], Awaitable[pb.JoinReply]],
         on_handshake: Callable[[Handshake], None],
         on_messages: Callable[[AcceptorId, list[PeerMessage]], None],
+        on_diverged: Callable[[AcceptorId, int], None],
+        on_partial_message: Callable[[AcceptorId, Channel], None],
         on_lost: Callable[[AcceptorId], None],
         open_snapshot: SnapshotProvider,
+        scheduler: Scheduler | None = None,
         handshake_timeout_s: float = _HANDSHAKE_TIMEOUT_S,
     ) -> None:
         assert tls is None or (tls.config.trusted_ca_file and tls.config.require_certificate), "peer TLS is mutual"
@@ -95,16 +99,20 @@ class PeerListener:
         self._verify = verify
         self._on_handshake = on_handshake
         self._on_messages = on_messages
+        self._on_diverged = on_diverged
+        self._on_partial_message = on_partial_message
         self._on_lost = on_lost
-        self._accepts_cluster_calls = self._closing = False
+        self._knows_members = self._accepts_cluster_calls = self._closing = False
+        self.early_callers: dict[NodeId, str] = {}  # the addresses of members that were turned away during start-up
         self._streams: dict[tuple[AcceptorId, Channel], _LinkHandler] = {}
         self._open_snapshot = open_snapshot
         self._call_tasks: set[asyncio.Task[None]] = set()
         self.bytes_received: dict[AcceptorId, int] = defaultdict(int)
-        self._buffers = BufferQuota()
         self._connections: set[InboundConnection] = set()
         self._listener = Listener(
             self._accept,
+            scheduler=scheduler or Scheduler(),
+            name="peer port",
             limit=connection_limits().peers,
             tcp_timeout_s=wire.IDLE_TIMEOUT_S,
             # The caller has not yet said which node it is, so the certificate of any node is accepted here.
@@ -114,21 +122,25 @@ class PeerListener:
     async def start(self, spawn: Spawn = asyncio.create_task) -> int:
         """Listen on all addresses and return the first port. Raises `OSError` if one is unavailable."""
         try:
-            port, *_ = [self._listener.listen(address, tls=self._tls) for address in self._addresses]
+            ports = [self._listener.listen(address, tls=self._tls) for address in self._addresses]
         except OSError as error:
             raise OSError(f"cannot listen for peers on {','.join(self._addresses)}: {error}") from error
         self._listener.start(spawn)
-        return port
+        return ports[0] if ports else 0
+
+    def mark_members_known(self) -> None:
+        """Start verifying handshakes, although none is accepted before `mark_bootstrapped`."""
+        self._knows_members = True
 
     def mark_bootstrapped(self) -> None:
         """Start accepting `Link`, `Join` and `Snapshot` calls, once this node belongs to a cluster."""
         self._accepts_cluster_calls = True
 
     def disconnect(self, peer: AcceptorId) -> None:
-        """End the streams of a former member, which learns why when its next handshake is rejected."""
+        """End the streams of a peer that is no longer acceptable. It learns why from its next handshake."""
         for channel in Channel:
             if (stream := self._streams.get((peer, channel))) is not None:
-                stream.reply.end(Code.ABORTED, "the node is no longer a member")
+                stream.reply.end(Code.ABORTED, "the node is no longer a member, or has another history")
 
     async def close(self, grace_s: float) -> None:
         """End all calls, and allow `grace_s` for their status to reach the peers."""
@@ -148,7 +160,7 @@ class PeerListener:
             release_connection_quota()
 
         connection = InboundConnection(
-            self._open_call, buffers=self._buffers, handshake_timeout_s=self._handshake_timeout_s, on_closed=on_closed
+            self._open_call, handshake_timeout_s=self._handshake_timeout_s, on_closed=on_closed
         )
         self._connections.add(connection)
         return connection
@@ -182,6 +194,7 @@ class PeerListener:
         handshake = handshake_from_wire(request)
         if (rejection := self._check_handshake(handshake, reply.connection.certificate)) is not None:
             raise CallRejected(Code.PERMISSION_DENIED, rejection.reason)
+        reply.connection.account.exempt()
         await send_snapshot(self._open_snapshot, request, reply, peer=node_id_of(handshake.acceptor_id))
 
     def _check_handshake(self, handshake: Handshake, certificate: Certificate | None) -> HandshakeRejection | None:
@@ -189,11 +202,16 @@ class PeerListener:
             return HandshakeRejection(_SHUTTING_DOWN)
         if not self._accepts_cluster_calls:
             return HandshakeRejection(_STILL_STARTING)
+        return self._verify_member(handshake, certificate)
+
+    def _verify_member(self, handshake: Handshake, certificate: Certificate | None) -> HandshakeRejection | None:
         # `verify` has no side effects, so it is safe to call before the certificate check. That way, a node that has
         # been replaced learns that it must exit, even if its certificate no longer matches the member.
         rejection = self._verify(handshake)
-        if rejection is None and certificate is not None:
-            return self._certificate_checker.check_handshake(certificate, handshake)
+        if certificate is not None and (rejection is None or rejection.diverged_slot is not None):
+            rejection = self._certificate_checker.check_handshake(certificate, handshake) or rejection
+        if rejection is not None and rejection.diverged_slot is not None:
+            self._on_diverged(handshake.acceptor_id, rejection.diverged_slot)
         return rejection
 
     def _on_frame(self, stream: "_LinkHandler", data: bytes) -> None:
@@ -206,6 +224,9 @@ class PeerListener:
         if frame.HasField("handshake"):
             handshake = handshake_from_wire(frame)
             _check_refresh(stream.handshake, handshake)
+            if (rejection := self._verify(handshake)) is not None and rejection.diverged_slot is not None:
+                self._on_diverged(handshake.acceptor_id, rejection.diverged_slot)
+                raise CallRejected(Code.FAILED_PRECONDITION, rejection.reason)
             stream.handshake = handshake
             self._on_handshake(handshake)
         if messages:
@@ -216,6 +237,8 @@ class PeerListener:
         if frame.messages:
             raise MalformedMessage(f"received {len(frame.messages)} messages before the handshake was accepted")
         if not self._accepts_cluster_calls:
+            if self._knows_members and self._verify_member(handshake, reply.connection.certificate) is None:
+                self.early_callers[node_id_of(handshake.acceptor_id)] = handshake.address
             raise CallRejected(Code.UNAVAILABLE, _STILL_STARTING)
         rejection = self._check_handshake(handshake, reply.connection.certificate)
         response = pb.HandshakeReply(
@@ -223,14 +246,16 @@ class PeerListener:
         )
         if rejection is not None:
             fields = {"address": str(reply.connection), "channel": handshake.channel.value, "reason": rejection.reason}
-            logger.warning("rejected peer handshake", extra=fields)
+            # Lower numbers may come late from a process that has ended. A live one warns of the rollback itself.
+            may_be_late = rejection.incarnation_seen or rejection.log_sequence_seen
+            logger.log(logging.DEBUG if may_be_late else logging.WARNING, "rejected peer handshake", extra=fields)
             response.MergeFrom(rejection_to_wire(rejection))
             reply.respond(response)
             return
         self._register(stream, handshake)
-        reply.connection.disable_flood_protection()  # an accepted peer is trusted
+        reply.connection.account.exempt()  # an accepted peer is trusted
         reply.send_nowait(response.SerializeToString())
-        reply.start_acknowledging()  # empty replies show the peer that its bytes are arriving
+        reply.start_acknowledging(lambda: self._on_partial_message(handshake.acceptor_id, handshake.channel))
         self._on_handshake(handshake)
 
     def _register(self, stream: "_LinkHandler", handshake: Handshake) -> None:
@@ -309,7 +334,7 @@ class _SingleRequestHandler:
     def on_message(self, message: bytes) -> None:
         if self.task is not None:
             raise CallRejected(Code.INVALID_ARGUMENT, f"a second {self.request_class.__name__} in one call")
-        self.task = asyncio.create_task(self._respond(message))
+        self.task = self.reply.connection.account.spawn(self._respond(message))
         self.running_tasks.add(self.task)
         self.task.add_done_callback(self.running_tasks.discard)
 

@@ -4,9 +4,7 @@ The newest known configuration lists the peers to dial and admit, with their add
 address in its handshake. Links try both addresses, so a peer stays reachable if the configured one is stale or wrong.
 Dialing a wrong address is safe, because the certificate and the handshake verify who is at the other end.
 
-One channel carries consensus messages and the other bulk data. A node's *incarnation* counts its starts, and its *log
-sequence* is the number of its last durable log record. A *node id* is etcd's member ID. An *acceptor id* combines it
-with a count of the replacements of the node's disk.
+One channel carries consensus messages and the other bulk data.
 """
 
 import asyncio
@@ -17,17 +15,20 @@ from typing import Final, TypeAlias
 
 from kvproto import paxos_pb2 as pb
 
+from kvstore.callers import Scheduler
 from kvstore.net import Spawn
 from kvstore.net.tls import Certificate
 from kvstore.paxos.types import AcceptorId, Configuration, NodeId, node_id_of
+from kvstore.state.timeline import Run
 from kvstore.transport.codec import PeerMessage, encode
 from kvstore.transport.connector import Connector
 from kvstore.transport.handshake import Channel, Handshake, Handshaker, HandshakeRejection
+from kvstore.transport.host_monitor import Traffic
 from kvstore.transport.identity import PeerCertificateChecker
 from kvstore.transport.link import OutboundQueue, PeerLink
 from kvstore.transport.link_state import BULK_MESSAGES, Direction, LinkState
 from kvstore.transport.listener import PeerListener
-from kvstore.transport.snapshots import SnapshotDestination, SnapshotProvider, SnapshotTransferError, fetch_snapshot
+from kvstore.transport.snapshots import ChunkHandler, SnapshotProvider, SnapshotTransferError, fetch_snapshot
 
 logger = logging.getLogger(__name__)
 
@@ -51,11 +52,13 @@ class PeerTransport:
         handle_hello: Answers `Hello`, a request for this node's identity.
         handle_join: Answers `Join`, a request to become a member.
         on_configuration: Called with the newest configuration that a peer knows, which may be an old one.
+        on_partial_message: Called at a limited rate while parts of an incomplete message arrive from a peer.
         on_up: Called when a peer becomes usable: this node is connected to the peer on both channels, and the peer is
             connected to this node on the consensus channel.
         on_lost: Called when a peer stops being usable, and whenever its consensus connection to this node closes.
-        on_log_rollback: Called with the reason when a peer remembers a higher log sequence for this node than this
-            process has reported, which means that this node's log was restored from an old copy.
+        on_diverged: Called with a peer on another timeline, and a slot at or before which the two differ.
+        on_log_rollback: Called with the reason when a peer remembers a higher log sequence for this node, which means
+            that this node's log was restored from an old copy.
         on_stale_incarnation: Called with the reason when a peer has seen a later incarnation of this node: the log is
             an old copy, or the node also runs elsewhere.
         on_wrong_cluster: Called with the reason when so many peers belong to another cluster that no quorum is left.
@@ -78,14 +81,17 @@ class PeerTransport:
         handle_join: Callable[[pb.JoinRequest, Certificate | None], Awaitable[pb.JoinReply]],
         on_configuration: Callable[[Configuration], None],
         on_messages: Callable[[AcceptorId, list[PeerMessage]], None],
+        on_partial_message: Callable[[AcceptorId, Channel], None],
         on_up: Callable[[AcceptorId], None],
         on_lost: Callable[[AcceptorId], None],
+        on_diverged: Callable[[AcceptorId, int], None],
         on_log_rollback: Callable[[str], None],
         on_stale_incarnation: Callable[[str], None],
         on_wrong_cluster: Callable[[str], None],
         open_snapshot: SnapshotProvider,
         message_filter: MessageFilter | None = None,
         spawn: Spawn = asyncio.create_task,
+        scheduler: Scheduler | None = None,
     ) -> None:
         self._handshaker = handshaker
         self._acceptor_id = handshaker.acceptor_id
@@ -95,18 +101,21 @@ class PeerTransport:
         self._rng = rng
         self._on_configuration = on_configuration
         self._on_messages = on_messages
+        self._on_partial_message = on_partial_message
         self._link_state = LinkState(on_up=on_up, on_lost=on_lost)
+        self._on_diverged = on_diverged
+        self._compared_run: Run | None = None
         self._on_log_rollback = on_log_rollback
         self._on_stale_incarnation = on_stale_incarnation
         self._on_wrong_cluster = on_wrong_cluster
         self._is_in_same_cluster: dict[AcceptorId, bool] = {}
-        self._reported_log_sequences: dict[AcceptorId, int] = {}  # the highest sent to each peer
         self._message_filter = message_filter
         self._spawn = spawn
         self._cluster_id: bytes | None = None
         self._configuration = Configuration(epoch=0, voters=(self._acceptor_id,))
         self._address_overrides = dict(address_overrides)
         self._announced_addresses: dict[AcceptorId, str] = {}  # the address in each peer's latest handshake
+        self.peer_releases: dict[int, str] = {}  # likewise the release, by acceptor id
         self._closing_links: set[asyncio.Task[None]] = set()
         self._links: dict[AcceptorId, dict[Channel, PeerLink]] = {}
         self._last_encoded: tuple[PeerMessage | None, bytes] = (None, b"")  # a broadcast is encoded once
@@ -121,8 +130,11 @@ class PeerTransport:
             handle_join=handle_join,
             on_handshake=self._on_handshake,
             on_messages=self._deliver,
+            on_diverged=self._handle_divergence,
+            on_partial_message=self._report_partial_message,
             on_lost=lambda peer: self._link_state.closed(peer, Direction.INBOUND, Channel.CONSENSUS),
             open_snapshot=open_snapshot,
+            scheduler=scheduler,
         )
 
     async def listen(self) -> int:
@@ -140,6 +152,7 @@ class PeerTransport:
         """Adopt a newer configuration. After `connect`, dial its new members and disconnect the former ones."""
         previous, self._configuration = self._configuration, configuration
         self._certificate_checker.set_members(configuration)
+        self._listener.mark_members_known()
         for peer, address in previous.addresses.items():
             if configuration.addresses.get(peer) != address:
                 self._address_overrides.pop(node_id_of(peer), None)
@@ -160,9 +173,22 @@ class PeerTransport:
         return [peer for peer in self._configuration.members if peer != self._acceptor_id and peer in started]
 
     @property
+    def early_callers(self) -> list[str]:
+        """The addresses of the members that dialed this node after `set_members` but before `connect`."""
+        return list(self._listener.early_callers.values())
+
+    @property
     def is_unreachable(self) -> bool:
         """Whether this node is connected to a peer, but no peer has ever connected to it."""
         return not self._announced_addresses and any(links[Channel.CONSENSUS].is_up for links in self._links.values())
+
+    @property
+    def has_dialed_all_peers(self) -> bool:
+        """Whether each peer is usable, or has failed to connect or rejected this node at least once."""
+        return all(
+            self._link_state.is_usable(peer) or links[Channel.CONSENSUS].failed_connections
+            for peer, links in self._links.items()
+        )
 
     def address_of(self, peer: AcceptorId) -> str:
         """Return the address at which a member is dialed."""
@@ -187,12 +213,24 @@ class PeerTransport:
             link.flush()
         self._unflushed.clear()
 
-    async def fetch_snapshot(self, source: AcceptorId, destination: SnapshotDestination) -> None:
+    def on_applied(self) -> None:
+        """Compare timelines again if the applied slots have started a run, which is the only place where they can part.
+
+        Call this before any client sees those slots. Peers compare before they act on this node's next message.
+        """
+        if (run := self._handshaker.last_run) is not self._compared_run:
+            self._compared_run = run
+            for link in self.links:
+                link.refresh_handshake_now()
+            for peer, slot in self._handshaker.find_diverged_peers().items():
+                self._handle_divergence(peer, slot)
+
+    async def fetch_snapshot(self, source: AcceptorId, request: pb.SnapshotRequest, on_chunk: ChunkHandler) -> None:
         """Download a snapshot from the peer `source`. Raises `SnapshotTransferError`."""
         if source not in self.peers or not self._allows(source, self._acceptor_id):
             raise SnapshotTransferError(f"node {node_id_of(source)} cannot be reached")
-        handshake = self._handshake_for(source, Channel.BULK)
-        await fetch_snapshot(self._connector_for(source), self.address_of(source), handshake, destination)
+        handshake = self._handshaker.create(source, Channel.BULK)
+        await fetch_snapshot(self._connector_for(source), self.address_of(source), handshake, request, on_chunk)
 
     @property
     def links(self) -> list[PeerLink]:
@@ -202,6 +240,16 @@ class PeerTransport:
     def bytes_received(self, peer: AcceptorId) -> int:
         """Return the total size of the messages that `peer` has sent to this process."""
         return self._listener.bytes_received[peer]
+
+    def traffic(self, peer: AcceptorId) -> Traffic | None:
+        """Return the state of the consensus connection to `peer`, counting its messages on the others as received."""
+        if peer not in self._links or (traffic := self._links[peer][Channel.CONSENSUS].traffic()) is None:
+            return None
+        return traffic._replace(received=traffic.received + self.bytes_received(peer))
+
+    def send_probe(self, peer: AcceptorId) -> None:
+        """Send a member something that its kernel will acknowledge, even if its process is busy."""
+        self._links[peer][Channel.CONSENSUS].send_keepalive()
 
     async def close(self, grace_s: float) -> None:
         """Flush the links for up to `grace_s`, then close all connections."""
@@ -234,7 +282,7 @@ class PeerTransport:
             connector=self._connector_for(peer),
             address=self.address_of(peer),
             channel=channel,
-            make_handshake=lambda: self._handshake_for(peer, channel),
+            make_handshake=lambda: self._handshaker.create(peer, channel),
             queue=OutboundQueue(channel, messages_max=_QUEUE_MESSAGES_MAX, bytes_max=_QUEUE_BYTES_MAX),
             rng=self._rng,
             on_up=lambda _: self._on_link_up(peer, channel),
@@ -243,11 +291,6 @@ class PeerTransport:
         )
         link.start(self._spawn)
         return link
-
-    def _handshake_for(self, peer: AcceptorId, channel: Channel) -> Handshake:
-        handshake = self._handshaker.create(peer, channel)
-        self._reported_log_sequences[peer] = max(self._reported_log_sequences.get(peer, 0), handshake.log_sequence)
-        return handshake
 
     def _on_link_up(self, peer: AcceptorId, channel: Channel) -> None:
         self._is_in_same_cluster[peer] = True
@@ -259,17 +302,27 @@ class PeerTransport:
         The peer fills in an optional field only if the corresponding check failed. For example, `cluster_id` is the
         id of the peer's cluster if that differs from this node's, and is empty otherwise.
         """
+        if (slot := self._handshaker.find_divergence(rejection.timeline)) is not None:
+            # The timelines parted while the handshake was on its way, so the numbers that the peer has seen belong to
+            # another one. Resetting the log now would leave neither timeline with a quorum.
+            self._handle_divergence(peer, slot)
+            return
         logger.warning("handshake rejected by peer", extra={"peer": node_id_of(peer), "reason": rejection.reason})
         if rejection.configuration is not None and not rejection.cluster_id:
             self._on_configuration(rejection.configuration)
-        # Handshakes on different channels can overtake each other, so the peer may just have seen a newer one first.
-        # Only a log sequence higher than any that this process has sent proves a rollback.
-        if rejection.log_sequence_seen > self._reported_log_sequences[peer]:
+        if rejection.diverged_slot is not None:
+            self._handle_divergence(peer, rejection.diverged_slot)
+        if rejection.log_sequence_seen:
             self._on_log_rollback(rejection.reason)
         if rejection.incarnation_seen:
             self._on_stale_incarnation(rejection.reason)
         if rejection.cluster_id and peer in self._links and peer not in self._is_in_same_cluster:
             self._count_foreign_peer(peer, rejection.cluster_id)
+
+    def _handle_divergence(self, peer: AcceptorId, slot: int) -> None:
+        if peer in self._links:
+            self._listener.disconnect(peer)
+            self._on_diverged(peer, slot)
 
     def _count_foreign_peer(self, peer: AcceptorId, cluster_id: bytes) -> None:
         assert self._cluster_id is not None, "links are dialed only after joining"
@@ -286,12 +339,16 @@ class PeerTransport:
         if self._allows(sender, self._acceptor_id):
             self._on_messages(sender, messages)
 
+    def _report_partial_message(self, sender: AcceptorId, channel: Channel) -> None:
+        if self._allows(sender, self._acceptor_id):
+            self._on_partial_message(sender, channel)
+
     def _on_handshake(self, handshake: Handshake) -> None:
         self._handshaker.record_accepted_handshake(handshake)
-        if handshake.configuration is not None:
-            self._on_configuration(handshake.configuration)
+        self._on_configuration(handshake.configuration)
         self._address_overrides.pop(node_id_of(handshake.acceptor_id), None)
         self._announced_addresses[handshake.acceptor_id] = handshake.address
+        self.peer_releases[handshake.acceptor_id] = handshake.release
         self._is_in_same_cluster[handshake.acceptor_id] = True
         self._link_state.opened(handshake.acceptor_id, Direction.INBOUND, handshake.channel)
         for link in self._links.get(handshake.acceptor_id, {}).values():

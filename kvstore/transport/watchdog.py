@@ -23,6 +23,8 @@ The watchdog wakes once per keepalive interval, so it probes after three silent 
 stall is reported one interval later, before the default election timeout has passed.
 """
 
+_RECOVERY_PROBES: Final = 3  # the old connection gets this many times the duration of a successful probe to respond
+
 
 class ConnectionStalled(Exception):
     """The connection stopped making progress and should be replaced."""
@@ -103,6 +105,9 @@ class Watchdog:
                 # `Hello` serves as a ping here. The reply is None if the call fails or exceeds `HELLO_TIMEOUT_S`.
                 probe = pb.HelloRequest(protocol_version=PROTOCOL_VERSION)
                 reply = await self._connector.call_hello(self.address, probe)
+                if reply is not None:
+                    # If the probe was slow, so is the link, and TCP needs several round trips to repair a loss.
+                    await asyncio.sleep(_RECOVERY_PROBES * (loop.time() - started_at))
                 if not self._progressed:
                     self._probe_answered = reply is not None
                     self._silent_s += min(loop.time() - started_at, HELLO_TIMEOUT_S)

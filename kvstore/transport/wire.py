@@ -31,6 +31,9 @@ It is closed sooner if the peer answers `Hello` on a new connection, which sugge
 KEEPALIVE_S: Final = 0.2
 """Interval of keepalives. gRPC's own pings are not used: they queue behind data, and so time out on a slow link."""
 
+ACK_INTERVAL_S: Final = KEEPALIVE_S / 2
+"""How often a listener acknowledges incoming bytes, and reports a message that is still arriving."""
+
 GRPC_OPTIONS: Final = (
     ("grpc.max_receive_message_length", FRAME_BYTES_MAX),
     ("grpc.max_send_message_length", FRAME_BYTES_MAX),
@@ -78,6 +81,8 @@ def field_prefix(path: Sequence[int], size: int) -> bytes:
 
 
 def _varint(number: int) -> bytes:
+    if number <= 0x7F:
+        return number.to_bytes()
     out = bytearray()
     while number > 0x7F:
         out.append(number & 0x7F | 0x80)

@@ -7,29 +7,47 @@ from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Map
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class CommandBatch(_message.Message):
-    __slots__ = ("entries", "origin")
+    __slots__ = ("entries", "origin", "quota_room")
     ENTRIES_FIELD_NUMBER: _ClassVar[int]
     ORIGIN_FIELD_NUMBER: _ClassVar[int]
+    QUOTA_ROOM_FIELD_NUMBER: _ClassVar[int]
     entries: _containers.RepeatedCompositeFieldContainer[Entry]
     origin: Origin
-    def __init__(self, entries: _Optional[_Iterable[_Union[Entry, _Mapping]]] = ..., origin: _Optional[_Union[Origin, _Mapping]] = ...) -> None: ...
+    quota_room: QuotaRoom
+    def __init__(self, entries: _Optional[_Iterable[_Union[Entry, _Mapping]]] = ..., origin: _Optional[_Union[Origin, _Mapping]] = ..., quota_room: _Optional[_Union[QuotaRoom, _Mapping]] = ...) -> None: ...
+
+class QuotaRoom(_message.Message):
+    __slots__ = ("member_id", "size_bytes")
+    MEMBER_ID_FIELD_NUMBER: _ClassVar[int]
+    SIZE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    member_id: int
+    size_bytes: int
+    def __init__(self, member_id: _Optional[int] = ..., size_bytes: _Optional[int] = ...) -> None: ...
 
 class Origin(_message.Message):
-    __slots__ = ("acceptor_id", "incarnation", "batch_number", "round", "cost_limits_version")
+    __slots__ = ("acceptor_id", "incarnation", "batch_number", "round", "elapsed_ms", "decided_end", "start_id", "time_ms", "resets_time")
     ACCEPTOR_ID_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     BATCH_NUMBER_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
-    COST_LIMITS_VERSION_FIELD_NUMBER: _ClassVar[int]
+    ELAPSED_MS_FIELD_NUMBER: _ClassVar[int]
+    DECIDED_END_FIELD_NUMBER: _ClassVar[int]
+    START_ID_FIELD_NUMBER: _ClassVar[int]
+    TIME_MS_FIELD_NUMBER: _ClassVar[int]
+    RESETS_TIME_FIELD_NUMBER: _ClassVar[int]
     acceptor_id: int
     incarnation: int
     batch_number: int
     round: int
-    cost_limits_version: int
-    def __init__(self, acceptor_id: _Optional[int] = ..., incarnation: _Optional[int] = ..., batch_number: _Optional[int] = ..., round: _Optional[int] = ..., cost_limits_version: _Optional[int] = ...) -> None: ...
+    elapsed_ms: int
+    decided_end: int
+    start_id: int
+    time_ms: int
+    resets_time: bool
+    def __init__(self, acceptor_id: _Optional[int] = ..., incarnation: _Optional[int] = ..., batch_number: _Optional[int] = ..., round: _Optional[int] = ..., elapsed_ms: _Optional[int] = ..., decided_end: _Optional[int] = ..., start_id: _Optional[int] = ..., time_ms: _Optional[int] = ..., resets_time: bool = ...) -> None: ...
 
 class Entry(_message.Message):
-    __slots__ = ("session", "sequence", "put", "delete_range", "txn", "publish_member", "open_session", "expire_sessions", "lease_grant", "lease_revoke", "expire_leases", "compaction", "alarm", "put_batch", "auth", "acknowledged_below", "txn_operations_max", "allows_member_zero", "credential")
+    __slots__ = ("session", "sequence", "put", "delete_range", "txn", "publish_member", "open_session", "expire_sessions", "lease_grant", "lease_revoke", "update_leases", "compaction", "alarm", "put_batch", "auth", "disk_alarm", "increment", "acknowledged_below", "txn_operations_max", "credential")
     SESSION_FIELD_NUMBER: _ClassVar[int]
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     PUT_FIELD_NUMBER: _ClassVar[int]
@@ -40,14 +58,15 @@ class Entry(_message.Message):
     EXPIRE_SESSIONS_FIELD_NUMBER: _ClassVar[int]
     LEASE_GRANT_FIELD_NUMBER: _ClassVar[int]
     LEASE_REVOKE_FIELD_NUMBER: _ClassVar[int]
-    EXPIRE_LEASES_FIELD_NUMBER: _ClassVar[int]
+    UPDATE_LEASES_FIELD_NUMBER: _ClassVar[int]
     COMPACTION_FIELD_NUMBER: _ClassVar[int]
     ALARM_FIELD_NUMBER: _ClassVar[int]
     PUT_BATCH_FIELD_NUMBER: _ClassVar[int]
     AUTH_FIELD_NUMBER: _ClassVar[int]
+    DISK_ALARM_FIELD_NUMBER: _ClassVar[int]
+    INCREMENT_FIELD_NUMBER: _ClassVar[int]
     ACKNOWLEDGED_BELOW_FIELD_NUMBER: _ClassVar[int]
     TXN_OPERATIONS_MAX_FIELD_NUMBER: _ClassVar[int]
-    ALLOWS_MEMBER_ZERO_FIELD_NUMBER: _ClassVar[int]
     CREDENTIAL_FIELD_NUMBER: _ClassVar[int]
     session: int
     sequence: int
@@ -55,20 +74,27 @@ class Entry(_message.Message):
     delete_range: _rpc_pb2.DeleteRangeRequest
     txn: _rpc_pb2.TxnRequest
     publish_member: PublishMember
-    open_session: OpenSession
-    expire_sessions: ExpireSessions
+    open_session: OpenRetrySession
+    expire_sessions: ExpireRetrySessions
     lease_grant: _rpc_pb2.LeaseGrantRequest
     lease_revoke: _rpc_pb2.LeaseRevokeRequest
-    expire_leases: ExpireLeases
+    update_leases: UpdateLeases
     compaction: _rpc_pb2.CompactionRequest
     alarm: _rpc_pb2.AlarmRequest
     put_batch: PutBatch
     auth: AuthCommand
+    disk_alarm: DiskAlarm
+    increment: Increment
     acknowledged_below: int
     txn_operations_max: int
-    allows_member_zero: bool
     credential: int
-    def __init__(self, session: _Optional[int] = ..., sequence: _Optional[int] = ..., put: _Optional[_Union[_rpc_pb2.PutRequest, _Mapping]] = ..., delete_range: _Optional[_Union[_rpc_pb2.DeleteRangeRequest, _Mapping]] = ..., txn: _Optional[_Union[_rpc_pb2.TxnRequest, _Mapping]] = ..., publish_member: _Optional[_Union[PublishMember, _Mapping]] = ..., open_session: _Optional[_Union[OpenSession, _Mapping]] = ..., expire_sessions: _Optional[_Union[ExpireSessions, _Mapping]] = ..., lease_grant: _Optional[_Union[_rpc_pb2.LeaseGrantRequest, _Mapping]] = ..., lease_revoke: _Optional[_Union[_rpc_pb2.LeaseRevokeRequest, _Mapping]] = ..., expire_leases: _Optional[_Union[ExpireLeases, _Mapping]] = ..., compaction: _Optional[_Union[_rpc_pb2.CompactionRequest, _Mapping]] = ..., alarm: _Optional[_Union[_rpc_pb2.AlarmRequest, _Mapping]] = ..., put_batch: _Optional[_Union[PutBatch, _Mapping]] = ..., auth: _Optional[_Union[AuthCommand, _Mapping]] = ..., acknowledged_below: _Optional[int] = ..., txn_operations_max: _Optional[int] = ..., allows_member_zero: bool = ..., credential: _Optional[int] = ...) -> None: ...
+    def __init__(self, session: _Optional[int] = ..., sequence: _Optional[int] = ..., put: _Optional[_Union[_rpc_pb2.PutRequest, _Mapping]] = ..., delete_range: _Optional[_Union[_rpc_pb2.DeleteRangeRequest, _Mapping]] = ..., txn: _Optional[_Union[_rpc_pb2.TxnRequest, _Mapping]] = ..., publish_member: _Optional[_Union[PublishMember, _Mapping]] = ..., open_session: _Optional[_Union[OpenRetrySession, _Mapping]] = ..., expire_sessions: _Optional[_Union[ExpireRetrySessions, _Mapping]] = ..., lease_grant: _Optional[_Union[_rpc_pb2.LeaseGrantRequest, _Mapping]] = ..., lease_revoke: _Optional[_Union[_rpc_pb2.LeaseRevokeRequest, _Mapping]] = ..., update_leases: _Optional[_Union[UpdateLeases, _Mapping]] = ..., compaction: _Optional[_Union[_rpc_pb2.CompactionRequest, _Mapping]] = ..., alarm: _Optional[_Union[_rpc_pb2.AlarmRequest, _Mapping]] = ..., put_batch: _Optional[_Union[PutBatch, _Mapping]] = ..., auth: _Optional[_Union[AuthCommand, _Mapping]] = ..., disk_alarm: _Optional[_Union[DiskAlarm, _Mapping]] = ..., increment: _Optional[_Union[Increment, _Mapping]] = ..., acknowledged_below: _Optional[int] = ..., txn_operations_max: _Optional[int] = ..., credential: _Optional[int] = ...) -> None: ...
+
+class DiskAlarm(_message.Message):
+    __slots__ = ("member_ids",)
+    MEMBER_IDS_FIELD_NUMBER: _ClassVar[int]
+    member_ids: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, member_ids: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class PublishMember(_message.Message):
     __slots__ = ("node_id", "name", "client_urls", "peer_urls")
@@ -82,7 +108,7 @@ class PublishMember(_message.Message):
     peer_urls: _containers.RepeatedScalarFieldContainer[str]
     def __init__(self, node_id: _Optional[int] = ..., name: _Optional[str] = ..., client_urls: _Optional[_Iterable[str]] = ..., peer_urls: _Optional[_Iterable[str]] = ...) -> None: ...
 
-class OpenSession(_message.Message):
+class OpenRetrySession(_message.Message):
     __slots__ = ("acceptor_id", "incarnation", "number", "token_hash")
     ACCEPTOR_ID_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
@@ -94,19 +120,19 @@ class OpenSession(_message.Message):
     token_hash: bytes
     def __init__(self, acceptor_id: _Optional[int] = ..., incarnation: _Optional[int] = ..., number: _Optional[int] = ..., token_hash: _Optional[bytes] = ...) -> None: ...
 
-class ExpireSessions(_message.Message):
+class ExpireRetrySessions(_message.Message):
     __slots__ = ("unused_since_slot",)
     UNUSED_SINCE_SLOT_FIELD_NUMBER: _ClassVar[int]
     unused_since_slot: int
     def __init__(self, unused_since_slot: _Optional[int] = ...) -> None: ...
 
-class ExpireLeases(_message.Message):
-    __slots__ = ("ids", "applied_end")
-    IDS_FIELD_NUMBER: _ClassVar[int]
-    APPLIED_END_FIELD_NUMBER: _ClassVar[int]
-    ids: _containers.RepeatedScalarFieldContainer[int]
-    applied_end: int
-    def __init__(self, ids: _Optional[_Iterable[int]] = ..., applied_end: _Optional[int] = ...) -> None: ...
+class UpdateLeases(_message.Message):
+    __slots__ = ("renew", "expire")
+    RENEW_FIELD_NUMBER: _ClassVar[int]
+    EXPIRE_FIELD_NUMBER: _ClassVar[int]
+    renew: _containers.RepeatedScalarFieldContainer[int]
+    expire: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, renew: _Optional[_Iterable[int]] = ..., expire: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class PutBatch(_message.Message):
     __slots__ = ("keys", "values", "leases")
@@ -117,6 +143,24 @@ class PutBatch(_message.Message):
     values: _containers.RepeatedScalarFieldContainer[bytes]
     leases: _containers.RepeatedScalarFieldContainer[int]
     def __init__(self, keys: _Optional[_Iterable[bytes]] = ..., values: _Optional[_Iterable[bytes]] = ..., leases: _Optional[_Iterable[int]] = ...) -> None: ...
+
+class Increment(_message.Message):
+    __slots__ = ("key", "deltas")
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    DELTAS_FIELD_NUMBER: _ClassVar[int]
+    key: bytes
+    deltas: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, key: _Optional[bytes] = ..., deltas: _Optional[_Iterable[int]] = ...) -> None: ...
+
+class IncrementResponse(_message.Message):
+    __slots__ = ("header", "values", "overflowed")
+    HEADER_FIELD_NUMBER: _ClassVar[int]
+    VALUES_FIELD_NUMBER: _ClassVar[int]
+    OVERFLOWED_FIELD_NUMBER: _ClassVar[int]
+    header: _rpc_pb2.ResponseHeader
+    values: _containers.RepeatedScalarFieldContainer[int]
+    overflowed: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping]] = ..., values: _Optional[_Iterable[int]] = ..., overflowed: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class AuthCommand(_message.Message):
     __slots__ = ("enable", "disable", "user_add", "user_delete", "user_change_password", "user_grant_role", "user_revoke_role", "role_add", "role_delete", "role_grant_permission", "role_revoke_permission", "store_token", "reset_root_password")

@@ -78,7 +78,7 @@ class Value(_message.Message):
     configuration: Configuration
     def __init__(self, noop: _Optional[_Union[Noop, _Mapping]] = ..., payload: _Optional[bytes] = ..., configuration: _Optional[_Union[Configuration, _Mapping]] = ...) -> None: ...
 
-class AcceptedValue(_message.Message):
+class AcceptedEntry(_message.Message):
     __slots__ = ("slot", "ballot", "value")
     SLOT_FIELD_NUMBER: _ClassVar[int]
     BALLOT_FIELD_NUMBER: _ClassVar[int]
@@ -117,22 +117,20 @@ class Prepare(_message.Message):
     def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., page_start: _Optional[int] = ..., transferred_from: _Optional[_Union[Ballot, _Mapping]] = ...) -> None: ...
 
 class Promise(_message.Message):
-    __slots__ = ("ballot", "page_start", "accepted", "last_page", "next_page_start", "decided_end", "first_slot")
+    __slots__ = ("ballot", "page_start", "accepted", "next_page_start", "decided_end", "first_slot")
     BALLOT_FIELD_NUMBER: _ClassVar[int]
     PAGE_START_FIELD_NUMBER: _ClassVar[int]
     ACCEPTED_FIELD_NUMBER: _ClassVar[int]
-    LAST_PAGE_FIELD_NUMBER: _ClassVar[int]
     NEXT_PAGE_START_FIELD_NUMBER: _ClassVar[int]
     DECIDED_END_FIELD_NUMBER: _ClassVar[int]
     FIRST_SLOT_FIELD_NUMBER: _ClassVar[int]
     ballot: Ballot
     page_start: int
-    accepted: _containers.RepeatedCompositeFieldContainer[AcceptedValue]
-    last_page: bool
+    accepted: _containers.RepeatedCompositeFieldContainer[AcceptedEntry]
     next_page_start: int
     decided_end: int
     first_slot: int
-    def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., page_start: _Optional[int] = ..., accepted: _Optional[_Iterable[_Union[AcceptedValue, _Mapping]]] = ..., last_page: bool = ..., next_page_start: _Optional[int] = ..., decided_end: _Optional[int] = ..., first_slot: _Optional[int] = ...) -> None: ...
+    def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., page_start: _Optional[int] = ..., accepted: _Optional[_Iterable[_Union[AcceptedEntry, _Mapping]]] = ..., next_page_start: _Optional[int] = ..., decided_end: _Optional[int] = ..., first_slot: _Optional[int] = ...) -> None: ...
 
 class Accept(_message.Message):
     __slots__ = ("ballot", "slot", "value", "decided_end")
@@ -163,21 +161,23 @@ class Nack(_message.Message):
     def __init__(self, promised: _Optional[_Union[Ballot, _Mapping]] = ...) -> None: ...
 
 class Heartbeat(_message.Message):
-    __slots__ = ("ballot", "decided_end", "heartbeat_number", "sent_at", "round_trip_timeout_s")
+    __slots__ = ("ballot", "decided_end", "heartbeat_number", "sent_at", "round_trip_timeout_s", "has_healthy_quorum")
     BALLOT_FIELD_NUMBER: _ClassVar[int]
     DECIDED_END_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_NUMBER_FIELD_NUMBER: _ClassVar[int]
     SENT_AT_FIELD_NUMBER: _ClassVar[int]
     ROUND_TRIP_TIMEOUT_S_FIELD_NUMBER: _ClassVar[int]
+    HAS_HEALTHY_QUORUM_FIELD_NUMBER: _ClassVar[int]
     ballot: Ballot
     decided_end: int
     heartbeat_number: int
     sent_at: float
     round_trip_timeout_s: float
-    def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., decided_end: _Optional[int] = ..., heartbeat_number: _Optional[int] = ..., sent_at: _Optional[float] = ..., round_trip_timeout_s: _Optional[float] = ...) -> None: ...
+    has_healthy_quorum: bool
+    def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., decided_end: _Optional[int] = ..., heartbeat_number: _Optional[int] = ..., sent_at: _Optional[float] = ..., round_trip_timeout_s: _Optional[float] = ..., has_healthy_quorum: bool = ...) -> None: ...
 
 class HeartbeatReply(_message.Message):
-    __slots__ = ("ballot", "heartbeat_number", "sent_at", "decided_end", "lease_s", "durable_epoch", "version")
+    __slots__ = ("ballot", "heartbeat_number", "sent_at", "decided_end", "lease_s", "durable_epoch", "version", "impairment", "priority")
     BALLOT_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_NUMBER_FIELD_NUMBER: _ClassVar[int]
     SENT_AT_FIELD_NUMBER: _ClassVar[int]
@@ -185,6 +185,8 @@ class HeartbeatReply(_message.Message):
     LEASE_S_FIELD_NUMBER: _ClassVar[int]
     DURABLE_EPOCH_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
+    IMPAIRMENT_FIELD_NUMBER: _ClassVar[int]
+    PRIORITY_FIELD_NUMBER: _ClassVar[int]
     ballot: Ballot
     heartbeat_number: int
     sent_at: float
@@ -192,15 +194,21 @@ class HeartbeatReply(_message.Message):
     lease_s: float
     durable_epoch: int
     version: int
-    def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., heartbeat_number: _Optional[int] = ..., sent_at: _Optional[float] = ..., decided_end: _Optional[int] = ..., lease_s: _Optional[float] = ..., durable_epoch: _Optional[int] = ..., version: _Optional[int] = ...) -> None: ...
+    impairment: int
+    priority: int
+    def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., heartbeat_number: _Optional[int] = ..., sent_at: _Optional[float] = ..., decided_end: _Optional[int] = ..., lease_s: _Optional[float] = ..., durable_epoch: _Optional[int] = ..., version: _Optional[int] = ..., impairment: _Optional[int] = ..., priority: _Optional[int] = ...) -> None: ...
 
 class CatchUp(_message.Message):
-    __slots__ = ("page_start",)
+    __slots__ = ("page_start", "entries_max", "bytes_max")
     PAGE_START_FIELD_NUMBER: _ClassVar[int]
+    ENTRIES_MAX_FIELD_NUMBER: _ClassVar[int]
+    BYTES_MAX_FIELD_NUMBER: _ClassVar[int]
     page_start: int
-    def __init__(self, page_start: _Optional[int] = ...) -> None: ...
+    entries_max: int
+    bytes_max: int
+    def __init__(self, page_start: _Optional[int] = ..., entries_max: _Optional[int] = ..., bytes_max: _Optional[int] = ...) -> None: ...
 
-class DecidedValue(_message.Message):
+class DecidedEntry(_message.Message):
     __slots__ = ("slot", "ballot", "value")
     SLOT_FIELD_NUMBER: _ClassVar[int]
     BALLOT_FIELD_NUMBER: _ClassVar[int]
@@ -211,12 +219,12 @@ class DecidedValue(_message.Message):
     def __init__(self, slot: _Optional[int] = ..., ballot: _Optional[_Union[Ballot, _Mapping]] = ..., value: _Optional[_Union[Value, _Mapping]] = ...) -> None: ...
 
 class Decided(_message.Message):
-    __slots__ = ("values", "decided_end")
-    VALUES_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("entries", "decided_end")
+    ENTRIES_FIELD_NUMBER: _ClassVar[int]
     DECIDED_END_FIELD_NUMBER: _ClassVar[int]
-    values: _containers.RepeatedCompositeFieldContainer[DecidedValue]
+    entries: _containers.RepeatedCompositeFieldContainer[DecidedEntry]
     decided_end: int
-    def __init__(self, values: _Optional[_Iterable[_Union[DecidedValue, _Mapping]]] = ..., decided_end: _Optional[int] = ...) -> None: ...
+    def __init__(self, entries: _Optional[_Iterable[_Union[DecidedEntry, _Mapping]]] = ..., decided_end: _Optional[int] = ...) -> None: ...
 
 class SnapshotOffer(_message.Message):
     __slots__ = ("first_slot", "decided_end")
@@ -246,11 +254,17 @@ class ForwardRejected(_message.Message):
     message_id: int
     def __init__(self, message_id: _Optional[int] = ...) -> None: ...
 
+class ForwardArriving(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
 class ReadIndex(_message.Message):
-    __slots__ = ("message_id",)
+    __slots__ = ("message_id", "promised")
     MESSAGE_ID_FIELD_NUMBER: _ClassVar[int]
+    PROMISED_FIELD_NUMBER: _ClassVar[int]
     message_id: int
-    def __init__(self, message_id: _Optional[int] = ...) -> None: ...
+    promised: Ballot
+    def __init__(self, message_id: _Optional[int] = ..., promised: _Optional[_Union[Ballot, _Mapping]] = ...) -> None: ...
 
 class ReadIndexReply(_message.Message):
     __slots__ = ("message_id", "confirmed", "index")
@@ -262,37 +276,31 @@ class ReadIndexReply(_message.Message):
     index: int
     def __init__(self, message_id: _Optional[int] = ..., confirmed: bool = ..., index: _Optional[int] = ...) -> None: ...
 
-class LeaseTtl(_message.Message):
-    __slots__ = ("message_id", "renew", "lease_ids")
+class RenewLeases(_message.Message):
+    __slots__ = ("message_id", "lease_ids")
     MESSAGE_ID_FIELD_NUMBER: _ClassVar[int]
-    RENEW_FIELD_NUMBER: _ClassVar[int]
     LEASE_IDS_FIELD_NUMBER: _ClassVar[int]
     message_id: int
-    renew: bool
     lease_ids: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, message_id: _Optional[int] = ..., renew: bool = ..., lease_ids: _Optional[_Iterable[int]] = ...) -> None: ...
+    def __init__(self, message_id: _Optional[int] = ..., lease_ids: _Optional[_Iterable[int]] = ...) -> None: ...
 
-class LeaseTtlReply(_message.Message):
-    __slots__ = ("message_id", "lease_ids", "remaining_s")
+class RenewLeasesReply(_message.Message):
+    __slots__ = ("message_id", "lease_ids", "ttls_s")
     MESSAGE_ID_FIELD_NUMBER: _ClassVar[int]
     LEASE_IDS_FIELD_NUMBER: _ClassVar[int]
-    REMAINING_S_FIELD_NUMBER: _ClassVar[int]
+    TTLS_S_FIELD_NUMBER: _ClassVar[int]
     message_id: int
     lease_ids: _containers.RepeatedScalarFieldContainer[int]
-    remaining_s: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, message_id: _Optional[int] = ..., lease_ids: _Optional[_Iterable[int]] = ..., remaining_s: _Optional[_Iterable[int]] = ...) -> None: ...
+    ttls_s: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, message_id: _Optional[int] = ..., lease_ids: _Optional[_Iterable[int]] = ..., ttls_s: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class StateDigest(_message.Message):
-    __slots__ = ("end", "digest", "version", "start_slot")
+    __slots__ = ("end", "digest")
     END_FIELD_NUMBER: _ClassVar[int]
     DIGEST_FIELD_NUMBER: _ClassVar[int]
-    VERSION_FIELD_NUMBER: _ClassVar[int]
-    START_SLOT_FIELD_NUMBER: _ClassVar[int]
     end: int
     digest: bytes
-    version: int
-    start_slot: int
-    def __init__(self, end: _Optional[int] = ..., digest: _Optional[bytes] = ..., version: _Optional[int] = ..., start_slot: _Optional[int] = ...) -> None: ...
+    def __init__(self, end: _Optional[int] = ..., digest: _Optional[bytes] = ...) -> None: ...
 
 class AddMember(_message.Message):
     __slots__ = ("address", "is_learner", "node_id")
@@ -349,7 +357,7 @@ class ListMembers(_message.Message):
     def __init__(self) -> None: ...
 
 class ChangeRequest(_message.Message):
-    __slots__ = ("change_id", "epoch", "add", "join", "promote", "remove", "update", "list_members")
+    __slots__ = ("change_id", "epoch", "add", "join", "promote", "remove", "update", "list_members", "ballot", "is_inherited")
     CHANGE_ID_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     ADD_FIELD_NUMBER: _ClassVar[int]
@@ -358,6 +366,8 @@ class ChangeRequest(_message.Message):
     REMOVE_FIELD_NUMBER: _ClassVar[int]
     UPDATE_FIELD_NUMBER: _ClassVar[int]
     LIST_MEMBERS_FIELD_NUMBER: _ClassVar[int]
+    BALLOT_FIELD_NUMBER: _ClassVar[int]
+    IS_INHERITED_FIELD_NUMBER: _ClassVar[int]
     change_id: str
     epoch: int
     add: AddMember
@@ -366,7 +376,9 @@ class ChangeRequest(_message.Message):
     remove: RemoveMember
     update: UpdateMember
     list_members: ListMembers
-    def __init__(self, change_id: _Optional[str] = ..., epoch: _Optional[int] = ..., add: _Optional[_Union[AddMember, _Mapping]] = ..., join: _Optional[_Union[JoinMember, _Mapping]] = ..., promote: _Optional[_Union[PromoteMember, _Mapping]] = ..., remove: _Optional[_Union[RemoveMember, _Mapping]] = ..., update: _Optional[_Union[UpdateMember, _Mapping]] = ..., list_members: _Optional[_Union[ListMembers, _Mapping]] = ...) -> None: ...
+    ballot: Ballot
+    is_inherited: bool
+    def __init__(self, change_id: _Optional[str] = ..., epoch: _Optional[int] = ..., add: _Optional[_Union[AddMember, _Mapping]] = ..., join: _Optional[_Union[JoinMember, _Mapping]] = ..., promote: _Optional[_Union[PromoteMember, _Mapping]] = ..., remove: _Optional[_Union[RemoveMember, _Mapping]] = ..., update: _Optional[_Union[UpdateMember, _Mapping]] = ..., list_members: _Optional[_Union[ListMembers, _Mapping]] = ..., ballot: _Optional[_Union[Ballot, _Mapping]] = ..., is_inherited: bool = ...) -> None: ...
 
 class Refusal(_message.Message):
     __slots__ = ("reason", "message")
@@ -377,29 +389,33 @@ class Refusal(_message.Message):
     def __init__(self, reason: _Optional[int] = ..., message: _Optional[str] = ...) -> None: ...
 
 class MemberProgress(_message.Message):
-    __slots__ = ("acceptor_id", "is_reachable", "lag_slots")
+    __slots__ = ("acceptor_id", "is_reachable", "lag_slots", "impairment")
     ACCEPTOR_ID_FIELD_NUMBER: _ClassVar[int]
     IS_REACHABLE_FIELD_NUMBER: _ClassVar[int]
     LAG_SLOTS_FIELD_NUMBER: _ClassVar[int]
+    IMPAIRMENT_FIELD_NUMBER: _ClassVar[int]
     acceptor_id: int
     is_reachable: bool
     lag_slots: int
-    def __init__(self, acceptor_id: _Optional[int] = ..., is_reachable: bool = ..., lag_slots: _Optional[int] = ...) -> None: ...
+    impairment: int
+    def __init__(self, acceptor_id: _Optional[int] = ..., is_reachable: bool = ..., lag_slots: _Optional[int] = ..., impairment: _Optional[int] = ...) -> None: ...
 
 class ChangeReply(_message.Message):
-    __slots__ = ("change_id", "configuration", "refusal", "progress")
+    __slots__ = ("change_id", "configuration", "refusal", "progress", "ballot")
     CHANGE_ID_FIELD_NUMBER: _ClassVar[int]
     CONFIGURATION_FIELD_NUMBER: _ClassVar[int]
     REFUSAL_FIELD_NUMBER: _ClassVar[int]
     PROGRESS_FIELD_NUMBER: _ClassVar[int]
+    BALLOT_FIELD_NUMBER: _ClassVar[int]
     change_id: str
     configuration: Configuration
     refusal: Refusal
     progress: _containers.RepeatedCompositeFieldContainer[MemberProgress]
-    def __init__(self, change_id: _Optional[str] = ..., configuration: _Optional[_Union[Configuration, _Mapping]] = ..., refusal: _Optional[_Union[Refusal, _Mapping]] = ..., progress: _Optional[_Iterable[_Union[MemberProgress, _Mapping]]] = ...) -> None: ...
+    ballot: Ballot
+    def __init__(self, change_id: _Optional[str] = ..., configuration: _Optional[_Union[Configuration, _Mapping]] = ..., refusal: _Optional[_Union[Refusal, _Mapping]] = ..., progress: _Optional[_Iterable[_Union[MemberProgress, _Mapping]]] = ..., ballot: _Optional[_Union[Ballot, _Mapping]] = ...) -> None: ...
 
 class PeerMessage(_message.Message):
-    __slots__ = ("pre_vote", "pre_vote_reply", "prepare", "promise", "accept", "accepted", "nack", "heartbeat", "heartbeat_reply", "catch_up", "decided", "snapshot_offer", "transfer", "forward", "forward_rejected", "read_index", "read_index_reply", "lease_ttl", "lease_ttl_reply", "state_digest", "change_request", "change_reply")
+    __slots__ = ("pre_vote", "pre_vote_reply", "prepare", "promise", "accept", "accepted", "nack", "heartbeat", "heartbeat_reply", "catch_up", "decided", "snapshot_offer", "transfer", "forward", "forward_rejected", "read_index", "read_index_reply", "renew_leases", "renew_leases_reply", "state_digest", "change_request", "change_reply", "forward_arriving")
     PRE_VOTE_FIELD_NUMBER: _ClassVar[int]
     PRE_VOTE_REPLY_FIELD_NUMBER: _ClassVar[int]
     PREPARE_FIELD_NUMBER: _ClassVar[int]
@@ -417,11 +433,12 @@ class PeerMessage(_message.Message):
     FORWARD_REJECTED_FIELD_NUMBER: _ClassVar[int]
     READ_INDEX_FIELD_NUMBER: _ClassVar[int]
     READ_INDEX_REPLY_FIELD_NUMBER: _ClassVar[int]
-    LEASE_TTL_FIELD_NUMBER: _ClassVar[int]
-    LEASE_TTL_REPLY_FIELD_NUMBER: _ClassVar[int]
+    RENEW_LEASES_FIELD_NUMBER: _ClassVar[int]
+    RENEW_LEASES_REPLY_FIELD_NUMBER: _ClassVar[int]
     STATE_DIGEST_FIELD_NUMBER: _ClassVar[int]
     CHANGE_REQUEST_FIELD_NUMBER: _ClassVar[int]
     CHANGE_REPLY_FIELD_NUMBER: _ClassVar[int]
+    FORWARD_ARRIVING_FIELD_NUMBER: _ClassVar[int]
     pre_vote: PreVote
     pre_vote_reply: PreVoteReply
     prepare: Prepare
@@ -439,15 +456,24 @@ class PeerMessage(_message.Message):
     forward_rejected: ForwardRejected
     read_index: ReadIndex
     read_index_reply: ReadIndexReply
-    lease_ttl: LeaseTtl
-    lease_ttl_reply: LeaseTtlReply
+    renew_leases: RenewLeases
+    renew_leases_reply: RenewLeasesReply
     state_digest: StateDigest
     change_request: ChangeRequest
     change_reply: ChangeReply
-    def __init__(self, pre_vote: _Optional[_Union[PreVote, _Mapping]] = ..., pre_vote_reply: _Optional[_Union[PreVoteReply, _Mapping]] = ..., prepare: _Optional[_Union[Prepare, _Mapping]] = ..., promise: _Optional[_Union[Promise, _Mapping]] = ..., accept: _Optional[_Union[Accept, _Mapping]] = ..., accepted: _Optional[_Union[Accepted, _Mapping]] = ..., nack: _Optional[_Union[Nack, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., heartbeat_reply: _Optional[_Union[HeartbeatReply, _Mapping]] = ..., catch_up: _Optional[_Union[CatchUp, _Mapping]] = ..., decided: _Optional[_Union[Decided, _Mapping]] = ..., snapshot_offer: _Optional[_Union[SnapshotOffer, _Mapping]] = ..., transfer: _Optional[_Union[Transfer, _Mapping]] = ..., forward: _Optional[_Union[Forward, _Mapping]] = ..., forward_rejected: _Optional[_Union[ForwardRejected, _Mapping]] = ..., read_index: _Optional[_Union[ReadIndex, _Mapping]] = ..., read_index_reply: _Optional[_Union[ReadIndexReply, _Mapping]] = ..., lease_ttl: _Optional[_Union[LeaseTtl, _Mapping]] = ..., lease_ttl_reply: _Optional[_Union[LeaseTtlReply, _Mapping]] = ..., state_digest: _Optional[_Union[StateDigest, _Mapping]] = ..., change_request: _Optional[_Union[ChangeRequest, _Mapping]] = ..., change_reply: _Optional[_Union[ChangeReply, _Mapping]] = ...) -> None: ...
+    forward_arriving: ForwardArriving
+    def __init__(self, pre_vote: _Optional[_Union[PreVote, _Mapping]] = ..., pre_vote_reply: _Optional[_Union[PreVoteReply, _Mapping]] = ..., prepare: _Optional[_Union[Prepare, _Mapping]] = ..., promise: _Optional[_Union[Promise, _Mapping]] = ..., accept: _Optional[_Union[Accept, _Mapping]] = ..., accepted: _Optional[_Union[Accepted, _Mapping]] = ..., nack: _Optional[_Union[Nack, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., heartbeat_reply: _Optional[_Union[HeartbeatReply, _Mapping]] = ..., catch_up: _Optional[_Union[CatchUp, _Mapping]] = ..., decided: _Optional[_Union[Decided, _Mapping]] = ..., snapshot_offer: _Optional[_Union[SnapshotOffer, _Mapping]] = ..., transfer: _Optional[_Union[Transfer, _Mapping]] = ..., forward: _Optional[_Union[Forward, _Mapping]] = ..., forward_rejected: _Optional[_Union[ForwardRejected, _Mapping]] = ..., read_index: _Optional[_Union[ReadIndex, _Mapping]] = ..., read_index_reply: _Optional[_Union[ReadIndexReply, _Mapping]] = ..., renew_leases: _Optional[_Union[RenewLeases, _Mapping]] = ..., renew_leases_reply: _Optional[_Union[RenewLeasesReply, _Mapping]] = ..., state_digest: _Optional[_Union[StateDigest, _Mapping]] = ..., change_request: _Optional[_Union[ChangeRequest, _Mapping]] = ..., change_reply: _Optional[_Union[ChangeReply, _Mapping]] = ..., forward_arriving: _Optional[_Union[ForwardArriving, _Mapping]] = ...) -> None: ...
+
+class Run(_message.Message):
+    __slots__ = ("first_slot", "digest")
+    FIRST_SLOT_FIELD_NUMBER: _ClassVar[int]
+    DIGEST_FIELD_NUMBER: _ClassVar[int]
+    first_slot: int
+    digest: bytes
+    def __init__(self, first_slot: _Optional[int] = ..., digest: _Optional[bytes] = ...) -> None: ...
 
 class Handshake(_message.Message):
-    __slots__ = ("protocol_version", "cluster_id", "acceptor_id", "storage_id", "incarnation", "log_sequence", "to_acceptor_id", "channel", "configuration", "address")
+    __slots__ = ("protocol_version", "cluster_id", "acceptor_id", "storage_id", "incarnation", "log_sequence", "to_acceptor_id", "channel", "configuration", "address", "start_id", "applied_end", "runs", "time_ms", "release")
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     ACCEPTOR_ID_FIELD_NUMBER: _ClassVar[int]
@@ -458,6 +484,11 @@ class Handshake(_message.Message):
     CHANNEL_FIELD_NUMBER: _ClassVar[int]
     CONFIGURATION_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    START_ID_FIELD_NUMBER: _ClassVar[int]
+    APPLIED_END_FIELD_NUMBER: _ClassVar[int]
+    RUNS_FIELD_NUMBER: _ClassVar[int]
+    TIME_MS_FIELD_NUMBER: _ClassVar[int]
+    RELEASE_FIELD_NUMBER: _ClassVar[int]
     protocol_version: int
     cluster_id: bytes
     acceptor_id: int
@@ -468,10 +499,15 @@ class Handshake(_message.Message):
     channel: Channel
     configuration: Configuration
     address: str
-    def __init__(self, protocol_version: _Optional[int] = ..., cluster_id: _Optional[bytes] = ..., acceptor_id: _Optional[int] = ..., storage_id: _Optional[bytes] = ..., incarnation: _Optional[int] = ..., log_sequence: _Optional[int] = ..., to_acceptor_id: _Optional[int] = ..., channel: _Optional[_Union[Channel, str]] = ..., configuration: _Optional[_Union[Configuration, _Mapping]] = ..., address: _Optional[str] = ...) -> None: ...
+    start_id: int
+    applied_end: int
+    runs: _containers.RepeatedCompositeFieldContainer[Run]
+    time_ms: int
+    release: str
+    def __init__(self, protocol_version: _Optional[int] = ..., cluster_id: _Optional[bytes] = ..., acceptor_id: _Optional[int] = ..., storage_id: _Optional[bytes] = ..., incarnation: _Optional[int] = ..., log_sequence: _Optional[int] = ..., to_acceptor_id: _Optional[int] = ..., channel: _Optional[_Union[Channel, str]] = ..., configuration: _Optional[_Union[Configuration, _Mapping]] = ..., address: _Optional[str] = ..., start_id: _Optional[int] = ..., applied_end: _Optional[int] = ..., runs: _Optional[_Iterable[_Union[Run, _Mapping]]] = ..., time_ms: _Optional[int] = ..., release: _Optional[str] = ...) -> None: ...
 
 class HandshakeReply(_message.Message):
-    __slots__ = ("accepted", "reason", "acceptor_id", "incarnation", "log_sequence_seen", "incarnation_seen", "cluster_id", "configuration")
+    __slots__ = ("accepted", "reason", "acceptor_id", "incarnation", "log_sequence_seen", "incarnation_seen", "cluster_id", "configuration", "diverged_slot", "applied_end", "runs")
     ACCEPTED_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
     ACCEPTOR_ID_FIELD_NUMBER: _ClassVar[int]
@@ -480,6 +516,9 @@ class HandshakeReply(_message.Message):
     INCARNATION_SEEN_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     CONFIGURATION_FIELD_NUMBER: _ClassVar[int]
+    DIVERGED_SLOT_FIELD_NUMBER: _ClassVar[int]
+    APPLIED_END_FIELD_NUMBER: _ClassVar[int]
+    RUNS_FIELD_NUMBER: _ClassVar[int]
     accepted: bool
     reason: str
     acceptor_id: int
@@ -488,7 +527,10 @@ class HandshakeReply(_message.Message):
     incarnation_seen: int
     cluster_id: bytes
     configuration: Configuration
-    def __init__(self, accepted: bool = ..., reason: _Optional[str] = ..., acceptor_id: _Optional[int] = ..., incarnation: _Optional[int] = ..., log_sequence_seen: _Optional[int] = ..., incarnation_seen: _Optional[int] = ..., cluster_id: _Optional[bytes] = ..., configuration: _Optional[_Union[Configuration, _Mapping]] = ...) -> None: ...
+    diverged_slot: int
+    applied_end: int
+    runs: _containers.RepeatedCompositeFieldContainer[Run]
+    def __init__(self, accepted: bool = ..., reason: _Optional[str] = ..., acceptor_id: _Optional[int] = ..., incarnation: _Optional[int] = ..., log_sequence_seen: _Optional[int] = ..., incarnation_seen: _Optional[int] = ..., cluster_id: _Optional[bytes] = ..., configuration: _Optional[_Union[Configuration, _Mapping]] = ..., diverged_slot: _Optional[int] = ..., applied_end: _Optional[int] = ..., runs: _Optional[_Iterable[_Union[Run, _Mapping]]] = ...) -> None: ...
 
 class Frame(_message.Message):
     __slots__ = ("handshake", "messages")
@@ -499,30 +541,20 @@ class Frame(_message.Message):
     def __init__(self, handshake: _Optional[_Union[Handshake, _Mapping]] = ..., messages: _Optional[_Iterable[_Union[PeerMessage, _Mapping]]] = ...) -> None: ...
 
 class SnapshotRequest(_message.Message):
-    __slots__ = ("handshake", "snapshot_id", "offset")
+    __slots__ = ("handshake", "history_version", "first_row")
     HANDSHAKE_FIELD_NUMBER: _ClassVar[int]
-    SNAPSHOT_ID_FIELD_NUMBER: _ClassVar[int]
-    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    HISTORY_VERSION_FIELD_NUMBER: _ClassVar[int]
+    FIRST_ROW_FIELD_NUMBER: _ClassVar[int]
     handshake: Handshake
-    snapshot_id: bytes
-    offset: int
-    def __init__(self, handshake: _Optional[_Union[Handshake, _Mapping]] = ..., snapshot_id: _Optional[bytes] = ..., offset: _Optional[int] = ...) -> None: ...
+    history_version: str
+    first_row: int
+    def __init__(self, handshake: _Optional[_Union[Handshake, _Mapping]] = ..., history_version: _Optional[str] = ..., first_row: _Optional[int] = ...) -> None: ...
 
 class SnapshotChunk(_message.Message):
-    __slots__ = ("snapshot_id", "size_bytes", "digest", "offset", "data", "crc32")
-    SNAPSHOT_ID_FIELD_NUMBER: _ClassVar[int]
-    SIZE_BYTES_FIELD_NUMBER: _ClassVar[int]
-    DIGEST_FIELD_NUMBER: _ClassVar[int]
-    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("data",)
     DATA_FIELD_NUMBER: _ClassVar[int]
-    CRC32_FIELD_NUMBER: _ClassVar[int]
-    snapshot_id: bytes
-    size_bytes: int
-    digest: bytes
-    offset: int
     data: bytes
-    crc32: int
-    def __init__(self, snapshot_id: _Optional[bytes] = ..., size_bytes: _Optional[int] = ..., digest: _Optional[bytes] = ..., offset: _Optional[int] = ..., data: _Optional[bytes] = ..., crc32: _Optional[int] = ...) -> None: ...
+    def __init__(self, data: _Optional[bytes] = ...) -> None: ...
 
 class MemberStorageId(_message.Message):
     __slots__ = ("node_id", "storage_id")

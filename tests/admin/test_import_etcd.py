@@ -7,18 +7,19 @@ from itertools import count
 from pathlib import Path
 
 import pytest
-from kvclient import Client, Compacted, KvError
+from kvclient import AuthenticationFailed, Client, Compacted, KvError, PermissionDenied, Unauthenticated
 
 from kvstore.admin.errors import AdminError
 from kvstore.admin.import_etcd import import_etcd
 from kvstore.admin.restore import restore
+from kvstore.api.auth.root_reset import schedule_root_password_reset
 from kvstore.state import Store, open_state
 from tests.client.etcd import etcd
 from tests.e2e.clusters import kv_admin
 from tests.e2e.etcdctl import Etcdctl
 from tests.e2e.nodes import unstarted_nodes
 from tests.state.helpers import get
-from tests.waiting import WAIT_S
+from tests.waiting import WAIT_S, block_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs("etcd")]
 
@@ -50,13 +51,14 @@ def test_restored_node_continues_where_etcd_stopped(source: Client, tmp_path: Pa
     backup, expected = tmp_path / "etcd.db", source.get_prefix("")
     summary = json.loads(kv_admin("import-etcd", source.endpoints[0], backup, "-o", "json"))
     assert summary.pop("not_imported")  # names the kinds of data that an import never copies
+    assert not summary.pop("auth_enabled")
     assert summary == {"revision": expected.revision, "keys": expected.count, "leases": 2, "source_changed": False}
     assert backup.stat().st_mode & 0o777 == 0o600
     with unstarted_nodes(tmp_path, count=1) as nodes, Client(nodes[1].client_address, timeout=WAIT_S) as client:
         restore(backup, nodes[1].directory, bump_revision=0)
         nodes[1].start("--listen-peer", nodes[1].peer_address).wait_voting()
         assert client.get_prefix("") == expected
-        assert [client.leases.time_to_live(lease).granted_ttl_s for lease in client.leases.all()] == [900, 800]
+        assert [client.leases.time_to_live(lease).granted_ttl_s for lease in client.leases.all()] == [800, 900]
         with pytest.raises(Compacted):
             client.get("key/00", revision=expected.revision - 1)
 
@@ -131,3 +133,37 @@ def test_restoring_an_etcd_snapshot_points_to_the_import(source: Client, tmp_pat
     Etcdctl(source.endpoints[0])("snapshot", "save", str(tmp_path / "snapshot.db"))
     with pytest.raises(AdminError, match=r"is an etcd snapshot.*import-etcd"):
         restore(tmp_path / "snapshot.db", tmp_path / "data")
+
+
+@pytest.mark.slow
+def test_cluster_with_authentication_stays_closed_until_passwords_are_set(tmp_path: Path) -> None:
+    def connect(endpoint: str, user: str | None = None, password: str | None = None) -> Client:
+        return Client(endpoint, user=user, password=password, timeout=WAIT_S, pipelined=False)
+
+    with etcd() as server, connect(server.endpoint) as client:
+        client.put("app/key", "value")
+        for user in ("root", "app"):
+            client.auth.add_user(user, "old")
+            client.auth.add_role(user)
+            client.auth.grant_role(user, user)
+        client.auth.grant_permission("app", access="read", key="app/", prefix=True)
+        client.auth.enable()
+        with connect(server.endpoint, "root", "old") as root:
+            assert import_etcd(root, tmp_path / "etcd.db").auth_enabled
+    with unstarted_nodes(tmp_path, count=1) as nodes:
+        node, endpoint = nodes[1], nodes[1].client_address
+        restore(tmp_path / "etcd.db", node.directory)
+        schedule_root_password_reset(node.directory, "new")
+        node.start("--listen-peer", node.peer_address).wait_voting()
+        block_until(lambda: not (node.directory / "reset-root-password").exists())
+        with connect(endpoint) as anonymous, pytest.raises(Unauthenticated):
+            anonymous.get("app/key")
+        with connect(endpoint, "app", "old") as app, pytest.raises(AuthenticationFailed):
+            app.get("app/key")
+        with connect(endpoint, "root", "new") as root:
+            root.auth.change_password("app", "new")
+        with connect(endpoint, "app", "new") as app:
+            assert app.get("app/key").value == b"value"
+            with pytest.raises(PermissionDenied):
+                app.put("app/key", "other")
+        kv_admin("check", node.directory)

@@ -52,7 +52,7 @@ def flip_value_bit(directory: Path) -> None:
 
 def break_hash_chain(directory: Path) -> None:
     # The `chain` column holds a hash that links a record to the one before it.
-    edit_log_row(directory, "UPDATE records SET chain = x'00' WHERE sequence = 22")
+    edit_log_row(directory, "UPDATE records SET chain_hash = x'00' WHERE sequence = 22")
 
 
 def change_column_types(directory: Path) -> None:
@@ -108,15 +108,6 @@ def test_text_output_marks_corruption_outside_slot_range(directory: Path) -> Non
     assert lines[1].startswith(" CORRUPT  record 22 ")
     assert 'slot 20: commands [{"put": {"key": "jey/20"' in lines[2]  # "k" with a flipped bit
     assert lines[3].startswith("Error: record 22 of the acceptor log is corrupt")
-
-
-def test_renamed_protobuf_fields_keep_their_output_keys(tmp_path: Path) -> None:
-    """The field `acceptor_id` of the `open_session` command used to be called `node_id`."""
-    batch = CommandBatch(entries=[Entry(open_session={"acceptor_id": 2})])
-    with closing(open_sqlite_acceptor_log(tmp_path)) as log:
-        log.append(write(accept(slot=0, round_=1, data=batch.SerializeToString())))
-    _, (record,) = dump_log(tmp_path)
-    assert record["commands"] == [{"open_session": {"node_id": 2}}]
 
 
 def test_missing_tail_is_reported(directory: Path) -> None:

@@ -12,7 +12,7 @@ from click.testing import CliRunner, Result
 from kvclient import Client, ClusterChanged
 
 from kvstore.cli.admin import cli
-from kvstore.recovery import open_log
+from kvstore.recovery.replica import open_log
 from kvstore.storage.errors import DirectoryUnusable
 from tests.waiting import WAIT_S, block_until
 

@@ -10,7 +10,8 @@ import pytest
 from kvproto.command_pb2 import CommandBatch, Entry
 
 from kvstore.admin.errors import AdminError
-from kvstore.admin.restore import restore
+from kvstore.admin.restore import restore, write_backup
+from kvstore.snapshot.stream import FrameDecoder
 from kvstore.state import Store, open_state
 from tests.fuzzing import mutate
 from tests.state.accounts import enable_auth
@@ -42,19 +43,31 @@ def test_damaged_backup(tmp_path, count):
     rng, backup, target = Random(count), tmp_path / "backup", tmp_path / "restored"
     database = create_database(tmp_path / "state.db")
     expected = contents(tmp_path / "state.db")
-    nonzero_offsets = [offset for offset, byte in enumerate(database) if byte]
-    edge_cases = [b"", b"x", database[:512], database]
+    write_backup(tmp_path / "state.db", backup)
+    intact = backup.read_bytes()
+    frames = list(FrameDecoder().feed(intact))
+
+    def damage(data: bytes) -> bytes:
+        damaged = bytearray(data)
+        damaged[rng.choice([offset for offset, byte in enumerate(data) if byte])] ^= 1 << rng.randrange(8)
+        return bytes(rng.choice([damaged] * 9 + [mutate(data, rng)]))
+
+    def damage_frame() -> bytes:
+        """Compute all checksums after the damage, so that the other checks have to find it."""
+        victim = rng.choice(frames[:-1])
+        changed = [frame._replace(payload=damage(frame.payload)) if frame is victim else frame for frame in frames]
+        stream = b"".join(frame.header() + frame.payload for frame in changed)
+        return stream + hashlib.sha256(stream).digest()
+
+    edge_cases = [b"", b"x", database[:512], database, intact[:20], intact[:-1], intact[:-600], intact]
     for attempt in range(count):
-        damaged = bytearray(database)
-        damaged[rng.choice(nonzero_offsets)] ^= 1 << rng.randrange(8)
-        data = edge_cases.pop() if edge_cases else rng.choice([damaged] * 9 + [mutate(database, rng)])
-        # A backup may end in its SHA-256. Hash the damaged data, so that the other checks have to find the damage.
-        backup.write_bytes(data + rng.choice([b"", hashlib.sha256(data).digest()]))
+        data = edge_cases.pop() if edge_cases else damage(database) if attempt % 2 else damage_frame()
+        backup.write_bytes(data)
         try:
             restore(backup, target, bump_revision=0)
         except AdminError:
-            assert data != database
+            assert data not in (database, intact)
             assert not (target / "state.db").exists()
         else:
             assert contents(target / "state.db") == expected, attempt
-        shutil.rmtree(target)
+        shutil.rmtree(target, ignore_errors=True)  # a failed restore leaves none

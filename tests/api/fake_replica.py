@@ -1,16 +1,16 @@
 """An in-memory `Backend` for API tests: a real state machine without consensus or a log.
 
-`kvstore.api.backend` documents the methods. A *session* deduplicates the retried writes of one kvclient.
+`kvstore.api.backend` documents the methods.
 """
 
 import asyncio
 import sqlite3
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager
 
 from google.protobuf.message import Message
-from kvproto.command_pb2 import CommandBatch, Entry, OpenSession
+from kvproto.command_pb2 import CommandBatch, Entry, OpenRetrySession
 from kvproto.etcd.rpc_pb2 import ResponseHeader
+from kvproto.log_pb2 import LogReadResponse
 from kvproto.session_pb2 import Leader
 
 from kvstore.api import (
@@ -23,10 +23,10 @@ from kvstore.api import (
     SessionResultsCallback,
     all_methods,
 )
-from kvstore.api.registry import SESSION_PATH
-from kvstore.paxos.membership import Change, ChangeOutcome, MemberProgress, Refusal, next_configuration
-from kvstore.paxos.types import LATEST_CLUSTER_VERSION, Configuration
-from kvstore.state import Rejection, Result, SessionOpened, Store
+from kvstore.configuration.changes import Change, ChangeOutcome, MemberProgress, Refusal, next_configuration
+from kvstore.configuration.versions import LATEST_CLUSTER_VERSION
+from kvstore.paxos.types import Configuration
+from kvstore.state import Rejection, Result, RetrySessionOpened, Store
 
 CLUSTER_ID = 0xC1
 REQUIRE_LEADER = Context(metadata=(("user-agent", "test"), ("hasleader", "true")))
@@ -49,16 +49,6 @@ def members(*voters: int, learners: tuple[int, ...] = ()) -> Configuration:
         storage_ids={n: bytes([n]) * 16 for n in addresses},
         version=LATEST_CLUSTER_VERSION,
     )
-
-
-class FakeSnapshot:
-    def __init__(self, content: bytes) -> None:
-        self._content = content
-        self.size_bytes = len(content)
-
-    async def __aiter__(self) -> AsyncIterator[bytes]:
-        for start in range(0, self.size_bytes, 256 << 10):
-            yield self._content[start : start + (256 << 10)]
 
 
 class FakeReplica:
@@ -108,8 +98,8 @@ class FakeReplica:
 
     async def open_session(self, token_hash: bytes) -> int:
         await self._wait_for_quorum()
-        opened = self.apply(Entry(open_session=OpenSession(token_hash=token_hash)))
-        assert isinstance(opened, SessionOpened)
+        opened = self.apply(Entry(open_session=OpenRetrySession(token_hash=token_hash)))
+        assert isinstance(opened, RetrySessionOpened)
         return opened.session
 
     def attach_session(self, session: int, callback: SessionResultsCallback) -> None:
@@ -147,12 +137,6 @@ class FakeReplica:
         ttls = {lease.id: lease.ttl_s for lease in self.store.leases()}
         return {lease_id: ttls.get(lease_id, -1) for lease_id in lease_ids}
 
-    async def time_to_live(self, lease_id: int) -> int:
-        """Pretend that every lease is one second old."""
-        await self._wait_for_quorum()
-        lease = self.store.lease(lease_id)
-        return -1 if lease is None else lease.ttl_s - 1
-
     async def wait_for_read_index(self) -> None:
         self.read_index_requests += 1
         await self._wait_for_quorum()
@@ -189,9 +173,16 @@ class FakeReplica:
         progress = tuple(MemberProgress(n, is_reachable=n in changed.storage_ids, lag_slots=0) for n in changed.members)
         return ChangeOutcome(changed, progress=progress)
 
-    @asynccontextmanager
-    async def snapshot(self) -> AsyncIterator[FakeSnapshot]:
-        yield FakeSnapshot(self._connection.serialize())
+    def time_ms(self) -> int:
+        return self.store.time_ms
+
+    async def read_log(self, first_slot: int) -> LogReadResponse:
+        return LogReadResponse(applied_end=first_slot)
+
+    async def snapshot(self) -> AsyncIterator[bytes]:
+        content = self._connection.serialize() + b"not a multiple of 512 bytes"
+        for start in range(0, len(content), 10_000):
+            yield content[start : start + 10_000]
 
     def apply(self, entry: Entry) -> Result:
         (result,) = self.apply_all([entry])
@@ -223,4 +214,4 @@ class FakeReplica:
 
 def etcd_methods(replica: FakeReplica) -> dict[str, Method]:
     """Return only the methods that etcd has too, by gRPC path."""
-    return {path: method for path, method in all_methods(replica).items() if path != SESSION_PATH}
+    return {path: method for path, method in all_methods(replica).items() if not path.startswith("/kvstore.")}

@@ -1,11 +1,11 @@
 """Behaviour that all services share: deadlines, waiting for a leader, and time and memory budgets for reads.
 
-A *session* is the stream on which this project's Python client sends its requests. `election_grace_s` is how long a
-node without a leader lets calls wait for one. `_READ_MEMORY_UNITS_MAX` is the memory that all unfinished reads may hold
-together, in multiples of `BYTES_PER_WORK_UNIT`.
+`election_grace_s` is how long a node without a leader lets calls wait for one. `_READ_MEMORY_UNITS_MAX` is the memory
+that all unfinished reads may hold together, in multiples of `BYTES_PER_WORK_UNIT`.
 """
 
 import asyncio
+import itertools
 import weakref
 
 import pytest
@@ -17,6 +17,7 @@ from kvstore.api.base import Deadlines
 from kvstore.api.concurrency import _watch_events
 from kvstore.api.kv import KvService
 from kvstore.api.watch import WatchService
+from kvstore.callers.accounts import LONG_ROUND_S, Scheduler
 from kvstore.state.mvcc import ranges
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT
 from tests.api.fake_replica import FakeReplica
@@ -122,8 +123,10 @@ async def test_concurrent_reads_share_one_budget_per_iteration(replica):
     """All reads together may do only a limited amount of work in each event loop iteration."""
     replica.apply_all([entry(put(b"k%d" % n)) for n in range(900)])
     kv, request = KvService(replica), get(b"k", b"l", serializable=True)
-    reads = [asyncio.create_task(kv.range(request, Context())) for _ in range(20)]
-    reads += [asyncio.create_task(kv.txn(txn(success=[request]), Context())) for _ in range(20)]
+    scheduler = Scheduler(clock=itertools.count(step=LONG_ROUND_S / 8).__next__)
+    account = scheduler.open(scheduler.pool("test"), "host")
+    reads = [account.spawn(kv.range(request, Context(account=account))) for _ in range(20)]
+    reads += [account.spawn(kv.txn(txn(success=[request]), Context(account=account))) for _ in range(20)]
     iterations = 0
     while not all(read.done() for read in reads):
         await asyncio.sleep(0)

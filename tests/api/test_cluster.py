@@ -11,7 +11,7 @@ from kvproto.status import Code
 
 from kvstore.api import ApiError, Context
 from kvstore.api.cluster import ClusterService
-from kvstore.paxos.membership import ChangeOutcome, Refusal, RefusalReason
+from kvstore.configuration.changes import ChangeOutcome, Refusal, RefusalReason
 from tests.api.fake_replica import FakeReplica, header, members
 from tests.api.helpers import api_error
 
@@ -89,7 +89,11 @@ async def test_member_list_follows_configuration(replica):
         rpc.Member(ID=1, name="one", clientURLs=["http://c:1"], peerURLs=["http://127.0.0.1:2380"]),
         rpc.Member(ID=2, peerURLs=["http://127.0.0.1:2390"], isLearner=True),
     ]
-    assert replica.read_index_requests == 0
+    assert replica.read_index_requests == 1, "member 2 has started, so this node may only have missed its name"
+
+    replica.apply(Entry(publish_member=PublishMember(node_id=2, name="two")))
+    await ClusterService(replica).member_list(rpc.MemberListRequest(), Context())
+    assert replica.read_index_requests == 1, "a complete list needs no leader"
 
 
 async def test_linearizable_member_list_waits_for_read_index(replica):

@@ -1,7 +1,6 @@
 """The KV service: proposals, linearizable reads, validation and timeouts."""
 
 import asyncio
-from dataclasses import replace
 from unittest.mock import patch
 
 import pytest
@@ -11,7 +10,6 @@ from kvproto.status import Code
 
 from kvstore.api import Context, NodeLimits
 from kvstore.api.kv import KvService
-from kvstore.paxos.types import CLUSTER_VERSION_WITH_OPTIONAL_ENTRY_FIELDS
 from kvstore.state.limits import REQUEST_BYTES_MAX
 from tests.api.fake_replica import REQUIRE_LEADER, FakeReplica, header
 from tests.api.helpers import api_error
@@ -62,15 +60,13 @@ async def test_physical_compaction_sleeps_while_a_read_needs_the_old_rows(replic
     kv, store = KvService(replica), replica.store
     for _ in range(3):
         await kv.put(put(b"a"), Context())
-    pin = store.pin(2)  # Like a running read, this keeps the rows of revision 2 for as long as it is referenced.
 
-    with patch.object(store, "collect_garbage", wraps=store.collect_garbage) as collect:
+    with store.pin(2), patch.object(store, "collect_garbage", wraps=store.collect_garbage) as collect:
         compaction = asyncio.create_task(kv.compact(CompactionRequest(revision=4, physical=True), Context()))
         await asyncio.sleep(0.1)
-    assert not compaction.done()
+        assert not compaction.done()
     assert collect.call_count < 20
 
-    del pin
     await compaction
     assert not store.collect_garbage(rows_max=1)
 
@@ -230,12 +226,7 @@ async def test_request_ends_at_shorter_timeout(method, request_, server_timeout_
     assert replica.blocked_calls == 0
 
 
-async def test_raised_transaction_limit_waits_for_all_members_to_be_upgraded():
-    """A raised `--max-txn-ops` reaches the replicas in a field of the log entry, which older releases do not know."""
+async def test_raised_transaction_limit_travels_in_the_log_entry():
     replica, request = FakeReplica(), txn(success=[put(b"%d" % number) for number in range(200)])
     replica.limits = NodeLimits(txn_operations_max=200)
-    # The member list carries the cluster version, which says which features all members support.
-    replica.members = replace(replica.members, version=CLUSTER_VERSION_WITH_OPTIONAL_ENTRY_FIELDS - 1)
-    assert "too many operations" in (await api_error(KvService(replica).txn(request, Context())))[1]
-    replica.members = replace(replica.members, version=CLUSTER_VERSION_WITH_OPTIONAL_ENTRY_FIELDS)
     assert (await KvService(replica).txn(request, Context())).succeeded

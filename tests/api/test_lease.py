@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Callable
 import pytest
 from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import (
+    LeaseGrantRequest,
     LeaseGrantResponse,
     LeaseKeepAliveRequest,
     LeaseKeepAliveResponse,
@@ -150,6 +151,15 @@ async def test_time_to_live(replica):
     assert without_keys == expected(ID=7, TTL=59, grantedTTL=60)
     assert with_keys == expected(ID=7, TTL=59, grantedTTL=60, keys=[b"a", b"b"])
     assert absent == expected(ID=8, TTL=-1)
+
+
+async def test_leases_are_listed_by_expiry(replica):
+    ttls_s = {1: 300, 2: 100, 3: 200}
+    replica.apply_all([Entry(lease_grant=LeaseGrantRequest(ID=lease, TTL=ttl_s)) for lease, ttl_s in ttls_s.items()])
+
+    response = await LeaseService(replica).leases(LeaseLeasesRequest(), Context())
+
+    assert [item.ID for item in response.leases] == [2, 3, 1]
 
 
 async def test_listing_leases_is_linearizable(replica):

@@ -19,7 +19,6 @@ from kvproto.status import Code
 
 from kvstore.api import ApiError, Context
 from kvstore.api.maintenance import MaintenanceService
-from kvstore.state import Store, open_state
 from kvstore.state.resumable import finish
 from tests.api.fake_replica import REQUIRE_LEADER, FakeReplica, etcd_methods, header, members
 from tests.api.helpers import api_error, stream_of
@@ -106,7 +105,7 @@ async def test_hash_kv_after_compaction(replica):
         await MaintenanceService(replica).hash_kv(HashKVRequest(revision=2), Context())
 
 
-async def test_snapshot_is_database_followed_by_sha256(tmp_path, replica):
+async def test_backup_is_padded_and_followed_by_its_sha256(replica):
     replica.apply_all([Entry(put=put(b"%d" % number, bytes(1000))) for number in range(500)])
     parts = [part async for part in MaintenanceService(replica).snapshot(stream_of(SnapshotRequest()), Context())]
 
@@ -116,8 +115,7 @@ async def test_snapshot_is_database_followed_by_sha256(tmp_path, replica):
     assert sha256(backup[:-32]).digest() == backup[-32:]
     assert [part.remaining_bytes for part in parts][-2:] == [32, 0]
     assert {part.header.revision for part in parts} == {501}
-    (tmp_path / "state.db").write_bytes(backup[:-32])
-    assert Store(open_state(tmp_path / "state.db")).state_hash == replica.store.state_hash
+    assert backup.startswith(b"".join([chunk async for chunk in replica.snapshot()]))
 
 
 @pytest.mark.parametrize("case", ["catches up", "no leader", "loses leader", "stays behind"])
@@ -160,7 +158,6 @@ def test_move_leader_requires_leader_and_voting_target(replica):
 async def test_hash_waits_for_the_end_of_a_slot(replica):
     store = replica.store
     store.begin_applying()  # opens the SQLite transaction
-    # `applied_end` is the first slot that has not been applied.
     work = store.apply_in_steps(store.applied_end, batch(entry(put(b"a")), entry(put(b"b"))))
     while store.revision < 2:  # stop between the two puts
         next(work)

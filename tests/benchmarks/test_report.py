@@ -32,6 +32,13 @@ def test_page_matches_the_saved_results() -> None:
     assert report.render_page(empty_page, report.load_results()) == page, "run `make bench ARGS=render`"
 
 
+def test_readme_matches_the_saved_results() -> None:
+    readme = report.README.read_text(encoding="utf-8")
+    empty_readme = report.render_readme(readme, results={})
+    assert empty_readme != readme
+    assert report.render_readme(empty_readme, report.load_results()) == readme, "run `make bench ARGS=render`"
+
+
 def test_page_without_markers_is_rejected() -> None:
     """The markers are the HTML comments between which each generated table is inserted."""
     with pytest.raises(BenchmarkError, match="exactly one"):
@@ -41,6 +48,7 @@ def test_page_without_markers_is_rejected() -> None:
 def test_only_full_runs_are_saved(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(report, "RESULTS_DIR", tmp_path)
     monkeypatch.setattr(report, "PAGE", Path(shutil.copy(report.PAGE, tmp_path)))
+    monkeypatch.setattr(report, "README", Path(shutil.copy(report.README, tmp_path)))
     monkeypatch.setattr(report, "draw_charts", lambda *_: None)
     fake = Benchmark(
         measure=lambda harness: {"n": harness.settings.rounds},

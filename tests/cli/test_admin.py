@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner, Result
-from kvclient import Client, Get, Put, UnknownOutcome
+from kvclient import Client
 
 from kvstore.admin import check
 from kvstore.admin.restore import restore
@@ -143,31 +143,6 @@ def test_rebuild_rejects_log_reset_on_single_node(directory: Path) -> None:
     assert {name: after.get(name) for name in before} == before
 
 
-def test_log_with_an_oversized_txn_from_before_the_limits_is_replayed(tmp_path: Path, monkeypatch) -> None:
-    """Older releases did not limit a transaction's cost, so their logs may hold one with a 1 GB response.
-
-    The patches make the node log one: it marks its batches as predating the limits, and skips the cost check before
-    proposing. Both `kv-admin recover` and a restart must then apply the transaction's put.
-    """
-    data = tmp_path / "data"
-    monkeypatch.setattr("kvstore.replica.writes.COST_LIMITS_VERSION", 0)
-    monkeypatch.setattr("kvstore.state.Store.dry_run_txn_in_steps", lambda *_: iter(()))
-    with InProcessCluster(data, nodes=1) as cluster, Client(cluster.endpoint(1), timeout=60) as client:
-        for number in range(8):
-            client.put(f"big/{number}", bytes(1_000_000))
-        cluster.restart(1)
-        old_state = sqlite_copy(data / "1" / "state.db")
-        with pytest.raises(UnknownOutcome, match="was applied"):  # the response is too large to return
-            client.txn().then(Put("marker", "1"), *[Get("big/", prefix=True)] * 127).commit()
-        cluster.kill(1)
-        monkeypatch.undo()
-        replace_state(data / "1", old_state)
-        assert admin("recover", data / "1", tmp_path / "last.db", "--accept-data-loss").exit_code == 0
-        assert "9 keys" in admin("restore", tmp_path / "last.db", "--data-dir", tmp_path / "new").output
-        cluster.restart(1)
-        assert client.get("marker") is not None
-
-
 def test_recover_replays_unapplied_log(tmp_path: Path) -> None:
     data = tmp_path / "data"
     with InProcessCluster(data, nodes=1) as cluster, Client(cluster.endpoint(1)) as client:
@@ -211,8 +186,8 @@ def test_restore_rejects_corrupt_backup(directory: Path, tmp_path: Path) -> None
     flip_bit(backup, backup.read_bytes().index(b"Hopper"))
     result = admin("restore", backup, "--data-dir", tmp_path / "new")
     assert result.exit_code == 1
-    assert "is corrupt: its SHA-256 is" in result.output
-    assert not list((tmp_path / "new").iterdir())
+    assert "is corrupt: checksum mismatch" in result.output
+    assert not (tmp_path / "new").exists()
 
 
 def test_restore_can_be_repeated_after_it_was_killed(directory: Path, tmp_path: Path) -> None:

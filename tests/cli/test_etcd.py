@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.cli.etcd import command, main
+from kvstore.net.tls.authority import Authority
 from kvstore.server.config import Address
 
 
@@ -132,3 +133,68 @@ def test_data_directory_of_etcd_does_not_start_an_empty_cluster(config_or_exit_s
     (tmp_path / "default.etcd/member").mkdir(parents=True)
     assert config_or_exit_status(main) == 2
     assert "import-etcd" in capfd.readouterr().err
+
+
+@pytest.mark.parametrize("number", ["8.589934592e+09", "8.589934592e9", "8589934592e0", "8589934592.0"])
+def test_yaml_integer_may_be_written_as_a_float(config_or_exit_status, tmp_path, number):
+    (tmp_path / "etcd.yml").write_text(f"quota-backend-bytes: {number}\nname: 1e3")
+    config = config_or_exit_status(main, "--config-file=etcd.yml")
+    assert (config.quota_bytes, config.name) == (8 << 30, "1e3")
+
+
+def test_values_that_only_etcd_accepts_are_adjusted_with_a_warning(config_or_exit_status, capfd):
+    config = config_or_exit_status(
+        main, "--max-request-bytes=104857600", "--auto-compaction-mode=revision", "--auto-compaction-retention=5m"
+    )
+    assert (config.request_bytes_max, config.auto_compaction.revisions) == (32 << 20, 300 * 10**9)
+    log = capfd.readouterr().err
+    assert "104857600 is lowered" in log
+    assert "5m keeps 300000000000 revisions" in log
+
+
+@pytest.mark.parametrize(
+    ("argument", "field", "applied"),
+    [
+        ("--max-txn-ops 100000", "txn_operations_max", 40000),
+        ("--watch-progress-notify-interval 10ms", "watch_progress_interval_s", 0.1),
+        ("--watch-progress-notify-interval 0", "watch_progress_interval_s", 600),
+        ("--watch-progress-notify-interval 0s", "watch_progress_interval_s", 600),
+    ],
+)
+def test_value_out_of_range_is_adjusted_with_a_warning(config_or_exit_status, capfd, argument, field, applied):
+    assert getattr(config_or_exit_status(main, *argument.split()), field) == applied
+    assert argument in capfd.readouterr().err
+
+
+@pytest.mark.parametrize(("mode", "scheme"), [("allow", "http"), ("prefer", "https")])
+def test_peer_tls_mode_uses_certificates_with_http_urls(config_or_exit_status, tmp_path, mode, scheme):
+    authority = Authority.create(tmp_path / "certs")
+    (cert, key), ca = authority.issue_node(1, ["10.0.0.1"]), authority.directory.ca.cert
+    files = (f"--peer-cert-file={cert}", f"--peer-key-file={key}", f"--peer-trusted-ca-file={ca}")
+    config = config_or_exit_status(main, *files, "--peer-tls-mode", mode, "--listen-peer-urls=http://10.0.0.1:2380")
+    assert (config.peer_tls.accepts_plaintext, config.peer_scheme) == (True, scheme)
+    assert config.exposed_plaintext_addresses() == [Address("10.0.0.1", 2380)]
+    assert config_or_exit_status(main, "--peer-tls-mode", mode) == 2
+    assert config_or_exit_status(main, *files, "--peer-tls-mode=require") == 2, "the default URLs are http://"
+
+
+def test_auto_tls_is_ignored_beside_certificates(config_or_exit_status):
+    client = ("--auto-tls", "--cert-file=c", "--key-file=k")
+    peer = ("--peer-auto-tls", "--peer-cert-file=c", "--peer-key-file=k", "--peer-trusted-ca-file=a")
+    assert config_or_exit_status(main, *client, *peer).client_tls.cert_file == Path("c")
+    assert config_or_exit_status(main, *client, "--peer-auto-tls") == 2
+
+
+@pytest.mark.parametrize(
+    "flags",
+    [
+        "--listen-client-urls=https://h:1,http://h:1",
+        "--listen-client-urls=http://h:1,https://h:1/",
+        "--listen-client-urls=https://0.0.0.0:1,http://[::]:1",
+        "--listen-client-urls=https://h:1 --listen-client-http-urls=http://h:1",
+        "--listen-metrics-urls=https://h:1,http://h:1",
+    ],
+)
+def test_port_with_both_schemes_is_refused(config_or_exit_status, capfd, flags):
+    assert config_or_exit_status(main, "--cert-file=c", "--key-file=k", *flags.split()) == 2
+    assert "both https:// and http://" in capfd.readouterr().err

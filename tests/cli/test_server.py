@@ -92,7 +92,7 @@ def test_invalid_config_file(startup_error, content: bytes, fragment: str) -> No
     assert fragment in startup_error("--config", "node.toml")
 
 
-@pytest.mark.parametrize(("flag", "fragment"), [("--help", "kv-server --id 1 --peers"), ("--version", "kv-server 0.")])
+@pytest.mark.parametrize(("flag", "fragment"), [("--help", "kv-server --id 1 --peers"), ("--version", "kv-server 1.")])
 def test_help_and_version(config_or_exit_status, capsys, flag: str, fragment: str) -> None:
     assert config_or_exit_status(main, flag) == 0
     assert fragment in capsys.readouterr().out

@@ -12,7 +12,7 @@ from typing import Any
 import grpc
 import grpc.aio
 import pytest
-from kvclient import DeadlineExceeded, KvError, Unavailable
+from kvclient import DeadlineExceeded, KvError, Unavailable, UnknownOutcome
 
 from kvstore.frontend import Frontend
 from tests.api.fake_replica import FakeReplica, etcd_methods
@@ -22,14 +22,14 @@ from tests.waiting import WAIT_S
 def expect_error_at_deadline(operation: Callable[[float], object], kind: type[KvError]) -> KvError:
     """Assert that `operation(timeout_s)` fails with `kind`, and return the error.
 
-    On a busy machine a short timeout can expire before the request is sent, so longer ones are tried too.
+    On a busy machine a short timeout can expire before the answer arrives, so longer ones are tried too.
     """
     for timeout_s in (0.3, 3.0, 30.0):
         with pytest.raises(KvError) as error:
             operation(timeout_s)
         if type(error.value) is kind:
             return error.value
-        assert type(error.value) in {DeadlineExceeded, Unavailable}, f"not {kind.__name__}: {error.value!r}"
+        assert type(error.value) in {DeadlineExceeded, Unavailable, UnknownOutcome}, repr(error.value)
     raise AssertionError(f"the request did not reach a server within {timeout_s:g} s")
 
 

@@ -121,7 +121,7 @@ def test_comparison_has_no_truth_value():
 @pytest.mark.parametrize(
     "build",
     [
-        lambda: Compare.value("a") == 1,
+        lambda: _calls.transaction(TransactionBuilder().when(Compare.value("a") == 1)),
         lambda: Compare.mod("a") == "1",
         lambda: Compare.mod(1) == 1,
         lambda: TransactionBuilder().when("a == 1"),

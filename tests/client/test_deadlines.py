@@ -1,10 +1,9 @@
 """A call that makes several requests has one time limit for all of them, no matter when an outage begins."""
 
 import asyncio
-from contextlib import suppress
 
 import pytest
-from kvclient import AsyncClient, DeadlineExceeded, Put, Unavailable, UnknownOutcome
+from kvclient import AsyncClient, DeadlineExceeded, Put, Unavailable
 from kvclient._connection import ConnectionManager
 from kvclient._pool import ConnectionPool
 from kvclient._retry import Failure
@@ -67,9 +66,14 @@ async def test_acquire_gives_up_at_any_step(client, monkeypatch):
         # watches the key ahead of its own, and revokes the lease.
         for requests in range(5):
             async with AsyncClient(client.endpoints, timeout=FOREVER_S) as waiter, asyncio.timeout(WAIT_S):
-                with monkeypatch.context() as patch, suppress(Unavailable, UnknownOutcome):
+                lock = waiter.lock("job", ttl=FOREVER_S)
+                with monkeypatch.context() as patch:
                     begin_outage(patch, after_requests=requests)
-                    assert not await waiter.lock("job", ttl=FOREVER_S).acquire(timeout=0.15)
+                    (outcome,) = await asyncio.gather(lock.acquire(timeout=0.15), return_exceptions=True)
+                # Once the waiter has seen the holder, an outage no longer matters. Before that, it is reported,
+                # unless a request ran out of time first.
+                assert outcome is False or (requests < 3 and isinstance(outcome, Unavailable)), (requests, outcome)
+                assert not lock.locked()
 
 
 async def test_lock_released_during_an_outage_is_freed_afterwards(client, monkeypatch):

@@ -18,6 +18,7 @@ from kvclient import (
     Put,
     RangeResult,
     TxnResult,
+    __version__,
     auth,
     concurrency,
     lease,
@@ -50,6 +51,7 @@ def public_signatures(cls: type) -> dict[str, str]:
         *((kvclient, name) for name in ("Client", "Transaction", "Watch", "Lease", "Lock", "Election", "Leadership")),
         (concurrency, "LeaderObserver"),
         (kvclient, "Mirror"),
+        *((kvclient, name) for name in ("Semaphore", "ReadWriteLock", "Group", "GroupMember", "Queue", "Job")),
         (kvclient, "Namespace"),
         (auth, "Auth"),
         (lease, "Leases"),
@@ -66,14 +68,12 @@ def test_sync_and_async_signatures_match(module, name):
     assert public_signatures(getattr(module, name)) == async_signatures
 
 
-def test_namespace_has_every_key_operation_of_the_client():
-    cluster_wide = {"auth", "leases", "maintenance", "members", "membership", "status"}
-    connection = {"close", "endpoints", "from_env", "from_url"}
-    names = public_signatures(kvclient.Namespace).keys()
-    assert names == public_signatures(kvclient.Client).keys() - cluster_wide - connection
-    for name in names:
-        expected = inspect.signature(getattr(kvclient.Client, name)).parameters
-        assert inspect.signature(getattr(kvclient.Namespace, name)).parameters == expected
+def test_namespace_stands_in_for_a_client(client):
+    with client.namespace("shop/") as shop:
+        assert shop.endpoints == client.endpoints
+        shop.put("motd", "hello")
+    assert client.get("shop/motd").value == b"hello", "closing the namespace left the client open"
+    assert issubclass(kvclient.Namespace, kvclient.Client)
 
 
 def test_sync_and_async_constructors_match():
@@ -119,6 +119,7 @@ def test_status(connect, server):
         applied=1,
         size_bytes=status.size_bytes,
         version="3.6.0",
+        release=__version__,
         revision=2,
     )
     assert status.size_bytes > 0

@@ -50,3 +50,24 @@ def test_nothing_is_written_after_the_timeout(server) -> None:
         with pytest.raises(DeadlineExceeded):
             client.update("k", lambda _: time.sleep(0.3) or "late", timeout=0.3)
         assert client.get("k") is None
+
+
+def test_contending_updates_take_turns(connect, server) -> None:
+    client, calls = connect(server.endpoint, timeout=60), []
+    with ThreadPoolExecutor(32) as pool:
+        list(pool.map(lambda _: client.update("n", lambda value: calls.append(1) or increment(value)), range(128)))
+    assert client.get("n").value == b"128"
+    assert len(calls) < 3 * 128  # without turns, each update would conflict with most of the others
+
+
+def test_function_may_update_its_own_key(server) -> None:
+    seen = []
+
+    def interfere(value: bytes | None) -> str:
+        seen.append(value)
+        if len(seen) < 5:
+            client.update("n", increment)
+        return "done"
+
+    with Client(server.endpoint) as client:
+        assert client.update("n", interfere) == b"done"

@@ -34,6 +34,7 @@ class Host:
 
     def __init__(self, directory: Path, address: str, namespaces_pid: int, user: str) -> None:
         self.address = address
+        self.interface = directory.name  # the bridge's end of the host's link
         self.env: dict[str, str] = {}
         self.process: subprocess.Popen[bytes] | None = None
         self.log = directory.with_suffix(".log")
@@ -61,7 +62,7 @@ class Host:
 
     def unplug(self) -> None:
         """Leave the network, so that packets to this address go unanswered."""
-        subprocess.run(["ip", "link", "set", self._directory.name, "down"], check=True)
+        subprocess.run(["ip", "link", "set", self.interface, "down"], check=True)
 
     def http_get(self, port: int, path: str) -> str:
         """Return the status code and body of a GET request, or an empty string if nothing answers."""

@@ -265,3 +265,60 @@ def test_optional_settings(release: Release) -> None:
 def test_image_tag_is_rendered_as_written(tag: str) -> None:
     command = ["helm", "template", "kv", str(CHART), IMAGE, "--values=-"]
     assert f'/kvstore:{tag}"' in subprocess.check_output(command, input=f"image: {{tag: {tag}}}", text=True)
+
+
+def render(name: str = "kv", /, **values: object) -> dict[str, dict]:
+    """Return the objects with this name by kind."""
+    command = ["helm", "template", "kv", CHART, IMAGE, "--values=-"]
+    objects = yaml.safe_load_all(subprocess.check_output(command, input=json.dumps(values), text=True))
+    return {each["kind"]: each for each in objects if each and each["metadata"]["name"] == name}
+
+
+def test_prometheus_scrapes_the_archiver() -> None:
+    archive = {"url": "s3://bucket/prefix"}
+    objects = render("kv-archive", archive=archive, serviceMonitor={"enabled": True, "labels": {"release": "metrics"}})
+    monitor, pod = objects["PodMonitor"], objects["Deployment"]["spec"]["template"]
+    assert monitor["metadata"]["labels"]["release"] == "metrics"
+    assert monitor["spec"]["selector"]["matchLabels"] == pod["metadata"]["labels"]
+    (container,), (endpoint,) = pod["spec"]["containers"], monitor["spec"]["podMetricsEndpoints"]
+    ports = {port["name"]: port["containerPort"] for port in container["ports"]}
+    assert f"--metrics-port={ports[endpoint['port']]}" in container["args"]
+    assert "kvstore" not in endpoint["relabelings"][0]["replacement"]  # or alerts count the archiver as a node
+    assert "PodMonitor" not in render("kv-archive", archive=archive)
+    assert not render("kv-archive", serviceMonitor={"enabled": True})
+
+
+def test_network_policy_admits_only_nodes_to_the_peer_port() -> None:
+    def sources(**policy: object) -> dict[int, list]:
+        rules = render(networkPolicy=policy)["NetworkPolicy"]["spec"]["ingress"]
+        return {port["port"]: rule.get("from", []) for rule in rules for port in rule["ports"]}
+
+    objects = render()
+    nodes = {"podSelector": objects["StatefulSet"]["spec"]["selector"]}
+    release = {"podSelector": {"matchLabels": objects["StatefulSet"]["metadata"]["labels"]}}
+    shop, monitoring = ({"podSelector": {"matchLabels": {"app": app}}} for app in ("shop", "monitoring"))
+    assert objects["NetworkPolicy"]["spec"]["podSelector"] == nodes["podSelector"]
+    assert sources() == {2379: [], 2380: [nodes], 2381: []}
+    restricted = sources(clientsFrom=[shop], metricsFrom=[monitoring])
+    assert restricted == {2379: [shop, release], 2380: [nodes], 2381: [monitoring]}
+    assert "NetworkPolicy" not in render(networkPolicy={"enabled": False})
+
+
+def test_extension_values_reach_the_pods_and_the_service() -> None:
+    variable, source = {"name": "TZ", "value": "UTC"}, {"secretRef": {"name": "settings"}}
+    volume, mount = {"name": "extra", "emptyDir": {}}, {"name": "extra", "mountPath": "/extra"}
+    objects = render(
+        extraEnv=[variable],
+        extraEnvFrom=[source],
+        extraVolumes=[volume],
+        extraVolumeMounts=[mount],
+        podLabels={"team": "shop", "app.kubernetes.io/name": "would break the selector"},
+        service={"type": "NodePort", "nodePort": 32379, "extraSpec": {"externalTrafficPolicy": "Local"}},
+    )
+    pod, service = objects["StatefulSet"]["spec"]["template"], objects["Service"]["spec"]
+    container = pod["spec"]["containers"][0]
+    assert (container["env"][-1], container["envFrom"]) == (variable, [source])
+    assert (pod["spec"]["volumes"][-1], container["volumeMounts"][-1]) == (volume, mount)
+    assert pod["metadata"]["labels"] == service["selector"] | {"team": "shop"}
+    assert (service["type"], service["externalTrafficPolicy"]) == ("NodePort", "Local")
+    assert service["ports"][0]["nodePort"] == 32379

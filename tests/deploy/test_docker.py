@@ -74,31 +74,3 @@ def test_compose_cluster_survives_a_lost_volume(tmp_path: Path) -> None:
         wait_healthy(up("kv1"))
         hosts["kv2"].kill()
         assert hosts["kv1"].run("kv-client", "get", "greeting") == "hello\n"
-
-
-@pytest.mark.soak
-def test_build_steps_produce_a_working_server(tmp_path: Path) -> None:
-    """This test downloads the dependencies. This machine stands in for the base image."""
-    image = tmp_path / "image"
-    (image / "src").mkdir(parents=True)
-    context = (ROOT / "deploy/Dockerfile.dockerignore").read_text().split()
-    for kind, arguments in INSTRUCTIONS:
-        if kind == "COPY" and not arguments.startswith("--from"):
-            *sources, target = arguments.split()
-            assert all(f"!{source}" in context for source in sources)
-            subprocess.run(["cp", "-r", *sources, f"{image}{target}"], cwd=ROOT, check=True)
-        elif kind == "RUN":
-            run_instruction(arguments, image)
-    shutil.rmtree(image / "src")
-
-    venv = image / "opt/kvstore"  # its scripts name this path, so it is mounted there too
-    mounts = {"/opt/kvstore": venv, str(venv): venv, "/var/lib/kvstore": image / "var/lib/kvstore"}
-    with private_network(tmp_path) as network:
-        host = network.add_host(user=IMAGE["USER"], mounts=mounts)
-        host.env = IMAGE_ENV
-        host.start(json.loads(IMAGE["CMD"]))
-        assert host.process.wait() == 2  # the exit status of a usage error
-        assert "without TLS" in host.log.read_text()
-        host.start(["kv-server", "--insecure"])
-        wait_healthy(host)
-        assert host.run("kv-client", "put", "greeting", "hello") == "OK\n"

@@ -21,7 +21,7 @@ def main() -> None:
     signal.signal(signal.SIGTERM, signal.SIG_IGN if "--ignore-sigterm" in arguments else lambda *_: os._exit(0))
     with socket.create_server((host, client_port)):
         if "--never-ready" not in arguments:
-            print(f"node {own_id}: ready to serve client requests on {host}:{client_port}", file=sys.stderr)
+            print(f"node {own_id}: accepting client requests on {host}:{client_port}", file=sys.stderr)
         print("KV_FAKE is", os.environ.get("KV_FAKE"), file=sys.stderr)  # shows tests that the environment arrived
         while True:
             signal.pause()

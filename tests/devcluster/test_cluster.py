@@ -12,9 +12,9 @@ from pathlib import Path
 import psutil
 import pytest
 
+from kvstore.devcluster.base import ClusterError
 from kvstore.devcluster.cluster import Health, LocalCluster, ProcessState
 from kvstore.devcluster.processes import Process, find_process, is_alive, reap, send_signal, spawn, wait_until
-from kvstore.devcluster.state import ClusterError
 from kvstore.net.ports import free_base_port, is_free
 from tests.waiting import WAIT_S, block_until
 
@@ -46,7 +46,7 @@ def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
 
 
 def process_states(cluster: LocalCluster) -> list[ProcessState]:
-    return [node.process_state for node in cluster.status()]
+    return [cluster.process_state(node_id) for node_id in cluster.node_ids]
 
 
 def test_port_layout(tmp_path: Path) -> None:
@@ -73,8 +73,9 @@ def test_start_and_stop(tmp_path: Path) -> None:
 
     assert cluster.stop() == (), "these nodes needed SIGKILL"
     assert not any(is_alive(process) for process in processes if process)
-    assert not (tmp_path / "data" / "cluster.json").exists()
-    assert "ready to serve" in cluster.log_path(1).read_text()
+    with pytest.raises(ClusterError, match="no cluster is running"):
+        LocalCluster.attach(tmp_path / "data")
+    assert "accepting client" in cluster.log_path(1).read_text()
 
 
 def test_kill_and_restart(cluster: LocalCluster) -> None:
@@ -88,7 +89,7 @@ def test_kill_and_restart(cluster: LocalCluster) -> None:
     cluster.wait_ready(2)
     assert process_states(cluster) == [ProcessState.RUNNING] * 3
     assert cluster.process(2) != before
-    assert cluster.log_path(2).read_text().count("ready to serve") == 2, "one log per node, not per process"
+    assert cluster.log_path(2).read_text().count("accepting client") == 2, "one log per node, not per process"
 
 
 def test_readiness_ignores_earlier_log_lines(tmp_path: Path) -> None:
@@ -226,7 +227,7 @@ def test_attach_requires_running_cluster(tmp_path: Path) -> None:
 def test_invalid_state_file_is_reported(tmp_path: Path) -> None:
     (tmp_path / "cluster.json").write_text("{")
 
-    with pytest.raises(ClusterError, match=r"cluster\.json is not a state file of format 1"):
+    with pytest.raises(ClusterError, match=r"cluster\.json is not a state file"):
         LocalCluster.attach(tmp_path)
 
 

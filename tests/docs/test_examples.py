@@ -1,6 +1,7 @@
 """Runs the `console` and `python` blocks of the README, the tutorial and the guides against real clusters.
 
-Examples run as written, except on free ports. Each must succeed and print the output that the page shows, if any.
+Examples run as written, except on free ports. Each must succeed and print the output that the page shows, if any,
+apart from the times in it.
 """
 
 import re
@@ -21,6 +22,8 @@ from tests.e2e.clusters import environment_without_kv_settings
 from tests.waiting import WAIT_S, block_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs("etcdctl", "curl")]
+
+_TIME = re.compile(r"(?<=\b\d\d)\d\d-\d\d-\d\dT[\d:.]+(?=Z)")
 
 GUIDES = [
     page
@@ -66,7 +69,7 @@ class Shell:
             output = subprocess.check_output(
                 command, shell=True, text=True, timeout=2 * WAIT_S, cwd=self._directory, env=self._env
             )
-            assert not expected or output == expected, command
+            assert not expected or _TIME.sub("", output) == _TIME.sub("", expected), command
 
     def port(self, node_id: int) -> int:
         """Return a node's client port. The ports of consecutive nodes are 10 apart."""

@@ -10,9 +10,10 @@ import click
 import pytest
 from kvclient.cli.commands import main as kv_client
 
-from kvstore import failpoints, paxos
+from kvstore import paxos
 from kvstore.cli import admin, cluster, etcd, server
 from kvstore.sim.cli.main import cli as kv_sim
+from kvstore.system import failpoints
 from tests.docs.pages import PAGES, ROOT, Page, parse_console
 
 COMMANDS = {

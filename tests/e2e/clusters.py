@@ -12,13 +12,14 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 import grpc
+import pytest
 from kvclient import Client, KvError
 from kvproto.etcd import rpc_pb2 as rpc
 
-from kvstore import failpoints
 from kvstore.devcluster.cluster import LocalCluster
 from kvstore.devcluster.processes import send_signal
 from kvstore.net.ports import free_base_port
+from kvstore.system import failpoints
 from tests.waiting import WAIT_S, block_until
 
 KV_SERVER = (sys.executable, "-m", "kvstore.cli.server")
@@ -220,6 +221,19 @@ def kill_followers_and_truncate_log(cluster: LocalCluster, *, test_keys_value: i
 
 def count_installed_snapshots(cluster: LocalCluster, node_id: int) -> int:
     return read_output(cluster, node_id).count("installed snapshot")
+
+
+@contextmanager
+def mounted_tmpfs(path: Path, *, size_mib: int) -> Iterator[Path]:
+    """Mount an empty file system at `path`. Mark tests that use it with `needs("mount")`."""
+    path.mkdir(parents=True)
+    command = ["mount", "-t", "tmpfs", "-o", f"size={size_mib}m,mode=0700", "tmpfs", str(path)]
+    if subprocess.run(command, capture_output=True, check=False).returncode != 0:
+        pytest.skip("mounting a tmpfs requires root")
+    try:
+        yield path
+    finally:
+        subprocess.run(["umount", path], check=True)
 
 
 def fill_disk(file: Path) -> None:

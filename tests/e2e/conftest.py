@@ -1,6 +1,5 @@
 """Fixtures that run real `kv-server` processes. Each cluster has three nodes."""
 
-import subprocess
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
@@ -8,7 +7,7 @@ import pytest
 from kvclient import Client
 
 from kvstore.devcluster.cluster import LocalCluster
-from tests.e2e.clusters import LONG_ELECTION_TIMEOUT, SHORT_LOG_RETENTION, client_per_node, run_cluster
+from tests.e2e.clusters import LONG_ELECTION_TIMEOUT, SHORT_LOG_RETENTION, client_per_node, mounted_tmpfs, run_cluster
 from tests.e2e.nodes import Node, unstarted_nodes
 
 
@@ -54,10 +53,5 @@ def nodes(tmp_path: Path) -> Iterator[dict[int, Node]]:
 @pytest.fixture
 def small_disk(tmp_path: Path) -> Iterator[Path]:
     """The mount point of an empty file system of 48 MiB."""
-    disk = tmp_path / "disk"
-    disk.mkdir()
-    result = subprocess.run(["mount", "-t", "tmpfs", "-o", "size=48m", "tmpfs", disk], capture_output=True, check=False)
-    if result.returncode != 0:
-        pytest.skip("mounting a tmpfs requires root")
-    yield disk
-    subprocess.run(["umount", disk], check=True)
+    with mounted_tmpfs(tmp_path / "disk", size_mib=48) as disk:
+        yield disk

@@ -7,9 +7,9 @@ A starting node verifies the checksums in state.db, its key-value database, befo
 from math import inf
 from pathlib import Path
 
-from kvstore import integrity
 from kvstore.cli.server import main
 from kvstore.devcluster.processes import wait_until
+from kvstore.recovery import integrity
 from kvstore.state.database.verification import Verification
 
 verify_step = integrity._verify_step

@@ -2,7 +2,7 @@
  *
  * $FAILING_DISK names a control file. While it exists, it holds one rule, "OPERATION NAME", which applies to every path
  * that contains NAME. The operations "sync", "write", "truncate" and "rename" fail with EIO; "shorten" makes pwrite
- * write only half of its buffer. */
+ * write only half of its buffer, and "delay" makes each sync take 0.4 s. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <errno.h>
@@ -37,11 +37,13 @@ static int fd_fails(const char *operation, int fd) {
 #define REAL(name) ((__typeof__(&name))dlsym(RTLD_NEXT, #name))
 
 int fsync(int fd) {
+    if (fd_fails("delay", fd)) usleep(400000);
     if (fd_fails("sync", fd)) { errno = EIO; return -1; }
     return REAL(fsync)(fd);
 }
 
 int fdatasync(int fd) {
+    if (fd_fails("delay", fd)) usleep(400000);
     if (fd_fails("sync", fd)) { errno = EIO; return -1; }
     return REAL(fdatasync)(fd);
 }

@@ -23,9 +23,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
 
+from kvstore.devcluster import processes
 from kvstore.devcluster.cluster import Health, LocalCluster
 from kvstore.devcluster.processes import wait_until
-from kvstore.failpoints import FAILPOINT_NAMES
+from kvstore.system.failpoints import FAILPOINT_NAMES
 from tests.e2e.clusters import crash_at_failpoint, kill_simultaneously, leader_of, peers_of, run_cluster
 from tests.e2e.load import WriteLoad
 from tests.e2e.verify import check_writes_and_disks
@@ -191,7 +192,9 @@ class _KillLoop:
 
     def _was_leader(self, node_id: int) -> bool:
         """Return whether the last role that a dead node logged was leader."""
-        roles = re.findall(rb"became leader|became follower|no leader", self._cluster._read_log(node_id))
+        roles = re.findall(
+            rb"became leader|became follower|no leader", processes.read_output(self._cluster.process(node_id))
+        )
         return roles[-1:] == [b"became leader"]
 
     def _shuffled_failpoints_forever(self) -> Iterator[str]:

@@ -16,6 +16,7 @@ from kvstore.sim import linearizability
 from kvstore.sim.linearizability import Action, Command, CompareAndSwap, Delete, NoKeyChange, Put, Range, Response
 from kvstore.sim.workloads.actions import expand_put_batches
 from kvstore.storage.records import encode_value
+from tests.e2e.clusters import peers_of
 from tests.e2e.load import Load
 
 _CLIENTS_PER_NODE = 8
@@ -29,6 +30,12 @@ class MixedLoad(Load):
         super().__init__(cluster)
         self._pause_s = pause_s
         self.recorder = linearizability.Recorder()
+        self._pipelined = itertools.cycle((True, False))
+
+    def _connect(self, node_id: int) -> AsyncClient:
+        """Pipeline only every other client: those move to the leader, and the rest stay with a follower."""
+        endpoints = [self._cluster.endpoint(i) for i in (node_id, *peers_of(self._cluster, node_id))]
+        return AsyncClient(endpoints, timeout=self._timeout_s, pipelined=next(self._pipelined))
 
     async def _run(self) -> None:
         async with asyncio.TaskGroup() as group:

@@ -1,10 +1,12 @@
 """Access control on real nodes, through failures, backups and a lost root password."""
 
 import json
+import re
 import subprocess
 import time
 import urllib.request
 
+import grpc
 import pytest
 from kvclient import Client
 
@@ -25,6 +27,22 @@ def post(endpoint: str, path: str, token: str = "", **body: str) -> dict:
     )
     with urllib.request.urlopen(request, timeout=WAIT_S) as response:
         return json.load(response)
+
+
+def test_debug_log_has_no_secrets_and_files_are_private(tmp_path):
+    flags = ("--log-level", "debug", "--audit-log", str(tmp_path / "audit"))
+    with run_cluster(tmp_path / "cluster", nodes=1, flags=flags) as cluster:
+        etcdctl = Etcdctl(cluster.endpoint(1))
+        etcdctl("user", "add", "root:hunter-root")
+        etcdctl("auth", "enable")
+        etcdctl("--user=root:hunter-wrong", "get", "key", fails=True)
+        token = post(cluster.endpoint(1), "auth/authenticate", name="root", password="hunter-root")["token"]
+        post(cluster.endpoint(1), "kv/range", token, key="a2V5")
+        with grpc.insecure_channel(cluster.endpoint(1)) as channel:
+            channel.unary_unary("/etcdserverpb.KV/Range")(b"\n\x03key", metadata=[("token", token)], timeout=WAIT_S)
+    for path in (tmp_path / "audit", cluster.log_path(1), *cluster.node_dir(1).iterdir()):
+        assert path.stat().st_mode & 0o077 == 0, path
+        assert not re.search(b"hunter|" + token[:32].encode(), path.read_bytes() if path.is_file() else b""), path
 
 
 def test_auth_survives_failover_password_reset_and_restore(cluster, tmp_path):

@@ -178,6 +178,7 @@ def handshake(**fields: Any) -> pb.Handshake:
         "storage_id": b"b" * 16,
         "incarnation": 1,
     }
+    defaults["configuration"] = {"voters": [1]}  # older than any real one
     return pb.Handshake(**{**defaults, "to_acceptor_id": 1, "channel": pb.CHANNEL_CONSENSUS, **fields})
 
 
@@ -224,7 +225,7 @@ def test_invalid_handshake_fields(peer_channel: tuple[int, grpc.Channel]) -> Non
         assert not reply.accepted
         return reply.reason
 
-    assert "an earlier release with peer protocol 1" in rejection_reason(protocol_version=1)
+    assert "supports version 1, but" in rejection_reason(protocol_version=1)
     assert rejection_reason(to_acceptor_id=9) == f"node {other} dialed node 9, but reached node {node_id}"
     assert rejection_reason(acceptor_id=9) == "node 9 is not a member: the configuration has nodes 1, 2, 3"
     assert (

@@ -5,11 +5,14 @@ from base64 import b64encode
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from kvclient import Client, Put
+from kvclient import Client, Put, __version__
+from kvclient.history import format_time
 from playwright.sync_api import Error, Page, expect
 
+from kvstore.storage.space import DirectoryVolume, Usage
 from kvstore.testing.cluster import InProcessCluster
 from tests.browser import chromium, page_failing_on_errors
+from tests.http_client import fetch_status_and_body
 from tests.waiting import block_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs("chromium")]
@@ -93,6 +96,8 @@ def test_failure_tolerance_on_a_follower(page):
         cluster.kill(other)
         client.put("survivor", "2")
         expect(rows.nth(other - 1)).to_contain_text(re.compile(r"not responding[1-9]\d* entr"))  # lag in entries
+        expect(rows.nth(other - 1)).not_to_contain_text(__version__)
+        expect(rows.filter(has_text=__version__)).to_have_count(3)
 
         cluster.kill(leader)
         page.reload()
@@ -124,6 +129,25 @@ def test_charts_and_alarms(page, client):
     expect(page.locator("#alarms")).to_contain_text("NOSPACE alarm")
 
 
+def test_node_that_has_stepped_aside_gives_the_reason(page, monkeypatch):
+    volumes = []
+
+    def usage(volume):
+        volumes.append(volume)
+        return Usage(free_bytes=(20 << 20) if volume is volumes[0] else 1 << 40, free_inodes=1000, reserve_bytes=1)
+
+    monkeypatch.setattr(DirectoryVolume, "usage", usage)
+    with InProcessCluster(nodes=3) as cluster:
+        (endpoint,) = block_until(
+            lambda: [
+                each for each in cluster.endpoints if "stepped aside" in fetch_status_and_body(f"http://{each}/readyz")
+            ]
+        )
+        page.goto(f"http://{endpoint}/ui/")
+        expect(page.locator("#alarms")).to_contain_text("Reason: low disk space: 20.0 MiB free")
+        expect(page.locator("#members")).to_contain_text("low disk space")
+
+
 def test_binary_keys_markup_and_huge_values(page, client):
     huge = bytes(range(256)) * 5000
     for key, value in {b"\0": "", "<b>": MARKUP, "a\\x41?&#": "", "é\u202e": "", b"\xff\xff": huge}.items():
@@ -153,6 +177,8 @@ def test_history_and_live_changes(page, client):
     expect(page.locator("#watch-state")).to_contain_text("Watching")
     client.put("key", "8")
     expect(page.locator("pre")).to_have_text(list("87654"))
+    *_, latest = client.history("key")
+    expect(page.locator(".version").first).to_contain_text(format_time(latest.time))
     client.delete("key")
     expect(page.locator("#changes .badge")).to_have_text(["delete", "put"])
     expect(page.locator("#history")).to_contain_text("does not exist")

@@ -1,8 +1,8 @@
 """A node whose acceptor log is corrupt, missing or rolled back replaces itself and votes again without data loss.
 
-The acceptor log, acceptor.db, holds the node's Paxos promises and votes. A node discards a log that it cannot trust and
-rejoins the cluster as its own replacement. In its handshakes, a node reports its *log sequence* (the number of its last
-log record) and its *incarnation* (how often it has started), so that its peers notice if either decreases.
+A node discards a log that it cannot trust and rejoins the cluster as its own replacement. In its handshakes, a node
+reports its *log sequence* (the number of its last log record) and its *incarnation* (how often it has started), so that
+its peers notice if either decreases.
 """
 
 import shutil

@@ -1,8 +1,4 @@
-"""A node with a corrupt state.db stops serving, raises the CORRUPT alarm and rebuilds the database.
-
-state.db is the node's key-value database. Its *state hash* is a running hash of all applied changes, which the nodes
-compare every `CHECK_INTERVAL_SLOTS` Paxos log entries.
-"""
+"""A node with a corrupt state.db stops serving, raises the CORRUPT alarm and rebuilds the database."""
 
 import json
 import sqlite3

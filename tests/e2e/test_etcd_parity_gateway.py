@@ -89,7 +89,7 @@ def test_json_responses_match_etcd() -> None:
 
 def _get_lines(endpoint: str, path: str) -> set[bytes]:
     with urlopen(f"http://{endpoint}/{path}") as response:
-        return set(response) - {b"[+]non_learner ok\n"}  # this check is new in etcd 3.6
+        return set(response) - {b"[+]non_learner ok\n", b"[+]not_stepped_aside ok\n"}  # the first is new in etcd 3.6
 
 
 def _post(endpoint: str, path: str, body: object) -> tuple[int, object]:

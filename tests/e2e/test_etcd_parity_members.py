@@ -61,8 +61,12 @@ def run_requests(node: Node, protocol: str) -> list[Any]:
     outcomes = []
 
     def send(verb: str, **fields: Any) -> Any:
+        # etcd responds to a change before its Raft node learns that the change is applied, and until then Raft silently
+        # drops the next one. By the time a later write completes, Raft has learned it.
+        node.put_test_key(verb)
         if protocol == "json":
             status, _, body = node.http(f"/v3/cluster/member/{verb.lower()}", json.dumps(fields)).partition(" ")
+            assert body.startswith("{"), f"{verb} {fields}: {node.command} answered {status!r} {body!r}"
             response = json.loads(body)
             response.pop("error", None)  # a copy of the message, which some etcd builds omit
         else:

@@ -26,8 +26,10 @@ from tests.e2e.clusters import (
     retry,
     run_cluster,
     set_test_keys_to,
+    status_of,
     wait_for_output,
 )
+from tests.http_client import fetch_status_and_body
 from tests.waiting import block_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs("cc")]
@@ -37,7 +39,7 @@ class FailingDisk:
     """Injects I/O errors into processes started with `environment`.
 
     A rule is "OPERATION NAME" and applies to every path that contains NAME. The operation fails with EIO, except that
-    "shorten" makes each write store only half of its buffer.
+    "shorten" makes each write store only half of its buffer, and "delay" makes each sync take 0.4 s.
     """
 
     def __init__(self, library: Path, control: Path) -> None:
@@ -149,18 +151,15 @@ def test_rebuild_resumes_after_rename_failure(cluster: LocalCluster, disk: Faili
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("failure", ["truncate state.db-wal", "rename state.db"])
-def test_io_error_during_snapshot_install(
-    short_log_retention_cluster: LocalCluster, disk: FailingDisk, failure: str
-) -> None:
+def test_io_error_during_snapshot_install(short_log_retention_cluster: LocalCluster, disk: FailingDisk) -> None:
     """An I/O error in a downloaded snapshot only discards the download. Failing to replace state.db is fatal."""
     cluster = short_log_retention_cluster
     (lagging,) = kill_followers_and_truncate_log(cluster, test_keys_value=6)
-    disk.fail("truncate state.db.incoming")  # the file that a snapshot is downloaded to
+    disk.fail("write state.db.incoming")  # the file that a snapshot is downloaded to
     cluster.restart(lagging, environment=disk.environment)
-    wait_for_output(cluster, lagging, "state.db.incoming: disk I/O error")
+    wait_for_output(cluster, lagging, "discarding snapshot")
     assert count_installed_snapshots(cluster, lagging) == 0
-    disk.fail(failure)
+    disk.fail("rename state.db")
     retry(set_test_keys_to, cluster, 7)
     assert "cannot use " in wait_for_exit(cluster, lagging)
     assert cluster.exit_code(lagging) == 1
@@ -181,3 +180,19 @@ def test_short_writes_are_completed(tmp_path: Path, disk: FailingDisk) -> None:
         for node_id in cluster.node_ids:
             cluster.restart(node_id)
         block_until(lambda: all(len(read_local_test_keys(cluster, i)) == 100 for i in cluster.node_ids))
+
+
+def test_leader_with_a_slow_disk_steps_aside(tmp_path: Path, disk: FailingDisk) -> None:
+    with run_cluster(tmp_path / "cluster", environment=disk.environment) as cluster, connect(cluster) as client:
+        slow = leader_of(cluster)
+
+        def put_and_probe() -> str:
+            client.put("key", "value")
+            return fetch_status_and_body(f"http://{cluster.endpoint(slow)}/readyz/not_stepped_aside")
+
+        disk.fail(f"delay {cluster.node_dir(slow)}/acceptor.db")
+        block_until(lambda: "stepped aside: the disk is slow" in put_and_probe())
+        assert leader_of(cluster) != slow
+        disk.repair()
+        block_until(lambda: put_and_probe() == "200 ok\n")
+        assert status_of(cluster, slow).errors == []

@@ -1,20 +1,71 @@
-"""A node on a full disk keeps running and rejects puts with NOSPACE until space is freed."""
+"""A node whose volume is full steps aside and comes back. Puts stop only while no quorum has room."""
 
-import os
+import subprocess
+from collections.abc import Iterator
+from contextlib import ExitStack, suppress
+from itertools import count
 from pathlib import Path
 
+import grpc
 import pytest
 from kvclient import Client, KvError
 
-from tests.e2e.clusters import connect, fill_disk, get_value, run_cluster, wait_for_output
+from kvstore.devcluster.cluster import LocalCluster
+from tests.e2e.clusters import (
+    connect,
+    fill_disk,
+    followers_of,
+    get_value,
+    leader_of,
+    peers_of,
+    read_output,
+    run_cluster,
+    status_of,
+    wait_converged,
+    wait_for_output,
+)
+from tests.http_client import fetch_status_and_body
+from tests.metrics import scrape
 from tests.waiting import block_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs("mount")]
 
+FLAGS = ("--disk-free-min-mib", "8", "--log-retention-mib", "4")
+LARGE = bytes(1 << 20)
 
-def rejects_put(client: Client) -> bool:
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
+    """Three nodes, each on its own volume of 96 MiB and 100 inodes. Their output goes elsewhere."""
+    with ExitStack() as stack:
+        for node_id in (1, 2, 3):
+            volume = tmp_path / "cluster" / str(node_id)
+            volume.mkdir(parents=True)
+            if subprocess.call(["mount", "-t", "tmpfs", "-o", "size=96m,nr_inodes=100,mode=700", "tmpfs", volume]):
+                pytest.skip("mounting a tmpfs requires root")
+            stack.callback(subprocess.check_call, ["umount", volume])
+        cluster = stack.enter_context(run_cluster(tmp_path / "cluster", flags=FLAGS))
+        block_until(lambda: all((cluster.node_dir(node_id) / "reserve").exists() for node_id in cluster.node_ids))
+        yield cluster
+
+
+def probe(cluster: LocalCluster, node_id: int, path: str = "readyz") -> str:
+    return fetch_status_and_body(f"http://{cluster.endpoint(node_id)}/{path}")
+
+
+def fill(cluster: LocalCluster, node_id: int) -> None:
+    fill_disk(cluster.node_dir(node_id) / "filler")
+
+
+def free_and_wait_until_ready(cluster: LocalCluster, node_id: int) -> None:
+    for file in cluster.node_dir(node_id).glob("filler*"):
+        file.unlink()
+    block_until(lambda: probe(cluster, node_id) == "200 ok\n")
+
+
+def rejects_put(client: Client, value: bytes = b"value") -> bool:
     try:
-        client.put("key", "value")
+        client.put("key", value)
     except KvError as error:
         if "database space exceeded" not in str(error):
             raise
@@ -22,13 +73,70 @@ def rejects_put(client: Client) -> bool:
     return False
 
 
-def test_full_disk_rejects_puts_until_space_is_freed(small_disk: Path) -> None:
-    flags = ("--disk-free-min-mib", "8", "--log-retention-mib", "4")
-    with run_cluster(small_disk / "cluster", nodes=1, flags=flags) as cluster, connect(cluster) as client:
+@pytest.mark.parametrize("role", ["follower", "leader"])
+def test_node_steps_aside_as_its_disk_fills_and_comes_back(cluster: LocalCluster, role: str) -> None:
+    victim = leader_of(cluster) if role == "leader" else followers_of(cluster)[0]
+    process, numbers = cluster.process(victim), count()
+    with connect(cluster, victim, *peers_of(cluster, victim)) as client:
+        client.put("key", "value")
+        fill(cluster, victim)
+        block_until(lambda: "stepped aside: low disk space" in probe(cluster, victim))
+        assert leader_of(cluster) != victim
+        assert "stepped aside" in read_output(cluster, victim)
+        assert scrape(cluster.endpoint(victim))("kvstore_impaired", reason="low_disk_space") == 1
+        members = f"http://{cluster.endpoint(leader_of(cluster))}/v3/cluster/member/list"
+        block_until(lambda: "low disk space" in fetch_status_and_body(members, '{"with_details": true}'))
+
+        # The node uses up its reserve, and then a write really fails.
+        def write_until_full() -> bool:
+            fill(cluster, victim)
+            client.put(f"large/{next(numbers) % 20}", LARGE)
+            return "stepped aside: the disk is full" in probe(cluster, victim)
+
+        block_until(write_until_full)
+        assert "a write found the disk full" in read_output(cluster, victim)
+        assert probe(cluster, victim, "livez") == "200 ok\n"
+        assert scrape(cluster.endpoint(victim))("kvstore_node_state", state="stepped_aside") == 1
+        with pytest.raises(grpc.RpcError, match="UNAVAILABLE"):
+            status_of(cluster, victim)
+        with client.lock("lock"):
+            client.put("key", "last")
+        assert all(probe(cluster, peer, "health").startswith("200") for peer in peers_of(cluster, victim))
+
+    free_and_wait_until_ready(cluster, victim)
+    wait_converged(cluster)
+    with connect(cluster, victim) as client:
+        assert get_value(client, "key", serializable=True) == b"last"
+    assert cluster.is_alive(victim)
+    assert cluster.process(victim) == process
+
+
+def test_puts_are_rejected_while_a_majority_is_full(cluster: LocalCluster) -> None:
+    full = [leader_of(cluster), followers_of(cluster)[0]]
+    with connect(cluster) as client:
+        client.put("kept", "value")
+        client.put("deleted", LARGE)
+        for node_id in full:
+            fill(cluster, node_id)
+        block_until(lambda: rejects_put(client))
+        assert all(rejects_put(client, LARGE) for _ in range(20))
+        assert sorted(alarm.member_id for alarm in client.maintenance.alarms()) == sorted(full)
+        assert get_value(client, "kept") == b"value"
+        assert client.delete("deleted")
+        client.maintenance.compact(status_of(cluster, leader_of(cluster)).header.revision)
+        block_until(lambda: all(probe(cluster, node_id) == "200 ok\n" for node_id in cluster.node_ids))
+
+        free_and_wait_until_ready(cluster, full[0])
+        block_until(lambda: not rejects_put(client))
+        block_until(lambda: "stepped aside" in probe(cluster, full[1]))
+    assert not any("a write found the disk full" in read_output(cluster, node_id) for node_id in full)
+
+
+def test_only_node_rejects_puts_until_space_is_freed(small_disk: Path) -> None:
+    with run_cluster(small_disk / "cluster", nodes=1, flags=FLAGS) as cluster, connect(cluster) as client:
         process = cluster.process(1)
-        # The node sets disk space aside in this file, and frees that space to keep running when the disk fills up.
-        block_until((small_disk / "cluster" / "1" / "reserve").exists)
-        for number in range(3):
+        for number in range(2):
+            block_until((cluster.node_dir(1) / "reserve").exists)
             client.put("kept", str(number))
             client.put("deleted", str(number))
             fill_disk(small_disk / "filler")
@@ -40,19 +148,28 @@ def test_full_disk_rejects_puts_until_space_is_freed(small_disk: Path) -> None:
         assert cluster.process(1) == process
 
 
-def test_startup_waits_for_free_space(small_disk: Path) -> None:
-    with run_cluster(small_disk / "cluster", nodes=1) as cluster:
-        with connect(cluster, 1) as client:
-            client.put("key", "value")
-        cluster.kill(1)
-        # Without this file, the node has no disk space that it could free by itself.
-        (small_disk / "cluster" / "1" / "reserve").unlink(missing_ok=True)
-        filler = small_disk / "filler"
-        fill_disk(filler)
-        os.truncate(filler, filler.stat().st_size - (1 << 20))  # leave space for the node's log output
-        cluster.restart(1)
-        wait_for_output(cluster, 1, "waiting for free disk space")
-        (small_disk / "filler").unlink()
-        cluster.wait_serving()
-        with connect(cluster, 1) as client:
-            assert get_value(client, "key") == b"value"
+@pytest.mark.parametrize("resource", ["MiB", "inodes"])
+def test_node_that_starts_on_a_full_disk_waits_for_room(cluster: LocalCluster, resource: str) -> None:
+    directory = cluster.node_dir(1)
+
+    def use_up() -> None:
+        if resource == "MiB":
+            fill(cluster, 1)
+            return
+        with suppress(OSError):
+            for number in count():
+                (directory / f"filler{number}").touch()
+
+    use_up()
+    block_until(lambda: f"{resource} free" in probe(cluster, 1))
+    cluster.kill(1)
+    (directory / "reserve").unlink(missing_ok=True)
+    use_up()
+    cluster.restart(1)
+    wait_for_output(cluster, 1, "waiting for free disk space")
+    block_until(lambda: "the disk is full" in (text := probe(cluster, 1)) and f"{resource} free" in text)
+    with connect(cluster) as client:
+        client.put("key", "value")
+    free_and_wait_until_ready(cluster, 1)
+    with connect(cluster, 1) as client:
+        assert get_value(client, "key") == b"value"

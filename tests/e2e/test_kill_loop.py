@@ -14,9 +14,12 @@ from tests.e2e.kill_loop import FAILPOINTS, KILLS_PER_CYCLE, WRITES_IN_FLIGHT_MI
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 
-@pytest.mark.parametrize("kills", [20, pytest.param(200, marks=[pytest.mark.soak, pytest.mark.timeout(3600)])])
-def test_acknowledged_writes_survive_kills(tmp_path: Path, kills: int) -> None:
-    report = run_kill_loop(tmp_path, kills=kills, seed=kills)
+# Every write adds a key, and a restart takes time for each. Several clusters therefore share the soak's 200 kills.
+@pytest.mark.parametrize(
+    ("kills", "seed"), [(20, 20), *(pytest.param(40, seed, marks=pytest.mark.soak) for seed in range(5))]
+)
+def test_acknowledged_writes_survive_kills(tmp_path: Path, kills: int, seed: int) -> None:
+    report = run_kill_loop(tmp_path, kills=kills, seed=seed)
     print(report)
 
     # The loop has checked the data. These assertions check that it injected enough faults under enough load.

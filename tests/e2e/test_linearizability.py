@@ -1,6 +1,7 @@
-"""Client operations stay linearizable while real nodes are killed and paused."""
+"""Client operations stay linearizable while real nodes are killed and paused, in both read modes."""
 
 import asyncio
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -9,7 +10,7 @@ from kvclient import AsyncClient, KeyValue, KvError
 
 from kvstore.devcluster.cluster import LocalCluster
 from kvstore.sim.linearizability import check
-from tests.e2e.clusters import connect, followers_of, leader_of, peers_of, retry
+from tests.e2e.clusters import UNLIMITED_LOG_RETENTION, connect, followers_of, leader_of, peers_of, retry, run_cluster
 from tests.e2e.mixed_load import MixedLoad, to_linearizability_log
 from tests.e2e.verify import check_disks_agree, kill_and_read_disks
 from tests.waiting import WAIT_S
@@ -17,6 +18,12 @@ from tests.waiting import WAIT_S
 pytestmark = pytest.mark.e2e
 
 CONCURRENT_READS = 32
+
+
+@pytest.fixture(params=["quorum", pytest.param("lease", marks=pytest.mark.slow)])
+def cluster(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[LocalCluster]:
+    with run_cluster(tmp_path / "cluster", flags=(*UNLIMITED_LOG_RETENTION, "--read-mode", request.param)) as cluster:
+        yield cluster
 
 
 def test_history_is_linearizable_under_kills_and_pauses(cluster: LocalCluster, tmp_path: Path) -> None:

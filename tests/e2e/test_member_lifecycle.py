@@ -14,7 +14,7 @@ import pytest
 from kvproto.etcd import rpc_pb2 as rpc
 
 import kvstore
-from kvstore.paxos.types import LATEST_CLUSTER_VERSION
+from kvstore.configuration.versions import LATEST_CLUSTER_VERSION
 from tests.e2e.clusters import KV_SERVER, crash_at_failpoint
 from tests.e2e.nodes import Node, peer_list
 from tests.waiting import block_until
@@ -254,9 +254,11 @@ def test_joiner_reports_that_peers_cannot_reach_it(nodes: Nodes) -> None:
 @pytest.mark.slow
 def test_rolling_upgrade_then_old_nodes_are_refused(nodes: Nodes, tmp_path: Path) -> None:
     """The test simulates the next release with a copy of the package that has a higher `LATEST_CLUSTER_VERSION`."""
-    types = shutil.copytree(Path(kvstore.__file__).parent, tmp_path / "next" / "kvstore") / "paxos" / "types.py"
-    types.write_text(
-        types.read_text().replace(
+    versions = (
+        shutil.copytree(Path(kvstore.__file__).parent, tmp_path / "next" / "kvstore") / "configuration/versions.py"
+    )
+    versions.write_text(
+        versions.read_text().replace(
             f"\nLATEST_CLUSTER_VERSION: Final = {LATEST_CLUSTER_VERSION}",
             f"\nLATEST_CLUSTER_VERSION: Final = {LATEST_CLUSTER_VERSION + 1}",
         )
@@ -284,6 +286,7 @@ def test_bootstrap_names_exactly_the_missing_members(nodes: Nodes) -> None:
     for node in (one.start("--id=1", "--peers", peers), two.start("--id=2", "--peers", peers)):
         node.wait_health_response(only_three)
         assert only_three in node.output
+        node.wait_health_response(f"{three.peer_address}: connection refused")
     assert one.http("/livez") == "200 ok\n"
     assert one.http("/v3/kv/put", '{"key": "YQ=="}').startswith("503")
     with pytest.raises(grpc.RpcError, match="not proposed: waiting for initial members"):

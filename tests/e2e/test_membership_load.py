@@ -14,7 +14,7 @@ from kvclient import AsyncClient, Client
 
 from kvstore.devcluster.cluster import LocalCluster
 from kvstore.devcluster.processes import wait_until
-from kvstore.sim.linearizability import Put, Response, check
+from kvstore.sim.linearizability import Put, Response
 from tests.e2e.clusters import (
     connect,
     crash_at_failpoint,
@@ -26,6 +26,7 @@ from tests.e2e.clusters import (
     wait_converged,
 )
 from tests.e2e.mixed_load import MixedLoad
+from tests.sim.linearizability.without_logs import check
 from tests.waiting import WAIT_S, block_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
@@ -43,7 +44,7 @@ FAILPOINTS = {
     "send.after": 20,
 }
 # The victim is killed after the new node has logged one of these texts. The empty one matches at once.
-MILESTONES = ("", "joined the cluster", "ready to serve")
+MILESTONES = ("", "joined the cluster", "accepting client")
 # "joiner" is the new node, "peer" is any other node, and "failpoint" makes the new node kill itself.
 VICTIMS = ("failpoint", "leader", "joiner", "peer", "failpoint", "all")
 

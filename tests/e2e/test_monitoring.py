@@ -53,6 +53,7 @@ SCENARIOS = [
     ("NoLeader", {"up{}": "1", "etcd_server_is_leader{}": "0"}),
     ("NoFailureTolerance", {"kvstore_cluster_failure_tolerance{}": "0", "kvstore_cluster_voters{}": "3"}),
     ("", {"kvstore_cluster_failure_tolerance{}": "0", "kvstore_cluster_voters{}": "1"}),
+    ("NodeSteppedAside", {'kvstore_node_state{state="stepped_aside"}': "1"}),
     ("NodeNotVoting", {"kvstore_voting{}": "0", "etcd_server_is_learner{}": "0"}),
     ("", {"kvstore_voting{}": "0", "etcd_server_is_learner{}": "1"}),
     ("PeerUnresponsive", {"kvstore_peer_last_reply_age_seconds{}": "0+60"}),
@@ -178,7 +179,7 @@ def test_prometheus_answers_every_query_and_fires_on_killed_node_and_full_disk(t
         wait_for_alerts()
 
         fill_disk(small_disk / "filler")
-        wait_for_alerts("NoSpace", "DiskSpaceLow")
+        wait_for_alerts("NodeSteppedAside", "DiskSpaceLow")
         assert [row["instance"] for row in query('ALERTS{alertname="KvstoreDiskSpaceLow"}')] == [cluster.endpoint(1)]
         (small_disk / "filler").unlink()
         wait_for_alerts()

@@ -63,8 +63,9 @@ def power_cycle(cluster: LocalCluster, node_ids: Sequence[int], load: WriteLoad,
     return blocks_lost
 
 
+# Each outage compares whole files, which keep growing. Several clusters therefore share the soak's 200 outages.
 @pytest.mark.parametrize(
-    ("outages", "seed"), [(4, 1), pytest.param(200, 2, marks=[pytest.mark.soak, pytest.mark.timeout(3600)])]
+    ("outages", "seed"), [(4, 1), *(pytest.param(40, seed, marks=pytest.mark.soak) for seed in range(2, 7))]
 )
 def test_acknowledged_writes_survive_power_loss(tmp_path: Path, outages: int, seed: int) -> None:
     rng, shadow_dir = Random(seed), tmp_path / "synced"

@@ -1,16 +1,16 @@
 """Restoring real nodes from a backup, and its effect on clients that stay connected to the same addresses.
 
-A *session* here is the server-side record by which retried writes are applied only once, not a lease. A *pipelined*
-client (the default) sends its requests over one gRPC stream and opens its own session. Other clients use etcd's unary
-RPCs, and their writes share a session that the node opens.
+A *pipelined* client (the default) sends its requests over one gRPC stream and opens its own session. Other clients use
+etcd's unary RPCs, and their writes share a session that the node opens.
 """
 
 import asyncio
 import shutil
+import sqlite3
 import subprocess
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import grpc
@@ -213,9 +213,14 @@ async def test_restore_fails_pending_write_and_lock_but_not_read(single_node: Lo
 
 
 @pytest.mark.slow
-def test_manually_copied_backup_is_rejected(single_node: LocalCluster) -> None:
+@pytest.mark.parametrize("is_database", [False, True])
+def test_manually_copied_backup_is_rejected(single_node: LocalCluster, is_database: bool) -> None:
     backup = back_up(single_node)
     single_node.kill(1)
+    if is_database:
+        backup.unlink()
+        with closing(sqlite3.connect(single_node.node_dir(1) / "state.db")) as connection:
+            connection.execute("VACUUM INTO ?", (str(backup),))
     for file in single_node.node_dir(1).iterdir():
         file.unlink()
     backup.rename(single_node.node_dir(1) / "state.db")

@@ -7,6 +7,10 @@ The *test keys* are a fixed set of keys. `set_test_keys_to` overwrites all of th
 """
 
 import re
+import shutil
+import signal
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from pathlib import Path
 from random import Random
 
@@ -14,23 +18,29 @@ import pytest
 
 from kvstore.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import (
+    LONG_ELECTION_TIMEOUT,
     SHORT_LOG_RETENTION,
     check_test_keys_on_all_nodes,
     connect,
     count_installed_snapshots,
     crash_at_failpoint,
     followers_of,
+    get_value,
     kill_followers_and_truncate_log,
     kv_admin,
     leader_of,
+    mounted_tmpfs,
     read_output,
     restart_to_drop_send_queues,
     run_cluster,
     set_test_keys_to,
+    statuses,
     wait_converged,
     wait_for_output,
 )
+from tests.e2e.etcdctl import Etcdctl
 from tests.e2e.load import WriteLoad
+from tests.e2e.nodes import Node
 from tests.e2e.verify import check_read_back, check_revision_order
 from tests.waiting import block_until
 
@@ -62,6 +72,83 @@ def test_node_catches_up_after_admin_rebuild(cluster: LocalCluster) -> None:
     set_test_keys_to(cluster, 6)
     cluster.restart(victim)
     check_test_keys_on_all_nodes(cluster, value=6)
+
+
+@pytest.mark.slow
+def test_node_that_loses_its_state_right_after_a_snapshot_gets_a_fresh_one(cluster: LocalCluster) -> None:
+    (lagging,) = kill_followers_and_truncate_log(cluster, test_keys_value=6)
+    other = next(node_id for node_id in followers_of(cluster) if node_id != lagging)
+    cluster.kill(other)
+    cluster.restart(lagging)
+    set_test_keys_to(cluster, *range(6))
+    cluster.kill(lagging)
+    kv_admin("rebuild", cluster.node_dir(lagging))
+    cluster.restart(lagging)
+    set_test_keys_to(cluster, 7)
+    assert count_installed_snapshots(cluster, lagging) == 2
+
+
+@pytest.mark.slow
+@pytest.mark.needs("mount", "etcdctl")
+def test_backup_of_a_volume_that_is_more_than_half_full(tmp_path: Path) -> None:
+    with ExitStack() as stack:
+        for node_id in (1, 2, 3):
+            stack.enter_context(mounted_tmpfs(tmp_path / "cluster" / str(node_id), size_mib=320))
+        cluster = stack.enter_context(run_cluster(tmp_path / "cluster", flags=LONG_ELECTION_TIMEOUT))
+        client = stack.enter_context(connect(cluster))
+        for number in range(170):
+            client.put(f"large/{number}", bytes([number]) * 1_000_000)
+        backup = tmp_path / "backup.db"
+        with ThreadPoolExecutor() as pool:
+            saving = pool.submit(Etcdctl(cluster.endpoint(leader_of(cluster))), "snapshot", "save", str(backup))
+            while not saving.done():
+                client.put("small", "value")
+            saving.result()
+        assert not any(status.errors for status in statuses(cluster).values())
+    kv_admin("restore", backup, "--data-dir", tmp_path / "restored" / "1")
+    backup.unlink()
+    with run_cluster(tmp_path / "restored", nodes=1) as cluster, connect(cluster) as client:
+        for number in range(170):
+            assert get_value(client, f"large/{number}") == bytes([number]) * 1_000_000
+    shutil.rmtree(tmp_path / "restored")
+
+
+@pytest.mark.slow
+@pytest.mark.needs("mount")
+def test_joiner_without_room_says_so_and_finishes_once_there_is(nodes: dict[int, Node], small_disk: Path) -> None:
+    one, two = nodes[1], nodes[2]
+    one.start("--listen-peer", one.peer_address, "--listen-client", one.client_address).wait_voting()
+    for _ in range(4):
+        one.put_test_key("x" * 1_000_000)
+    (small_disk / "filler").write_bytes(bytes(12 << 20))
+    two.directory = small_disk / "2"
+    two.join("--disk-free-min-mib=4", node_id=2, via=one).wait_health_response("no room for a snapshot of")
+    one.put_test_key("written meanwhile")
+    (small_disk / "filler").unlink()
+    assert two.wait_voting().get_test_key() == "written meanwhile"
+    two.kill()
+    assert (one.output.count("sending snapshot"), two.output.count("cannot fetch a snapshot")) == (2, 1)
+
+
+@pytest.mark.slow
+def test_joiner_finishes_after_every_member_that_it_knew_was_replaced(nodes: dict[int, Node]) -> None:
+    one, named, dialed, successor = nodes[1], nodes[2], nodes[3], nodes[4]
+    one.start("--listen-peer", one.peer_address, "--listen-client", one.client_address).wait_voting()
+    one.put_test_key("value")
+    for node_id, joiner in ((2, named), (3, dialed)):
+        crash = crash_at_failpoint("snapshot.fetched")
+        joiner.join("--learner", node_id=node_id, via=one, **crash).wait_exit(status=-signal.SIGKILL)
+    successor.join(node_id=4, via=one).wait_voting()
+    one.member_rpc("Remove", ID=1)
+    one.wait_exit(status=0)
+
+    named.peer_address = nodes[5].peer_address  # so that only its --join can help it
+    named.join("--learner", node_id=2, via=successor)
+    dialed.restart()  # its --join is outdated, but the new member dials it
+    for joiner in (named, dialed):
+        block_until(lambda: "installed snapshot" in joiner.output)  # noqa: B023
+    dialed.wait_health_response("200 ok", "/readyz?exclude=non_learner")
+    assert dialed.get_test_key() == "value"
 
 
 @pytest.mark.soak
@@ -116,7 +203,7 @@ def test_repeated_snapshot_installs_under_load(cluster: LocalCluster) -> None:
         check_read_back(endpoint, load.writes)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 @pytest.mark.parametrize("point", ["snapshot.fetched", "install.before", "install.after"])
 def test_crash_during_snapshot_install(cluster: LocalCluster, point: str) -> None:
     (lagging,) = kill_followers_and_truncate_log(cluster, test_keys_value=6)
@@ -126,7 +213,7 @@ def test_crash_during_snapshot_install(cluster: LocalCluster, point: str) -> Non
     check_test_keys_on_all_nodes(cluster, value=6)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 @pytest.mark.parametrize("point", ["truncate.before", "truncate.after"])
 def test_crash_during_log_truncation(cluster: LocalCluster, point: str) -> None:
     victim = followers_of(cluster)[0]

@@ -5,6 +5,7 @@ the node's identity: its id and the directory's random *storage id*. A peer port
 """
 
 import hashlib
+import json
 import re
 import shutil
 import signal
@@ -20,7 +21,7 @@ import pytest
 from kvstore.devcluster.cluster import LocalCluster
 from kvstore.net.ports import free_base_port
 from tests.e2e.clusters import KV_SERVER, connect, environment_without_kv_settings, run_cluster, set_test_keys_to
-from tests.e2e.nodes import Node, peer_list
+from tests.e2e.nodes import ETCD_COMPATIBLE_COMMAND, Node, peer_list
 from tests.waiting import WAIT_S, block_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
@@ -199,18 +200,63 @@ def test_data_dir_of_another_cluster_with_same_peers(cluster: LocalCluster, tmp_
         client.put("key", "value")  # needs both remaining nodes
 
 
-def test_peers_differ_between_nodes(nodes: dict[int, Node]) -> None:
-    """The cluster does not bootstrap, and the first node to notice the mismatch exits."""
-    one, two, three, *_ = nodes.values()
-    one.start("--id=1", "--peers", peer_list(one, two))
-    two.start("--id=2", "--peers", peer_list(one, two, three))
-    exited = block_until(lambda: [node for node in (one, two) if node.process.poll() is not None])
-    for node in exited:
-        last = node.wait_exit(status=2).splitlines()[-1]
-        assert last.startswith("kv-server: --peers differ: ")
-        assert peer_list(one, two) in last
-        assert peer_list(one, two, three) in last
-    assert "ready to serve" not in one.output + two.output
+def assert_all_listed_once_ready(named: dict[str, Node]) -> None:
+    """Check every node's member list, without asking for a linearizable one, as soon as all have logged readiness."""
+    block_until(lambda: all("ready to serve client requests" in node.output for node in named.values()))
+    expected = {name: [f"http://{node.client_address}"] for name, node in named.items()}
+    for node in named.values():
+        members = json.loads(node.http("/v3/cluster/member/list", "{}").removeprefix("200 "))["members"]
+        assert {member.get("name"): member.get("clientURLs") for member in members} == expected
+
+
+def test_cluster_forms_once_wrong_peers_are_corrected(nodes: dict[int, Node]) -> None:
+    one, two, three, elsewhere, *_ = nodes.values()
+    for node_id in (1, 2):
+        nodes[node_id].start("--id", node_id, "--peers", peer_list(one, two, three))
+    three.start("--id=3", "--peers", peer_list(one, two, elsewhere))  # the others cannot reach it
+    for node in (one, two):
+        node.wait_health_response(f"has 3={elsewhere.peer_address} where this node has 3={three.peer_address}")
+    three.start("--id=2", "--peers", peer_list(one, three, two))  # its directory was created for node 3
+    for node in (one, two):
+        node.wait_health_response(f"--peers differs: node 2 ({three.peer_address}) has 2={three.peer_address},3=")
+    block_until(lambda: "--peers differs" in three.output)
+    assert "cluster bootstrapped" not in one.output + two.output + three.output
+
+    three.start("--id=3", "--peers", peer_list(one, two, three))
+
+    assert_all_listed_once_ready({"node1": one, "node2": two, "node3": three})
+    elsewhere.join(node_id=4, via=one)
+    assert_all_listed_once_ready({"node1": one, "node2": two, "node3": three, "node4": elsewhere})
+
+
+def test_cluster_forms_once_wrong_initial_cluster_is_corrected(nodes: dict[int, Node]) -> None:
+    """Members are numbered by name, so one that omits another also starts with the wrong id."""
+    named = dict(zip("abc", nodes.values(), strict=False))
+
+    def start(name: str, members: str) -> None:
+        urls = ",".join(f"{member}=http://{named[member].peer_address}" for member in members)
+        named[name].start_with_etcd_flags((*ETCD_COMPATIBLE_COMMAND, f"--name={name}", f"--initial-cluster={urls}"))
+
+    start("a", "abc")
+    start("b", "abc")
+    start("c", "ac")
+    for node in named.values():
+        node.wait_health_response("--initial-cluster differs")
+
+    start("c", "abc")
+
+    assert_all_listed_once_ready(named)
+
+
+def test_node_without_quorum_is_not_ready(data_dir: Path, nodes: dict[int, Node]) -> None:
+    node = nodes[1]  # its directory is `data_dir`
+    node.start("--id=1", "--listen-peer", node.peer_address)
+
+    block_until(lambda: "waiting for a quorum to elect a leader" in node.output)
+
+    assert "ready to serve" not in node.output
+    node.wait_health_response("200 ok", "/livez")
+    assert len(node.member_rpc("List").members) == 3
 
 
 @pytest.mark.parametrize("stop_signal", [signal.SIGTERM, signal.SIGINT])

@@ -65,9 +65,9 @@ def test_handshake_flood_causes_no_election_and_spares_connected_clients(secure_
                 sock.sendall(client_hello)
             if number % 20 == 0:
                 client.put("flood", str(number))
-        block_until(lambda: "too many TLS handshakes" in log.read_text())
+        block_until(lambda: "connection limit reached" in log.read_text())  # of the peer port
         assert [member.member_id for member in client.members() if member.role == "leader"] == [leader]
-        assert "closing an idle connection" not in log.read_text()[log_offset:]
+        assert "no leader" not in log.read_text()[log_offset:]
 
 
 @pytest.mark.needs("etcdctl", "curl")

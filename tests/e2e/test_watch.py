@@ -3,13 +3,16 @@
 import asyncio
 import itertools
 from collections.abc import Sequence
+from contextlib import suppress
 
 import grpc.aio
 import pytest
+from kvclient import Compacted
 from kvproto.etcd.rpc_pb2 import Event, WatchCreateRequest, WatchRequest, WatchResponse
 
 from kvstore.devcluster.cluster import LocalCluster
-from tests.e2e.clusters import leader_of
+from tests.e2e.clusters import connect, leader_of, peers_of, retry
+from tests.e2e.etcdctl import Etcdctl
 from tests.e2e.load import WriteLoad
 from tests.waiting import WAIT_S, until
 
@@ -106,3 +109,45 @@ def pause(cluster: LocalCluster, node_id: int) -> None:
         leader_of(cluster)
     finally:
         cluster.resume(node_id)
+
+
+@pytest.mark.needs("etcdctl")
+def test_quiet_watches_survive_compaction_and_restart(cluster: LocalCluster) -> None:
+    node, other = peers_of(cluster, leader_of(cluster))
+    with connect(cluster, other) as writer, connect(cluster, node) as reader:
+        start = writer.put("quiet/key", "first").revision
+        with (
+            reader.watch("quiet/", prefix=True) as watch,
+            Etcdctl(cluster.endpoint(node)).stream("watch", "--prefix", "quiet/", f"--rev={start}") as read_line,
+        ):
+            assert [read_line() for _ in range(3)] == ["PUT\n", "quiet/key\n", "first\n"]
+            for _ in range(3):  # nobody reads `watch` meanwhile
+                writer.put("other", "1")
+                writer.delete("other")
+                writer.maintenance.compact(revision := writer.put("other", "2").revision)
+                assert read_line() == f"progress notify: {revision}\n"
+            reader.get("other")  # follows the notification on the client's connection
+            cluster.kill(node)
+            writer.put("quiet/key", "second")
+            cluster.restart(node)
+            assert next(watch).value == b"second"
+            assert [read_line() for _ in range(3)] == ["PUT\n", "quiet/key\n", "second\n"]
+
+
+def test_compaction_during_an_outage_ends_only_the_watch_that_missed_an_event(cluster: LocalCluster) -> None:
+    node, other = peers_of(cluster, leader_of(cluster))
+    with connect(cluster, other) as writer, connect(cluster, node) as reader:
+        reader.put("quiet", "first")
+        reader.put("changed", "first")
+        with reader.watch("quiet") as quiet, reader.watch("changed") as changed:
+            cluster.kill(node)
+            writer.put("changed", "missed")
+            writer.put("other", "1")
+            writer.maintenance.compact(writer.put("other", "2").revision)
+            cluster.restart(node)
+            retry(reader.get, "other")
+            writer.put("quiet", "second")
+            writer.put("changed", "second")
+            assert next(quiet).value == b"second"
+            with suppress(Compacted):  # unless the watch resumed before the node had applied the compaction
+                assert next(changed).value == b"missed"

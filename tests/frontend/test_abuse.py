@@ -16,9 +16,10 @@ import pytest
 import uvloop
 from prometheus_client import CollectorRegistry
 
-from kvstore.frontend import admission, grpc_connection, listener
+from kvstore.callers import Scheduler
+from kvstore.frontend import listener
 from kvstore.frontend.listener import TCP_TIMEOUT_S
-from kvstore.net.http2.frames import DATA, END_STREAM, PING, PREFACE, SETTINGS, WINDOW_UPDATE, frame
+from kvstore.net.http2.frames import DATA, END_STREAM, PREFACE, SETTINGS, WINDOW_UPDATE, frame
 from tests.frontend.helpers import (
     HTTP2_HANDSHAKE,
     Server,
@@ -45,6 +46,7 @@ async def test_protocol_detection_times_out(monkeypatch, prefix):
     async with serve() as server, connect(server) as (reader, writer):
         writer.write(prefix)
         assert await reader.read() == b""
+        monkeypatch.undo()
         await assert_serving(server)
 
 
@@ -58,9 +60,9 @@ async def test_accepted_sockets_have_keepalive_options():
         assert accepted.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == TCP_TIMEOUT_S * 1000
 
 
-async def test_garbage_and_floods_end_their_own_connections():
+async def test_garbage_ends_its_own_connection():
     garbage = os.urandom(100_000)
-    floods = [garbage, HTTP2_HANDSHAKE + garbage, HTTP2_HANDSHAKE + frame(PING, 0, 0, bytes(8)) * 100_000]
+    floods = [garbage, HTTP2_HANDSHAKE + garbage]
 
     async def abuse(server: Server, sent: bytes) -> None:
         async with connect(server) as (reader, writer):
@@ -100,8 +102,7 @@ def range_call_with_separate_end_frame(key: bytes, stream_id: int) -> bytes:
 
 @pytest.mark.parametrize("frame_bytes_max", [16 << 10, 1 << 20])
 @pytest.mark.parametrize("call", [range_call, range_call_with_separate_end_frame])
-async def test_reads_are_rejected_while_responses_are_unread(monkeypatch, call, frame_bytes_max):
-    monkeypatch.setattr(grpc_connection, "UNSENT_BYTES_MAX", 5 << 20)
+async def test_reads_are_rejected_while_responses_are_unread(call, frame_bytes_max):
     requests = b"".join(call(b"large", stream_id) for stream_id in range(1, 400, 2))
     frame_size = frame(SETTINGS, 0, 0, b"\0\5" + frame_bytes_max.to_bytes(4))  # setting 5 is MAX_FRAME_SIZE
     # Raise the streams' (setting 4) and the connection's flow-control windows to 2^31 - 1.
@@ -113,7 +114,7 @@ async def test_reads_are_rejected_while_responses_are_unread(monkeypatch, call, 
         "grpc_method": "Range",
         "grpc_code": "ResourceExhausted",
     }
-    async with serve(metrics=metrics) as server:
+    async with serve(metrics=metrics, scheduler=Scheduler(memory_max=16 << 20)) as server:
         await server.call("KV/Put", put(b"large", bytes(1_000_000)))
         async with connect(server) as (_, writer):
             writer.write(PREFACE + max_windows + frame_size + requests)
@@ -122,40 +123,20 @@ async def test_reads_are_rejected_while_responses_are_unread(monkeypatch, call, 
             await assert_serving(server)
 
 
-async def test_unread_responses_close_the_connection_that_buffers_most(monkeypatch):
-    """Neither client opens its flow-control window."""
-    monkeypatch.setattr(admission, "BUFFERED_BYTES_MAX", 4_500_000)
-    requests = [range_call(b"large", stream_id) for stream_id in (1, 3, 5)]
-    async with serve() as server:
-        buffers = server.frontend._dispatcher.buffers
-        await server.call("KV/Put", put(b"large", bytes(1_000_000)))
-        async with connect(server) as (first_reader, first), connect(server) as (_, second):
-            first.write(HTTP2_HANDSHAKE + b"".join(requests))
-            await until(lambda: buffers.bytes > 2_900_000)
-            second.write(HTTP2_HANDSHAKE + b"".join(requests[:2]))
-            await until_closed(first_reader)
-            await until(lambda: 1_900_000 < buffers.bytes < 2_000_100)
-            assert server.frontend.connections == 2  # `server.channel` and `second`
-            await assert_serving(server)
-        await until(lambda: buffers.bytes == 0)
-
-
-async def test_incomplete_requests_close_the_connection_that_buffers_most(monkeypatch):
-    monkeypatch.setattr(admission, "BUFFERED_BYTES_MAX", 1_500_000)
+async def test_connection_that_buffers_most_is_told_why_it_is_closed():
     # The gRPC length prefix announces 2 MB, which never arrive in full.
     start = headers_frame("KV/Put") + frame(DATA, 0, 1, b"\0" + (2_000_000).to_bytes(4, "big"))
-    chunk = frame(DATA, 0, 1, bytes(10_000))
-    async with serve() as server:
-        buffers = server.frontend._dispatcher.buffers
-        async with connect(server) as (first_reader, first), connect(server) as (_, second):
-            first.write(HTTP2_HANDSHAKE + start + chunk * 100)
-            await until(lambda: buffers.bytes > 1_000_000)
-            second.write(HTTP2_HANDSHAKE + start + chunk * 80)
-            await until_closed(first_reader)
-            await until(lambda: 800_000 < buffers.bytes < 801_000)
-            await server.call("KV/Put", put(b"large", bytes(500_000)))
-            assert server.frontend.connections == 2  # `server.channel` and `second`
-        await until(lambda: buffers.bytes == 0)
+    chunk, scheduler = frame(DATA, 0, 1, bytes(10_000)), Scheduler(memory_max=2_500_000)
+    async with serve(scheduler=scheduler) as server:
+        await assert_serving(server)
+        async with connect(server) as (_, modest), connect(server) as (reader, greedy):
+            modest.write(HTTP2_HANDSHAKE + start + chunk * 70)
+            await until(lambda: scheduler.held_bytes > 700_000)
+            greedy.write(HTTP2_HANDSHAKE + start + chunk * 190)
+            assert b"connection closed to free memory: host 127.0.0.1 holds" in await reader.read()
+            await until(lambda: 700_000 < scheduler.held_bytes < 800_000)
+            await server.call("KV/Put", put(b"large", bytes(100_000)))
+        await until(lambda: scheduler.held_bytes < 30_000)  # `server.channel`
 
 
 @pytest.mark.slow

@@ -1,11 +1,10 @@
-"""Batching of unary calls that arrive in one socket read, and each connection's share of the request quota.
+"""Batching of unary calls that arrive in one socket read.
 
 An *entry* is one proposed command, possibly a batch of puts. A log position can hold several entries.
 """
 
 import asyncio
 from contextlib import asynccontextmanager
-from dataclasses import replace
 
 import pytest
 from kvproto.command_pb2 import PublishMember
@@ -14,16 +13,21 @@ from kvproto.etcd.rpc_pb2 import AlarmRequest, PutResponse, RangeResponse
 from kvproto.status import Code
 
 from kvstore.api import ApiError, Context
-from kvstore.frontend.admission import Quota, QuotaShare
-from kvstore.paxos.types import CLUSTER_VERSION_WITH_OPTIONAL_ENTRY_FIELDS
+from kvstore.callers import Scheduler
 from kvstore.sim.workloads.actions import expand_put_batches
 from tests.api.fake_replica import CLUSTER_ID, FakeReplica, etcd_methods
-from tests.frontend.helpers import Server, connect, serve
+from tests.frontend import helpers
+from tests.frontend.helpers import Server, connect
 from tests.net.http2.helpers import REQUEST_HEADERS, ClientServerPair
 from tests.state.helpers import delete, entry, get, grant, put, revoke, txn
 from tests.waiting import until
 
 RANGE_HEADERS = tuple((name, value.replace("Put", "Range")) for name, value in REQUEST_HEADERS)
+
+
+def serve(**options):
+    """Start a server whose scheduler's clock stands still, so that no slice ends in the middle of a batch."""
+    return helpers.serve(scheduler=Scheduler(clock=lambda: 0.0), **options)
 
 
 class Client(ClientServerPair):
@@ -77,21 +81,15 @@ async def test_batch_shares_one_entry_or_read_index():
         assert ranges[4].kvs[0].mod_revision == 6
 
 
-async def test_leased_puts_share_an_entry_once_all_members_are_upgraded():
-    """A batch of puts can carry leases only from cluster version `CLUSTER_VERSION_WITH_OPTIONAL_ENTRY_FIELDS` on."""
-    for version, expected_entries in (
-        (CLUSTER_VERSION_WITH_OPTIONAL_ENTRY_FIELDS - 1, 3),
-        (CLUSTER_VERSION_WITH_OPTIONAL_ENTRY_FIELDS, 1),
-    ):
-        async with serve() as server, http2_client(server) as client:
-            replica = server.replica
-            replica.members = replace(replica.members, version=version)
-            replica.apply(entry(grant(1)))
-            # Lease 0 means no lease, and lease 9 does not exist.
-            calls = [client.call(put(b"k%d" % lease, lease=lease).SerializeToString()) for lease in (0, 9, 1)]
-            assert await client.statuses(*calls) == [Code.OK, Code.NOT_FOUND, Code.OK]
-            assert len(replica.proposed) == expected_entries
-            assert [(kv.key, kv.lease) for kv in replica.store.range(get(b"k", b"l")).kvs] == [(b"k0", 0), (b"k1", 1)]
+async def test_leased_puts_share_an_entry():
+    async with serve() as server, http2_client(server) as client:
+        replica = server.replica
+        replica.apply(entry(grant(1)))
+        # Lease 0 means no lease, and lease 9 does not exist.
+        calls = [client.call(put(b"k%d" % lease, lease=lease).SerializeToString()) for lease in (0, 9, 1)]
+        assert await client.statuses(*calls) == [Code.OK, Code.NOT_FOUND, Code.OK]
+        assert len(replica.proposed) == 1
+        assert [(kv.key, kv.lease) for kv in replica.store.range(get(b"k", b"l")).kvs] == [(b"k0", 0), (b"k1", 1)]
 
 
 # Each list mixes valid and failing requests. Lease 1 exists, and lease 9 does not.
@@ -162,7 +160,7 @@ async def test_cancelling_one_call_does_not_cancel_batch():
         await until(lambda: server.frontend.in_flight == 0)
 
 
-async def test_disconnect_releases_batch_quota(caplog):
+async def test_disconnect_ends_a_batch(caplog):
     async with serve() as server:
         server.replica.lose_quorum()
         async with http2_client(server) as client:
@@ -173,33 +171,6 @@ async def test_disconnect_releases_batch_quota(caplog):
         await until(lambda: server.frontend.in_flight == 0)
         assert server.replica.blocked_calls == 0
     assert caplog.records == []
-
-
-async def test_one_connection_gets_half_of_quota():
-    async with serve(in_flight_max=8) as server, http2_client(server) as greedy, http2_client(server) as modest:
-        server.replica.lose_quorum()
-        calls = [greedy.call(put(b"g").SerializeToString()) for _ in range(10)]
-        assert await greedy.statuses(*calls[4:]) == [Code.RESOURCE_EXHAUSTED] * 6
-        assert server.frontend.in_flight == 4
-        others = [modest.call(put(b"m").SerializeToString()) for _ in range(2)]
-        modest.send()
-        await until(lambda: server.frontend.in_flight == 6)
-        server.replica.regain_quorum()
-        assert await greedy.statuses(*calls[:4]) == [Code.OK] * 4
-        assert await modest.statuses(*others) == [Code.OK] * 2
-
-
-def test_each_new_share_gets_half_of_remainder():
-    quota = Quota(4096)
-    usage = []
-    for _ in range(8):
-        share = QuotaShare(quota)
-        while share.try_acquire(1):
-            pass
-        usage.append(share.used)
-    assert usage == [2048, 1024, 512, 256, 128, 64, 32, 16]
-    share.release(16)
-    assert quota.used == 4096 - 32
 
 
 async def test_call_cancelled_in_the_same_socket_read_never_starts():

@@ -8,6 +8,7 @@ from unittest.mock import create_autospec
 import pytest
 import uvloop
 
+from kvstore.callers import Scheduler
 from kvstore.frontend import Frontend, grpc_connection
 from kvstore.frontend.gateway import connection
 from kvstore.frontend.grpc_connection import GrpcConnection
@@ -120,7 +121,14 @@ def test_wildcard_accepts_both_address_families(wildcard):
 def test_host_at_its_limit_loses_its_own_unfinished_tls_handshake(run, tmp_path):
     async def scenario() -> None:
         tls = TlsCredentials(ensure_certificates(tmp_path, nodes=[1]).node_config(1))
-        listener = Listener(lambda _: asyncio.Protocol(), limit=10, limit_per_host=1, tcp_timeout_s=60)
+        listener = Listener(
+            lambda _: asyncio.Protocol(),
+            scheduler=Scheduler(),
+            name="test",
+            limit=10,
+            limit_per_host=1,
+            tcp_timeout_s=60,
+        )
         port = listener.listen("127.0.0.1:0", tls=tls)
         listener.start()
         hosts = ("127.0.0.2", "127.0.0.1", "127.0.0.1")

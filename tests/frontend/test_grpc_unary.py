@@ -17,13 +17,12 @@ from kvstore.api import ApiError
 from kvstore.frontend import Frontend
 from kvstore.frontend.admission import MESSAGE_BYTES_MAX
 from kvstore.net.http2.frames import ACK, PING, frame
-from kvstore.sim.workloads.actions import expand_put_batches
 from kvstore.state.limits import REQUEST_BYTES_MAX
 from kvstore.state.mvcc.encoding import varint
 from tests.api.fake_replica import header
 from tests.frontend.helpers import HTTP2_HANDSHAKE, Server, assert_serving, connect, fake_method, rpc_error, serve
 from tests.state.helpers import delete, get, put, txn
-from tests.waiting import start_task, until
+from tests.waiting import start_task
 
 
 async def assert_idle_and_serving(server: Server) -> None:
@@ -169,28 +168,9 @@ async def test_largest_request_is_accepted():
 # Overload, timeouts, cancellation
 
 
-async def test_requests_over_quota_are_rejected():
-    """One connection may use half of the quota of requests in flight, rounded up."""
-    async with serve(in_flight_max=5) as server:
-        server.replica.lose_quorum()
-        calls = [server.call("KV/Put", put(b"%d" % i)) for i in range(3)]
-        await until(lambda: server.frontend.in_flight == 3)
-
-        excess = [rpc_error(server.call("KV/Put", put(b"over"))), rpc_error(server.call("KV/Range", get(b"over")))]
-        assert (
-            await asyncio.gather(*excess) == [(grpc.StatusCode.RESOURCE_EXHAUSTED, "etcdserver: too many requests")] * 2
-        )
-        assert server.frontend.in_flight == 3
-
-        server.replica.regain_quorum()
-        await asyncio.gather(*calls)
-        await assert_idle_and_serving(server)
-        assert sum(1 for _ in expand_put_batches(server.replica.proposed)) == 3
-
-
 @pytest.mark.parametrize("name", ["KV/Put", "KV/Range"])
-async def test_cancellation_releases_quota(name, caplog):
-    async with serve(in_flight_max=1) as server:
+async def test_cancellation_ends_the_call(name, caplog):
+    async with serve() as server:
         server.replica.lose_quorum()
         call = server.call(name, put(b"a") if name == "KV/Put" else get(b"a"))
         await server.replica.has_blocked_calls.wait()
@@ -202,8 +182,8 @@ async def test_cancellation_releases_quota(name, caplog):
     assert caplog.records == []
 
 
-async def test_timeout_releases_quota(caplog):
-    async with serve(in_flight_max=1) as server:
+async def test_timeout_ends_the_call(caplog):
+    async with serve() as server:
         server.replica.lose_quorum()
         code, _ = await rpc_error(server.call("KV/Put", put(b"a"), timeout=0.2))
         # The code depends on whether the client or the server times out first.
@@ -228,7 +208,7 @@ async def test_error_raised_on_cancellation_is_ignored(caplog):
             raise ApiError(Code.UNAVAILABLE, "gave up") from None
 
     method = fake_method("Test/Block", handler=handler)
-    async with serve(extra_methods=(method,), in_flight_max=1) as server:
+    async with serve(extra_methods=(method,)) as server:
         call = server.call("Test/Block", get(b"a"))
         await entered.wait()
         call.cancel()

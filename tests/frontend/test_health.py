@@ -69,14 +69,3 @@ async def test_watch_reports_not_serving_if_service_closes_while_it_sends():
     assert (await anext(watch)).status == Response.SERVING
     service.close()
     assert [response.status async for response in watch] == [Response.NOT_SERVING]
-
-
-async def test_watcher_limit(monkeypatch):
-    monkeypatch.setattr(health, "WATCHERS_MAX", 1)
-    async with serve() as server:
-        stub = health_pb2_grpc.HealthStub(server.channel)
-        watch = stub.Watch(request())
-        await watch.read()
-        code, _ = await rpc_error(stub.Watch(request()).read())
-        assert code is grpc.StatusCode.RESOURCE_EXHAUSTED
-        watch.cancel()

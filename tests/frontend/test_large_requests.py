@@ -16,7 +16,9 @@ from kvproto.session_pb2 import Read
 from kvstore.api import ApiError, Context
 from kvstore.api.kv import KvService
 from kvstore.api.registry import all_methods
+from kvstore.callers import UNMETERED
 from kvstore.net import Http2Socket
+from kvstore.net.scheduled import ScheduledTransport
 from tests.api.fake_replica import FakeReplica, header
 from tests.api.session.client import open_session, session_client
 from tests.frontend.helpers import http_request, serve
@@ -59,7 +61,8 @@ async def test_large_response_is_written_as_fast_as_the_socket_takes_it():
     pair.exchange()
     pair.server.calls.respond(call, response)
     loop, (ours, theirs) = asyncio.get_running_loop(), socket.socketpair()
-    transport, protocol = await loop.connect_accepted_socket(lambda: Http2Socket(pair.server, lambda: None), ours)
+    protocol = Http2Socket(pair.server, lambda: None)
+    transport, _ = await loop.connect_accepted_socket(lambda: ScheduledTransport(UNMETERED, protocol), ours)
     with theirs:
         theirs.setblocking(False)
         while call not in pair.ended:

@@ -9,6 +9,7 @@ import pytest
 from cryptography.hazmat.primitives.serialization import Encoding
 from kvclient import AsyncClient, TlsError
 
+from kvstore.callers import Scheduler
 from kvstore.net import listener
 from kvstore.net.tls import TlsCredentials
 from kvstore.net.tls.authority import Authority, ensure_certificates
@@ -121,15 +122,15 @@ async def test_versions_and_cipher_suites(certs):
         assert writer.get_extra_info("cipher")[0] == "ECDHE-ECDSA-CHACHA20-POLY1305"
 
 
-@pytest.mark.parametrize(("connections_max", "handshakes_max"), [(9, 100), (100, 8)])
-async def test_unfinished_handshakes_displace_only_each_other(certs, monkeypatch, connections_max, handshakes_max):
-    monkeypatch.setattr(listener, "TLS_HANDSHAKES_MAX", handshakes_max)
-    # Remove the grace periods during which a connection cannot be closed to make room for another.
-    monkeypatch.setattr(listener, "_TLS_HANDSHAKE_MIN_S", 0.0)
+@pytest.mark.parametrize(("connections_max", "memory_max"), [(9, 512 << 20), (100, 8 * (8 * 70 + 69) << 10)])
+async def test_unfinished_handshakes_displace_only_each_other(certs, monkeypatch, connections_max, memory_max):
+    # Remove the grace period during which a connection cannot be closed to make room for another.
     monkeypatch.setattr(listener, "_EVICTABLE_AFTER_IDLE_S", 0.0)
     context = client_context(certs, certs.client("root"))
     async with contextlib.AsyncExitStack() as stack:
-        server = await stack.enter_async_context(serve(tls=credentials(certs), connections_max=connections_max))
+        server = await stack.enter_async_context(
+            serve(tls=credentials(certs), connections_max=connections_max, scheduler=Scheduler(memory_max=memory_max))
+        )
         established = await stack.enter_async_context(connect(server, context))
         await assert_served(*established)
         flood = [await stack.enter_async_context(connect(server, None)) for _ in range(40)]

@@ -12,14 +12,14 @@ from kvproto import paxos_pb2 as pb
 from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import PutRequest
 
+from kvstore.configuration.changes import Change, ChangeOutcome
 from kvstore.membership.join import Joiner
-from kvstore.paxos.membership import Change, ChangeOutcome
 from kvstore.paxos.types import Configuration, NodeId, node_id_of
 from kvstore.sim import World, WorldConfig
 from kvstore.sim.engine.addresses import address_of
 from kvstore.sim.engine.events import Call, ProcessExited, Reply
 from kvstore.sim.engine.machine import Machine
-from kvstore.sim.engine.startup import JoinOptions
+from kvstore.sim.engine.peer_calls import JoinOptions
 from kvstore.storage.memory_log import MemoryAcceptorLog
 from kvstore.transport.codec import PeerMessage, decode_messages, encode
 from kvstore.transport.wire import encode_frame, parse_frame
@@ -73,7 +73,7 @@ class Cluster(World):
     def power_off(self, machine_id: int, *, erase_state_db: bool = False) -> Machine:
         self.crash(machine_id, power_lost=True)
         if erase_state_db:
-            self[machine_id]._state_file.erase()
+            self[machine_id].state_file.erase()
         return self[machine_id]
 
     def reset_log(self, machine: Machine) -> Machine:
@@ -135,7 +135,7 @@ class Cluster(World):
 
     def answer_join(self, request: pb.JoinRequest) -> pb.JoinReply:
         replies: list[object] = []
-        self.wait_for_leader().serve_peer(request, replies.append)
+        self.wait_for_leader().serve_join(request, replies.append)
         return self.wait_for_reply(replies)
 
     def change(self, change: Change, *, via: int | None = None) -> ChangeOutcome:

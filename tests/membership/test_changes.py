@@ -1,7 +1,6 @@
 """Adding, promoting, moving and removing members, and raising the cluster version.
 
-A configuration's *epoch* increases by one with each change. *Padding* is the no-ops that advance the log to the slot
-where a decided configuration takes effect.
+*Padding* is the no-ops that advance the log to the slot where a decided configuration takes effect.
 
 `cluster.change` sends a request to node `via` (by default the leader) and waits for its outcome.
 `cluster.change_membership(node, change)` does not wait: it returns a list to which the reply will be appended.
@@ -16,8 +15,7 @@ from kvproto.etcd.rpc_pb2 import CORRUPT, NOSPACE, AlarmRequest, PutResponse
 from kvproto.paxos_pb2 import Configuration as WireConfiguration
 from kvproto.paxos_pb2 import PeerMessage
 
-from kvstore.membership.join import JoinFailed
-from kvstore.paxos.membership import (
+from kvstore.configuration.changes import (
     CHANGE_IDS_MAX,
     AddMember,
     Change,
@@ -27,13 +25,14 @@ from kvstore.paxos.membership import (
     RemoveMember,
     UpdateMember,
 )
+from kvstore.configuration.versions import LATEST_CLUSTER_VERSION
+from kvstore.membership.join import JoinFailed
 from kvstore.paxos.messages import Accept, Decided
-from kvstore.paxos.types import LATEST_CLUSTER_VERSION, NODE_ID_MAX, Configuration, Noop, Slot
+from kvstore.paxos.types import NODE_ID_MAX, Configuration, Noop, Slot
 from kvstore.replica.messages import ChangeReply, ChangeRequest
 from kvstore.replica.reconfiguration import PROMOTION_LAG_SLOTS_MAX
 from kvstore.sim.engine.machine import Machine
 from kvstore.state.database.schema import FORMAT_VERSION
-from kvstore.state.limits import COST_LIMITS_VERSION
 from kvstore.state.results import Rejection
 from kvstore.storage.types import ClusterInfo
 from tests.membership.cluster import Cluster, configuration_of
@@ -149,11 +148,73 @@ def test_retry_after_a_lost_reply_succeeds_without_a_second_change() -> None:
     assert (outcome.refusal, outcome.configuration.epoch) == (None, 2)
 
 
+def hold_messages(cluster: Cluster, kind: type, *, to: int) -> list[tuple[int, object]]:
+    """Divert the messages of one kind for node `to` into the returned list, with their senders."""
+    held: list[tuple[int, object]] = []
+    cluster.drop_if = lambda sender, receiver, message: (
+        receiver == to and isinstance(message, kind) and not held.append((sender, message))
+    )
+    return held
+
+
+def deliver(cluster: Cluster, held: list[tuple[int, object]], *, to: int) -> None:
+    for sender, message in held:
+        cluster[to].run_on_replica(lambda replica, now, args=(sender, message): replica.receive(*args, now))
+
+
+def test_late_refusal_does_not_hide_that_the_next_leader_made_the_change() -> None:
+    cluster = Cluster()
+    held = hold_messages(cluster, ChangeReply, to=3)
+    replies = cluster.change_membership(3, UpdateMember(4, "moved:2380"))
+    cluster.run_for(0.5)
+    assert held[0][1].outcome.refusal.reason is RefusalReason.NOT_FOUND
+    cluster.change(AddMember("new:2380", is_learner=True))
+    cluster.transfer_leadership(to=cluster[2])
+    cluster.run_for(0.5)
+    assert configuration_of(cluster[3]).addresses[4] == "moved:2380"
+    deliver(cluster, held, to=3)
+    assert cluster.wait_for_reply(replies).refusal is None
+
+
+def test_delayed_copy_of_a_refused_request_is_ignored_by_a_later_leader() -> None:
+    cluster = Cluster()
+    held = hold_messages(cluster, ChangeRequest, to=1)
+    replies = cluster.change_membership(3, UpdateMember(4, "moved:2380"))
+    cluster.transfer_leadership(to=cluster[2])
+    cluster.drop_if = lambda *_: False
+    assert cluster.wait_for_reply(replies).refusal.reason is RefusalReason.NOT_FOUND
+    cluster.change(AddMember("new:2380", is_learner=True))
+    cluster.transfer_leadership(to=cluster[1])
+    deliver(cluster, held, to=1)
+    cluster.run_for(0.5)
+    assert configuration_of(cluster[1]).addresses[4] == "new:2380"
+
+
+def test_refused_change_is_not_recovered_from_an_earlier_leader() -> None:
+    cluster = Cluster(5)
+    # Node 1 alone accepts the change. The next leader refuses it, because it would leave two of four voters running.
+    cluster.drop_if = lambda _sender, _to, message: isinstance(message, Accept)
+    replies = cluster.change_membership(3, RemoveMember(4))
+    cluster.run_for(0.2)
+    assert cluster[1].replica._paxos.pending_configuration is not None
+    cluster.power_off(1)
+    cluster.power_off(5)
+    cluster.drop_if = lambda *_: False
+    assert cluster.wait_for_reply(replies).refusal.reason is RefusalReason.NO_QUORUM
+    cluster.power_off(cluster.wait_for_leader().id)
+    cluster[1].start()
+    cluster.put()
+    cluster.run_for(1.0)
+    assert configuration_of(cluster[1]).epoch == 1
+
+
 @pytest.mark.parametrize("later_changes", [1, CHANGE_IDS_MAX - 1, CHANGE_IDS_MAX])
 def test_delayed_duplicate_does_not_undo_later_changes(later_changes: int) -> None:
     """To detect duplicates, a configuration keeps the ids of the last `CHANGE_IDS_MAX` changes."""
     cluster = Cluster(2)
-    request = ChangeRequest("delayed", epoch=1, change=UpdateMember(2, "node2:9999"))
+    request = ChangeRequest(
+        "delayed", epoch=1, change=UpdateMember(2, "node2:9999"), ballot=cluster[1].replica.promised
+    )
     cluster[1].run_on_replica(lambda replica, now: replica.receive(2, request, now))
     cluster.run_for(0.5)
     for port in range(later_changes):
@@ -215,7 +276,7 @@ def test_node_removed_while_offline_exits_when_it_returns() -> None:
 def test_voter_stays_until_the_others_can_restart_without_it(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = Cluster(2)
     cluster.put()
-    monkeypatch.setattr(cluster[1].store, "checkpoint", lambda: None)  # its state cannot be synced to disk
+    monkeypatch.setattr(cluster[1].replica._applier, "persist_configuration", lambda: None)  # never syncs its state
     replies = cluster.change_membership(1, RemoveMember(2))
     cluster.run_for(3.0)
     assert not replies
@@ -286,6 +347,4 @@ def test_cluster_version_rises_with_the_last_upgrade_and_excludes_older_nodes(mo
 def test_formats_change_only_with_the_cluster_version() -> None:
     """If this fails, raise `LATEST_CLUSTER_VERSION` and use the new format only once the cluster has reached it."""
     field_counts = [len(message.DESCRIPTOR.fields) for message in (Entry, PeerMessage, WireConfiguration)]
-    # `COST_LIMITS_VERSION` is the version of the limits on how much work one command may cause.
-    # `FORMAT_VERSION` is the version of the state database's schema.
-    assert (LATEST_CLUSTER_VERSION, COST_LIMITS_VERSION, FORMAT_VERSION, field_counts) == (4, 1, 9, [19, 22, 11])
+    assert (LATEST_CLUSTER_VERSION, FORMAT_VERSION, field_counts) == (6, 11, [20, 23, 11])

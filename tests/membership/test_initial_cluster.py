@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from kvproto import paxos_pb2 as pb
 
-from kvstore.membership.initial_cluster import ClusterBootstrap, ClusterIdentity, derive_cluster_id, format_peers
+from kvstore.membership.initial_cluster import ClusterBootstrap, ClusterIdentity, derive_cluster_id
 from kvstore.paxos.types import NodeId
 from kvstore.transport.handshake import PROTOCOL_VERSION
 from tests.membership.helpers import address, failure_reason, make_storage_id, new_node, peers
@@ -35,6 +35,13 @@ def exchange_all(nodes: list[ClusterBootstrap]) -> None:
                     caller.on_persisted(caller.outcome)
 
 
+def difference(node: ClusterBootstrap) -> str:
+    """Return the one difference for which a node is waiting."""
+    assert node.outcome is None
+    (text,) = node.differences
+    return text
+
+
 def new_nodes(addresses: dict[NodeId, str]) -> list[ClusterBootstrap]:
     return [new_node(node_id, addresses) for node_id in addresses]
 
@@ -52,7 +59,7 @@ def test_different_restore_options_are_named_in_the_error() -> None:
         for n in peers(1, 2)
     )
     exchange(caller, callee)
-    assert "options differ: node 1 has --bump-revision 1, node 2 has --bump-revision 2" in failure_reason(caller)
+    assert "options differ: node 1 has --bump-revision 1, node 2 has --bump-revision 2" in difference(caller)
 
 
 def test_bootstrap_needs_confirmation_from_every_peer() -> None:
@@ -189,21 +196,65 @@ def test_duplicate_node_id_is_rejected() -> None:
 
 
 @pytest.mark.parametrize(
-    ("local", "remote"),
+    ("wrong", "entries"),
     [
-        (peers(1, 2), peers(1, 2, 3)),
-        (peers(1, 2, 3), peers(1, 2)),
-        (peers(1, 2), peers(1, 2) | {NodeId(1): "elsewhere:7000"}),
+        (peers(1, 2, 3) | {1: "host1:7001"}, "1=host1:7001 where this node has 1=host1:7000"),
+        (peers(1, 2, 3) | {3: "hots3:7000"}, "3=hots3:7000 where this node has 3=host3:7000"),
+        (peers(1, 3), "no entry where this node has 2=host2:7000"),
+        (peers(1, 2, 3, 4), "4=host4:7000 where this node has no entry"),
+        (peers(3) | {1: address(2), 2: address(1)}, "1=host2:7000,2=host1:7000 where this node has 1=host1:7000,2="),
     ],
 )
-def test_different_peer_lists_fail(local: dict[NodeId, str], remote: dict[NodeId, str]) -> None:
-    for caller, callee in ((new_node(1, local), new_node(2, remote)), (new_node(2, remote), new_node(1, local))):
-        exchange(caller, callee)
+def test_nodes_wait_until_a_wrong_list_is_corrected(wrong: dict[NodeId, str], entries: str) -> None:
+    one, two, three = new_nodes(peers(1, 2, 3))
+    mistaken = new_node(3, wrong)
+    exchange(one, mistaken)
+    exchange(mistaken, two)
+    for node in (one, two):  # one has only called the mistaken node, and two was only called by it
+        assert f"--peers differs: node 3 ({wrong[3]}) has {entries}" in difference(node)
+    for _ in range(4):
+        for caller, callee in ((one, two), (two, one), (one, mistaken), (two, mistaken), (mistaken, one)):
+            exchange(caller, callee)
+    assert [node.outcome for node in (one, two, mistaken)] == [None] * 3
 
-        assert "--peers differ" in failure_reason(caller)
-        assert format_peers(local) in failure_reason(caller)
-        assert format_peers(remote) in failure_reason(caller)
-        assert callee.outcome is None, "serving a request must not change the outcome"
+    exchange_all([one, two, three])
+
+    assert isinstance(one.outcome, ClusterIdentity)
+    assert one.outcome == two.outcome == three.outcome
+
+
+def test_difference_is_forgotten_once_it_is_no_longer_seen() -> None:
+    one, two, _ = new_nodes(peers(1, 2, 3))
+    exchange(one, new_node(3, peers(1, 3)))
+    assert one.differences
+    for _ in range(100):
+        exchange(one, two)
+    assert not one.differences
+
+
+def test_nodes_wait_for_one_that_formed_a_cluster_alone() -> None:
+    one, two, _ = new_nodes(peers(1, 2, 3))
+    alone = new_node(3, peers(3))
+    alone.on_persisted(alone.outcome)
+    joining = ClusterBootstrap(node_id=NodeId(2), storage_id=make_storage_id(2), peers=peers(1, 2, 3), auto_join=True)
+
+    exchange(one, alone)
+    exchange(joining, alone)
+
+    assert "the node at host3:7000 has formed a cluster of 3=host3:7000" in difference(one)
+    assert joining.outcome.cluster_exists
+    exchange_all([one, two, new_node(3, peers(1, 2, 3), disk="emptied")])
+    assert isinstance(one.outcome, ClusterIdentity)
+    assert one.outcome.cluster_id != alone.outcome.cluster_id
+
+
+def test_identity_is_not_adopted_with_other_addresses() -> None:
+    one, *_ = bootstrapped_nodes(peers(1, 2, 3))
+    restarted = new_node(3, peers(1, 2, 3) | {2: "hots2:7000"})
+
+    exchange(restarted, one)
+
+    assert "has 2=host2:7000 where this node has 2=hots2:7000" in failure_reason(restarted)
 
 
 def test_non_member_is_rejected() -> None:
@@ -216,24 +267,24 @@ def test_non_member_is_rejected() -> None:
     assert "node 3 is not among the initial members" in failure_reason(late)
 
 
-def test_address_of_another_node_fails() -> None:
+def test_address_of_another_node_is_reported() -> None:
     addresses = peers(1, 2, 3)
     one, three = new_node(1, addresses), new_node(3, addresses)
     query = one.make_query()
 
     one.on_reply(NodeId(2), query, three.handle_hello(query.request))
 
-    assert f"{address(2)} should be node 2, but is node 3: correct --peers" in failure_reason(one)
+    assert f"{address(2)} should be node 2, but is node 3" in difference(one)
 
 
-def test_protocol_version_mismatch_fails() -> None:
+def test_protocol_version_mismatch_is_reported() -> None:
     one, two = new_nodes(peers(1, 2))
     query = one.make_query()
     query.request.protocol_version = PROTOCOL_VERSION + 1
 
     one.on_reply(NodeId(2), query, two.handle_hello(query.request))
 
-    assert failure_reason(one) == (
+    assert difference(one) == (
         f"node 1 speaks protocol version {PROTOCOL_VERSION + 1}, node 2 version {PROTOCOL_VERSION}"
     )
 

@@ -89,10 +89,11 @@ async def test_node_restarted_before_persisting_rejoins(addresses) -> None:
 
 
 async def test_failure_is_returned_while_another_peer_is_down(addresses) -> None:
-    async with serve_hello(ONE, addresses) as one, serve_hello(TWO, {ONE: addresses[ONE], TWO: addresses[TWO]}) as two:
-        for result in await asyncio.gather(run_bootstrap(one), run_bootstrap(two)):
-            assert isinstance(result, BootstrapFailure)
-            assert "--peers differ" in result.reason
+    copy = ClusterBootstrap(node_id=ONE, storage_id=make_storage_id(TWO), peers=addresses)
+    async with serve_hello(TWO, addresses):
+        result = await run_bootstrap(copy)
+    assert isinstance(result, BootstrapFailure)
+    assert "the same storage id" in result.reason
 
 
 async def test_malformed_replies_and_errors_are_retried(addresses, caplog: pytest.LogCaptureFixture) -> None:
@@ -120,12 +121,12 @@ async def test_malformed_replies_and_errors_are_retried(addresses, caplog: pytes
 
 
 async def test_cancellation_leaks_no_tasks(addresses) -> None:
-    async with serve_hello(ONE, addresses) as one:
-        before = asyncio.all_tasks()
-        task = asyncio.create_task(bootstrap_cluster(one, Connector(tls=None), rng=Random(1)))
-        await until(lambda: len(asyncio.all_tasks()) >= len(before) + 3)  # the task, and one for each peer
-        task.cancel()
-        with pytest.raises(asyncio.CancelledError):
-            await task
-        assert one.outcome is None
-        assert asyncio.all_tasks() <= before
+    one = ClusterBootstrap(node_id=ONE, storage_id=make_storage_id(ONE), peers=addresses)
+    before = asyncio.all_tasks()
+    task = asyncio.create_task(bootstrap_cluster(one, Connector(tls=None), rng=Random(1)))
+    await until(lambda: len(asyncio.all_tasks()) >= len(before) + 3)  # the task, and one for each peer
+    task.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await task
+    assert one.outcome is None
+    assert asyncio.all_tasks() <= before

@@ -1,8 +1,5 @@
 """Joining a running cluster, and replacing a member's lost or corrupt disk.
 
-A node keeps its node id, but gets a new *acceptor id* with each new log. A *reset* replaces a corrupt log with an empty
-one. The member list's *epoch* increases with each change.
-
 `cluster.admit` runs the join protocol for a node without starting it. With `auto_join`, the node replaces the member
 that has its node id if there is one, and is otherwise added. `has_applied_entries` says that the joining node's
 key-value database is not new: log entries have already been applied to it.
@@ -15,6 +12,7 @@ from dataclasses import replace
 import pytest
 from kvproto import paxos_pb2 as pb
 
+from kvstore.configuration.changes import AddMember, Refusal, RefusalReason, RemoveMember, UpdateMember
 from kvstore.membership.join import (
     Joiner,
     JoinFailed,
@@ -23,7 +21,6 @@ from kvstore.membership.join import (
     parse_join_request,
     store_reported_membership,
 )
-from kvstore.paxos.membership import AddMember, Refusal, RefusalReason, RemoveMember, UpdateMember
 from kvstore.sim.engine.events import SnapshotInstalled
 from kvstore.sim.engine.machine import Machine
 from tests.membership.cluster import Cluster, configuration_of, opened_log

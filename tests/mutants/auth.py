@@ -2,7 +2,6 @@
 
 Each `Edit(function, old, new)` patches source text. The named test must then fail.
 
-A log entry's *credential* names the user or login that sent it. A *session* is a client's resumable stream of writes.
 A *put batch* is one log entry with several independent puts.
 """
 

@@ -9,12 +9,18 @@ from tests.mutants import (
     consensus,
     corruption,
     durability,
+    flow_control,
     leases_and_locks,
     membership,
     read_leases,
     replication,
     restore,
+    round_trips,
+    snapshots,
+    stamps,
+    step_aside,
     upgrades,
+    vanished_host,
     watches,
 )
 from tests.mutants.mutant import Mutant
@@ -23,6 +29,7 @@ _MODULES = (
     auth,
     consensus,
     durability,
+    flow_control,
     corruption,
     replication,
     read_leases,
@@ -30,7 +37,12 @@ _MODULES = (
     leases_and_locks,
     membership,
     restore,
+    round_trips,
+    snapshots,
+    step_aside,
     upgrades,
+    stamps,
+    vanished_host,
 )
 MUTANTS: Final[tuple[Mutant, ...]] = tuple(mutant for module in _MODULES for mutant in module.MUTANTS)
 

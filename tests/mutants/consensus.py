@@ -3,10 +3,8 @@
 Each `Edit(function, old, new)` patches source text. The mutant's `test` must then fail. If it names no test, a random
 simulation must fail.
 
-A *vote* is an acceptance in phase 2, whereas a *learned* value is a decided one that was copied from a peer. A value is
-*chosen* once a quorum has voted for it, even if no node knows that yet. The *window* limits a leader's undecided
-proposals. A large promise is sent in several *pages*. A node's *decided end* is its first undecided slot.
-`recovered_end` is one past the highest slot that the promises of phase 1 report as accepted or decided.
+The *window* limits a leader's undecided proposals. A large promise is sent in several *pages*. `recovered_end` is one
+past the highest slot that the promises of phase 1 report as accepted or decided.
 """
 
 from typing import Final
@@ -27,17 +25,14 @@ MUTANTS: Final = (
     # Acceptors
     Mutant(
         "accepts below the promised ballot",
-        Edit(Acceptor.accept, "if ballot < self.promised:", "if False:"),
-        Edit(Follower.on_accept, "if message.ballot < self._acceptor.promised:", "if False:"),
+        Edit(Acceptor.on_accept, "if ballot < self.promised:", "if False:"),
         test="tests/paxos/test_paxos_made_simple.py::test_p1a_proposal_below_promise_is_rejected",
     ),
-    Mutant(
-        "does not raise the promised ballot on accept", Edit(Acceptor.accept, "if ballot > self.promised:", "if False:")
-    ),
-    Mutant("does not log a promise", Edit(Acceptor.prepare, "self._barrier.record(PromiseRecord(ballot))", "pass")),
+    Mutant("does not raise the promised ballot on accept", Edit(Acceptor.on_accept, "self._promise(ballot)", "pass")),
+    Mutant("does not log a promise", Edit(Acceptor._promise, "self._barrier.record(PromiseRecord(ballot))", "pass")),
     Mutant(
         "treats a vote at an older ballot as a vote at the new one",
-        Edit(Acceptor.accept, "stored.ballot == ballot and not stored.learned", "stored.value == value"),
+        Edit(Acceptor.on_accept, "stored.ballot != ballot or stored.learned", "stored.value != value"),
     ),
     Mutant(
         "logs a learned value as a vote",
@@ -54,12 +49,12 @@ MUTANTS: Final = (
     ),
     Mutant(
         "omits the decided end from a promise",
-        Edit(Follower.on_prepare, "decided_end=self._learner.decided_end", "decided_end=message.page_start"),
+        Edit(Acceptor.on_prepare, "decided_end=decided_end", "decided_end=message.page_start"),
         test="tests/paxos/test_catch_up.py::test_lagging_leader_learns_the_slots_that_a_promise_reports_as_decided",
     ),
     Mutant(
         "skips a slot between promise pages",
-        Edit(Acceptor.read_page, "return tuple(entries), slot", "return tuple(entries), Slot(slot + 1)"),
+        Edit(Acceptor._read_page, "return tuple(entries), slot", "return tuple(entries), Slot(slot + 1)"),
         test="tests/paxos/test_acceptor.py::test_pages_cover_all_slots_in_order",
     ),
     # Proposers
@@ -118,7 +113,7 @@ MUTANTS: Final = (
     Mutant(
         "reuses the recovered ballot after a restart",
         Edit(
-            Follower._campaign,
+            Proposer.campaign,
             "ballot = Ballot(highest.round + 1, self._acceptor_id)",
             "ballot = highest if highest.acceptor_id == self._acceptor_id "
             "else Ballot(highest.round + 1, self._acceptor_id)",
@@ -128,7 +123,7 @@ MUTANTS: Final = (
     Mutant(
         "campaigns without incrementing the round",
         Edit(
-            Follower._campaign,
+            Proposer.campaign,
             "Ballot(highest.round + 1, self._acceptor_id)",
             "Ballot(max(1, highest.round), self._acceptor_id)",
         ),
@@ -160,7 +155,9 @@ MUTANTS: Final = (
         Edit(LeaderState.record_votes, "range(start, end)", "range(start, end + 1)"),
     ),
     Mutant(
-        "does not retransmit a lost Accept", Edit(Proposer._tick_leader, "member not in proposal.accepted_by", "False")
+        "does not retransmit a lost Accept",
+        Edit(LeaderState.take_accepts_due, "reply.heartbeat_number <= proposal.sent_after[member]", "True"),
+        test="tests/paxos/test_replication.py::test_accept_is_retransmitted_only_after_a_later_heartbeat_has_arrived",
     ),
     Mutant(
         "proposes beyond the in-flight window",
@@ -192,7 +189,7 @@ MUTANTS: Final = (
     Mutant("treats an accepted value as decided", Edit(Learner.decide_learned, " and stored.learned", "")),
     Mutant(
         "sends undecided values during catch-up",
-        Edit(Learner.serve_catch_up, "min(self.decided_end, start + self._config.page_entries_max)", "start + 256"),
+        Edit(Learner.serve_catch_up, "range(start, end)", "range(start, start + 256)"),
     ),
     Mutant(
         "decides chosen slots out of order",
@@ -270,8 +267,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         "returns a read index below the decided end at arrival",
-        # `r.index` is the decided end when the read arrived, and `end` is a lower bound that applies to all reads.
-        Edit(LeaderState.take_confirmed_reads, "max(r.index, end)", "end"),
+        # `read.index` is the decided end when the read arrived, and `end` is a lower bound that applies to all reads.
+        Edit(LeaderState.take_confirmed_reads, "max(read.index, end)", "end"),
     ),
     # A busy leader sends at once to the majority that answers fastest, and delays Accepts and heartbeats to the others.
     Mutant(

@@ -2,22 +2,60 @@
 
 Each `Edit(function, old, new)` patches source text. The named test, or else a random simulation, must then fail.
 
-Each log record has a sequence number. The *high-water mark* is a separate file that stores the latest sequence number,
-so that records missing from the end of the log are noticed. A node's *incarnation* counts how often it opened its log.
 A handshake carries the sender's incarnation and latest sequence number, and the receiver compares them with the highest
 that it has seen from that peer.
 """
 
 from typing import Final
 
+from kvstore.membership.divergence import Divergence
+from kvstore.membership.handshaker import LogHandshaker
+from kvstore.state.timeline import Timeline
+from kvstore.storage.opening import verify_files_present, verify_log
 from kvstore.storage.records import verify_checksum, verify_row
-from kvstore.storage.recovery import verify_files_present, verify_log
 from kvstore.transport.handshake import verify_handshake
+from kvstore.transport.transport import PeerTransport
 from tests.mutants.mutant import Edit, Mutant
 
+_DIVERGENCE: Final = "tests/sim/test_divergence.py"
 _SKIP_HASH_CHAIN: Final = Edit(verify_row, "if computed != row.chain_hash:", "if False:")
 
 MUTANTS: Final = (
+    Mutant(
+        "accepts a peer on another timeline",
+        Edit(verify_handshake, "if context.diverged_slot is not None:", "if False:"),
+        test=f"{_DIVERGENCE}::test_node_on_the_other_timeline_stops_with_its_state_intact",
+    ),
+    Mutant(
+        "believes a rollback report from another timeline",
+        Edit(PeerTransport._handle_rejection, "self._handshaker.find_divergence(rejection.timeline)", "None"),
+        test="tests/transport/test_timelines.py::test_late_rejection_from_another_timeline_does_not_reset_the_log",
+    ),
+    Mutant(
+        "compares timelines at different slots",
+        Edit(Timeline.find_divergence, "min(self._applied_end", "max(self._applied_end"),
+        test="tests/state/test_timeline.py::test_timelines_differ_exactly_if_a_common_slot_does",
+    ),
+    Mutant(
+        "takes a reused ballot for the same leader",
+        Edit(Timeline.add_slot, " {origin.start_id}", ""),
+        test="tests/state/test_timeline.py::test_timelines_differ_exactly_if_a_common_slot_does",
+    ),
+    Mutant(
+        "stops for any peer on another timeline",
+        Edit(Divergence.is_outvoted, "< configuration.quorum_size", "< len(configuration.voters)"),
+        test=f"{_DIVERGENCE}::test_node_on_the_other_timeline_stops_with_its_state_intact",
+    ),
+    Mutant(
+        "does not compare timelines again after a new run",
+        Edit(PeerTransport.on_applied, "self._handle_divergence(peer, slot)", "pass"),
+        test="tests/transport/test_timelines.py::test_node_that_leaves_the_timeline_notices_at_once",
+    ),
+    Mutant(
+        "takes an overtaken handshake for a rollback",
+        Edit(LogHandshaker.verify, "0 if is_same_process else ", ""),
+        test="tests/transport/test_timelines.py::test_only_another_process_can_have_lost_records",
+    ),
     Mutant(
         "skips record checksums",
         Edit(verify_checksum, "if computed != row.checksum:", "if False:"),

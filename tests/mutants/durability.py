@@ -2,10 +2,8 @@
 
 Each `Edit(function, old, new)` patches source text. The named test, or else a random simulation, must then fail.
 
-The *durability barrier* holds back messages until the log writes that they report are synced. A *vote* is an acceptance
-in phase 2; a *learned* value was copied from a peer that knew it to be decided. *Sessions* hold the responses that are
-cached for retried writes. *Commit* refers to SQLite, not consensus, and the *rows* that it stores are the
-versions of the keys.
+The *durability barrier* holds back messages until the log writes that they report are synced. *Commit* refers to
+SQLite, not consensus, and the *rows* that it stores are the versions of the keys.
 """
 
 from typing import Final
@@ -13,7 +11,6 @@ from typing import Final
 from kvstore.paxos.acceptor import Acceptor
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.durability import DurabilityBarrier
-from kvstore.paxos.follower import Follower
 from kvstore.paxos.learner import Learner
 from kvstore.paxos.proposer import Proposer
 from kvstore.replica.applier import Applier
@@ -28,14 +25,14 @@ MUTANTS: Final = (
     Mutant(
         "sends Accepted before the vote is durable",
         Edit(
-            Follower.on_accept,
+            Acceptor.on_accept,
             "self._outbox.send_when_durable(sender, Accepted(",
             "self._outbox.send(sender, Accepted(",
         ),
     ),
     Mutant(
         "sends Promise before the promise is durable",
-        Edit(Follower.on_prepare, "self._outbox.send_when_durable(", "self._outbox.send("),
+        Edit(Acceptor.on_prepare, "self._outbox.send_when_durable(", "self._outbox.send("),
     ),
     Mutant(
         "sends Prepare before its own promise is durable",
@@ -104,7 +101,6 @@ MUTANTS: Final = (
         "treats all recovered slots as decided",
         Edit(
             Learner.__init__,
-            # `decided_end` is the first slot not known to be decided.
             "self.decided_end = recovered.decided_end",
             "self.decided_end = Slot(max((slot + 1 for slot in recovered.accepted), default=recovered.decided_end))",
         ),
@@ -116,7 +112,7 @@ MUTANTS: Final = (
             "DurabilityBarrier(durable_promise=recovered.promised)",
             "DurabilityBarrier(durable_promise=ZERO_BALLOT)",
         ),
-        Edit(Paxos.__init__, " promised=recovered.promised", " promised=ZERO_BALLOT"),
+        Edit(Acceptor.__init__, "self.promised = recovered.promised", "self.promised = Ballot(0, AcceptorId(0))"),
         # Disable the internal assertion, so that the test itself must detect the bug.
         Edit(Paxos.check_invariants, "stored.learned or stored.ballot <= acceptor.promised", "True"),
         test="tests/paxos/test_paxos_made_simple.py::test_p1a_proposal_below_promise_is_rejected",
@@ -132,7 +128,6 @@ MUTANTS: Final = (
     ),
     Mutant(
         "commits an applied index that is one too low",
-        # `applied_end` is the first slot that has not been applied.
         Edit(Store._progress_to_persist, "applied_end=self.applied_end", "applied_end=self.applied_end - 1"),
     ),
     Mutant(
@@ -144,7 +139,6 @@ MUTANTS: Final = (
     Mutant(
         "truncates slots that no durable state contains",
         Edit(MaintenanceScheduler.prepare_truncation, "self._store.checkpoint()", "pass"),
-        Edit(MaintenanceScheduler.prepare_truncation, "min(target, Slot(self._store.durable_end))", "target"),
         test="tests/replica/test_log_truncation.py::test_truncated_logs_survive_power_loss",
     ),
 )

@@ -9,58 +9,93 @@ service, so `leader_key` is the waiter's own key, and `rev` is that key's create
 from typing import Final
 
 from kvstore.api.concurrency import WaitQueues
-from kvstore.replica.lease_expiry import LeaseTimers
-from kvstore.replica.leases import LeaseManager, LeaseRequests
+from kvstore.replica.leases import LeaseManager, Renewals
+from kvstore.replica.stopwatch import Stopwatch
+from kvstore.state import leases
 from kvstore.state.apply import Executor
+from kvstore.state.leases import LeaseClock, LeaseTable
 from kvstore.state.mvcc.key_index import KeyIndex
 from tests.mutants.mutant import Edit, Mutant
 
+_TESTS: Final = "tests/replica/test_leases.py"
+
 MUTANTS: Final = (
+    # The lease clock
+    Mutant(
+        "counts the time of two rival leaders towards leases",
+        Edit(LeaseClock.advance, "origin.decided_end >= self.other_ballots_end", "True"),
+        test="tests/state/test_leases.py::test_clock_ignores_intervals_that_may_overlap_another_leader",
+    ),
+    Mutant(
+        "counts an interval towards leases twice",
+        Edit(Stopwatch.stamp, "self._restart(now)", "self._restart(now - 0.1)"),
+    ),
+    Mutant(
+        "loses the time before a leadership transfer",
+        Edit(Stopwatch.on_decided, "self._restart(now)", "pass"),
+        test=f"{_TESTS}::test_leadership_transfers_do_not_delay_expiry[3.5]",
+    ),
+    Mutant(
+        "counts an outage towards leases",
+        Edit(Stopwatch.elapsed_ms, "_ELAPSED_MAX_MS", "inf"),
+        test=f"{_TESTS}::test_renewal_that_arrives_during_a_stall_of_the_leader_counts[1]",
+    ),
+    Mutant(
+        "does not advance the lease clock on an idle cluster",
+        Edit(LeaseManager._next_tick_at, "self._store.lease_count()", "False"),
+        test=f"{_TESTS}::test_lease_and_keys_expire_after_ttl",
+    ),
+    Mutant(
+        "advances the lease clock without leases",
+        Edit(LeaseManager._next_tick_at, "self._store.lease_count()", "True"),
+        Edit(LeaseManager.next_proposal_at, "self._store.lease_count()", "True"),
+        test=f"{_TESTS}::test_revoked_lease_is_neither_renewed_nor_expired",
+    ),
     # Expiry
-    Mutant("expires all leases on election", Edit(LeaseTimers.on_elected, "lease_id: now + ttl_s", "lease_id: now")),
+    Mutant(
+        "restarts all leases on election",
+        Edit(
+            LeaseClock.advance,
+            "self.round, self.acceptor_id, self.other_ballots_end =",
+            "self.now_ms = 0; self.round, self.acceptor_id, self.other_ballots_end =",
+        ),
+        test="tests/sim/test_leases_and_locks.py::test_lease_ends_on_time_although_leaders_keep_crashing[False]",
+    ),
+    Mutant(
+        "expires leases right after an outage",
+        Edit(LeaseManager.on_leadership_changed, "now + _GRACE_S", "now"),
+        test=f"{_TESTS}::test_renewing_holder_keeps_the_shortest_lease[isolate_leader]",
+    ),
     Mutant(
         "ignores clock drift in lease expiry",
-        Edit(LeaseTimers._due_at, " + self._drift_margin_s(self._ttls[lease_id])", ""),
-        test="tests/replica/test_lease_expiry.py::test_expiry_allows_for_clock_drift",
+        Edit(leases.lifetime_ms, "ttl_s * 1000 // 9", "0"),
+        test="tests/sim/test_leases_and_locks.py::test_fast_leader_clock_does_not_expire_lease_early",
     ),
     Mutant(
-        "renews a lease whose expiry is proposed",
-        Edit(LeaseTimers.has_no_expiry_in_flight, " and lease_id not in self._expiring", ""),
-        test="tests/replica/test_lease_expiry.py::test_lease_is_not_renewable_while_expiry_is_in_flight",
-    ),
-    Mutant(
-        "expires a renewed lease at its old deadline",
-        Edit(LeaseTimers.take_due_expiry, "if due_at > now:", "if False:"),
-    ),
-    Mutant(
-        "stops expiring leases after the first batch",
-        Edit(LeaseTimers.on_applied, "self._expiring.pop(lease_id, None)", "pass"),
-        test="tests/replica/test_lease_expiry.py::test_lease_expires_exactly_at_ttl",
+        "applies an expiry to a lease that was renewed meanwhile",
+        Edit(LeaseTable.is_due, " and found.expires_at_ms <= self.clock.now_ms", ""),
+        test=f"{_TESTS}::test_stale_expiry_does_not_end_renewed_lease",
     ),
     # Renewals
     Mutant(
-        # The leader confirms its leadership for a renewal as it does for a linearizable read.
-        "renews a lease without confirming leadership",
+        "acknowledges a renewal before it is decided",
         Edit(
-            LeaseManager.receive,
-            "self._awaiting_read[self._reads.add()] = pending",
-            "self._confirmed.append(pending)",
+            LeaseManager.propose_due,
+            "    if renew or expire or",
+            "    received = self._reply(received, is_applied=False)\n    if renew or expire or",
         ),
-    ),
-    Mutant(
-        "carries pending renewals into the next ballot",
-        Edit(LeaseManager.on_leadership_changed, "self._reads.cancel(read_id)", "pass"),
-        Edit(LeaseManager.on_leadership_changed, "self._reply(pending, {})", "pass"),
-        Edit(LeaseManager.on_leadership_changed, "self._awaiting_read, self._confirmed = {}, []", "pass"),
+        test=f"{_TESTS}::test_renewal_is_answered_only_once_it_is_decided",
     ),
     Mutant(
         "acknowledges a renewal without extending the lease",
-        Edit(LeaseTimers.renew, "self._deadlines[lease_id] = now + ttl_s", "pass"),
+        Edit(Executor._update_leases, "leases.renew(command.renew)", "()"),
     ),
     Mutant(
-        "does not retry renewals",
-        Edit(LeaseRequests._requeue, "queued.setdefault(lease_id, []).extend(request_ids)", "pass"),
+        "answers a renewal with the reply to an earlier one",
+        Edit(Renewals.on_reply, "reply.message_id >= renewal.first_message_id", "True"),
+        test=f"{_TESTS}::test_reply_does_not_count_for_a_renewal_that_arrived_after_the_message",
     ),
+    Mutant("does not retry renewals", Edit(Renewals._requeue, "lease_ids & self._waiting.keys()", "()")),
     # Attached keys
     Mutant(
         "deletes each key of a lease in a separate revision",

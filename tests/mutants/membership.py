@@ -3,25 +3,22 @@
 Each `Edit(function, old, new)` patches source text. The test named by `test` must then fail; if a mutant names none,
 a random simulation must fail.
 
-A *configuration* is a member list, numbered by its *epoch*. It takes effect a fixed number of slots after it is
-decided, and an idle leader *pads* the log with no-ops to get there. It is durable on a node after the next SQLite
-checkpoint of that node's state, and *settled* once it is in effect and durable on a quorum.
-
-A node votes under an *acceptor id*, which the configuration binds to one disk by that disk's random *storage id*. A
-node whose log is corrupt *resets* (discards) the log and, having forgotten its votes, rejoins under a new acceptor id.
+It takes effect a fixed number of slots after it is decided, and an idle leader *pads* the log with no-ops to get there.
+It is durable on a node after the next SQLite checkpoint of that node's state, and *settled* once it is in effect and
+durable on a quorum.
 """
 
 from typing import Final
 
+from kvstore.configuration.changes import _add, _drop, _join, _replace_member, reason_node_must_exit
 from kvstore.membership.join import Joiner
 from kvstore.paxos.configurations import ConfigurationSchedule
 from kvstore.paxos.leader import LeaderState
-from kvstore.paxos.membership import _add, _drop, _join, _replace_member, reason_node_must_exit
 from kvstore.paxos.proposer import Proposer
-from kvstore.recovery import recover_replica
+from kvstore.recovery.replica import recover_replica
 from kvstore.replica.applier import Applier
-from kvstore.replica.reconfiguration import Coordinator, _check_health
-from kvstore.storage.recovery import build_reset_meta
+from kvstore.replica.reconfiguration import Coordinator, Membership, _check_health
+from kvstore.storage.opening import build_reset_meta
 from kvstore.transport.handshake import verify_handshake
 from tests.mutants.mutant import Edit, Mutant
 
@@ -73,7 +70,6 @@ MUTANTS: Final = (
     Mutant(
         "reports a configuration as durable without a checkpoint",
         Edit(Applier.persist_configuration, "self._store.checkpoint()", "pass"),
-        Edit(Applier.persist_configuration, "self._store.durable_end >= self.unpersisted_configuration_slot", "True"),
     ),
     Mutant("promotes a learner that has not caught up", Edit(_check_health, "if voter in current.voters:", "if True:")),
     Mutant(
@@ -108,5 +104,21 @@ MUTANTS: Final = (
         "lets an outdated configuration undo a change",
         Edit(ConfigurationSchedule.decide, "configuration.epoch <= self._entries[-1].configuration.epoch", "False"),
         test=f"{_CHANGES}::test_recovered_proposal_of_a_deposed_leader_does_not_undo_a_change",
+    ),
+    # Refusals
+    Mutant(
+        "believes the refusal of a leader that is no longer the last one asked",
+        Edit(Membership._on_reply, "reply.ballot == request.message.ballot", "True"),
+        test=f"{_CHANGES}::test_late_refusal_does_not_hide_that_the_next_leader_made_the_change",
+    ),
+    Mutant(
+        "acts on a membership request that was sent to an earlier ballot",
+        Edit(Coordinator.receive, "message.ballot != self._ballot", "False"),
+        test=f"{_CHANGES}::test_delayed_copy_of_a_refused_request_is_ignored_by_a_later_leader",
+    ),
+    Mutant(
+        "refuses a change that an earlier leader may have proposed",
+        Edit(Coordinator._serve, "request.message.is_inherited", "False"),
+        test=f"{_CHANGES}::test_refused_change_is_not_recovered_from_an_earlier_leader",
     ),
 )

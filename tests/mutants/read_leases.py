@@ -7,6 +7,7 @@ A *grant* is an acceptor's commitment to the leader not to help elect another on
 
 from typing import Final
 
+from kvstore.paxos.acceptor import Acceptor
 from kvstore.paxos.follower import Follower
 from kvstore.paxos.leader import LeaderState
 from kvstore.paxos.proposer import Proposer
@@ -22,9 +23,9 @@ MUTANTS: Final = (
     Mutant(
         "promises a higher ballot during a read lease grant",
         Edit(
-            Follower.on_prepare,
+            Acceptor.on_prepare,
             "if self._read_leases.blocks_candidate(",
-            "if sender == self._acceptor_id and self._read_leases.blocks_candidate(",
+            "if sender == self._config.acceptor_id and self._read_leases.blocks_candidate(",
         ),
         test="tests/paxos/test_read_lease.py::test_bounded_clock_drift_is_safe",
     ),
@@ -36,9 +37,9 @@ MUTANTS: Final = (
             "if False and self._read_leases.blocks_candidate(",
         ),
         Edit(
-            Follower.on_prepare,
+            Acceptor.on_prepare,
             "if self._read_leases.blocks_candidate(",
-            "if sender != self._acceptor_id and self._read_leases.blocks_candidate(",
+            "if sender != self._config.acceptor_id and self._read_leases.blocks_candidate(",
         ),
         test="tests/paxos/test_read_lease.py::test_election_waits_for_lease_expiry",
     ),

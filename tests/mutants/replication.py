@@ -2,9 +2,7 @@
 
 Each `Edit(function, old, new)` patches source text. The named test, or else a random simulation, must then fail.
 
-A session is unrelated to etcd's lease-based one: it numbers a client's writes with a *sequence*, and the store caches
-their responses, so that a retry is not applied twice. A slot that takes long to apply is *suspended* between
-iterations of the node's main loop.
+A slot that takes long to apply is *suspended* between iterations of the node's main loop.
 """
 
 from typing import Final
@@ -14,22 +12,21 @@ from kvstore.replica.leases import LeaseManager
 from kvstore.replica.linearizable_reads import LinearizableReads
 from kvstore.replica.node_session import NodeSession
 from kvstore.replica.router import Router
-from kvstore.replica.write_queue import RequestQueue, coalesce_puts
+from kvstore.replica.write_queue import RequestQueue
 from kvstore.replica.writes import Proposals, WritePipeline
 from kvstore.state import txn
 from kvstore.state.apply import Executor
 from kvstore.state.cost_budget import CostBudget
 from kvstore.state.database.connection import Database
-from kvstore.state.mvcc.history_table import HistoryTable
+from kvstore.state.mvcc.history_table import check_row_count
 from kvstore.state.mvcc.key_index import KeyIndex
 from kvstore.state.mvcc.keyspace import Keyspace
-from kvstore.state.sessions import Sessions
+from kvstore.state.retry_sessions import RetrySessions
 from kvstore.state.state_hash import StateHash
 from kvstore.state.store import Store
 from kvstore.transport.link_state import LinkState
 from tests.mutants.mutant import Edit, Mutant
 
-# `applied_end` is the first slot that has not been applied.
 _ORDER_CHECK: Final = "slot == self.applied_end"
 
 MUTANTS: Final = (
@@ -45,7 +42,7 @@ MUTANTS: Final = (
         Edit(Store.apply_in_steps, _ORDER_CHECK, "True"),
         test="tests/replica/test_lifecycle.py::test_noop_advances_applied_end_but_not_revision",
     ),
-    Mutant("hashes the changes of earlier slots again", Edit(StateHash.end_slot, "self._parts.clear()", "pass")),
+    Mutant("hashes the changes of earlier slots again", Edit(StateHash.end_slot, "self._effects.reset()", "pass")),
     # Slots whose apply is suspended between iterations
     Mutant(
         "commits a suspended slot to SQLite",
@@ -59,7 +56,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "delays lease renewals while a slot is suspended",
-        Edit(LeaseManager.send_replies, "self._awaiting_read and self._applier.has_backlog", "False"),
+        Edit(LeaseManager._reply, "lease is not None and not", "False and not"),
         test="tests/replica/test_applier.py::test_long_apply_causes_no_election_and_delays_no_renewal",
     ),
     Mutant(
@@ -69,87 +66,82 @@ MUTANTS: Final = (
     ),
     Mutant(
         "reports a lease as missing while its grant is in a suspended slot",
-        Edit(LeaseManager.send_replies, " if i in self._timers", ""),
+        Edit(LeaseManager._reply, "lease is not None and not", "not"),
         test="tests/replica/test_applier.py::test_renewal_waits_for_a_decided_grant",
     ),
-    Mutant(
-        "proposes lease expiries while a slot is suspended",
-        Edit(LeaseManager.next_expiry_at, "self._applier.has_backlog", "False"),
-        test="tests/replica/test_applier.py::test_lease_granted_in_a_long_slot_still_expires",
-    ),
-    # Sessions
+    # Retry sessions
     Mutant("applies a duplicate request again", Edit(Executor._apply, "if result is None:", "if True:")),
     Mutant(
         "deletes all cached responses on flush",
         Edit(
-            Sessions.flush,
+            RetrySessions.flush,
             "[(id_, s.evicted_through) for id_, s in changed if s.evicted_through]",
             "[(id_, s.highest_sequence) for id_, s in changed]",
         ),
-        test="tests/state/test_sessions.py::test_size_limit_evicts_all_but_newest_response",
+        test="tests/state/test_retry_sessions.py::test_size_limit_evicts_all_but_newest_response",
     ),
     Mutant(
         "returns the newest cached response for any retry",
         Edit(
-            Sessions.lookup,
+            RetrySessions.lookup,
             "_BY_SEQUENCE, session_id, sequence)",
             "_BY_SEQUENCE, session_id, session.highest_sequence)",
         ),
-        test="tests/state/test_sessions.py::test_retry_of_older_request_gets_its_own_response",
+        test="tests/state/test_retry_sessions.py::test_retry_of_older_request_gets_its_own_response",
     ),
     Mutant(
         "treats a retry as new if its response was the last one evicted",
-        Edit(Sessions.lookup, "if sequence <= session.evicted_through:", "if sequence < session.evicted_through:"),
-        test="tests/state/test_sessions.py::test_count_limit_evicts_oldest_responses",
+        Edit(RetrySessions.lookup, "if sequence <= session.evicted_through:", "if sequence < session.evicted_through:"),
+        test="tests/state/test_retry_sessions.py::test_count_limit_evicts_oldest_responses",
     ),
     Mutant(
         "caches only the newest response",
-        Edit(Sessions._on_responses_cached, "newest - self._limits.responses_per_session_max", "newest - 1"),
-        test="tests/state/test_sessions.py::test_sequences_may_come_out_of_order",
+        Edit(RetrySessions._on_responses_cached, "newest - self._limits.responses_per_session_max", "newest - 1"),
+        test="tests/state/test_retry_sessions.py::test_sequences_may_come_out_of_order",
     ),
     Mutant(
         "never evicts cached responses",
         Edit(
-            Sessions._on_responses_cached,
+            RetrySessions._on_responses_cached,
             "session.evicted_through = max(session.evicted_through, newest - self._limits.responses_per_session_max)",
             "pass",
         ),
-        test="tests/state/test_sessions.py::test_count_limit_evicts_oldest_responses",
+        test="tests/state/test_retry_sessions.py::test_count_limit_evicts_oldest_responses",
     ),
     Mutant(
         "leaves evicted responses on disk",
         # Without the function name, the call becomes a tuple and runs no SQL.
-        Edit(Sessions.flush, "executemany(_EVICT_RESPONSES,", "(_EVICT_RESPONSES,"),
-        test="tests/state/test_sessions.py::test_size_limit_evicts_all_but_newest_response",
+        Edit(RetrySessions.flush, "executemany(_EVICT_RESPONSES,", "(_EVICT_RESPONSES,"),
+        test="tests/state/test_retry_sessions.py::test_size_limit_evicts_all_but_newest_response",
     ),
     Mutant(
         "does not persist the cached revisions of puts",
-        Edit(Sessions.flush, "s.puts.pack()", 'b""'),
-        test="tests/state/test_sessions.py::test_retry_gets_cached_response_without_reapplying",
+        Edit(RetrySessions.flush, "s.puts.pack()", 'b""'),
+        test="tests/state/test_retry_sessions.py::test_retry_gets_cached_response_without_reapplying",
     ),
     Mutant(
         "expires a session used exactly at the cutoff slot",
-        Edit(Sessions.expire, "session.last_slot < unused_since_slot", "session.last_slot <= unused_since_slot"),
-        test="tests/state/test_sessions.py::test_idle_sessions_expire",
+        Edit(RetrySessions.expire, "session.last_slot < unused_since_slot", "session.last_slot <= unused_since_slot"),
+        test="tests/state/test_retry_sessions.py::test_idle_sessions_expire",
     ),
     Mutant(
         "silently reopens an expired session",
         Edit(
-            Sessions.lookup,
-            "raise SessionExpired(session_id)",
+            RetrySessions.lookup,
+            "raise RetrySessionExpired(session_id)",
             "session = self._sessions[session_id] = _Session(session_id, slot)",
         ),
-        test="tests/state/test_sessions.py::test_unknown_session_is_rejected",
+        test="tests/state/test_retry_sessions.py::test_unknown_session_is_rejected",
     ),
     Mutant(
         "does not refresh a session's LRU position",
-        Edit(Sessions._touch, "self._sessions[session.id] = self._sessions.pop(session.id)", "pass"),
-        test="tests/state/test_sessions.py::test_least_recently_used_session_is_evicted",
+        Edit(RetrySessions._touch, "self._sessions[session.id] = self._sessions.pop(session.id)", "pass"),
+        test="tests/state/test_retry_sessions.py::test_least_recently_used_session_is_evicted",
     ),
     Mutant(
         "breaks session eviction ties by order of use",
-        Edit(Sessions._least_recently_used, "min(candidates, key=lambda session: session.id)", "next(candidates)"),
-        test="tests/state/test_sessions.py::test_eviction_ties_are_broken_by_session_id",
+        Edit(RetrySessions._least_recently_used, "min(candidates, key=lambda session: session.id)", "next(candidates)"),
+        test="tests/state/test_retry_sessions.py::test_eviction_ties_are_broken_by_session_id",
     ),
     # A node opens a session of its own for the writes of clients that have none, such as etcd clients, so that it can
     # resend those writes after a leader change without any being applied twice.
@@ -178,9 +170,9 @@ MUTANTS: Final = (
     ),
     # Writes
     Mutant(
-        "merges the puts of different users",
-        Edit(coalesce_puts, "(session, sequence, entry.credential) != expected", "(session, sequence) != expected[:2]"),
-        test="tests/replica/test_writes.py::test_puts_of_different_users_are_never_coalesced",
+        "answers a put batch with the result of a differently grouped copy",
+        Edit(WritePipeline.on_applied, " and submission.request_count == count_requests(entry)", ""),
+        test="tests/replica/test_writes.py::test_differently_batched_copy_does_not_complete_put_batch[decided0]",
     ),
     Mutant(
         "reports a sent write as not proposed",
@@ -196,7 +188,7 @@ MUTANTS: Final = (
     Mutant(
         "drops pending proposals on losing leadership",
         Edit(Proposals.requeue_writes_in_flight, "self._writes.resend(self.in_flight.values())", "pass"),
-        test="tests/replica/test_write_failover.py::test_forward_is_resent_to_new_leader",
+        test="tests/replica/test_write_failover.py::test_proposal_that_lost_its_slot_is_resent",
     ),
     Mutant(
         "drops the entry that overflows a batch",
@@ -212,21 +204,19 @@ MUTANTS: Final = (
         "reads without confirming leadership",
         Edit(
             Router._dispatch_reads,
-            "self._reads.track_confirmation(self._paxos.confirm_leadership(now), self._reads.take_all_queued())",
-            # `decided_end` is the first slot not known to be decided.
-            "self._reads._awaiting_apply.append((self._paxos.status().decided_end, "
-            "self._reads.take_all_queued().request_ids))",
+            "self._reads.track_confirmation(self._paxos.confirm_leadership(now), self._reads.take_queued())",
+            "self._reads._awaiting_apply.append((self._paxos.status().decided_end, self._reads.take_queued()))",
         ),
     ),
     Mutant(
         "adds a read to an earlier leadership confirmation",
         Edit(
             Router._dispatch_reads,
-            "self._reads.track_confirmation(self._paxos.confirm_leadership(now), self._reads.take_all_queued())",
-            "group, before = self._reads.take_all_queued(), list(self._reads._confirming.values())\n"
+            "self._reads.track_confirmation(self._paxos.confirm_leadership(now), self._reads.take_queued())",
+            "group = self._reads.take_queued()\n"
+            "        before = [readers for readers in self._reads._confirming.values() if isinstance(readers, list)]\n"
             "        if before:\n"
-            "            before[-1].request_ids.extend(group.request_ids)\n"
-            "            before[-1].remote.extend(group.remote)\n"
+            "            before[-1].extend(group)\n"
             "        else:\n"
             "            self._reads.track_confirmation(self._paxos.confirm_leadership(now), group)",
         ),
@@ -235,8 +225,8 @@ MUTANTS: Final = (
         "reads after a failed leadership confirmation",
         Edit(
             LinearizableReads.on_failed,
-            "self._requeue(group.request_ids)",
-            "self._awaiting_apply.append((Slot(0), group.request_ids))",
+            "self._requeue(readers)",
+            "self._awaiting_apply.append((Slot(0), readers))",
         ),
     ),
     Mutant(
@@ -252,27 +242,26 @@ MUTANTS: Final = (
         "adds a read to an in-flight ReadIndex request",
         Edit(
             LinearizableReads.start_read_index_request,
-            "message_id = self._next_message_id",
-            "for message_id, (request_ids, _) in self._in_flight.items():\n"
-            "        request_ids.extend(self._queued)\n"
-            "        self._queued = {}\n"
+            "return self.sent.track",
+            "for message_id, (_, request_ids) in self.sent.unanswered.items():\n"
+            "        request_ids.extend(self.take_queued())\n"
             "        return message_id\n"
-            "    message_id = self._next_message_id",
+            "    return self.sent.track",
         ),
         test="tests/replica/test_linearizable_reads.py::test_read_does_not_join_read_index_request_in_flight",
     ),
     Mutant(
         "serves ReadIndex as a follower",
         Edit(
-            Router._dispatch_reads,
-            "ReadIndexReply(reader.message_id, confirmed=False, index=Slot(0))",
-            "ReadIndexReply(reader.message_id, confirmed=True, index=self._paxos.status().decided_end)",
+            Router._on_read_index,
+            "ReadIndexReply(message.message_id, confirmed=False, index=Slot(0))",
+            "ReadIndexReply(message.message_id, confirmed=True, index=self._paxos.status().decided_end)",
         ),
         test="tests/replica/test_linearizable_reads.py::test_non_leader_rejects_read_index_and_sender_backs_off",
     ),
     Mutant(
         "treats a rejected ReadIndex as confirmed",
-        Edit(LinearizableReads.on_reply, "if confirmed:", "if True:"),
+        Edit(LinearizableReads.on_reply, "if not confirmed:", "if False:"),
         test="tests/replica/test_linearizable_reads.py::test_non_leader_rejects_read_index_and_sender_backs_off",
     ),
     # MVCC
@@ -296,14 +285,8 @@ MUTANTS: Final = (
     Mutant(
         "loads an index that lacks rows",
         # Skips the check that every row's key and revisions were read.
-        Edit(HistoryTable.all_keys_and_headers, "(count, last) != (expected, self.next_row_id - 1)", "False"),
+        Edit(check_row_count, "(count, last) != (expected, next_row_id - 1)", "False"),
         test="tests/state/mvcc/test_key_index.py::test_lost_row_of_compacted_history_is_never_taken_for_an_absent_key",
-    ),
-    Mutant(
-        "enforces limits on a batch from before they existed",
-        # Version 0 marks a batch logged by a release that had no limits on the work of a command.
-        Edit(Store._select_limits, "enforced=version > 0", "enforced=True"),
-        test="tests/state/test_cost_budget.py::test_batch_from_before_the_limits_keeps_its_writes",
     ),
     Mutant(
         "charges for tombstones that await garbage collection",

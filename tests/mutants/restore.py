@@ -2,9 +2,6 @@
 
 Each `Edit(function, old, new)` patches source text. The mutant's `test` must then fail.
 
-A *session* is a client's stream of writes, which it resumes after a reconnect by showing the cluster id and a secret
-token. It is unrelated to etcd's lease-based sessions.
-
 By default a restore *bumps* (raises) the revision to the Unix time of the new cluster's first start, in microseconds,
 so that no revision seen by a client is reused.
 """

@@ -44,7 +44,7 @@ def test_named_tests_catch_their_mutants() -> None:
     ("description", "command"),
     [
         ("ignores the values reported in promises", "check --seeds 1 --jobs 1"),
-        ("adopts the value of the lowest ballot", "run --scenario adoption"),
+        ("adopts the value of the lowest ballot", "run --scenario adoption --quiet"),
     ],
 )
 def test_tutorial_exercise_is_caught(description: str, command: str) -> None:
@@ -53,7 +53,7 @@ def test_tutorial_exercise_is_caught(description: str, command: str) -> None:
     with mutant.activate():
         result = CliRunner().invoke(kv_sim, command.split())
     assert result.exit_code == 1, result.output
-    assert "Value selection" in result.output  # the name of the violated invariant
+    assert "violates Value selection" in result.stdout.splitlines()[0]
 
 
 def test_mutants_are_unique() -> None:

@@ -46,7 +46,7 @@ class Node:
     log: MemoryAcceptorLog = field(init=False)
     pending_writes: deque[LogWrite] = field(default_factory=deque)
     instance: Paxos | None = None
-    applied_end: Slot = Slot(0)  # the first slot that is not applied
+    applied_end: Slot = Slot(0)
     reads_ready: dict[ReadId, Slot] = field(default_factory=dict)  # the read index of each confirmed read
     reads_failed: list[ReadId] = field(default_factory=list)
     log_reads: list[LogRead] = field(default_factory=list)  # reads of decided slots for lagging peers
@@ -364,7 +364,7 @@ class Cluster:
             self._send(node_id, envelope.to, envelope.message)
         for read in effects.log_reads:
             node.log_reads.append(read)
-            entries = node.log.read_decided(read.start, read.end, bytes_max=1 << 20)[:_CATCH_UP_ENTRIES_MAX]
+            entries = node.log.read_decided(read.start, read.end, bytes_max=read.bytes_max)[:_CATCH_UP_ENTRIES_MAX]
             # A state machine that got ahead of the log before a crash leaves a hole, which only a snapshot can fill.
             reply = Decided(entries, read.end) if entries else SnapshotOffer(first_slot=read.end, decided_end=read.end)
             self._send(node_id, read.requester, reply)

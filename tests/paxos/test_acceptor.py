@@ -1,24 +1,52 @@
-"""Unit tests of the acceptor: promises, votes, learned values and the records that they write.
+"""Unit tests of the acceptor: promises, votes, learned values and the records that they write."""
 
-A value is *chosen* once a quorum has accepted it, even if no node knows that yet. A *learned* value is one that a peer
-has reported as chosen; it is stored without a vote.
-"""
+from unittest.mock import Mock
 
 import pytest
 
 from kvstore.paxos.acceptor import Acceptor
-from kvstore.paxos.durability import AcceptedValue, AcceptRecord, DurabilityBarrier, LearnRecord, PromiseRecord, Record
-from kvstore.paxos.messages import DecidedEntry
-from kvstore.paxos.types import ZERO_BALLOT, Ballot, Slot
-from tests.paxos.harness import ballot, payload, slot
+from kvstore.paxos.durability import (
+    AcceptedValue,
+    AcceptRecord,
+    DurabilityBarrier,
+    LearnRecord,
+    Outbox,
+    PromiseRecord,
+    Record,
+    RecoveredState,
+)
+from kvstore.paxos.messages import DecidedEntry, Prepare, Promise
+from kvstore.paxos.read_lease import ReadLeaseGrants
+from kvstore.paxos.types import ZERO_BALLOT, Ballot, PaxosConfig, Slot, Value
+from tests.paxos.harness import ballot, make_accept, node, payload, slot
 
 
 class AcceptorHarness:
     """An acceptor and its `barrier`, which batches its records into log writes and tracks which are on disk."""
 
-    def __init__(self, promised: Ballot = ZERO_BALLOT, accepted: dict[Slot, AcceptedValue] | None = None) -> None:
+    def __init__(
+        self, promised: Ballot = ZERO_BALLOT, accepted: dict[Slot, AcceptedValue] | None = None, **settings: int
+    ) -> None:
         self.barrier = DurabilityBarrier(durable_promise=promised)
-        self.acceptor = Acceptor(self.barrier, promised=promised, accepted=accepted or {}, first_slot=Slot(0))
+        self.outbox = Mock(Outbox)
+        self.acceptor = Acceptor(
+            PaxosConfig(acceptor_id=node(9), **settings),
+            RecoveredState(configurations=(), promised=promised, accepted=accepted or {}),
+            barrier=self.barrier,
+            outbox=self.outbox,
+            read_leases=ReadLeaseGrants(self.barrier, pre_restart_grants_until=0.0),
+        )
+
+    def prepare(self, in_ballot: Ballot, page_start: int = 0) -> Promise | None:
+        self.outbox.reset_mock()
+        self.acceptor.on_prepare(node(1), Prepare(in_ballot, slot(page_start)), decided_end=slot(0), now=0.0)
+        return self.outbox.send_when_durable.call_args[0][1] if self.outbox.send_when_durable.called else None
+
+    def accept(self, in_ballot: Ballot, in_slot: Slot, value: Value) -> bool:
+        """Return whether the acceptor votes."""
+        self.outbox.reset_mock()
+        self.acceptor.on_accept(node(1), make_accept(in_ballot, in_slot, value), decided_end=slot(0))
+        return self.outbox.send_when_durable.called
 
     def written(self) -> tuple[Record, ...]:
         write = self.barrier.take_write()
@@ -42,7 +70,7 @@ class AcceptorHarness:
 )
 def test_prepare(promised: Ballot, requested: Ballot, granted: bool, written: tuple[Record, ...]) -> None:
     harness = AcceptorHarness(promised)
-    assert harness.acceptor.prepare(requested) is granted
+    assert bool(harness.prepare(requested)) is granted
     assert harness.acceptor.promised == max(promised, requested)
     assert harness.written() == written
 
@@ -63,38 +91,38 @@ def test_prepare(promised: Ballot, requested: Ballot, granted: bool, written: tu
 )
 def test_accept(promised: Ballot, requested: Ballot, accepted: bool, written: tuple[Record, ...]) -> None:
     harness = AcceptorHarness(promised)
-    assert harness.acceptor.accept(requested, slot(0), payload("a")) is accepted
+    assert harness.accept(requested, slot(0), payload("a")) is accepted
     assert (slot(0) in harness.acceptor.accepted) is accepted
     assert harness.written() == written
 
 
 def test_duplicate_accept_writes_nothing() -> None:
     harness = AcceptorHarness(ballot(1, by=1))
-    assert harness.acceptor.accept(ballot(1, by=1), slot(3), payload("a"))
+    assert harness.accept(ballot(1, by=1), slot(3), payload("a"))
     assert len(harness.written()) == 1
-    assert harness.acceptor.accept(ballot(1, by=1), slot(3), payload("a"))
+    assert harness.accept(ballot(1, by=1), slot(3), payload("a"))
     assert harness.written() == ()
 
 
-def test_two_values_in_one_ballot_fail_an_assertion() -> None:
+def test_second_value_in_one_ballot_gets_no_vote() -> None:
     harness = AcceptorHarness(ballot(1, by=1))
-    harness.acceptor.accept(ballot(1, by=1), slot(3), payload("a"))
-    with pytest.raises(AssertionError, match="two values"):
-        harness.acceptor.accept(ballot(1, by=1), slot(3), payload("b"))
+    harness.accept(ballot(1, by=1), slot(3), payload("a"))
+    assert not harness.accept(ballot(1, by=1), slot(3), payload("b"))
+    assert harness.acceptor.accepted[slot(3)].value == payload("a")
 
 
 def test_higher_ballot_replaces_vote() -> None:
     harness = AcceptorHarness(ballot(1, by=1))
-    harness.acceptor.accept(ballot(1, by=1), slot(3), payload("a"))
-    assert harness.acceptor.accept(ballot(2, by=2), slot(3), payload("b"))
+    harness.accept(ballot(1, by=1), slot(3), payload("a"))
+    assert harness.accept(ballot(2, by=2), slot(3), payload("b"))
     assert harness.acceptor.accepted[slot(3)] == AcceptedValue(ballot(2, by=2), payload("b"))
 
 
-def test_accept_below_first_slot_fails_an_assertion() -> None:
+def test_accept_below_first_slot_is_ignored() -> None:
     harness = AcceptorHarness(ballot(1, by=1))
     harness.acceptor.first_slot = Slot(5)
-    with pytest.raises(AssertionError, match="first slot"):
-        harness.acceptor.accept(ballot(1, by=1), slot(4), payload("a"))
+    assert not harness.accept(ballot(1, by=1), slot(4), payload("a"))
+    assert harness.written() == ()
 
 
 def test_learn_does_not_raise_promise() -> None:
@@ -116,9 +144,9 @@ def test_stale_leader_cannot_overwrite_chosen_value() -> None:
     harness = AcceptorHarness(
         ballot(1, by=1), {slot(0): AcceptedValue(ballot(3, by=3), payload("chosen"), learned=True)}
     )
-    assert not harness.acceptor.accept(ballot(2, by=2), slot(0), payload("lost"))
+    assert not harness.accept(ballot(2, by=2), slot(0), payload("lost"))
     assert harness.written() == ()
-    assert harness.acceptor.accept(ballot(2, by=2), slot(0), payload("chosen"))
+    assert harness.accept(ballot(2, by=2), slot(0), payload("chosen"))
 
 
 def test_two_chosen_values_fail_an_assertion() -> None:
@@ -131,8 +159,8 @@ def test_overwritten_slot_is_unsafe_to_decide_until_durable() -> None:
     """If the node marked the slot as decided and then crashed, it would take the old value on disk as decided."""
     harness = AcceptorHarness(ballot(1, by=1), {slot(0): AcceptedValue(ballot(1, by=1), payload("old"))})
     assert harness.acceptor.is_safe_to_decide(slot(0))
-    harness.acceptor.accept(ballot(2, by=2), slot(0), payload("new"))
-    harness.acceptor.accept(ballot(2, by=2), slot(1), payload("first"))
+    harness.accept(ballot(2, by=2), slot(0), payload("new"))
+    harness.accept(ballot(2, by=2), slot(1), payload("first"))
     assert not harness.acceptor.is_safe_to_decide(slot(0))
     assert harness.acceptor.is_safe_to_decide(slot(1))
     harness.complete_log_writes()
@@ -141,32 +169,33 @@ def test_overwritten_slot_is_unsafe_to_decide_until_durable() -> None:
 
 def test_slot_overwritten_twice_waits_for_second_write() -> None:
     harness = AcceptorHarness(ballot(1, by=1), {slot(0): AcceptedValue(ballot(1, by=1), payload("a"))})
-    harness.acceptor.accept(ballot(2, by=2), slot(0), payload("b"))
+    harness.accept(ballot(2, by=2), slot(0), payload("b"))
     first = harness.barrier.take_write()
     assert first is not None
-    harness.acceptor.accept(ballot(3, by=3), slot(0), payload("a"))
+    harness.accept(ballot(3, by=3), slot(0), payload("a"))
     harness.barrier.take_write()
     harness.barrier.on_persisted(first.write_id)
     assert not harness.acceptor.is_safe_to_decide(slot(0))
 
 
 def test_pages_cover_all_slots_in_order() -> None:
-    harness = AcceptorHarness(ballot(1, by=1))
+    harness = AcceptorHarness(ballot(1, by=1), page_entries_max=2)
     for number in (7, 3, 9, 4):
-        harness.acceptor.accept(ballot(1, by=1), slot(number), payload(str(number)))
+        harness.accept(ballot(1, by=1), slot(number), payload(str(number)))
     seen: list[int] = []
     start: Slot | None = slot(0)
     while start is not None:
-        entries, start = harness.acceptor.read_page(start, entries_max=2, bytes_max=1000)
+        promise = harness.prepare(ballot(1, by=1), start)
+        entries, start = promise.accepted, promise.next_page_start
         seen += [entry.slot for entry in entries]
         assert 1 <= len(entries) <= 2
     assert seen == [3, 4, 7, 9]
 
 
 def test_oversized_entry_gets_its_own_page() -> None:
-    harness = AcceptorHarness(ballot(1, by=1))
+    harness = AcceptorHarness(ballot(1, by=1), page_bytes_max=1)
     for number in range(2):
-        harness.acceptor.accept(ballot(1, by=1), slot(number), payload("x" * 100))
-    entries, next_page_start = harness.acceptor.read_page(slot(0), entries_max=10, bytes_max=1)
-    assert [entry.slot for entry in entries] == [0]
-    assert next_page_start == 1
+        harness.accept(ballot(1, by=1), slot(number), payload("x" * 100))
+    promise = harness.prepare(ballot(1, by=1))
+    assert [entry.slot for entry in promise.accepted] == [0]
+    assert promise.next_page_start == 1

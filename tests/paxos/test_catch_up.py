@@ -4,6 +4,8 @@ A `SingleNode` is one Paxos instance whose peers, disk and clock are simulated b
 node's resulting output (its *effects*). A `decided_end` of n means that every slot below n is decided.
 """
 
+from unittest.mock import ANY
+
 from kvstore.paxos.catch_up import CatchUpScheduler
 from kvstore.paxos.effects import DecidedValue, LogRead, Role
 from kvstore.paxos.messages import Accepted, CatchUp, Decided, DecidedEntry, Envelope, SnapshotOffer
@@ -38,7 +40,7 @@ def test_catch_up_from_log() -> None:
     cluster.run(0.5)
     assert cluster.applied_values(3) == cluster.applied_values(1)
     reads = cluster.nodes[node(1)].log_reads
-    assert reads[0] == LogRead(node(3), start=slot(0), end=slot(40))
+    assert reads[0] == LogRead(node(3), start=slot(0), end=slot(40), bytes_max=ANY)
     # Promises and votes commit the acceptor to a ballot. The remaining records hold values learned by catch-up.
     learned = [r for r in cluster.nodes[node(3)].disk.records.values() if not r.implies_promise]
     assert [r.slot for r in learned] == list(range(40)), "learned values must be logged"
@@ -83,10 +85,12 @@ def test_response_depends_on_where_slots_are_stored() -> None:
     entries = tuple(DecidedEntry(slot(s), ballot(1, by=2), payload(str(s))) for s in range(3, 7))
     source.receive(2, Decided(entries, decided_end=slot(7)))
     source.paxos.on_log_truncated(first_slot=slot(2))
-    assert source.receive(3, CatchUp(slot(5))).messages == (
+    assert source.receive(3, CatchUp(slot(5), 9, 1000)).messages == (
         Envelope(node(3), Decided(entries[2:], decided_end=slot(7))),
     )
-    assert source.receive(3, CatchUp(slot(2))).log_reads == (LogRead(node(3), start=slot(2), end=slot(7)),)
+    assert source.receive(3, CatchUp(slot(2), 3, 1000)).log_reads == (
+        LogRead(node(3), start=slot(2), end=slot(5), bytes_max=1000),
+    )
     assert source.receive(3, CatchUp(slot(1))).messages == (
         Envelope(node(3), SnapshotOffer(first_slot=slot(2), decided_end=slot(7))),
     )
@@ -146,7 +150,8 @@ def test_votes_below_snapshot_are_not_served_as_decided() -> None:
 
 def lagging_scheduler(peers_decided_end: int = 10, source: int = 3) -> CatchUpScheduler:
     """Return a scheduler that has heard from node `source` that the slots below `peers_decided_end` are decided."""
-    scheduler = CatchUpScheduler(AdaptiveTimeouts(PaxosConfig(acceptor_id=node(1), election_timeout_s=1.0)))
+    config = PaxosConfig(acceptor_id=node(1), election_timeout_s=1.0)
+    scheduler = CatchUpScheduler(config, AdaptiveTimeouts(config))
     scheduler.record_peer_progress(node(source), slot(peers_decided_end))
     return scheduler
 
@@ -154,6 +159,20 @@ def lagging_scheduler(peers_decided_end: int = 10, source: int = 3) -> CatchUpSc
 def request(scheduler: CatchUpScheduler, now: float, *, learned_end: int = 0) -> AcceptorId | None:
     """Return the peer that a node which knows the slots below `learned_end` should ask now, if any."""
     return scheduler.start_request(learned_end=slot(learned_end), peers=PEERS, now=now)
+
+
+def page(start: int) -> tuple[DecidedEntry, ...]:
+    return (DecidedEntry(slot(start), ballot(1, by=2), payload("v")),)
+
+
+def test_late_response_starts_no_second_series_of_requests_and_lengthens_the_timeout() -> None:
+    scheduler = lagging_scheduler(source=3)
+    assert [request(scheduler, now) for now in (0.0, 0.5)] == [3, 4]
+    scheduler.on_response(node(3), page(0), peers=PEERS, now=0.8)
+    assert request(scheduler, 0.8, learned_end=1) == 3
+    scheduler.on_response(node(3), page(0), peers=PEERS, now=0.9)
+    scheduler.on_response(node(4), page(0), peers=PEERS, now=1.3)
+    assert request(scheduler, 1.7, learned_end=1) is None
 
 
 def test_no_request_when_up_to_date() -> None:
@@ -181,7 +200,7 @@ def test_timeout_rotates_source() -> None:
 def test_progress_allows_next_request_immediately() -> None:
     scheduler = lagging_scheduler()
     request(scheduler, 0.0)
-    scheduler.on_response(made_progress=True, peers=PEERS)
+    scheduler.on_response(node(3), page(0), peers=PEERS, now=0.01)
     assert request(scheduler, 0.01, learned_end=5) == 3
 
 
@@ -189,7 +208,7 @@ def test_empty_responses_rotate_source_then_back_off() -> None:
     scheduler = lagging_scheduler(source=2)
     targets = [request(scheduler, 0.0)]
     for _ in range(5):
-        scheduler.on_response(made_progress=False, peers=PEERS)
+        scheduler.on_response(targets[-1], (), peers=PEERS, now=0.01)
         targets.append(request(scheduler, 0.01))
     assert targets == [2, 3, 4, None, None, None]
     assert scheduler.retry_at == 0.51

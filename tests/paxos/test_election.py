@@ -1,8 +1,7 @@
 """Leader election: failover, pre-vote, campaigns, stepping down and the election timer.
 
 A `SingleNode` is one Paxos instance whose peers, disk and clock the test simulates. Its methods return what the node
-outputs in response. Its `tick` advances the clock, by default to the node's next timer. `decided_end` is a node's first
-undecided slot, and a `CatchUp` message asks a peer for the decided values from a given slot on.
+outputs in response. Its `tick` advances the clock, by default to the node's next timer.
 """
 
 from random import Random
@@ -50,6 +49,11 @@ def test_first_election_does_not_wait_for_election_timeout() -> None:
     assert cluster.run_until(lambda: bool(cluster.leaders()), within_s=1.0) < 0.4
 
 
+def test_only_voter_campaigns_at_once() -> None:
+    cluster = Cluster((1,))
+    assert cluster.run_until(lambda: bool(cluster.leaders()), within_s=1.0) < 0.1
+
+
 @pytest.mark.parametrize("seed", range(10))
 def test_rejoining_node_does_not_depose_leader(seed: int) -> None:
     cluster = start_cluster(seed=seed)
@@ -89,6 +93,28 @@ def test_lost_connections_speed_up_failover(seed: int) -> None:
     cluster.link_lost(2, peer=1)
     cluster.link_lost(3, peer=1)
     assert cluster.run_until(lambda: bool(cluster.leaders()), within_s=4 * ELECTION_TIMEOUT_S) < ELECTION_TIMEOUT_S
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_first_follower_to_lose_the_leader_wins_once_the_second_does(seed: int) -> None:
+    cluster = start_cluster(seed=seed)
+    cluster.crash(node(1))
+    cluster.link_lost(2, peer=1)
+    cluster.run(0.2)
+    assert not cluster.leaders()
+    cluster.link_lost(3, peer=1)
+    cluster.run_until_idle()
+    assert cluster.leaders() == [2]
+
+
+def test_rejected_pre_vote_is_forgotten_when_the_leader_is_heard() -> None:
+    follower = SingleNode(2)
+    follower.receive(1, make_heartbeat(ballot(1, by=1)))
+    follower.receive(3, PreVote(pre_vote_id=7))
+    follower.receive(1, make_heartbeat(ballot(1, by=1)))
+    follower.paxos.on_link_lost(node(1), 0.0)
+    assert not follower.paxos.take_effects().messages
+    assert follower.paxos.next_deadline() <= 0.1
 
 
 def test_one_lost_connection_does_not_depose_leader() -> None:

@@ -1,10 +1,9 @@
 """Unit tests of `PhaseOne` (promises, value selection) and `LeaderState` (votes, quorum contact, read index).
 
-A value is *chosen* once a quorum has accepted it, even if no node knows that yet. A new leader must propose again in
-the slots [reported_decided_end, recovered_end): from the first slot that no promise reports as decided, through the
-last slot with a reported vote. A node's `decided_end` is its first undecided slot, and `first_slot` is the oldest slot
-in its log. A long promise is split into several messages, called *pages*, each starting at the slot `page_start`.
-A heartbeat reply may grant the leader a lease for serving reads; `lease_until=0.0` grants none.
+A new leader must propose again in the slots [reported_decided_end, recovered_end): from the first slot that no promise
+reports as decided, through the last slot with a reported vote. A long promise is split into several messages, called
+*pages*, each starting at the slot `page_start`. A heartbeat reply may grant the leader a lease for serving reads;
+`lease_until=0.0` grants none.
 """
 
 import pytest
@@ -15,7 +14,7 @@ from kvstore.paxos.effects import MemberReport, ReadReady
 from kvstore.paxos.leader import LeaderState
 from kvstore.paxos.messages import AcceptedEntry, Promise
 from kvstore.paxos.phase_one import PhaseOne
-from kvstore.paxos.types import Noop, ReadId
+from kvstore.paxos.types import Noop, PaxosConfig, ReadId
 from tests.paxos.harness import ballot, configuration_of, make_promise, node, payload, slot
 
 BALLOT = ballot(9, by=1)
@@ -121,7 +120,7 @@ def make_leader(
         schedule = ConfigurationSchedule(
             (EffectiveConfiguration(slot(0), configuration_of(1, 2, 3)),), reconfig_delay_slots=8
         )
-    return LeaderState(node(1), phase_one, schedule, decided_end=slot(decided_end), now=0.0)
+    return LeaderState(PaxosConfig(acceptor_id=node(1)), phase_one, schedule, decided_end=slot(decided_end), now=0.0)
 
 
 def report(*, sent_at: float, decided_end: int) -> MemberReport:
@@ -137,7 +136,7 @@ def test_next_slot_skips_slots_decided_elsewhere() -> None:
 
 def test_slot_is_chosen_by_quorum_of_distinct_voters() -> None:
     leader = make_leader()
-    first = leader.propose(payload("a"), now=0.0, resend_s=0.3)
+    first = leader.propose(payload("a"), now=0.0)
     leader.record_votes(node(9), start=first, end=slot(1))
     leader.record_votes(node(3), start=first, end=slot(1))
     leader.record_votes(node(3), start=first, end=slot(1))
@@ -146,16 +145,9 @@ def test_slot_is_chosen_by_quorum_of_distinct_voters() -> None:
     assert leader.in_flight[first].chosen
 
 
-def test_retransmission_backs_off_exponentially() -> None:
-    leader = make_leader()
-    leader.propose(payload("a"), now=0.0, resend_s=0.3)
-    sent = [tenth for tenth in range(50) if leader.due_for_resend(tenth / 10, wait_max_s=1.0)]
-    assert sent == [3, 9, 19, 29, 39, 49]
-
-
 def test_unexpected_chosen_value_contradicts_leader() -> None:
     leader = make_leader((0, "a"), (1, "b"), (3, "d"))
-    leader.propose(payload("a"), now=0.0, resend_s=0.3)
+    leader.propose(payload("a"), now=0.0)
     cases = [  # slot, chosen value, and whether only a higher ballot can have chosen it
         (0, payload("a"), False),
         (0, payload("x"), True),
@@ -186,7 +178,7 @@ def test_read_index_covers_retired_configuration() -> None:
         (EffectiveConfiguration(slot(0), configuration_of(1, 2, 3)),), reconfig_delay_slots=8
     )
     leader = make_leader(schedule=schedule)
-    leader.add_read(ReadId(1), index=slot(0))
+    leader.add_read(ReadId(1), decided_end=slot(0), voucher=node(1))
     leader.heartbeat_number = 1  # as if the leader had sent a heartbeat after the read arrived
     # `epoch` numbers the configurations. One that is decided in slot 0 takes effect `reconfig_delay_slots` later.
     schedule.decide(slot(0), configuration_of(1, epoch=2))

@@ -1,11 +1,10 @@
 """Membership changes: which configuration applies to a slot, and which quorums each operation needs.
 
-A configuration (member list) is *active* while it applies to an undecided slot. A *joint quorum* is a majority of each
-active one. Successive configurations are numbered by their `epoch`. One that is decided in slot s applies from slot
-s + `reconfig_delay_slots` on.
+A configuration is *active* while it applies to an undecided slot. A *joint quorum* is a majority of each
+active one. One that is decided in slot s applies from slot s + `reconfig_delay_slots` on.
 
 A `SingleNode` is one Paxos instance whose peers, disk and clock the test simulates. Its methods return what the node
-outputs in response. `decided_end` is the first slot that a node does not know to be decided.
+outputs in response.
 """
 
 import itertools
@@ -15,7 +14,7 @@ import pytest
 from kvstore.paxos.configurations import ConfigurationSchedule, is_quorum
 from kvstore.paxos.durability import EffectiveConfiguration
 from kvstore.paxos.effects import ReadReady, Role
-from kvstore.paxos.messages import Accept, CatchUp, Decided, DecidedEntry, Envelope, HeartbeatReply, Prepare
+from kvstore.paxos.messages import Accept, CatchUp, Decided, DecidedEntry, HeartbeatReply, Prepare
 from kvstore.paxos.types import Configuration, Payload, TooManySlotsInFlight
 from tests.paxos.cluster import Cluster
 from tests.paxos.harness import (
@@ -82,7 +81,6 @@ def test_configuration_takes_effect_after_reconfig_delay() -> None:
 
 def test_joint_quorum_covers_all_active_configurations() -> None:
     schedule = make_schedule((0, configuration_of(1, 2, 3)), (6, configuration_of(3, 4, 5, epoch=2)))
-    # The slot argument of these methods is the first undecided slot.
     assert [c.epoch for c in schedule.active(slot(5))] == [1, 2]
     assert [c.epoch for c in schedule.active(slot(6))] == [2]
     assert not schedule.is_joint_quorum(slot(5), [node(1), node(2)])
@@ -265,7 +263,7 @@ def test_removed_leader_keeps_deciding_and_serving_slots() -> None:
 def test_new_node_catches_up_from_unknown_leader() -> None:
     follower = SingleNode(4, voters=(1, 2, 3))
     effects = follower.receive(5, make_heartbeat(ballot(3, by=5), decided_end=9))
-    assert Envelope(node(5), CatchUp(slot(0))) in effects.messages
+    assert [e.to for e in effects.messages if isinstance(e.message, CatchUp)] == [5]
 
 
 def test_non_voter_discovers_its_promotion_without_leader() -> None:

@@ -1,7 +1,6 @@
 """Checks the claims of Lamport's "Paxos Made Simple" (2001), section by section.
 
-The paper's proposal numbers are ballots here, and its instances are slots. A value is *chosen* once a majority has
-accepted it, and *decided* once a node has learned that. A node's `decided_end` is its first undecided slot.
+The paper's proposal numbers are ballots here, and its instances are slots.
 
 A `SingleNode` is one Paxos node whose peers, disk and clock the test simulates. Its methods return what the node
 outputs in response. Its `receive_vote` delivers an Accepted message for the slot `start`, or for the slots from `start`

@@ -295,7 +295,6 @@ def test_delayed_heartbeat_does_not_displace_newer_lease() -> None:
     cluster.isolate(5)
     old = cluster.paxos(1).status().ballot
     cluster.now += LEASE_S
-    # `decided_end` is the first slot not known to be decided.
     late = make_heartbeat(
         old, decided_end=cluster.paxos(1).status().decided_end, heartbeat_number=1000, sent_at=cluster.clock(1)
     )

@@ -3,9 +3,8 @@
 A read must see all slots below its index. *Recovered* slots are those in which a new leader finds votes in phase 1.
 
 A `SingleNode` is one Paxos instance whose peers, disk and clock the test simulates. Its methods return what the node
-outputs in response. A configuration (member list) decided in slot s takes effect at slot s + `reconfig_delay_slots`.
-Configurations are numbered by their `epoch`. `applied_end` and `decided_end` are the first unapplied and the first
-undecided slot. `Cluster.network` lists the messages in flight.
+outputs in response.
+`Cluster.network` lists the messages in flight.
 """
 
 from dataclasses import replace

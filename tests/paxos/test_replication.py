@@ -1,10 +1,11 @@
 """Phase 2: pipelining, counting votes, announcing decisions and reporting the outcome of proposals.
 
 A `SingleNode` is one Paxos node whose peers, disk and clock are simulated by the test. Its methods return what the node
-outputs in response. `decided_end` is the first slot that a node does not know to be decided.
-`receive_vote(sender, ballot, start=n)` delivers an `Accepted` message for slot n. A proposal is reported as *lost* if
-another value wins its slot, or if the node skips that slot by installing a snapshot.
+outputs in response. `receive_vote(sender, ballot, start=n)` delivers an `Accepted` message for slot n. A proposal is
+reported as *lost* if another value wins its slot, or if the node skips that slot by installing a snapshot.
 """
+
+from unittest.mock import ANY
 
 import pytest
 
@@ -28,6 +29,7 @@ from tests.paxos.harness import (
     envelopes_to,
     make_accept,
     make_heartbeat,
+    messages_of,
     node,
     payload,
     slot,
@@ -116,14 +118,19 @@ def test_follower_batches_accepts_into_one_write_and_reply() -> None:
     )
 
 
-def test_accept_is_retransmitted_to_missing_voters() -> None:
+def test_accept_is_retransmitted_only_after_a_later_heartbeat_has_arrived() -> None:
     leader = SingleNode(1, voters=(1, 2, 3, 4, 5))
     own_ballot = leader.become_leader()
+    (earlier, *_) = tick_and_collect_heartbeats(leader)
     leader.propose("v")
     leader.receive_vote(2, own_ballot, start=0)
-    effects = leader.tick(after_s=0.31)  # just over three heartbeat intervals
-    resent = [e for e in effects.messages if isinstance(e.message, Accept)]
-    assert resent == list(envelopes_to((node(3), node(4), node(5)), make_accept(own_ballot, slot(0), payload("v"))))
+    resent = []
+    for _ in range(4):
+        effects = [leader.tick()]
+        (later, *_) = messages_of(effects[0], Heartbeat)
+        effects += [leader.ack_heartbeat(2, later), leader.ack_heartbeat(3, later), leader.ack_heartbeat(4, earlier)]
+        resent.append([e for each in effects for e in each.messages if isinstance(e.message, Accept)])
+    assert resent == [[], [], [Envelope(node(3), make_accept(own_ballot, slot(0), payload("v")))], []]
 
 
 def test_vote_for_other_ballot_is_ignored() -> None:
@@ -143,7 +150,7 @@ def test_follower_fetches_slot_accepted_in_older_ballot() -> None:
     assert effects.decided == ()
     assert effects.messages == (
         Envelope(node(1), HeartbeatReply(ballot(2, by=1), heartbeat_number=1, sent_at=0.0, decided_end=slot(0))),
-        Envelope(node(1), CatchUp(slot(0))),
+        Envelope(node(1), CatchUp(slot(0), entries_max=1, bytes_max=ANY)),
     )
 
 

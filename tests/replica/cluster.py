@@ -3,10 +3,8 @@
 Start-up, the main loop, the disks and the invariant checkers are the simulator's. Its scheduler is used only as a clock
 and never run, so nothing happens unless the test asks for it.
 
-An *iteration* is one pass of a node's main loop, and its *steps* are the I/O that the replica asks for. A *session*
-numbers a client's writes so that retries are applied once. A write is *sessionless* if its client has no session; the
-node then numbers it in a session of its own (`NodeSession`). A node is *quarantined* once it has found its state
-corrupt.
+An *iteration* is one pass of a node's main loop, and its *steps* are the I/O that the replica asks for. A write is
+*sessionless* if its client has no session; the node then numbers it in a session of its own (`NodeSession`).
 """
 
 import sqlite3
@@ -26,7 +24,7 @@ from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.messages import Forward, ReplicaMessage
 from kvstore.replica.steps import (
     ClientResponse,
-    LeaseTtlResult,
+    LeasesRenewed,
     MembershipChanged,
     ReadAllowed,
     ReportLeadership,
@@ -41,6 +39,7 @@ from kvstore.replica.steps import (
 )
 from kvstore.sim.checkers.consensus import ConsensusChecker
 from kvstore.sim.checkers.invariants import InvariantTracker
+from kvstore.sim.checkers.leases import ClockReadings
 from kvstore.sim.checkers.state import StateChecker
 from kvstore.sim.engine.addresses import bootstrapped_cluster
 from kvstore.sim.engine.disk import SimulatedDisk
@@ -114,7 +113,6 @@ class Member(Machine):
             trace=trace,
             rng=rng,
             watch_rng=rng,  # for the random choices in serving watch streams
-            fetch_snapshot=lambda _to, source: self.receive_snapshot(source, cluster[source].take_snapshot()),
         )
         self.node_id = node_id
         self.clock = _SharedClock(cluster.scheduler)
@@ -129,7 +127,7 @@ class Member(Machine):
         self.allowed_reads: dict[int, int] = {}
         """The number of applied slots (`applied_end`) when each read was allowed, by request id."""
         self.lease_ttls: dict[int, Mapping[int, int]] = {}
-        """Remaining lease TTLs, by request id."""
+        """The TTLs of renewed leases, by request id."""
         self.opened_sessions: dict[int, int] = {}
         """Sessions opened through this node, by request number."""
         self.session_results: dict[tuple[int, int], list[Result]] = {}
@@ -146,6 +144,10 @@ class Member(Machine):
         while not stalled and self._disk_events.step():
             pass
         return self.iterations[-1] or self.iterations.pop()  # an iteration without steps is not kept
+
+    def copy_database(self) -> bytes:
+        self.store.commit_to_sqlite()
+        return self.connection.serialize()
 
     def observe(self, step: Step) -> None:
         self.iterations[-1].append(step)
@@ -178,9 +180,9 @@ class Member(Machine):
             case ReadAllowed(request_id):
                 assert request_id not in self.allowed_reads, "duplicate response"
                 self.allowed_reads[request_id] = self.store.applied_end
-            case LeaseTtlResult(request_id, remaining_s):
+            case LeasesRenewed(request_id, ttls_s):
                 assert request_id not in self.lease_ttls, "duplicate response"
-                self.lease_ttls[request_id] = remaining_s
+                self.lease_ttls[request_id] = ttls_s
             case SessionReady(number, session):
                 assert number not in self.opened_sessions, "duplicate response"
                 self.opened_sessions[number] = session
@@ -243,7 +245,7 @@ class Cluster:
         self.sent: list[Packet] = []
         """Every message sent so far."""
         nodes = tuple(NodeId(n) for n in range(1, size + 1))
-        paxos_config = PaxosConfig(acceptor_id=nodes[0], **{"clock_drift_max": 0.0} | (paxos or {}))  # type: ignore[arg-type]
+        paxos_config = PaxosConfig(acceptor_id=nodes[0], **(paxos or {}))  # type: ignore[arg-type]
         # `reconfig_delay_slots` is the number of slots after which a decided membership change takes effect.
         self.info = bootstrapped_cluster(
             dict.fromkeys(nodes, Random(seed)), reconfig_delay_slots=paxos_config.reconfig_delay_slots
@@ -273,7 +275,7 @@ class Cluster:
             nodes,
             self.consensus,
             self.settings.limits,
-            read_clocks=lambda: dict.fromkeys(nodes, self.now),
+            read_clocks=lambda: ClockReadings(self.now, self.now),
         )
         self.state_checker = state_checker if use_state_checker else Mock(spec=state_checker)
         self.members = {node_id: Member(node_id, self) for node_id in nodes}

@@ -22,8 +22,8 @@ CHECKED_SLOT = Slot(CHECK_INTERVAL_SLOTS)
 VOTERS = tuple(map(NodeId, (1, 2, 3)))
 
 
-def make_digest(digest: bytes, *, version: int = 1, start_slot: int = 0) -> StateDigest:
-    return StateDigest(CHECKED_SLOT, digest, version, Slot(start_slot))
+def make_digest(digest: bytes) -> StateDigest:
+    return StateDigest(CHECKED_SLOT, digest)
 
 
 def make_table(voters: tuple[int, ...] = VOTERS, **digests: bytes) -> DigestTable:
@@ -62,16 +62,6 @@ def test_split_needs_hashes_from_all_voters() -> None:
     assert make_table(VOTERS[:2], one=b"\1", two=b"\2").find_split() == CHECKED_SLOT
 
 
-@pytest.mark.parametrize("others", [{"version": 2}, {"start_slot": 500}], ids=["version", "start slot"])
-def test_incomparable_hashes_are_ignored(others: dict[str, int]) -> None:
-    table = DigestTable(NodeId(1))
-    table.add_local(make_digest(b"\1"), VOTERS)
-    for voter in VOTERS[1:]:
-        table.add_remote(voter, make_digest(b"\2", **others))
-    assert table.find_mismatch() is None
-    assert table.find_split() is None
-
-
 def test_learner_does_not_count_its_own_hash() -> None:
     assert make_table((2, 3, 4), one=b"a", two=b"a").find_slot_matching_majority(since=CHECKED_SLOT) is None
     assert make_table((2, 3, 4), one=b"a", two=b"b", three=b"c").find_split() is None
@@ -83,7 +73,7 @@ def test_learner_does_not_count_its_own_hash() -> None:
 
 def test_hashes_are_counted_among_the_voters_of_their_slot() -> None:
     table = make_table(one=b"a", two=b"b")
-    table.add_local(StateDigest(Slot(2 * CHECKED_SLOT), b"c", version=1, start_slot=Slot(0)), (NodeId(2),))
+    table.add_local(StateDigest(Slot(2 * CHECKED_SLOT), b"c"), (NodeId(2),))
     assert table.find_mismatch() is None
 
 
@@ -107,9 +97,7 @@ def make_hash_diverge(member: Member, extra: bytes = b"flipped") -> None:
     """Mix `extra` into the member's state hash, as if it had applied a change that the others did not."""
     member.store.begin_applying()
     member.store._hash.add_event("any label", extra)
-    # Events enter the hash only when a slot ends, so run the generator `end_slot` to completion.
-    # Its callback reads the database rows that the slot changed, of which there are none.
-    list(member.store._hash.end_slot(0, lambda _ids: ()))
+    member.store._hash.end_slot(0)
     member.store.end_applying()
 
 
@@ -137,7 +125,7 @@ def test_split_rejects_writes_until_a_majority_matches() -> None:
         assert not member.quarantine_reports
     assert isinstance(cluster.write(leader, put("key")), Rejection)
 
-    state = leader.take_snapshot()
+    state = leader.copy_database()
     cluster.crash(second.node_id, replace_database_with=state)
     cluster.start(second.node_id)
     cluster.run_until(lambda: alarmed_ids(leader) == [third.node_id], within_s=120)
@@ -152,7 +140,7 @@ def test_diverged_replica_is_quarantined_and_clears_alarm_after_repair() -> None
     assert [report.alarm_decided for report in victim.quarantine_reports] == [False, True]
     assert "state hash mismatch" in str(victim.quarantine_reports[0].reason)
     assert alarmed_ids(leader) == alarmed_ids(other) == [victim.node_id]
-    applied_end = victim.store.applied_end  # the first slot that has not been applied
+    applied_end = victim.store.applied_end
     request_id = victim.replica.write(put("key"))
     read = victim.replica.read()
     assert_puts_succeed(cluster, leader)
@@ -160,7 +148,7 @@ def test_diverged_replica_is_quarantined_and_clears_alarm_after_repair() -> None
     assert request_id not in victim.results
     assert read not in victim.allowed_reads
 
-    cluster.crash(victim.node_id, replace_database_with=other.take_snapshot())
+    cluster.crash(victim.node_id, replace_database_with=other.copy_database())
     cluster.start(victim.node_id)
     cluster.run_until(lambda: not alarmed_ids(leader))
     cluster.run_until(cluster.converged)

@@ -51,13 +51,12 @@ def test_follower_responds_to_write_learned_by_catch_up(cluster: Cluster) -> Non
     cluster.run_loop_iteration(follower.node_id)
     cluster.deliver()
     cluster.blocked_links.add((leader.node_id, follower.node_id))
-    cluster.run_until_idle()
-    assert other.value("k") == "v"
+    cluster.run_until(lambda: other.value("k") == "v")
+    assert request_id not in follower.results
     accept = [packet.message for packet in cluster.sent_messages(Accept) if isinstance(packet.message.value, Payload)][
         -1
     ]
     ballot = leader.replica.status().ballot
-    # `decided_end` is the sender's first undecided slot.
     decided = Decided((DecidedEntry(accept.slot, ballot, accept.value),), decided_end=Slot(accept.slot + 1))
     follower.replica.receive(other.node_id, decided, cluster.now)
     cluster.run_until_idle()
@@ -105,6 +104,7 @@ def test_rejected_forward_is_resent_after_backoff(cluster: Cluster) -> None:
     cluster.run_until(lambda: request_id in follower.results)
     assert cluster.now - started_at >= REQUEST_TO_LEADER_RETRY_S
     assert len(forwards_of(cluster, "k")) == 2
+    cluster.run_until(cluster.converged)
     assert other.times_put("k") == 1
 
 

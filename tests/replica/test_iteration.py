@@ -151,11 +151,10 @@ def test_iteration_is_due_once_forward_completes(cluster: Cluster) -> None:
     assert follower.replica.next_deadline() <= cluster.now
 
 
-def test_decision_is_announced_immediately_to_forwarding_follower(cluster: Cluster) -> None:
+def test_forwarding_follower_responds_without_an_announcement(cluster: Cluster) -> None:
     _, follower, _ = cluster.elect_and_put_via_each_member()
     heartbeats = len(cluster.sent_messages(Heartbeat))
     request_id = follower.replica.write(put("k"))
     cluster.run_until_idle()
     assert request_id in follower.results
-    # The leader announces the decision with one heartbeat to each follower.
-    assert len(cluster.sent_messages(Heartbeat)) == heartbeats + 2
+    assert len(cluster.sent_messages(Heartbeat)) == heartbeats

@@ -1,8 +1,7 @@
 """Leadership transfer, stored configurations, restarts and catch-up.
 
-A configuration is a member list, numbered by its `epoch`. A node's *state* is its key-value database, and `applied_end`
-is the first slot not yet applied to it. `put` writes an empty value by default. `cluster.elect` returns the running
-nodes, with the leader first. A configuration takes effect `reconfig_delay_slots` slots after the slot that decides it.
+`put` writes an empty value by default. `cluster.elect` returns the running nodes, with the leader first. A
+configuration takes effect `reconfig_delay_slots` slots after the slot that decides it.
 """
 
 from dataclasses import replace
@@ -146,7 +145,7 @@ def test_restart_with_state_behind_log(size: int) -> None:
     """The crash reverts each key-value database to a copy taken before the writes, while the logs keep them."""
     cluster = Cluster(size)
     leader, *_ = cluster.elect()
-    states = {node_id: cluster[node_id].take_snapshot() for node_id in cluster.members}
+    states = {node_id: cluster[node_id].copy_database() for node_id in cluster.members}
     request_id = None
     for number in range(5):
         request_id = leader.replica.write(put("k", str(number)))
@@ -218,7 +217,9 @@ def test_catch_up_reply_tells_how_many_slots_are_decided() -> None:
         cluster.run_until_idle()
     end = Slot(node.store.applied_end)
     entries = node.log.read_decided(Slot(0), end, bytes_max=1)
-    outgoing = node.replica.catch_up_reply(LogRead(requester=NodeId(2), start=Slot(0), end=end), entries)
+    outgoing = node.replica.catch_up_reply(
+        LogRead(requester=NodeId(2), start=Slot(0), end=end, bytes_max=1 << 20), entries
+    )
     assert outgoing.to == 2
     assert outgoing.message == Decided(entries, end)
     assert len(entries) == 1

@@ -1,7 +1,7 @@
 """Linearizable reads on leaders and followers: batching, retries and leader changes.
 
 A read is *allowed* once the local state is recent enough to serve it. `allowed_reads` maps its request id to the node's
-`applied_end` (its first unapplied slot) at that moment.
+`applied_end` at that moment.
 
 `cluster.run_loop_iteration` runs one pass of a node's main loop. Packets that match `cluster.hold_if` wait in
 `cluster.held` instead of being delivered.
@@ -11,9 +11,9 @@ import pytest
 
 from kvstore.paxos.effects import Role
 from kvstore.paxos.messages import Accept, Decided, Heartbeat, HeartbeatReply
-from kvstore.paxos.types import NodeId, Slot
+from kvstore.paxos.types import Slot
 from kvstore.replica.config import Overloaded
-from kvstore.replica.linearizable_reads import LinearizableReads, RemoteReader
+from kvstore.replica.linearizable_reads import LinearizableReads
 from kvstore.replica.messages import ReadIndex, ReadIndexReply
 from tests.replica.cluster import REQUEST_TO_LEADER_RETRY_S, Cluster, put, replica_config
 
@@ -130,7 +130,7 @@ def test_read_index_retry_ignores_reply_to_first_attempt(cluster: Cluster) -> No
 
 def test_non_leader_rejects_read_index_and_sender_backs_off(cluster: Cluster) -> None:
     leader, follower, other = cluster.elect()
-    other.replica.receive(follower.node_id, ReadIndex(message_id=99), cluster.now)
+    other.replica.receive(follower.node_id, ReadIndex(99, follower.replica.promised), cluster.now)
     cluster.run_until_idle()
     (reply,) = cluster.sent_messages(ReadIndexReply)
     assert reply.message == ReadIndexReply(99, confirmed=False, index=Slot(0))
@@ -149,8 +149,9 @@ def test_non_leader_rejects_read_index_and_sender_backs_off(cluster: Cluster) ->
     assert len(cluster.sent_messages(ReadIndex)) == 2
 
 
-def test_follower_read_is_retried_after_leader_change(cluster: Cluster) -> None:
-    leader, follower, other = cluster.elect()
+def test_follower_read_is_retried_after_leader_change() -> None:
+    cluster = Cluster(5)  # with three voters, a follower's read needs no heartbeat reply
+    leader, follower, other, *_ = cluster.elect()
     cluster.hold_if = lambda packet: isinstance(packet.message, HeartbeatReply)
     request_id = follower.replica.read()
     cluster.run_until_idle()
@@ -165,8 +166,9 @@ def test_follower_read_is_retried_after_leader_change(cluster: Cluster) -> None:
     assert [packet.to for packet in cluster.sent_messages(ReadIndex)] == [leader.node_id, other.node_id]
 
 
-def test_deposed_leader_forwards_its_reads(cluster: Cluster) -> None:
-    leader, _, other = cluster.elect()
+def test_deposed_leader_forwards_its_reads() -> None:
+    cluster = Cluster(5)  # with three voters, a follower's read needs no heartbeat reply
+    leader, other, *_ = cluster.elect()
     cluster.hold_if = lambda packet: isinstance(packet.message, HeartbeatReply)
     request_id = leader.replica.read()
     cluster.run_loop_iteration(leader.node_id)
@@ -228,17 +230,14 @@ def test_retried_reads_precede_newer_ones() -> None:
     older = [reads.add(), reads.add()]
     request = reads.start_read_index_request(now=1.0)
     newer = reads.add()
-    assert reads.next_retry_at(timeout_s=0.5) == 1.5
-    reads.requeue_timed_out(now=1.4, timeout_s=0.5)
-    assert reads.next_retry_at(timeout_s=0.5) == 1.5
-    reads.requeue_timed_out(now=1.4, timeout_s=0.3)
-    assert reads.next_retry_at(timeout_s=0.3) == float("inf")
+    assert reads.sent.next_retry_at(timeout_s=0.5) == 1.5
+    reads.sent.retry_overdue(now=1.4, timeout_s=0.5)
+    assert reads.sent.next_retry_at(timeout_s=0.5) == 1.5
+    reads.sent.retry_overdue(now=1.4, timeout_s=0.3)
+    assert reads.sent.next_retry_at(timeout_s=0.3) == float("inf")
     reads.on_reply(request, confirmed=True, index=Slot(0))
     assert reads.take_ready_to_serve(Slot(9)) == [], "a reply to a request that has timed out is ignored"
-    reads.queue_follower_request(RemoteReader(NodeId(2), message_id=7))  # queues a ReadIndex request from node 2
-    group = reads.take_all_queued()
-    assert group.request_ids == [*older, newer]
-    assert group.remote == [RemoteReader(NodeId(2), message_id=7)]
+    assert reads.take_queued() == [*older, newer]
 
 
 def test_read_does_not_join_read_index_request_in_flight(cluster: Cluster) -> None:

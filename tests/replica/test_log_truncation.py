@@ -1,7 +1,6 @@
 """Log retention limits and truncation.
 
 The log is truncated one *segment* at a time: a run of slots that reaches 1/32 of the limit on slots or on bytes.
-`first_slot` is the oldest slot to retain, and `applied_end` is the slot after the last applied one.
 """
 
 from collections.abc import Callable

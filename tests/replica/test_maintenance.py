@@ -1,4 +1,4 @@
-"""Background maintenance: auto-compaction, garbage collection, the quota and batched SQLite commits.
+"""Background maintenance: auto-compaction, garbage collection and batched SQLite commits.
 
 A store's `applied_end`, `sqlite_committed_end` and `durable_end` are the first log slots that it has not yet applied,
 committed to SQLite and synced to disk, respectively.
@@ -12,16 +12,13 @@ from math import inf
 from pathlib import Path
 
 import pytest
-from kvproto.command_pb2 import Entry, PublishMember
-from kvproto.etcd.rpc_pb2 import NOSPACE, AlarmMember, AlarmRequest, CompactionRequest, DeleteRangeRequest
-from kvproto.status import Code
+from kvproto.etcd.rpc_pb2 import PutRequest
 
 from kvstore.replica import maintenance
-from kvstore.replica.config import RETAIN_ALL, HistoryRetention
-from kvstore.replica.maintenance import AutoCompactor, CounterSampler, GarbageCollectionScheduler
+from kvstore.replica.config import RETAIN_ALL, HistoryRetention, ReplicaConfig
+from kvstore.replica.maintenance import AutoCompactor, CounterSampler, GarbageCollectionScheduler, MaintenanceScheduler
 from kvstore.state import Store, open_state
 from kvstore.state.errors import Compacted
-from kvstore.state.results import Rejection
 from kvstore.storage.directory import open_state_read_only
 from tests.replica.cluster import Cluster, put
 from tests.state.helpers import apply_batches, batch, compact, entry, new_store, run, txn
@@ -30,7 +27,6 @@ from tests.state.helpers import put as put_request
 
 def test_sampler_returns_samples_once_old_enough() -> None:
     sampler = CounterSampler(age_s=8.0)
-    assert sampler.next_deadline == inf
     assert sampler.poll(100.0, counter=10) is None
     assert sampler.next_deadline == 101.0  # it takes eight samples per `age_s`
     assert sampler.poll(100.9, counter=15) is None
@@ -42,14 +38,12 @@ def test_sampler_returns_samples_once_old_enough() -> None:
     assert sampler.poll(109.0, counter=60) == 20
 
 
-def test_sampler_reset_restarts_the_wait() -> None:
+def test_sampler_does_not_count_a_pause() -> None:
     sampler = CounterSampler(age_s=8.0)
     sampler.poll(100.0, counter=10)
-    sampler.reset()
-    assert sampler.next_deadline == inf
-    assert sampler.poll(108.0, counter=40) is None
-    assert sampler.poll(115.9, counter=50) is None
-    assert sampler.poll(116.0, counter=60) == 40
+    sampler.resume(paused_s=20.0)
+    assert sampler.poll(127.9, counter=50) is None
+    assert sampler.poll(128.0, counter=60) == 10
 
 
 def test_sampler_returns_old_sample_after_long_pause() -> None:
@@ -95,12 +89,23 @@ def test_retain_all_never_compacts() -> None:
     assert compactor.next_deadline == inf
 
 
-def test_leader_change_restarts_retention_period() -> None:
+def test_new_leader_repeats_a_compaction_that_was_not_applied() -> None:
     compactor = AutoCompactor(HistoryRetention(seconds=8.0))
     poll(compactor, now=0.0, revision=10)
-    compactor.on_leadership_changed()
-    assert poll(compactor, now=8.0, revision=20) is None
-    assert poll(compactor, now=16.0, revision=30) == 20
+    assert poll(compactor, now=8.0, revision=20) == 10
+    compactor.resume(paused_s=0.0)
+    assert poll(compactor, now=8.1, revision=30) == 10
+
+
+def test_frequent_elections_delay_neither_compaction_nor_session_expiry() -> None:
+    cluster = Cluster(history=HistoryRetention(seconds=4.0), session_ttl_s=4.0)
+    leader, *_ = cluster.elect_and_put_via_each_member()
+    for second in range(1, 7):
+        cluster.leader().replica.transfer_leadership(cluster.now)
+        cluster.run(0.9)
+        assert second > 3 or leader.store.compacted_revision <= 1
+    assert leader.store.compacted_revision == leader.store.revision
+    assert not leader.store.has_session_unused_since(leader.store.applied_end)
 
 
 def test_all_replicas_compact_and_collect_garbage() -> None:
@@ -183,33 +188,6 @@ def test_compacted_changes_stay_readable_for_watchers_until_next_iteration() -> 
         store.changes(from_revision=2, rows_max=9, bytes_max=99)
 
 
-# The first quota limits the size of the database, and the second the memory of the key index.
-@pytest.mark.parametrize("quota", [{"quota_bytes": 400_000}, {"index_quota_bytes": 6000}])
-def test_nospace_alarm_blocks_writes_until_disarmed(quota: dict[str, int]) -> None:
-    no_space = Rejection(Code.RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded")
-    cluster = Cluster(**quota)
-    members = cluster.elect_and_put_via_each_member()
-    # Record each member in the store, as a server does at start-up. An alarm names the member that raised it.
-    for member in members:
-        cluster.write(member, Entry(publish_member=PublishMember(node_id=member.node_id)))
-    count = 0
-    while cluster.write(members[1], put(f"k{count}", 10_000 * "x")) != no_space:
-        count += 1
-        cluster.run(0.05)
-        assert count < 100
-    assert count >= 20
-    assert AlarmMember(memberID=1, alarm=NOSPACE) in members[0].store.alarms()
-
-    cluster.write(members[2], Entry(delete_range=DeleteRangeRequest(key=b"k", range_end=b"l")))
-    cluster.write(members[2], Entry(compaction=CompactionRequest(revision=members[2].store.revision)))
-    cluster.run(3.0)  # a node that has raised the alarm pauses its checks for two seconds
-    assert cluster.write(members[0], put("k", "x")) == no_space
-    cluster.write(members[0], Entry(alarm=AlarmRequest(action=AlarmRequest.DEACTIVATE)))
-    assert cluster.write(members[0], put("k", "x")) != no_space
-    cluster.run(1.0)
-    assert [member.store.alarms() for member in members] == [[], [], []]
-
-
 def test_consecutive_writes_share_one_delayed_sqlite_commit() -> None:
     cluster = Cluster(1)
     (node,) = cluster.elect_and_put_via_each_member()
@@ -251,3 +229,31 @@ def test_uncommitted_slots_are_reapplied_after_crash(cluster: Cluster) -> None:
     cluster.run_until(cluster.converged)
     assert leader.value("k") == "v"
     assert leader.times_put("k") == 1
+
+
+QUIET = HistoryRetention(seconds=8.0, quiet_seconds=800.0)
+
+
+@pytest.mark.parametrize(
+    ("writes_per_s", "has_room", "kept_s"),
+    [(1, True, 800), (1000, True, 100), (100_000, True, 8), (1, False, 8)],
+    ids=["quiet", "limited by revisions", "busy", "large"],
+)
+def test_history_is_kept_longer_while_it_costs_little(writes_per_s: int, has_room: bool, kept_s: int) -> None:
+    compactor, compacted = AutoCompactor(QUIET, lambda: has_room), 0
+    for now in range(1, 3000):
+        compacted = poll(compactor, now, now * writes_per_s, compacted) or compacted
+        assert min(now, kept_s) <= now - compacted / writes_per_s <= kept_s * 9 / 8 + 8
+
+
+@pytest.mark.parametrize(
+    ("quotas", "is_compacted"), [({}, False), ({"quota_bytes": 2 << 20}, True), ({"index_quota_bytes": 400}, True)]
+)
+def test_extra_history_gives_way_to_the_quotas(quotas: dict[str, int], is_compacted: bool) -> None:
+    store = new_store()
+    run(store, PutRequest(key=b"k", value=bytes(1 << 20)))
+    config = ReplicaConfig(acceptor_id=1, incarnation=1, history=QUIET, **quotas)
+    scheduler = MaintenanceScheduler(config, store, first_slot=0, log_bytes=0)
+    scheduler.on_leadership_changed(0.0, has_leader=True)
+    commands = [command for now in range(20) for command in scheduler.take_due_commands(now)]
+    assert [command.compaction.revision for command in commands] == ([2] if is_compacted else [])

@@ -1,8 +1,5 @@
 """The session that a node opens for clients that have none of their own, such as etcd clients.
 
-A *session* is unrelated to etcd's lease sessions. It gives each write a sequence number and caches the response, so
-that a retried write is applied only once.
-
 The node sends only the writes in its *window*: the `responses_per_session_max` sequence numbers that start at the
 lowest one without a result. A *put batch* is one log entry with several puts.
 
@@ -10,7 +7,7 @@ lowest one without a result. A *put batch* is one log entry with several puts.
 """
 
 import pytest
-from kvproto.command_pb2 import Entry, ExpireSessions, PutBatch
+from kvproto.command_pb2 import Entry, ExpireRetrySessions, PutBatch
 from kvproto.etcd.rpc_pb2 import PutResponse
 
 from kvstore.replica.config import Overloaded
@@ -24,8 +21,7 @@ from tests.replica.cluster import Cluster, Member, forwards_of, lose_forwards, p
 def expire_all_sessions(leader: Member) -> None:
     """Propose to expire the sessions that were last used before a future slot, which is true of all of them."""
     leader.replica.writes.submit_without_deduplication(
-        # `applied_end` is the first slot that has not been applied.
-        Entry(expire_sessions=ExpireSessions(unused_since_slot=leader.store.applied_end + 1))
+        Entry(expire_sessions=ExpireRetrySessions(unused_since_slot=leader.store.applied_end + 1))
     )
 
 
@@ -173,8 +169,8 @@ def test_put_batch_resent_into_expired_session_has_unknown_outcome(cluster: Clus
     request_id = follower.replica.write(put_batch("a", "b"))
     lose_forwards(cluster, follower)
     expire_all_sessions(leader)
-    cluster.run_until(lambda: request_id in follower.results)
-    assert [result.outcome_unknown for result in follower.results[request_id].results()] == [True, True]
+    cluster.run_until(lambda: request_id in follower.failures)
+    assert follower.failures == {request_id: WriteOutcome.UNKNOWN}
 
 
 def test_write_cancelled_while_queued_is_never_proposed() -> None:

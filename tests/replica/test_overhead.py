@@ -1,6 +1,6 @@
 """The fixed overhead of an unbatched put, measured in function calls so that machine load does not matter.
 
-An *iteration* is one pass of a node's main loop. The puts use a *session*, which numbers them for deduplication.
+An *iteration* is one pass of a node's main loop.
 """
 
 import sys

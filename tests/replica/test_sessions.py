@@ -1,8 +1,7 @@
 """Client sessions on a replica: attachment, deduplication and expiry.
 
-A *session* gives a client's writes sequence numbers so that retries are applied once; it is unrelated to etcd's lease
-sessions. It is *attached* to the node that serves the client. Each node also opens a *node session* of its own, for the
-writes of clients that have no session. A follower sends writes to the leader in `Forward` messages (*forwards*).
+A retry session is *attached* to the node that serves its client. Each node also opens a *node session* of its own, for
+the writes of clients that have no session. A follower sends writes to the leader in `Forward` messages (*forwards*).
 """
 
 import pytest
@@ -211,25 +210,25 @@ def test_only_unused_sessions_expire() -> None:
     assert len({member.store.state_hash for member in members}) == 1
 
 
-def test_leader_change_restarts_session_ttl() -> None:
+def test_time_without_a_leader_does_not_count_towards_session_ttl() -> None:
     cluster = Cluster(session_ttl_s=8.0)
     leader, *others = cluster.elect()
     session = cluster.open_session(leader)
-    cluster.run(7.0)
-    assert leader.replica.transfer_leadership(cluster.now) is not None
-    cluster.run_until_idle()
-    elected_at = cluster.now
-    assert cluster.leader() is not leader
-    cluster.run(7.5)
+    cluster.run(4.0)
+    for member in others:
+        cluster.isolate(member.node_id)
+    cluster.run(10.0)
+    cluster.heal()
+    cluster.elect()
+    cluster.run(2.0)
     assert all(session in member.store._sessions for member in (leader, *others))
-    cluster.run_until(lambda: session not in cluster.leader().store._sessions, within_s=8.0 * 0.5)
-    assert cluster.now - elected_at >= 8.0
+    cluster.run_until(lambda: session not in cluster.leader().store._sessions, within_s=3.0)
 
 
 def test_no_expiry_is_proposed_without_sessions() -> None:
     cluster = Cluster(session_ttl_s=2.0)
     leader, *_ = cluster.elect()
-    end = leader.store.applied_end  # the first slot that has not been applied
+    end = leader.store.applied_end
     cluster.run(10.0)
     assert leader.store.applied_end == end
 

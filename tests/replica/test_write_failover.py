@@ -1,7 +1,6 @@
 """Writes in flight during leader changes and restarts are applied exactly once.
 
-A node numbers its writes in a deduplication *session*, by which the state machine recognizes retries. An *incarnation*
-is one run of a node's process. `elect` and `elect_and_put_via_each_member` return the leader, then the followers.
+`elect` and `elect_and_put_via_each_member` return the leader, then the followers.
 
 A `Forward` carries a follower's writes to the leader. `forwards_of` returns the ones sent so far that put a given key.
 """
@@ -60,7 +59,7 @@ def test_proposal_is_resent_when_slot_and_leadership_are_lost_together(cluster: 
     result = cluster.write(follower, put("k", "new"))
     assert isinstance(result, PutResponse)
     cluster.hold_if = lambda packet: packet.to == old.node_id
-    slot = Slot(old.store.applied_end)  # the first slot that has not been applied
+    slot = Slot(old.store.applied_end)
     entries = follower.log.read_decided(slot, Slot(follower.store.applied_end), bytes_max=1 << 20)
     assert isinstance(entries[0], DecidedEntry)
     cluster.heal()

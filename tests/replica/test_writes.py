@@ -1,23 +1,20 @@
 """The write pipeline: batching, put batches, resending and queue limits.
 
-A *session* numbers a client's writes so that retries are applied once; *sessionless* writes share the node's own
-session. A `Forward` carries a follower's writes to the leader. `cancel` returns whether a write is certain never to be
-proposed. `put` writes an empty value by default.
+A `Forward` carries a follower's writes to the leader. `cancel` returns whether a write is certain never to be proposed.
+`put` writes an empty value by default.
 
 A *batch* is the entries that are proposed in one slot. A *put batch* is a single entry that holds several puts.
 """
 
 import pytest
 from kvproto.command_pb2 import CommandBatch, Entry, PutBatch
-from kvproto.etcd.rpc_pb2 import DeleteRangeRequest, PutRequest
 
 from kvstore.paxos.types import NodeId
 from kvstore.replica.config import Overloaded
 from kvstore.replica.messages import Forward, ForwardRejected
-from kvstore.replica.write_queue import Submission, coalesce_puts
 from kvstore.replica.writes import ProposedBatch, ReceivedForward, WritePipeline
 from kvstore.sim.workloads.actions import expand_put_batches
-from kvstore.state.results import PutBatchResult, SessionOpened
+from kvstore.state.results import PutBatchResult, RetrySessionOpened
 from tests.replica.cluster import REQUEST_TO_LEADER_RETRY_S, Cluster, put, replica_config, session_put
 
 SESSION = 1
@@ -107,7 +104,7 @@ def test_local_and_forwarded_entries_alternate() -> None:
     pipeline.submit(SESSION, local_puts(*range(1, 7)))
     proposals = take_batches(pipeline)
     assert [p.batch.entries[0].session for p in proposals] == [2, 1, 2, 1, 2, 1]
-    assert [(len(p.local), p.has_forwarded_writes) for p in proposals] == [(0, True), (2, False)] * 3
+    assert [(len(p.local), bool(p.forwarded_by)) for p in proposals] == [(0, True), (2, False)] * 3
 
 
 def test_each_batch_has_a_unique_origin() -> None:
@@ -137,7 +134,7 @@ def test_forwards_respect_batch_limits(count: int, sizes: list[int]) -> None:
 
 def test_concurrent_writes_share_a_slot(cluster: Cluster) -> None:
     leader, follower, other = cluster.elect_and_put_via_each_member()
-    before = leader.store.applied_end  # the first slot that has not been applied
+    before = leader.store.applied_end
     request_ids = [leader.replica.write(put(f"a{number}")) for number in range(20)]
     cluster.run_until_idle()
     assert leader.store.applied_end == before + 1
@@ -272,7 +269,7 @@ def test_overloaded_leader_rejects_forward_and_follower_retries() -> None:
 
 
 def test_oversized_forward_fits_an_empty_queue() -> None:
-    """`OpenSession` entries do not count against the follower's limit, so a forward can exceed the leader's."""
+    """`OpenRetrySession` entries do not count against the follower's limit, so a forward can exceed the leader's."""
     pipeline = make_pipeline(pending_requests_max=2)
     assert pipeline.try_queue_forward(make_forward(2, 1, 2, 3))
     assert not pipeline.try_queue_forward(make_forward(2, 4))
@@ -307,7 +304,7 @@ def test_cancelled_resends_do_not_accumulate() -> None:
         assert not pipeline.cancel(SESSION, sequence), "it was sent"
     assert pipeline.queued_count < 2_000
     assert not pipeline._attached[SESSION].resent, "the session no longer tracks any write as resent"
-    assert not pipeline._sent_forwards
+    assert not pipeline.forwards.unanswered
 
 
 def test_open_session_is_resent_until_applied() -> None:
@@ -315,18 +312,18 @@ def test_open_session_is_resent_until_applied() -> None:
     request_id = pipeline.open_session()
     ((forward_number, batch),) = pipeline.take_forwards(now=0.0)
     assert list(pipeline.take_results()) == []
-    pipeline.requeue_forward(forward_number)
+    pipeline.forwards.retry(forward_number)
     ((_, resent),) = pipeline.take_forwards(now=5.0)
     assert list(resent.entries) == list(batch.entries)
     assert list(pipeline.take_results()) == []
-    assert pipeline.next_resend_at() == 6.0  # one second after the last send
-    pipeline.resend_overdue(5.9)
+    assert pipeline.forwards.next_retry_at(timeout_s=1.0) == 6.0
+    pipeline.forwards.retry_overdue(5.9, timeout_s=1.0)
     assert pipeline.queued_count == 0
-    pipeline.resend_overdue(6.0)
+    pipeline.forwards.retry_overdue(6.0, timeout_s=1.0)
     assert pipeline.queued_count == 1
-    pipeline.on_applied(resent, [SessionOpened(33)])
+    pipeline.on_applied(resent, [RetrySessionOpened(33)])
     assert pipeline.take_new_sessions() == [(request_id, 33)]
-    pipeline.on_applied(resent, [SessionOpened(34)])
+    pipeline.on_applied(resent, [RetrySessionOpened(34)])
     assert pipeline.take_new_sessions() == [], "the duplicate's session is not reported"
     assert list(pipeline.take_forwards(now=7.0)) == []
 
@@ -394,50 +391,3 @@ def test_differently_batched_copy_does_not_complete_put_batch(decided: list[tupl
     )
     ((_, results),) = pipeline.take_results()
     assert [sequence for sequence, _ in results] == [1, 3, 6]
-
-
-def test_coalesced_puts_get_individual_results(cluster: Cluster) -> None:
-    leader, follower, _ = cluster.elect_and_put_via_each_member()
-    before = leader.store.revision
-    request_ids = [follower.replica.write(put(f"k{number}")) for number in range(5)]
-    cluster.run_until_idle()
-    assert [follower.results[request_id].header.revision for request_id in request_ids] == [
-        *range(before + 1, before + 6)
-    ]
-
-
-def test_only_consecutive_plain_puts_of_a_session_are_coalesced() -> None:
-    """A plain put has only a key and a value. `session_put` takes a session, a sequence number and a key."""
-    with_ack = session_put(1, 6, "f")
-    with_ack.acknowledged_below = 4  # the client has received the results of sequences 1 to 3
-    entries = [
-        Entry(put=PutRequest(key=b"0")),
-        session_put(1, 1, "a"),
-        session_put(1, 2, "b"),
-        session_put(2, 3, "c"),
-        session_put(1, 4, "d"),
-        session_put(1, 5, "e"),
-        with_ack,
-        session_put(1, 7, "g"),
-        Entry(session=1, sequence=8, put=PutRequest(key=b"h", prev_kv=True)),
-        Entry(session=1, sequence=9, put=PutRequest(key=b"i", lease=7)),
-        Entry(session=1, sequence=10, delete_range=DeleteRangeRequest(key=b"j")),
-        put_batch_entry(SESSION, sequence=11, length=2),
-        session_put(1, 13, "l"),
-        session_put(1, 15, "m"),
-        session_put(1, 14, "n"),
-    ]
-    coalesced = list(coalesce_puts(map(Submission.of, entries)))
-    lengths = [len(entry.put_batch.keys) for entry in coalesced]
-    assert lengths == [0, 2, 0, 2, 2, 0, 0, 0, 2, 0, 0, 0]  # 0: not a put batch
-    assert coalesced[4].acknowledged_below == 4
-    assert list(expand_put_batches(coalesced)) == list(expand_put_batches(entries))
-
-
-def test_puts_of_different_users_are_never_coalesced() -> None:
-    entries = [
-        Entry(session=1, sequence=sequence, credential=credential, put=PutRequest(key=b"%d" % sequence))
-        for sequence, credential in enumerate([7, 7, 8, 8, 0, 0], start=1)
-    ]
-    coalesced = [(entry.credential, entry.put_batch.keys) for entry in coalesce_puts(map(Submission.of, entries))]
-    assert coalesced == [(7, [b"1", b"2"]), (8, [b"3", b"4"]), (0, [b"5", b"6"])]

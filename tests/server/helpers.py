@@ -17,8 +17,9 @@ def node_config(data_dir: Path, base_port: int, *, members: int = 1, **settings:
     """Configure node 1 of a new cluster, with short timeouts. It serves clients on `base_port`."""
     # Each node's peer port is one above its client port.
     peers = ",".join(f"{i + 1}=127.0.0.1:{base_port + PORTS_PER_NODE * i + 1}" for i in range(members))
+    quiet = {"warning_apply_duration": "0", "warning_unary_request_duration": "0"}
     return ServerConfig.build(
-        node_id=1, peers=peers, data_dir=str(data_dir), heartbeat_ms=20, election_timeout_ms=100, **settings
+        id=1, peers=peers, data_dir=str(data_dir), heartbeat_ms=20, election_timeout_ms=100, **quiet | settings
     )
 
 

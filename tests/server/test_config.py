@@ -13,9 +13,7 @@ from kvstore.server.config import Address, ConfigError, ServerConfig, load_toml,
 
 PEERS = "1=127.0.0.1:2380,2=127.0.0.1:2390,3=127.0.0.1:2400"
 
-
-def build(**settings: Any) -> ServerConfig:
-    return ServerConfig.build(**{"heartbeat_ms": 100, "election_timeout_ms": 1000, **settings})
+build = ServerConfig.build
 
 
 def test_default_is_single_node() -> None:
@@ -31,7 +29,7 @@ def test_default_is_single_node() -> None:
 
 @pytest.mark.parametrize(("node_id", "port"), [(1, 2379), (2, 2389), (3, 2399)])
 def test_defaults_derive_from_id_and_peers(node_id: int, port: int) -> None:
-    config = build(node_id=node_id, peers=PEERS)
+    config = build(id=node_id, peers=PEERS)
 
     assert config.listen_client == Address("127.0.0.1", port)
     assert config.listen_peer == Address("127.0.0.1", port + 1)
@@ -42,13 +40,13 @@ def test_defaults_derive_from_id_and_peers(node_id: int, port: int) -> None:
 @pytest.mark.parametrize("flags", [{"listen_peer": "a:12"}, {"advertise_peer": "a:12"}, {"peer_addresses": "1=a:12"}])
 def test_client_address_derives_from_peer_address(flags: dict[str, str]) -> None:
     """The client port is the peer port minus one. Without `--id`, clients are served on loopback only."""
-    assert build(node_id=1, **flags).listen_client == Address("a", 11)
+    assert build(id=1, **flags).listen_client == Address("a", 11)
     assert build(**flags).listen_client == Address("127.0.0.1", 11)
 
 
 def test_explicit_settings_override_defaults() -> None:
     config = build(
-        node_id=2,
+        id=2,
         peers=PEERS,
         listen_client="0.0.0.0:5001",
         listen_peer="0.0.0.0:5002",
@@ -68,33 +66,33 @@ def test_explicit_settings_override_defaults() -> None:
 @pytest.mark.parametrize(
     ("settings", "message_parts"),
     [
-        ({"node_id": 2}, ["--id 2", "--peers"]),
+        ({"id": 2}, ["--id 2", "--peers"]),
         ({"join": "a:1"}, ["--join", "--id"]),
-        ({"node_id": 4, "join": "a:1"}, ["--listen-peer"]),
-        ({"node_id": 4, "join": "a", "listen_peer": "d:2"}, ["--join", "'a'"]),
+        ({"id": 4, "join": "a:1"}, ["--listen-peer"]),
+        ({"id": 4, "join": "a", "listen_peer": "d:2"}, ["--join", "'a'"]),
         ({"replace": True}, ["--replace", "--join"]),
         ({"learner": True}, ["--learner", "--join"]),
         ({"advertise_peer": "a:2", "peer_addresses": "1=b:2"}, ["a:2", "b:2"]),
         ({"peer_addresses": "1=a:2,2=a:2"}, ["--peer-addresses", "same address"]),
         ({"peers": PEERS}, ["1, 2, 3", "--id"]),
-        ({"node_id": 4, "peers": PEERS}, ["--id 4", "1, 2, 3"]),
-        ({"node_id": 1, "peers": ""}, ["--peers", "no node"]),
-        ({"node_id": 1, "peers": "1"}, ["'1'", "ID=HOST:PORT"]),
-        ({"node_id": 1, "peers": "0=a:1"}, ["'0=a:1'", "an ID from 1"]),
-        ({"node_id": 1, "peers": "1=a"}, ["'a'", "HOST:PORT"]),
-        ({"node_id": 1, "peers": "1=a:0"}, ["'a:0'", "1 to 65535"]),
-        ({"node_id": 1, "peers": "1=a:65536"}, ["'a:65536'", "1 to 65535"]),
-        ({"node_id": 1, "peers": "1=a:1:2"}, ["'a:1:2'", "HOST:PORT"]),
-        ({"node_id": 1, "peers": "1=a:1,1=b:2"}, ["node 1 is listed twice", "a:1", "b:2"]),
-        ({"node_id": 1, "peers": "1=a:1,2=a:1"}, ["nodes 1 and 2", "a:1"]),
-        ({"node_id": 1, "peers": "1=a:1"}, ["--listen-client", "peer port 1"]),
-        ({"node_id": 1, "peers": PEERS, "listen_client": "2379"}, ["--listen-client", "'2379'"]),
-        ({"node_id": 1, "peers": PEERS, "listen_peer": "a b:1"}, ["--listen-peer", "'a b:1'"]),
+        ({"id": 4, "peers": PEERS}, ["--id 4", "1, 2, 3"]),
+        ({"id": 1, "peers": ""}, ["--peers", "no node"]),
+        ({"id": 1, "peers": "1"}, ["'1'", "ID=HOST:PORT"]),
+        ({"id": 1, "peers": "0=a:1"}, ["'0=a:1'", "an ID from 1"]),
+        ({"id": 1, "peers": "1=a"}, ["'a'", "HOST:PORT"]),
+        ({"id": 1, "peers": "1=a:0"}, ["'a:0'", "1 to 65535"]),
+        ({"id": 1, "peers": "1=a:65536"}, ["'a:65536'", "1 to 65535"]),
+        ({"id": 1, "peers": "1=a:1:2"}, ["'a:1:2'", "HOST:PORT"]),
+        ({"id": 1, "peers": "1=a:1,1=b:2"}, ["node 1 is listed twice", "a:1", "b:2"]),
+        ({"id": 1, "peers": "1=a:1,2=a:1"}, ["nodes 1 and 2", "a:1"]),
+        ({"id": 1, "peers": "1=a:1"}, ["--listen-client", "peer port 1"]),
+        ({"id": 1, "peers": PEERS, "listen_client": "2379"}, ["--listen-client", "'2379'"]),
+        ({"id": 1, "peers": PEERS, "listen_peer": "a b:1"}, ["--listen-peer", "'a b:1'"]),
         (
-            {"node_id": 1, "peers": PEERS, "listen_client": "127.0.0.1:2380"},
+            {"id": 1, "peers": PEERS, "listen_client": "127.0.0.1:2380"},
             ["--listen-client and --listen-peer", "2380"],
         ),
-        ({"node_id": 1, "peers": "²=a:2"}, ["ID=HOST:PORT"]),
+        ({"id": 1, "peers": "²=a:2"}, ["ID=HOST:PORT"]),
         ({"auto_compaction_retention": "²"}, ["not a duration"]),
         ({"heartbeat_ms": 0}, ["--heartbeat-ms (0)"]),
         ({"watch_progress_interval": "10"}, ["--watch-progress-interval: '10' is not a duration"]),
@@ -120,7 +118,8 @@ def test_parse_peers_sorts_and_strips() -> None:
 @pytest.mark.parametrize(
     ("settings", "retention"),
     [
-        ({}, HistoryRetention(seconds=3600)),
+        ({}, HistoryRetention(seconds=3600, quiet_seconds=28 * 86400)),
+        ({"auto_compaction_retention": "1h"}, HistoryRetention(seconds=3600)),
         ({"auto_compaction_retention": "72"}, HistoryRetention(seconds=72 * 3600)),
         ({"auto_compaction_retention": "1h30m"}, HistoryRetention(seconds=5400)),
         ({"auto_compaction_retention": "0.5s250ms"}, HistoryRetention(seconds=0.75)),
@@ -143,12 +142,12 @@ def test_toml_accepts_dashes_and_peer_table(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("wildcard", ["0.0.0.0", "[::]", "0", "[0:0::0]", "[::ffff:0.0.0.0]"])
 def test_wildcard_is_never_advertised(wildcard: str) -> None:
-    node = {"node_id": 1, "peers": "1=db1:2380"}
+    node = {"id": 1, "peers": "1=db1:2380"}
     assert build(**node, listen_client=f"{wildcard}:7").advertise_client == "http://db1:7"
     assert (
         build(**node, advertise_client=f"http://a:1,http://{wildcard}:7").advertise_client == "http://a:1,http://db1:7"
     )
 
-    config = build(node_id=1, peers=f"1={wildcard}:2380")
+    config = build(id=1, peers=f"1={wildcard}:2380")
     assert config.advertise_peer.host not in (wildcard, "0.0.0.0", "[::]")
     assert config.advertise_client == f"http://{config.advertise_peer.host}:2379"

@@ -19,6 +19,7 @@ def restore_logging() -> Iterator[None]:
     yield
     root.handlers[:] = handlers
     root.setLevel(level)
+    logging.getLogger("kvstore").setLevel(logging.NOTSET)
 
 
 @pytest.mark.parametrize(
@@ -54,6 +55,15 @@ def test_json_format_keeps_field_types(capsys: pytest.CaptureFixture[str]) -> No
     line = json.loads(capsys.readouterr().err)
     assert datetime.fromisoformat(line["time"]).tzinfo is not None
     assert (line["message"], line["peer"], line["reason"], line["node"]) == ("peer lost", 3, "reset", 2)
+
+
+def test_debug_level_applies_only_to_kvstore(capsys: pytest.CaptureFixture[str]) -> None:
+    configure_logging(level="debug", log_format="json", node_id=2)
+    logger.debug("ours")
+    logging.getLogger("library").debug("secret")
+    logging.getLogger("library").info("theirs")
+
+    assert [json.loads(line)["message"] for line in capsys.readouterr().err.splitlines()] == ["ours", "theirs"]
 
 
 def test_newlines_cannot_forge_a_record(capsys: pytest.CaptureFixture[str]) -> None:

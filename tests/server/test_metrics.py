@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager, suppress
 from urllib.request import urlopen
 
 import pytest
-from kvclient import AsyncClient, Client, KvError
+from kvclient import AsyncClient, Client, Compare, Delete, KvError, Put
 
 from kvstore.net.ports import free_base_port
 from kvstore.server.server import Server
@@ -160,3 +160,26 @@ def test_partitioned_node_stops_voting_lags_and_leaves_no_request_open(cluster):
     cluster.kill(leader)
     for name in ("etcd_server_leader_changes_seen_total", "etcd_network_peer_sent_failures_total"):
         wait_for(lambda metric, name=name: metric(name) > before(name), other)
+
+
+async def test_applied_puts_are_counted(tmp_path):
+    async with run_node(tmp_path) as endpoint, AsyncClient(endpoint, timeout=WAIT_S) as client:
+        await asyncio.gather(*(client.put("n", "1") for _ in range(10)))
+        await client.txn().then(*(Put(str(key), "") for key in range(100))).commit()
+        await client.txn().then(Put("a", ""), Put("b", "")).commit()
+        await client.txn().then(Put("a", ""), Delete("b")).commit()
+        await client.incr("n")
+        await client.txn().when(Compare.exists("b")).then(Put("not applied", "")).commit()
+        with pytest.raises(KvError, match="lease not found"):
+            await client.put("not applied", "", lease=1)
+        assert (await asyncio.to_thread(scrape, endpoint))("etcd_mvcc_put_total") == 114
+
+
+async def test_watches_are_counted(tmp_path):
+    def watch_and_count(endpoint):
+        with Client(endpoint, timeout=WAIT_S) as client, client.watch("a"), client.watch("b"):
+            block_until(lambda: scrape(endpoint)("etcd_debugging_mvcc_watcher_total") == 2)
+        block_until(lambda: scrape(endpoint)("etcd_debugging_mvcc_watcher_total") == 0)
+
+    async with run_node(tmp_path) as endpoint:
+        await asyncio.to_thread(watch_and_count, endpoint)

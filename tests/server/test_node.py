@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Iterator
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, aclosing
 from dataclasses import replace
 from unittest.mock import AsyncMock
 
@@ -11,10 +11,8 @@ from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import PutRequest, PutResponse, RangeRequest
 
 from kvstore.api.errors import ApiError, NoLeader, NotProposed, SnapshotFailed, TooManyRequests
-from kvstore.platform import monotonic_clock
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.messages import Forward
-from kvstore.replica.steps import AppendLog
 from kvstore.server.advertise import publish_member
 from kvstore.server.node import _BACKUPS_MAX, Node
 from kvstore.storage.errors import DiskFull
@@ -23,7 +21,7 @@ from tests.waiting import WAIT_S, start_task, until
 
 
 def node_of(cluster: InProcessCluster, node_id: int) -> Node:
-    return cluster._member(node_id).server._started_node()
+    return cluster._servers[node_id]._started_node()
 
 
 def nodes_of(cluster: InProcessCluster) -> list[Node]:
@@ -224,7 +222,7 @@ def test_publishing_an_unchanged_member_writes_nothing(cluster: InProcessCluster
 
     async def check(node: Node) -> None:
         monkeypatch.setattr(node, "write_all", write_all := AsyncMock())
-        await publish_member(cluster._member(1).config, node)
+        await publish_member(cluster._servers[1]._config, node)
         write_all.assert_not_called()
 
     run(cluster, check(node_of(cluster, 1)))
@@ -235,7 +233,7 @@ def test_publishing_can_be_cancelled_without_a_leader(cluster: InProcessCluster,
 
     async def check(node: Node) -> None:
         monkeypatch.setattr(node, "wait_for_read_index", AsyncMock())  # as if the leader was lost just after the read
-        task = await start_task(publish_member(replace(cluster._member(1).config, name="renamed"), node))
+        task = await start_task(publish_member(replace(cluster._servers[1]._config, name="renamed"), node))
         assert has_pending_requests(node)
         task.cancel()
         await until(task.done)
@@ -247,36 +245,14 @@ def test_publishing_can_be_cancelled_without_a_leader(cluster: InProcessCluster,
 
 
 @single_node
-def test_snapshot_is_not_installed_while_decided_slots_are_unapplied(cluster: InProcessCluster) -> None:
-    """The test runs the node's loop by hand, to stop between deciding a write and applying it."""
-
-    async def check(node: Node) -> None:
-        node.stop()
-        await cluster._member(1).server._node_task
-        replica, now = node.replica, monotonic_clock()
-        replica.write(put(b"key"))
-        (append,) = (step for step in replica.run_loop_iteration(now) if isinstance(step, AppendLog))
-        replica.on_persisted(append.write.write_id, now)
-        assert replica.has_unapplied_slots
-        task = await start_task(node.replace_state(lambda: pytest.fail("the state was replaced")))
-        while node._inbox:
-            queued_action = node._inbox.popleft()
-            queued_action(now)
-        assert await task is False
-
-    run(cluster, check(node_of(cluster, 1)))
-
-
-@single_node
 def test_concurrent_backups_are_limited(cluster: InProcessCluster) -> None:
     async def check(node: Node) -> None:
         async with AsyncExitStack() as downloads:
             for _ in range(_BACKUPS_MAX):
-                await downloads.enter_async_context(node.snapshot())
+                await anext(await downloads.enter_async_context(aclosing(node.snapshot())))
             with pytest.raises(SnapshotFailed, match="retry later"):
-                await downloads.enter_async_context(node.snapshot())
-        async with node.snapshot() as backup:
-            assert backup.size_bytes
+                await anext(node.snapshot())
+        assert [chunk async for chunk in node.snapshot()]
 
     run(cluster, check(node_of(cluster, 1)))
 

@@ -14,8 +14,8 @@ import pytest
 from kvclient import Client
 from kvproto import paxos_pb2 as pb
 
+from kvstore.configuration.versions import LATEST_CLUSTER_VERSION
 from kvstore.net.http2.frames import PREFACE, SETTINGS, frame
-from kvstore.paxos.types import LATEST_CLUSTER_VERSION
 from kvstore.testing.cluster import InProcessCluster
 from kvstore.transport import wire
 from tests.fuzzing import mutate, randomize
@@ -30,7 +30,13 @@ def random_call(rng: Random, cluster_id: bytes) -> tuple[str, bytes]:
     node_id = rng.randrange(1, 4)
     sender = {"protocol_version": LATEST_CLUSTER_VERSION, "storage_id": rng.randbytes(16)}
     handshake = pb.Handshake(
-        **sender, acceptor_id=node_id, cluster_id=cluster_id, to_acceptor_id=1, channel=pb.CHANNEL_BULK, incarnation=1
+        **sender,
+        acceptor_id=node_id,
+        cluster_id=cluster_id,
+        to_acceptor_id=1,
+        channel=pb.CHANNEL_BULK,
+        incarnation=1,
+        configuration={"voters": [1]},
     )
     join = pb.JoinMember(node_id=rng.randrange(2, 99), storage_id=rng.randbytes(16), version=LATEST_CLUSTER_VERSION)
     method, request = rng.choice(

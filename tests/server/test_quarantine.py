@@ -17,6 +17,7 @@ from pathlib import Path
 import grpc
 import pytest
 from google.protobuf.message import Message
+from kvproto import paxos_pb2 as pb
 from kvproto.etcd import rpc_pb2 as rpc
 from kvproto.session_pb2 import ClientBatch
 
@@ -24,7 +25,7 @@ from kvstore.admin.errors import AdminError
 from kvstore.admin.quorum_loss import salvage
 from kvstore.api.errors import Quarantined
 from kvstore.net.ports import free_base_port
-from kvstore.recovery import is_state_marked_corrupt, mark_state_corrupt
+from kvstore.recovery.replica import is_state_marked_corrupt, mark_state_corrupt
 from kvstore.server import server as server_module
 from kvstore.server.config import Address, ServerConfig
 from kvstore.server.server import Server
@@ -35,7 +36,6 @@ from tests.storage.helpers import flip_bit
 from tests.waiting import WAIT_S, start_task, until
 
 KEY, VALUE, LEASE = b"key", b"the stored value", 7
-ANY_SNAPSHOT_ID = b""
 GET = rpc.RangeRequest(key=KEY)
 RANGE = "/etcdserverpb.KV/Range"
 # On this stream, the Python client sends an `open` message and then batches of reads and writes.
@@ -159,23 +159,24 @@ async def test_concurrent_gets_all_fail(config: ServerConfig) -> None:
 async def test_corrupt_state_is_not_sent_to_a_peer(config: ServerConfig) -> None:
     async def fetch(server: Server, _: object) -> None:
         with pytest.raises(Quarantined):
-            async with server._open_snapshot(ANY_SNAPSHOT_ID):
+            async for _chunk in server._started_node().snapshots.stream(pb.SnapshotRequest()):
                 pass
 
     corrupt(config)
     await assert_quarantines(config, fetch)
 
 
-async def test_quarantine_fails_waiting_reads_and_withdraws_the_cached_snapshot(config: ServerConfig) -> None:
+async def test_quarantine_fails_waiting_reads_and_ends_snapshots(config: ServerConfig) -> None:
     async def diverge(server: Server, _: object) -> None:
         node = server._started_node()
-        async with server._open_snapshot(ANY_SNAPSHOT_ID) as snapshot:
-            reads = asyncio.gather(node.wait_for_read_index(), node.time_to_live(LEASE), return_exceptions=True)
-            await asyncio.sleep(0)  # lets both reads start waiting
-            node.quarantine(StateCorrupt("its hash differs from the majority's"))
-        for source in (server._open_snapshot(snapshot.header.snapshot_id), node.snapshot()):
+        in_progress = node.snapshots.stream(pb.SnapshotRequest())
+        await anext(in_progress)
+        reads = asyncio.gather(node.wait_for_read_index(), node.keep_alive([LEASE]), return_exceptions=True)
+        await asyncio.sleep(0)  # lets both reads start waiting
+        node.quarantine(StateCorrupt("its hash differs from the majority's"))
+        for source in (in_progress, node.snapshot()):
             with pytest.raises(Quarantined):
-                async with source:
+                async for _chunk in source:
                     pass
         assert [type(result) for result in await reads] == [Quarantined, Quarantined]
 
@@ -232,8 +233,8 @@ async def test_node_is_live_but_unavailable_until_verified(
     "task",
     [
         "server.server.scrub",
-        "server.server.publish_member",  # adds the node's name and URLs to the member list
-        "server.disk_space.DiskSpaceMonitor.run",
+        "server.advertise.publish_member",  # adds the node's name and URLs to the member list
+        "server.server.report_low_space",
         "snapshot.install.SnapshotFetcher.run",
         "net.listener.Listener._accept_loop",
     ],

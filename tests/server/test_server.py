@@ -113,7 +113,7 @@ def test_log_write_failure_exits_with_status_1(tmp_path: Path) -> None:
                 await client.put("key", str(number))
 
     try:
-        assert wait_until(lambda: "ready to serve" in log.read_text(), timeout_s=60)
+        assert wait_until(lambda: "accepting client" in log.read_text(), timeout_s=60)
         with pytest.raises(KvError):
             asyncio.run(write_keys())
         assert process.wait(timeout=WAIT_S) == 1

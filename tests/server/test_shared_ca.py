@@ -9,13 +9,13 @@ import pytest
 from kvclient import Client
 from kvproto import paxos_pb2 as pb
 
+from kvstore.configuration.changes import Join, next_configuration
 from kvstore.net.ports import PORTS_PER_NODE
-from kvstore.paxos.membership import Join, next_configuration
 from kvstore.storage.types import STORAGE_ID_BYTES
 from kvstore.testing.cluster import InProcessCluster
 from kvstore.transport.codec import configuration_from_wire, join_to_wire
 from kvstore.transport.connector import Connector
-from kvstore.transport.snapshots import SnapshotTransferError, fetch_snapshot
+from kvstore.transport.snapshots import SnapshotTransferError
 from kvstore.transport.wire import JOIN_METHOD
 from tests.net.tls.certificates import issue_for_host, logged_reasons, tls_credentials
 from tests.transport.peers import make_handshake, running_link
@@ -31,11 +31,11 @@ def use_host_certificates(monkeypatch, **settings) -> None:
     """Give nodes peer certificates that name a host but no node id, and add `settings` to their peer TLS config."""
     configure = InProcessCluster._configure
 
-    def configure_with_host(cluster, node_id, **flags):
-        member = configure(cluster, node_id, **flags)
+    def configure_with_host(cluster, node_id):
+        config = configure(cluster, node_id)
         cert, key = issue_for_host(cluster.certs, NODE_HOST, f"db{node_id}")
-        tls = replace(member.config.peer_tls, cert_file=cert, key_file=key, **settings)
-        return replace(member, config=replace(member.config, peer_tls=tls))
+        tls = replace(config.peer_tls, cert_file=cert, key_file=key, **settings)
+        return replace(config, peer_tls=tls)
 
     monkeypatch.setattr(InProcessCluster, "_configure", configure_with_host)
 
@@ -99,7 +99,7 @@ async def test_client_cannot_join_copy_data_or_forge_members(
         "configuration": forged,
     }
     with pytest.raises(SnapshotTransferError, match=stream_refusal):
-        await fetch_snapshot(connector, address, make_handshake(**claims), MemoryDestination())
+        await MemoryDestination().fetch(connector, address, make_handshake(**claims))
     caplog.clear()
     async with running_link(address, connector=connector, **claims):  # opens the stream of Paxos messages
         await until(lambda: stream_refusal in logged_reasons(caplog))

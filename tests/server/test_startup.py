@@ -27,7 +27,7 @@ async def cluster_with_auth(directory: Path) -> AsyncIterator[tuple[ServerConfig
         await client.auth.grant_role("root", "root")
         await client.auth.enable()
         build = partial(ServerConfig.build, heartbeat_ms=20, election_timeout_ms=100)
-        yield first, partial(build, node_id=2, listen_peer=address, data_dir=str(directory / "2"))
+        yield first, partial(build, id=2, listen_peer=address, data_dir=str(directory / "2"))
 
 
 async def start_and_count_members(config: ServerConfig) -> int:

@@ -1,5 +1,6 @@
 """Expiry of client leases, and the locks built on them, in a simulated cluster (`World`)."""
 
+import pytest
 from kvproto.etcd.lock_pb2 import LockRequest, LockResponse
 from kvproto.etcd.rpc_pb2 import LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse
 
@@ -42,20 +43,29 @@ def test_expiry_deletes_all_keys_in_one_revision() -> None:
 
 def test_fast_leader_clock_does_not_expire_lease_early() -> None:
     world, leader = start_with_lease(clock_drift=0.1)
-    world.machines[leader].set_clock_rate(1.05)  # a drift of 0.1 allows rates from 0.95 to 1.05
     assert call(world, leader, LeaseKeepAliveRequest(ID=SHORT_LEASE)) == LeaseKeepAliveResponse(
         ID=SHORT_LEASE, TTL=LEASE_TTL_S
     )
-    assert wait_for_expiry(world) >= LEASE_TTL_S
+    for _ in range(99):
+        # A drift of 0.1 allows rates from 0.95 to 1.05, and the world keeps drawing new ones.
+        world.machines[leader].set_clock_rate(1.05)
+        world.run_for(LEASE_TTL_S / 100)
+    assert SHORT_LEASE in world.state_checker.leases.active
+    wait_for_expiry(world)
 
 
-def test_new_leader_restarts_ttl() -> None:
-    world, leader = start_with_lease()
-    world.run_for(0.8 * LEASE_TTL_S)
-    world.crash(leader)
-    wait_for_election(world)
-    latest_expiry_s = world.config.lease_expiry_timeout_s(LEASE_TTL_S)
-    assert LEASE_TTL_S <= wait_for_expiry(world) <= latest_expiry_s
+@pytest.mark.parametrize("power_lost", [False, True])
+def test_lease_ends_on_time_although_leaders_keep_crashing(power_lost: bool) -> None:
+    """The lease checker fails the run if the lease ends early or late."""
+    world = start_world()
+    call(world, wait_for_election(world), LeaseGrantRequest(ID=LONG_LEASE, TTL=12))
+    for _ in range(5):
+        world.run_for(2.5)
+        leader = wait_for_election(world)
+        world.crash(leader, power_lost=power_lost)
+        wait_for_election(world)
+        world.machines[leader].start()
+    assert world.run_until(lambda: not world.state_checker.leases.active, within_s=3.0)
 
 
 def test_renewal_at_follower_waits_for_election() -> None:

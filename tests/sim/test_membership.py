@@ -1,9 +1,7 @@
 """Joins, replacements and removals of simulated nodes: scripted scenarios and short random runs.
 
-A replacement keeps the old node's `--id`, but Paxos knows it by a new acceptor id, made of that id and a *generation*
-that counts replacements. A configuration (member list) is numbered by its *epoch*. `world.join(n)` erases machine `n`
-and starts a node on it with `--join` and, unless `node_id` is given, `--id n`. A configuration decided in slot s takes
-effect at slot s + `reconfig_delay_slots`.
+`world.join(n)` erases machine `n` and starts a node on it with `--join` and, unless `node_id` is given, `--id n`. A
+configuration decided in slot s takes effect at slot s + `reconfig_delay_slots`.
 """
 
 import statistics
@@ -11,7 +9,7 @@ import statistics
 import pytest
 from kvproto.etcd.rpc_pb2 import RangeResponse
 
-from kvstore.paxos.membership import RemoveMember
+from kvstore.configuration.changes import RemoveMember
 from kvstore.paxos.types import make_acceptor_id
 from kvstore.sim import Simulation, SimulationConfig, World
 from kvstore.sim.checkers.membership import MEMBERSHIP_CHANGE_KINDS

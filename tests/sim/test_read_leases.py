@@ -34,7 +34,7 @@ def test_lease_read_needs_no_quorum() -> None:
     assert read(world, follower, b"k") == b"old"
     world.isolate(leader)
     assert read(world, leader, b"k") == b"old"
-    assert world.consensus_checker.read_leases.reads_served == before + 2
+    assert world.consensus_checker.read_leases.reads_served == before + 1  # the follower was a quorum with the leader
 
 
 def test_read_leases_are_off_by_default() -> None:

@@ -142,7 +142,6 @@ def test_slots_missing_from_log_reach_peers_as_snapshot() -> None:
     world.machines[old].store.commit_to_sqlite()  # so that the applied slots survive the crash
     world.crash(old)
     other, lagging = (n for n in world.machine_ids if n != old)
-    # `applied_end` is the first slot that a node has not applied.
     end = Slot(world.state_checker.applied_end(old))
     assert max(world.state_checker.applied_end(n) for n in (other, lagging)) < end
     world.partition((old, other), (lagging,))
@@ -193,19 +192,17 @@ def test_batched_puts_expire_with_their_lease_after_a_failover() -> None:
 
 
 def test_entry_carries_the_rules_under_which_every_replica_applies_it() -> None:
-    """Newer fields of `Entry` relax validation. An entry without them is validated as in earlier releases."""
     world = start_world()
     wait_for_election(world)
     node, replies = any_follower(world), []
-    # Without those fields, both fail: 200 operations exceed the limit, and the alarm names no member (id 0).
+    # 200 operations exceed the default limit.
     txn = {"success": [{"request_put": {"key": b"k"}}, *[{"request_range": {"key": b"k"}}] * 199]}
     alarm = {"action": "ACTIVATE", "alarm": "NOSPACE"}
     # Each entry, with the revision and alarms expected after it.
     steps = (
         (Entry(txn=txn), 1, []),
         (Entry(txn=txn, txn_operations_max=200), 2, []),
-        (Entry(alarm=alarm), 2, []),
-        (Entry(alarm=alarm, allows_member_zero=True), 2, [AlarmMember(alarm="NOSPACE")]),
+        (Entry(alarm=alarm), 2, [AlarmMember(alarm="NOSPACE")]),
     )
     for call_id, (entry, revision, alarms) in enumerate(steps, start=1):
         replies.clear()

@@ -1,9 +1,8 @@
 """Randomized runs: the invariants hold, and the runs exercise every fault and check.
 
 A *plan* is a run's list of faults. After them, either all nodes or only a majority are *healed*: running and connected
-again. A *read lease* lets the leader read without asking a quorum. It is the only feature whose safety depends on
-clocks, and it is checked as part of the invariant "Clock independence". `Report.checks` counts how often each invariant
-was checked.
+again. Read leases are checked as part of the invariant "Clock independence". `Report.checks` counts how often each
+invariant was checked.
 
 `SimulationConfig.from_seed` picks random settings, with one of the cluster sizes in `nodes`. The `world` field of the
 result configures the simulated cluster.
@@ -103,6 +102,12 @@ def test_shortened_plan_gives_same_trace_prefix() -> None:
     shortened.run()
     expected, actual = ([event for event in trace if event.at < plan[5].at] for trace in traces)
     assert actual == expected != []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [pytest.param(10241, id="repeated outages"), pytest.param(12454, id="disk backlog")])
+def test_time_lost_to_faults_is_not_taken_for_a_violation(seed: int) -> None:
+    Simulation(seed, SimulationConfig.from_seed(seed, nodes=(3,))).run()
 
 
 @pytest.mark.soak

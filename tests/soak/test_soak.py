@@ -18,8 +18,8 @@ from statistics import median
 import pytest
 from kvclient import KvError
 
-from kvstore.sim.linearizability import check
 from tests.deploy.hosts import NEEDS_NAMESPACES, private_network
+from tests.sim.linearizability.without_logs import check
 from tests.soak.cluster import NODE_IDS, SoakCluster, retry_until_true
 from tests.soak.load import SoakLoad
 

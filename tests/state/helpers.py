@@ -49,10 +49,14 @@ def batch(*entries: Entry) -> CommandBatch:
 def apply_batches(store: Store, *batches: CommandBatch):
     """Apply each batch in its own slot, commit to SQLite once, and return the results of all entries."""
     store.begin_applying()
-    # `applied_end` is the first slot that has not been applied.
     results = [result for value in batches for result in store.apply(store.applied_end, value)]
     store.commit_to_sqlite()
     return results
+
+
+def let_leases_become_due(store: Store) -> None:
+    """Advance the lease clock by a day."""
+    apply_batches(store, CommandBatch(origin={"elapsed_ms": 86_400_000, "decided_end": store.applied_end}))
 
 
 def run(store: Store, command, **entry_fields: int):

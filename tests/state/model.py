@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from itertools import combinations, product
 from typing import NamedTuple
 
-from kvproto.command_pb2 import ExpireLeases
+from kvproto.command_pb2 import UpdateLeases
 from kvproto.etcd.rpc_pb2 import (
     CompactionRequest,
     CompactionResponse,
@@ -55,7 +55,8 @@ class Change(NamedTuple):
 class Model:
     """`apply` and `read` return a response, or (status name, message) for a rejection.
 
-    For `ExpireLeases`, `apply` returns the number of leases that it revoked.
+    For `UpdateLeases`, `apply` returns the number of leases that it revoked. All leases count as overdue, unless the
+    same command renews them.
     """
 
     changes: list[Change]
@@ -86,8 +87,9 @@ class Model:
                     response = LeaseRevokeResponse(header={"revision": self._latest_revision()})
                 case CompactionRequest():
                     response = self._compact(request)
-                case ExpireLeases():
-                    deleted = [lease for lease in dict.fromkeys(request.ids) if lease in self.leases]
+                case UpdateLeases():
+                    due = self.leases.keys() - request.renew
+                    deleted = [lease for lease in dict.fromkeys(request.expire) if lease in due]
                     for lease in deleted:
                         self._revoke(lease)
                         self.revision = self._latest_revision()

@@ -8,7 +8,7 @@ import sqlite3
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
-from kvproto.command_pb2 import ExpireLeases
+from kvproto.command_pb2 import UpdateLeases
 from kvproto.etcd.rpc_pb2 import (
     CompactionRequest,
     Compare,
@@ -119,7 +119,7 @@ reads = st.one_of(ranges, txns_of(ranges.map(op)))
 leases = st.one_of(
     st.builds(LeaseGrantRequest, ID=lease_ids, TTL=st.sampled_from((60, 60, 1, -1, 2**40))),
     st.builds(LeaseRevokeRequest, ID=lease_ids),
-    st.builds(ExpireLeases, ids=st.lists(lease_ids, max_size=3)),
+    st.builds(UpdateLeases, renew=st.lists(lease_ids, max_size=1), expire=st.lists(lease_ids, max_size=3)),
 )
 compactions = st.builds(CompactionRequest, revision=st.integers(-1, 20))
 requests = st.lists(
@@ -194,7 +194,7 @@ def run_on_both(requests, commit_flags, *, after_commit=lambda _store: None):
             assert read_result(store, request) == model.read(request)
         else:
             slots.append(batch(entry(request)))
-            # `applied_end` is the first slot that has not been applied.
+            slots[-1].origin.elapsed_ms = 86_400_000  # makes all leases overdue
             (result,) = store.apply(store.applied_end, slots[-1])
             assert to_model_format(result) == model.apply(request)
             assert store.revision == model.revision

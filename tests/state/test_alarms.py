@@ -1,18 +1,20 @@
 """Activation, listing and effects of the NOSPACE and CORRUPT alarms.
 
-A client can open a *session* and number its writes. A write with the `session` and `sequence` number of an earlier one
-is a retry, and gets the earlier response.
+A write with the `session` and `sequence` number of an earlier one is a retry, and gets the earlier response.
 """
 
 import sqlite3
 
 import pytest
-from kvproto.command_pb2 import ExpireLeases, OpenSession, PublishMember, PutBatch
+from kvproto.command_pb2 import DiskAlarm, Entry, OpenRetrySession, PublishMember, PutBatch, UpdateLeases
 from kvproto.etcd.rpc_pb2 import CORRUPT, NONE, NOSPACE, AlarmMember, AlarmRequest, AlarmResponse, ResponseHeader
 
 from kvstore.state import PutBatchResult, Store
+from kvstore.state.put_batch import split_result
 from kvstore.state.results import Rejection
 from tests.state.helpers import (
+    apply_batches,
+    batch,
     compact,
     delete,
     get,
@@ -67,7 +69,7 @@ def test_nospace_blocks_only_commands_that_add_data(store):
         assert to_model_format(run(store, command)) == NO_SPACE
     assert run(store, txn(success=[delete(b"b"), get(b"a")])).succeeded
     assert run(store, delete(b"a")).deleted == 1
-    for command in (compact(3), revoke(LEASE_A), ExpireLeases(ids=[LEASE_B])):
+    for command in (compact(3), revoke(LEASE_A), UpdateLeases(expire=[LEASE_B])):
         assert not isinstance(run(store, command), Rejection)
     assert store.range(get(b"a")).count == 0
 
@@ -76,11 +78,11 @@ def test_nospace_blocks_only_commands_that_add_data(store):
 
 
 def test_nospace_rejects_each_put_of_a_batch(store):
-    session = run(store, OpenSession()).session
+    session = run(store, OpenRetrySession()).session
     run(store, activate(1, NOSPACE))
     puts = run(store, PutBatch(keys=[b"a", b"b"], values=[b"", b""]), session=session, sequence=1)
     assert isinstance(puts, PutBatchResult)
-    assert [to_model_format(one) for one in puts.results()] == [NO_SPACE, NO_SPACE]
+    assert [to_model_format(one) for one in split_result(puts, 2)] == [NO_SPACE, NO_SPACE]
 
 
 def test_corrupt_majority_blocks_all_writes(store):
@@ -106,7 +108,7 @@ def test_alarms_are_deduplicated_and_filtered_by_member_and_type(store):
     assert store.alarms() == list(alarm_response((1, CORRUPT)).alarms)
 
 
-@pytest.mark.parametrize("member_id", [0, 9, 2**64 - 1])
+@pytest.mark.parametrize("member_id", [9, 2**64 - 1])
 def test_activation_requires_known_member_and_type(store, member_id):
     assert to_model_format(run(store, activate(member_id, NOSPACE))) == ("NOT_FOUND", "etcdserver: member not found")
     assert run(store, activate(1, NONE)) == alarm_response()
@@ -116,7 +118,7 @@ def test_activation_requires_known_member_and_type(store, member_id):
 def test_alarms_are_persistent_hashed_and_retryable():
     connection = sqlite3.connect(":memory:")
     store, other = with_members(Store(connection)), with_members(new_store())
-    sessions = [run(one, OpenSession()).session for one in (store, other)]
+    sessions = [run(one, OpenRetrySession()).session for one in (store, other)]
     first = run(store, activate(1, NOSPACE), session=sessions[0], sequence=1)
     assert run(store, activate(1, NOSPACE), session=sessions[0], sequence=1) == first
     run(other, activate(1, CORRUPT), session=sessions[1], sequence=1)
@@ -124,3 +126,18 @@ def test_alarms_are_persistent_hashed_and_retryable():
     assert store.state_hash != other.state_hash
     reopened = Store(connection)
     assert to_model_format(run(reopened, put(b"a"))) == NO_SPACE
+
+
+def test_disk_alarm_leaves_other_nospace_alarms_alone(store):
+    def set_out_of_disk(*member_ids):
+        apply_batches(store, batch(Entry(disk_alarm=DiskAlarm(member_ids=member_ids))))
+        return [(alarm.memberID, alarm.alarm) for alarm in store.alarms()]
+
+    assert set_out_of_disk(1, 2) == [(1, NOSPACE), (2, NOSPACE)]
+    assert to_model_format(run(store, put(b"a"))) == NO_SPACE
+    run(store, activate(1, NOSPACE))
+    assert set_out_of_disk(1, 3) == [(1, NOSPACE), (3, NOSPACE)]
+    assert set_out_of_disk() == [(1, NOSPACE)]
+    set_out_of_disk(2)
+    run(store, deactivate(0, NOSPACE))
+    assert store.alarms() == []

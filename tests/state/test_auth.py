@@ -9,7 +9,7 @@ entry that changes users, roles or tokens and needs no permission. `grant` and `
 from itertools import product
 
 import pytest
-from kvproto.command_pb2 import AuthCommand, Entry, ExpireLeases, OpenSession, PutBatch
+from kvproto.command_pb2 import AuthCommand, Entry, OpenRetrySession, PutBatch, UpdateLeases
 from kvproto.etcd.rpc_pb2 import AlarmRequest, Compare
 
 from kvstore.state import Rejection, Store, auth
@@ -26,6 +26,7 @@ from tests.state.helpers import (
     delete,
     get,
     grant,
+    let_leases_become_due,
     new_store,
     put,
     revoke,
@@ -91,7 +92,7 @@ def test_other_commands_need_root():
 
 
 def test_put_batch_is_checked_key_by_key():
-    store = store_with_auth(Entry(open_session=OpenSession()))
+    store = store_with_auth(Entry(open_session=OpenRetrySession()))
     puts = PutBatch(keys=[b"a/1", b"b/1", b"w/1"], values=[b""] * 3)
     result = run(store, puts, session=1, sequence=1, credential=store.auth.users["alice"].id)
     assert list(result.revisions) == [2, 0, 3]  # 0: rejected
@@ -99,7 +100,7 @@ def test_put_batch_is_checked_key_by_key():
 
 
 def test_put_batch_cannot_use_a_lease_with_a_forbidden_key():
-    store = store_with_auth(Entry(open_session=OpenSession()))
+    store = store_with_auth(Entry(open_session=OpenRetrySession()))
     assert outcome(store, "alice", grant(7)) == "ok"
     steps = (("alice", b"a/1", [2, 3]), ("root", b"secret", [4, 5]), ("alice", b"a/2", [6, 0]))  # 0: rejected
     for number, (user, key, revisions) in enumerate(steps):
@@ -117,13 +118,14 @@ def test_lease_with_a_forbidden_key_can_be_neither_used_nor_revoked():
         assert outcome(store, "bob", command) == DENIED
     assert outcome(store, "root", put(b"secret", lease=7)) == "ok"
     assert outcome(store, "alice", revoke(7)) == DENIED
+    let_leases_become_due(store)
     # Expiry needs no permission.
-    assert run(store, ExpireLeases(ids=[7])).lease_ids == (7,)
+    assert run(store, UpdateLeases(expire=[7])).lease_ids == (7,)
 
 
 def test_retry_keeps_its_result_after_a_revocation():
     for revocation, error in REVOCATIONS.values():
-        store = store_with_auth(Entry(open_session=OpenSession()))
+        store = store_with_auth(Entry(open_session=OpenRetrySession()))
         sender = {"session": 1, "credential": store.auth.users["alice"].password_id}
         first = run(store, put(b"a/1"), sequence=1, **sender)
         apply_batches(store, batch(revocation))

@@ -1,26 +1,23 @@
 """Work and response limits: every replica rejects the same expensive commands, without side effects.
 
 Each command has its own limits, and the commands of one slot (a batch) also share larger limits. A batch with
-`cost_limits_version` 0 comes from a release without limits. A *session* caches the responses to a client's numbered
-writes, so that a retried write is applied only once. A rejection with `outcome_unknown` set means that the response
-is unavailable, although the write may have been applied.
+`cost_limits_version` 0 comes from a release without limits. A rejection with `outcome_unknown` set means that the
+response is unavailable, although the write may have been applied.
 """
 
 import sqlite3
 from functools import cache
 
 import pytest
-from google.protobuf.message import DecodeError
 from hypothesis import HealthCheck, Phase, given, settings, target
 from hypothesis import strategies as st
-from kvproto.command_pb2 import CommandBatch, Entry, OpenSession, PutBatch
+from kvproto.command_pb2 import OpenRetrySession, PutBatch
 from kvproto.etcd.rpc_pb2 import AlarmRequest, Compare, RangeRequest, TxnRequest
 from kvproto.status import Code
 
-from kvstore.state import Rejection, Store, cost_budget, sessions
-from kvstore.state.apply import decode_batch
-from kvstore.state.errors import LimitExceeded, UnknownCommand
-from kvstore.state.limits import COST_LIMITS_VERSION, ITEM_OVERHEAD_BYTES, RESPONSE_BYTES_MAX
+from kvstore.state import Rejection, Store, cost_budget, retry_sessions
+from kvstore.state.errors import LimitExceeded
+from kvstore.state.limits import ITEM_OVERHEAD_BYTES, RESPONSE_BYTES_MAX
 from kvstore.state.mvcc import ranges
 from kvstore.state.response_cache import logical_size
 from tests.state.helpers import (
@@ -52,7 +49,7 @@ def template() -> sqlite3.Connection:
     """Build 18 values of 1 MB, 5000 small keys, 5000 deleted keys, and the key "hot" with 501 versions."""
     connection = sqlite3.connect(":memory:")
     store = Store(connection)
-    session = run(store, OpenSession()).session
+    session = run(store, OpenRetrySession()).session
     keys = [b"%s/%04d" % (prefix, n) for prefix in (b"small", b"gone") for n in range(5000)]
     run(store, PutBatch(keys=keys, values=[bytes(100)] * len(keys)), session=session, sequence=1)
     for n in range(18):
@@ -86,11 +83,6 @@ def compare_range(keys: tuple[bytes, bytes], field) -> Compare:
 
 def is_rejected(result) -> bool:
     return isinstance(result, Rejection) and result.code is Code.RESOURCE_EXHAUSTED
-
-
-def versioned_batch(*entries, cost_limits_version: int) -> CommandBatch:
-    """Build a batch whose proposer, described by `origin`, uses the given version of the limits."""
-    return CommandBatch(entries=entries, origin={"acceptor_id": 1, "cost_limits_version": cost_limits_version})
 
 
 # The operations of a transaction, and the limit that its rejection must name.
@@ -180,7 +172,7 @@ def test_full_slot_accepts_only_small_commands(store):
 
 
 def test_retries_in_one_slot_do_not_multiply_a_large_response(store):
-    session = run(store, OpenSession()).session
+    session = run(store, OpenRetrySession()).session
     large = entry(txn(success=[put(b"marker"), get(b"big/", b"big/15")]), session=session, sequence=1)
     results = apply_batches(store, batch(*[large] * 30))
     # After the original and four retries, another response would exceed the slot's limit for retries.
@@ -189,9 +181,9 @@ def test_retries_in_one_slot_do_not_multiply_a_large_response(store):
 
 
 def test_sessions_share_a_limit_on_cached_responses(store, monkeypatch):
-    monkeypatch.setattr(sessions, "RESPONSE_CACHE_BYTES_MAX", 3 * MB)
+    monkeypatch.setattr(retry_sessions, "RESPONSE_CACHE_BYTES_MAX", 3 * MB)
     request = txn(success=[put(b"marker"), get(b"big/00")])
-    ids = [run(store, OpenSession()).session for _ in range(4)]
+    ids = [run(store, OpenRetrySession()).session for _ in range(4)]
     for session in ids:
         run(store, request, session=session, sequence=1)
     store, revision = crash_and_reopen(store), store.revision
@@ -212,40 +204,6 @@ def test_compacted_tombstones_are_neither_charged_nor_rescanned(store):
 def test_compaction_lowers_costs_only_from_the_next_slot(store):
     _, read_in_same_slot = run_in_one_slot(store, compact(store.revision), fan_out(get(*DELETED)))
     assert is_rejected(read_in_same_slot)
-
-
-def test_batch_from_before_the_limits_keeps_its_writes(store):
-    session = run(store, OpenSession()).session
-    request = txn(success=[put(b"first"), *[get(*BIG)] * 125, delete(*BIG, prev_kv=True), put(b"last")])
-    (result,) = apply_batches(
-        store, versioned_batch(entry(request, session=session, sequence=1), cost_limits_version=0)
-    )
-    assert result.outcome_unknown  # the response is too large to return
-    assert [store.range(get(key)).count for key in (b"first", b"big/17", b"last")] == [1, 0, 1]
-    assert run(crash_and_reopen(store), request, session=session, sequence=1) == result
-
-
-def test_batch_from_before_the_limits_keeps_a_small_response(store):
-    request = txn(compare=[compare_range(BIG, Compare.VALUE)] * 4, success=[put(b"marker")])
-    assert is_rejected(
-        apply_batches(store, versioned_batch(entry(request), cost_limits_version=COST_LIMITS_VERSION))[0]
-    )
-    assert apply_batches(store, versioned_batch(entry(request), cost_limits_version=0))[0].succeeded
-
-
-def test_logged_entry_with_deeply_nested_unknown_fields_is_decoded():
-    """The bytes 0x7b and 0x7c open and close a protobuf group with the unknown field number 15."""
-    nested = Entry()
-    nested.put.MergeFromString(put(b"a").SerializeToString() + b"\x7b" * 99 + b"\x7c" * 99)
-    logged = versioned_batch(nested, cost_limits_version=0).SerializeToString()
-    with pytest.raises(DecodeError):
-        CommandBatch.FromString(logged)
-    assert decode_batch(logged) == versioned_batch(entry(put(b"a")), cost_limits_version=0)
-
-
-def test_batch_with_unknown_limits_stops_the_replica(store):
-    with pytest.raises(UnknownCommand, match="upgrade"):
-        apply_batches(store, versioned_batch(entry(put(b"a")), cost_limits_version=COST_LIMITS_VERSION + 1))
 
 
 INTEGERS = st.sampled_from([0, 1, 3, OLD_REVISION, -1, 2**63 - 1, -(2**63)])
@@ -280,12 +238,11 @@ TXNS = st.tuples(PUTS | DELETES | RANGES, FAN_OUTS, RANGES).map(lambda operation
 
 def run_and_count_work(store: Store, request):
     """Return the result and its cost in units of work. One unit is about the cost of writing a small row."""
-    session = run(store, OpenSession()).session
+    session = run(store, OpenRetrySession()).session
     results = []
 
     def apply():
         command = batch(entry(request, session=session, sequence=1))
-        # `applied_end` is the first slot that has not been applied.
         results.extend((yield from store.apply_in_steps(store.applied_end, command)))
 
     store.begin_applying()
@@ -348,7 +305,7 @@ EXTREME_COMMANDS = st.one_of(
 @given(st.lists(st.builds(entry, EXTREME_COMMANDS, session=UNSIGNED, sequence=UNSIGNED), min_size=10, max_size=20))
 def test_extreme_integers_never_stop_a_replica(entries):
     store = Store(sqlite3.connect(":memory:"))
-    apply_batches(store, batch(entry(OpenSession()), entry(OpenSession()), *entries))
+    apply_batches(store, batch(entry(OpenRetrySession()), entry(OpenRetrySession()), *entries))
     assert crash_and_reopen(store).state_hash == store.state_hash
 
 

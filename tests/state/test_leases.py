@@ -6,7 +6,7 @@ written as (round, acceptor id). `to_model_format` converts a rejection to (stat
 """
 
 import pytest
-from kvproto.command_pb2 import CommandBatch, ExpireLeases, OpenSession
+from kvproto.command_pb2 import CommandBatch, OpenRetrySession, UpdateLeases
 from kvproto.etcd.rpc_pb2 import LeaseGrantResponse, LeaseRevokeResponse, ResponseHeader
 
 from kvstore.state import Lease, LeasesExpired
@@ -19,6 +19,7 @@ from tests.state.helpers import (
     get,
     grant,
     lease_keys,
+    let_leases_become_due,
     new_store,
     put,
     revoke,
@@ -86,7 +87,8 @@ def test_each_expired_lease_takes_one_revision(store):
     """Unknown and repeated ids are ignored."""
     for lease in (7, 8, 9):
         run_in_one_slot(store, grant(lease), put(b"of %d" % lease, lease=lease))
-    assert run(store, ExpireLeases(ids=[8, 5, 8, 7])) == LeasesExpired((8, 7))
+    let_leases_become_due(store)
+    assert run(store, UpdateLeases(expire=[8, 5, 8, 7])) == LeasesExpired((8, 7))
     changes = store.changes(from_revision=5, rows_max=100, bytes_max=100)
     assert [(c.revision, c.key) for c in changes] == [(5, b"of 8"), (6, b"of 7")]
     assert store.leases() == [Lease(9, 60)]
@@ -98,19 +100,9 @@ def test_lease_is_usable_in_the_slot_that_grants_it(store):
     assert store.range(get(b"a")).count == 0
 
 
-def test_lease_changes_cover_only_the_slots_since_begin_applying(store):
-    """`run` and `apply_batches` each call `begin_applying` once. A TTL of 0 reports a revoked lease."""
-    run(store, grant(1))
-    apply_batches(
-        store, batch(entry(grant(7)), entry(grant(8)), entry(revoke(1))), batch(entry(revoke(8)), entry(grant(9, 5)))
-    )
-    assert sorted(store.take_lease_changes()) == [Lease(1, 0), Lease(7, 60), Lease(8, 0), Lease(9, 5)]
-    assert store.take_lease_changes() == []
-
-
 def test_retried_lease_request_gets_cached_response(store):
-    session = run(store, OpenSession()).session
-    requests = (grant(7), revoke(7), ExpireLeases(ids=[7]))
+    session = run(store, OpenRetrySession()).session
+    requests = (grant(7), revoke(7), UpdateLeases(expire=[7]))
     first = [run(store, request, session=session, sequence=n) for n, request in enumerate(requests, start=1)]
     again = [run(store, request, session=session, sequence=n) for n, request in enumerate(requests, start=1)]
     assert first == again == [
@@ -132,7 +124,7 @@ def test_crash_discards_uncommitted_grant(store):
     store.begin_applying()
     store.apply(0, batch(entry(grant(7)), entry(put(b"a", lease=7))))
     store = crash_and_reopen(store)
-    assert (store.leases(), lease_keys(store, 7), store.take_lease_changes()) == ([], [], [])
+    assert (store.leases(), lease_keys(store, 7), store.lease_count()) == ([], [], 0)
 
 
 def test_state_hash_covers_leases():
@@ -151,27 +143,55 @@ def test_compare_on_lease(store):
     assert run(store, request).succeeded
 
 
-def batch_in_ballot(ballot, command):
-    """Return a batch with `command`, as proposed by the leader of `ballot`."""
-    return CommandBatch(entries=[entry(command)], origin={"round": ballot[0], "acceptor_id": ballot[1]})
+def tick(store, elapsed_ms, *commands, ballot=(1, 1), decided_end=None):
+    """Apply a batch whose interval began when the slots below `decided_end`, by default all, were decided."""
+    origin = {"round": ballot[0], "acceptor_id": ballot[1], "elapsed_ms": elapsed_ms}
+    origin["decided_end"] = store.applied_end if decided_end is None else decided_end
+    return apply_batches(store, CommandBatch(entries=map(entry, commands), origin=origin))
 
 
-def test_expiry_from_stale_ballot_is_ignored(store):
-    """A later leader may have renewed the lease, which leaves no trace in the log."""
-    apply_batches(store, batch_in_ballot((3, 1), grant(7)), batch_in_ballot((3, 2), put(b"a")))
-    assert store.highest_ballot == (3, 2)
-    assert apply_batches(store, batch_in_ballot((3, 1), ExpireLeases(ids=[7]))) == [LeasesExpired(())]
-    again = crash_and_reopen(store)
-    assert again.highest_ballot == (3, 2)
-    assert apply_batches(again, batch_in_ballot((2, 9), ExpireLeases(ids=[7]))) == [LeasesExpired(())]
-    assert apply_batches(again, batch_in_ballot((3, 2), ExpireLeases(ids=[7]))) == [LeasesExpired((7,))]
+@pytest.mark.parametrize(("ttl_s", "lifetime_ms"), [(2, 2224), (9, 10_000), (86_400, 86_401_000)])
+def test_lease_is_due_after_its_ttl_and_a_margin_for_clock_drift(store, ttl_s, lifetime_ms):
+    tick(store, 500, grant(7, ttl_s))
+    assert tick(store, lifetime_ms - 1, UpdateLeases(expire=[7])) == [LeasesExpired(())]
+    assert tick(crash_and_reopen(store), 1, UpdateLeases(expire=[7])) == [LeasesExpired((7,))]
 
 
-def test_expiry_skips_regranted_id(store):
-    """Slot 2 grants the id again. An expiry proposed before the leader applied slot 2 refers to the earlier lease.
+@pytest.mark.parametrize("restart", [[UpdateLeases(renew=[7, 8])], [revoke(7), grant(7, 9)]], ids=["renew", "regrant"])
+def test_expiry_spares_a_restarted_lease(store, restart):
+    tick(store, 0, grant(7, 9))
+    assert tick(store, 20_000, *restart, UpdateLeases(expire=[7]))[-1] == LeasesExpired(())
+    store = crash_and_reopen(store)
+    assert (store.leases(), store.leases_due(29_999, count_max=9)) == ([Lease(7, 9)], [])
+    assert store.leases_due(30_000, count_max=9) == [7]
 
-    `applied_end` is the first slot that the leader had not applied when it proposed the expiry.
-    """
-    apply_batches(store, *(batch(entry(command)) for command in (grant(7), revoke(7), grant(7))))
-    assert run(store, ExpireLeases(ids=[7], applied_end=2)) == LeasesExpired(())
-    assert run(store, ExpireLeases(ids=[7], applied_end=3)) == LeasesExpired((7,))
+
+def test_due_leases_are_listed_earliest_first(store):
+    tick(store, 0, grant(1, 30), grant(2, 10), grant(3, 20), grant(4, 40))
+    assert store.leases_due(35_000, count_max=9) == [2, 3, 1]
+    assert store.leases_due(35_000, count_max=2) == [2, 3]
+    assert store.earliest_lease_expiry_ms == 11_000
+    tick(store, 0, grant(5, 9))
+    assert store.earliest_lease_expiry_ms == 10_000
+
+
+def test_remaining_time_allows_for_the_next_tick(store):
+    tick(store, 0, grant(7, 10))
+    remaining = []
+    for elapsed_ms in (0, 600, 1, 8_000, 60_000):
+        tick(store, elapsed_ms)
+        remaining.append(store.lease_remaining_s(7))
+    assert remaining == [9, 9, 8, 0, 0]
+
+
+def test_clock_ignores_intervals_that_may_overlap_another_leader(store):
+    """Phase 1 can interleave the batches of two leaders that were active at the same time."""
+    tick(store, 1, ballot=(2, 2))
+    tick(store, 2, ballot=(2, 2), decided_end=0)  # follows only its own ballot
+    tick(store, 100, grant(7), ballot=(1, 1), decided_end=0)
+    tick(store, 100, ballot=(2, 2), decided_end=2)
+    store = crash_and_reopen(store)
+    tick(store, 100, ballot=(2, 2), decided_end=2)  # may have begun before the grant was even sent
+    tick(store, 4, ballot=(2, 2), decided_end=3)
+    tick(store, 8, ballot=(3, 1))  # a new leader that had seen all earlier batches
+    assert store.lease_clock_ms == 1 + 2 + 4 + 8

@@ -1,8 +1,8 @@
 """A `PutBatch` behaves exactly like its puts sent as separate entries.
 
-A *session* caches the responses to a client's numbered writes, so that a retried write is applied only once. The puts
-of a `PutBatch` have consecutive sequence numbers. The helper `batch` is unrelated to `PutBatch`: it groups the entries
-of one slot. With `acknowledged_below`, a client says that it no longer needs the responses below that sequence number.
+The puts of a `PutBatch` have consecutive sequence numbers. The helper `batch` is unrelated to `PutBatch`: it groups the
+entries of one slot. With `acknowledged_below`, a client says that it no longer needs the responses below that sequence
+number.
 """
 
 import sqlite3
@@ -12,11 +12,12 @@ from itertools import cycle, islice
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from kvproto.command_pb2 import Entry, OpenSession, PutBatch
+from kvproto.command_pb2 import Entry, OpenRetrySession, PutBatch
 from kvproto.status import Code
 
 from kvstore.state import PutBatchResult, Rejection, StateLimits, Store
 from kvstore.state.database.schema import Progress, read_progress
+from kvstore.state.put_batch import count_requests, split_result
 from kvstore.state.response_cache import PutRevisions
 from tests.state.helpers import apply_batches, batch, dump, entry, get, grant, new_store, put, run, run_in_one_slot, txn
 
@@ -51,7 +52,7 @@ def revisions(results: list) -> list:
     Whole responses cannot be compared: a put that reuses a transaction's sequence number gets that transaction's cached
     response, of which a `PutBatchResult` keeps only the revision.
     """
-    groups = (result.results() if isinstance(result, PutBatchResult) else [result] for result in results)
+    groups = (split_result(result, 0) if isinstance(result, PutBatchResult) else [result] for result in results)
     return [result if isinstance(result, Rejection) else result.header.revision for group in groups for result in group]
 
 
@@ -101,22 +102,30 @@ def test_batch_is_equivalent_to_single_puts(slots):
     """Covers partial retries, evicted responses, unknown sessions, and a restart after every slot."""
     batched, unbatched = new_store(LIMITS), new_store(LIMITS)
     connection = sqlite3.connect(":memory:")
-    run_in_one_slot(Store(connection, LIMITS), OpenSession(), OpenSession(), grant(lease_id=7), grant(lease_id=-8))
+    run_in_one_slot(
+        Store(connection, LIMITS), OpenRetrySession(), OpenRetrySession(), grant(lease_id=7), grant(lease_id=-8)
+    )
     for store in (batched, unbatched):
-        run_in_one_slot(store, OpenSession(), OpenSession(), grant(lease_id=7), grant(lease_id=-8))
+        run_in_one_slot(store, OpenRetrySession(), OpenRetrySession(), grant(lease_id=7), grant(lease_id=-8))
+
+    def per_request(store: Store, entries: list) -> list:
+        results = apply_batches(store, batch(*entries))
+        pairs = zip(results, map(count_requests, entries), strict=True)
+        return revisions([single for result, count in pairs for single in split_result(result, count)])
+
     for entries in slots:
-        results = revisions(apply_batches(batched, batch(*entries)))
+        results = per_request(batched, entries)
         assert results == revisions(
             apply_batches(unbatched, batch(*(single for original in entries for single in split_puts(original))))
         )
-        assert results == revisions(apply_batches(Store(connection, LIMITS), batch(*entries)))
+        assert results == per_request(Store(connection, LIMITS), entries)
     assert dump_without_hash(batched) == dump_without_hash(unbatched)
     batched.verify_key_index()
     assert dump(batched) == dump(Store(connection, LIMITS))
 
 
 def test_new_batch_gets_consecutive_revisions(store):
-    run(store, OpenSession())
+    run(store, OpenRetrySession())
     (result,) = apply_batches(store, batch(put_batch((b"a", b"1"), (b"b", b"2"), (b"a", b"3"), session=1, sequence=1)))
     assert result == PutBatchResult(range(2, 5))
     assert [(kv.value, kv.version) for kv in store.range(get(b"a", b"c")).kvs] == [(b"3", 2), (b"2", 1)]
@@ -126,14 +135,14 @@ def test_state_hash_covers_leases():
     hashes = set()
     for leases in ([], [7, 0], [0, 7]):
         store = new_store()
-        run_in_one_slot(store, OpenSession(), grant(lease_id=7))
+        run_in_one_slot(store, OpenRetrySession(), grant(lease_id=7))
         apply_batches(store, batch(put_batch((b"a", b""), (b"b", b""), session=1, sequence=1, leases=leases)))
         hashes.add(store.state_hash)
     assert len(hashes) == 3
 
 
 def test_partial_retry_applies_only_new_puts(store):
-    run(store, OpenSession())
+    run(store, OpenRetrySession())
     apply_batches(store, batch(put_batch((b"a", b""), (b"b", b""), session=1, sequence=2)))
     (result,) = apply_batches(
         store, batch(put_batch((b"z", b""), (b"a", b""), (b"b", b""), (b"c", b""), session=1, sequence=1))
@@ -142,9 +151,9 @@ def test_partial_retry_applies_only_new_puts(store):
 
 
 def test_sequence_overflow_is_rejected(store):
-    run(store, OpenSession())
+    run(store, OpenRetrySession())
     (result,) = apply_batches(store, batch(put_batch((b"a", b""), (b"b", b""), session=1, sequence=UINT64_MAX)))
-    assert [response.code for response in result.results()] == [Code.INVALID_ARGUMENT] * 2
+    assert [response.code for response in split_result(result, 2)] == [Code.INVALID_ARGUMENT] * 2
     assert store.revision == 1
 
 
@@ -152,7 +161,7 @@ def test_retry_does_not_restore_evicted_response():
     """If an eviction could be undone, a restarted replica would cache other responses than its peers."""
     store = new_store(LIMITS)
     large = txn(success=[put(b"b", bytes(40)), get(b"b")])
-    run(store, OpenSession())
+    run(store, OpenRetrySession())
     apply_batches(
         store,
         batch(
@@ -163,7 +172,7 @@ def test_retry_does_not_restore_evicted_response():
     )
     apply_batches(store, batch(put_batch((b"a", b""), session=1, sequence=1, acknowledged_below=5)))
     (result,) = apply_batches(store, batch(put_batch((b"a", b""), session=1, sequence=3)))
-    assert [response.outcome_unknown for response in result.results()] == [True]
+    assert [response.outcome_unknown for response in split_result(result, 1)] == [True]
 
 
 def test_batch_without_session_is_not_deduplicated(store):

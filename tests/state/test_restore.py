@@ -2,15 +2,12 @@
 
 A restored cluster's first revision is the Unix time of its bootstrap in microseconds. If that does not exceed the
 backup's revision, the cluster starts at the backup's revision plus 10**9.
-
-A *session* caches the responses to a client's numbered writes, so that a retried write is applied only once. Its
-*token* is the secret with which a client resumes it.
 """
 
 import sqlite3
 
 import pytest
-from kvproto.command_pb2 import OpenSession, PutBatch
+from kvproto.command_pb2 import OpenRetrySession, PutBatch
 
 from kvstore.state import Store
 from kvstore.state.errors import Compacted, StateCorrupt
@@ -24,7 +21,7 @@ def restore(bootstrap_time_ms: int = NOW_MS) -> tuple[sqlite3.Connection, Store]
     """Return a small backup as it is after the restored cluster's first start, which bumps the revision."""
     connection = sqlite3.connect(":memory:")
     store = Store(connection)
-    run_in_one_slot(store, OpenSession(token_hash=b"hash"), put(b"a", b"1"), put(b"b"), delete(b"b"))
+    run_in_one_slot(store, OpenRetrySession(token_hash=b"hash"), put(b"a", b"1"), put(b"b"), delete(b"b"))
     prepare_for_restore(connection, origin="backup", bump_revision_at_start=True)
     store = Store(connection)
     bump_revision_after_restore(connection, store, bootstrap_time_ms=bootstrap_time_ms)
@@ -62,7 +59,7 @@ def test_bumped_state_verifies_through_writes_compactions_and_another_bump():
         collect_garbage(store)
         verify(store)
         store.bump_revision_to(store.revision + 10)
-        session = run(store, OpenSession()).session
+        session = run(store, OpenRetrySession()).session
         run(store, PutBatch(keys=[b"a", b"c"], values=[b"2", b"3"]), session=session, sequence=1)
         verify(store)
         run(store, compact(store.revision))

@@ -7,10 +7,10 @@ one command without pausing.
 import tracemalloc
 
 import pytest
-from kvproto.command_pb2 import ExpireLeases
+from kvproto.command_pb2 import UpdateLeases
 from kvproto.etcd.rpc_pb2 import Compare
 
-from kvstore.state import Store, state_hash
+from kvstore.state import Store
 from tests.state.helpers import (
     apply_batches,
     batch,
@@ -22,6 +22,7 @@ from tests.state.helpers import (
     grant,
     interleave,
     lease_keys,
+    let_leases_become_due,
     new_store,
     put,
     read_txn,
@@ -39,7 +40,7 @@ DELETIONS = pytest.mark.parametrize(
         delete(*ALL, prev_kv=True),
         txn(success=[put(b"a", lease=LEASE), txn(success=[delete(*ALL)]), get(*ALL)]),
         revoke(LEASE),
-        ExpireLeases(ids=[LEASE]),
+        UpdateLeases(expire=[LEASE]),
     ],
     ids=["delete", "prev_kv", "txn", "revoke", "expiry"],
 )
@@ -57,6 +58,7 @@ def one_key_per_step(monkeypatch):
 def filled_store(count: int = 10, *, key_suffix: bytes = b"", value: bytes = b"v") -> Store:
     store = new_store()
     run(store, grant(LEASE))
+    let_leases_become_due(store)
     apply_batches(store, *(batch(entry(put(b"k%02d" % n + key_suffix, value, lease=LEASE))) for n in range(count)))
     return store
 
@@ -78,7 +80,6 @@ def visible_state(store: Store) -> tuple:
 
 def apply_command_in_steps(store: Store, command):
     store.begin_applying()
-    # `applied_end` is the first slot that has not been applied.
     return store.apply_in_steps(store.applied_end, batch(entry(command)))
 
 
@@ -117,17 +118,6 @@ def test_a_paused_read_stays_at_its_revision(steps_before_writes, monkeypatch):
     assert interleave(store, store.read_txn_in_steps(READ_TXN), writes) == read_txn(filled_store(), READ_TXN)
     store = filled_store()
     assert interleave(store, store.lease_keys_in_steps(LEASE), writes) == lease_keys(filled_store(), LEASE)
-
-
-@DELETIONS
-def test_state_hash_does_not_depend_on_its_buffer_size(command, monkeypatch):
-    """Changes that do not fit the hash's buffer are reread from the store at the end of the slot."""
-    slot = batch(entry(put(b"x")), entry(command), entry(grant(8)), entry(put(b"y", b"1")), entry(grant(9)))
-    buffered, reread = filled_store(), filled_store()
-    apply_batches(buffered, slot)
-    monkeypatch.setattr(state_hash, "_BUFFER_BYTES_MAX", 100)
-    apply_batches(reread, slot)
-    assert reread.state_hash == buffered.state_hash
 
 
 @pytest.mark.slow

@@ -1,23 +1,23 @@
 """SQLite commits, crash recovery, the hash by which replicas compare their states, and the database file.
 
-`applied_end` is the first slot that a store has not applied. Applying None in place of a batch runs no commands.
-`sqlite_committed_end` is the value of `applied_end` at the last SQLite commit. `OpenSession` registers a client, whose
-writes then carry a session id and a sequence number. `PublishMember` records a node's name and URLs.
+Applying None in place of a batch runs no commands. `sqlite_committed_end` is the value of `applied_end` at the last
+SQLite commit. `OpenRetrySession` registers a client, whose writes then carry a session id and a sequence number.
+`PublishMember` records a node's name and URLs.
 """
 
-import hashlib
 import sqlite3
+import struct
 
 import pytest
 import sqlite_utils
-from kvproto.command_pb2 import OpenSession, PublishMember
+from kvproto.command_pb2 import OpenRetrySession, PublishMember
+from xxhash import xxh3_64_digest, xxh3_128_digest
 
 from kvstore.state import MemberPublished, StateLimits, Store, open_state
 from kvstore.state.database.connection import PAGE_BYTES
-from kvstore.state.database.schema import FORMAT_VERSION, read_progress, write_progress
+from kvstore.state.database.schema import FORMAT_VERSION
 from kvstore.state.database.tables import META
 from kvstore.state.errors import StateFailed, StateFormatError, StateFull
-from kvstore.state.state_hash import EMPTY_DIGEST, HASH_RESTART_INTERVAL_SLOTS, HASH_VERSION
 from tests.state.helpers import (
     apply_batches,
     batch,
@@ -41,12 +41,12 @@ def observable_state(store: Store) -> tuple:
 
 
 def test_exception_during_apply_leaves_database_unchanged(store, monkeypatch):
-    session = run(store, OpenSession()).session
+    session = run(store, OpenRetrySession()).session
     run(store, put(b"a", b"1"), session=session, sequence=1)
     before = observable_state(store)
 
     store.begin_applying()
-    store.apply(2, batch(entry(put(b"a", b"2"), session=session, sequence=2), entry(OpenSession())))
+    store.apply(2, batch(entry(put(b"a", b"2"), session=session, sequence=2), entry(OpenRetrySession())))
     store.apply(3, batch(entry(PublishMember(node_id=1, name="one")), entry(put(b"b"))))
     store.set_configurations([(4, CONFIGURATION)])  # (first slot, encoded membership)
     assert store.range(get(b"\0", b"\0")).count == 2
@@ -120,8 +120,8 @@ def test_different_histories_have_different_state_hashes():
         [batch(entry(put(b"a", b"b")), entry(put(b"c", b"")))],
         [batch(entry(put(b"a", b"b"))), batch(entry(put(b"c", b"")))],
         [batch(entry(put(b"a", b"b")), entry(delete(b"a")))],
-        [batch(entry(OpenSession()))],
-        [batch(entry(OpenSession()), entry(put(b"a", b"b"), session=1, sequence=1))],
+        [batch(entry(OpenRetrySession()))],
+        [batch(entry(OpenRetrySession()), entry(put(b"a", b"b"), session=1, sequence=1))],
         [batch(entry(PublishMember(node_id=1)))],
         [batch(entry(PublishMember(node_id=1, name="n")))],
     ]
@@ -136,46 +136,22 @@ def test_different_histories_have_different_state_hashes():
     configured.commit_to_sqlite()
     digests.append(configured.state_hash)
     assert len({*digests}) == len(digests)
-    assert {len(digest) for digest in digests} == {32}
+    assert {len(digest) for digest in digests} == {16}
 
 
 def test_state_hash_encoding_is_stable(store):
     """Replicas that run different releases compare their hashes."""
-    apply_batches(store, batch(entry(put(b"a", b"1")), entry(delete(b"a"))), batch(entry(OpenSession())))
-    # Each hashed item starts with a tag byte that gives its type.
-    # A row (tag 1) has a row id, revision, create revision, version, lease, key length and value length.
-    row = bytes([1]) + b"".join(n.to_bytes(8, "little") for n in (1, 2, 2, 1, 0, 1, 1)) + b"a1"
-    tombstone = bytes([1]) + b"".join(n.to_bytes(8, "little") for n in (2, 3, 0, 0, 0, 1, 0)) + b"a"
-    # An event (tag 2) with 2 fields: 14 bytes of text (tag 4), and the integer (tag 3) session id 1.
-    opened = bytes([2, 2, 4]) + (14).to_bytes(8, "little") + b"session opened" + bytes([3, 1, 0, 0, 0, 0, 0, 0, 0])
-    digest = bytes(32)
-    for slot, effects in enumerate((row + tombstone, opened)):
-        header = slot.to_bytes(8, "little") + len(effects).to_bytes(8, "little")
-        digest = hashlib.blake2b(digest + header + effects, digest_size=32).digest()
+    apply_batches(store, batch(entry(put(b"a", b"1")), entry(delete(b"a"))), batch(entry(OpenRetrySession())))
+    # The records of the put and of the tombstone: the key, the revisions, the version and the value.
+    records = (b"\x12\x0c\x0a\x01a\x10\x02\x18\x02\x20\x01\x2a\x011", b"\x12\x05\x0a\x01a\x18\x03")
+    rows = b"".join(xxh3_64_digest(record, seed=row) for row, record in enumerate(records, 1))
+    # An event (tag 1) with three fields: 14 bytes (tag 3), the integer (tag 2) session id, and an empty token hash.
+    opened = struct.pack("<BBBQ14sBQBQ", 1, 3, 3, 14, b"session opened", 2, 1, 3, 0)
+    time = struct.pack("<BBBQ4sBQ", 1, 2, 3, 4, b"time", 2, 0)  # each batch starts with this event
+    digest = bytes(16)
+    for slot, effects in enumerate((time + rows, time + opened)):
+        digest = xxh3_128_digest(digest + xxh3_128_digest(effects), seed=slot)
     assert store.state_hash == digest
-
-
-def test_state_hashes_realign_after_rolling_upgrade():
-    """Each replica resets its hash when it is upgraded. They agree again once all reset it at the same, fixed slot."""
-    final_hashes = []
-    for applied_end in (10, 20):
-        store = new_store()
-        # Edit the stored counters, as if an older release had applied the slots below `applied_end`.
-        old = read_progress(store._connection)
-        write_progress(store._connection, old._replace(applied_end=applied_end, hash_version=HASH_VERSION - 1))
-        store = crash_and_reopen(store)
-        assert (store.state_hash, store.state_hash_start_slot) == (EMPTY_DIGEST, applied_end)
-        # Skip ahead to just before the slot at which every replica resets its hash.
-        write_progress(
-            store._connection, store._progress_to_persist()._replace(applied_end=HASH_RESTART_INTERVAL_SLOTS - 1)
-        )
-        store = crash_and_reopen(store)
-        run_in_one_slot(store, put(b"a"))
-        assert store.state_hash_start_slot == applied_end
-        run_in_one_slot(store, put(b"a"))
-        final_hashes.append((store.state_hash, store.state_hash_start_slot))
-    assert final_hashes[0] == final_hashes[1]
-    assert final_hashes[0][1] == HASH_RESTART_INTERVAL_SLOTS
 
 
 def test_open_state_uses_wal_and_normal_sync(tmp_path):
@@ -193,14 +169,11 @@ def test_open_state_fails_without_wal_support():
         open_state(":memory:")
 
 
-def test_unsupported_format_is_rejected_with_or_without_checksums():
+def test_unsupported_format_is_rejected():
     connection = sqlite3.connect(":memory:")
     Store(connection)
     META.write(connection, [("format_version", "99")])
     pattern = f"format 99.*format {FORMAT_VERSION}.*kv-admin rebuild"
-    with pytest.raises(StateFormatError, match=pattern):
-        Store(connection)
-    connection.execute("ALTER TABLE meta DROP COLUMN checksum")
     with pytest.raises(StateFormatError, match=pattern):
         Store(connection)
 

@@ -2,12 +2,11 @@
 
 import pytest
 from kvproto.command_pb2 import Entry
-from kvproto.etcd.rpc_pb2 import Compare, PutRequest, RangeRequest, RequestOp, TxnRequest
+from kvproto.etcd.rpc_pb2 import Compare, RequestOp, TxnRequest
 from kvproto.status import Code
 
 from kvstore.state import Rejection, StateLimits, txn_is_readonly
-from kvstore.state.errors import RequestTooLarge, UnknownCommand
-from kvstore.state.validation import check_size
+from kvstore.state.errors import UnknownCommand
 from tests.state.helpers import (
     batch,
     crash_and_reopen,
@@ -236,13 +235,6 @@ def test_range_delete_spans_pages(store):
 )
 def test_readonly_txns(request_, readonly):
     assert txn_is_readonly(request_) is readonly
-
-
-def test_request_size_limit():
-    check_size(PutRequest(key=b"k", value=bytes(1024 * 1024)))
-    with pytest.raises(RequestTooLarge, match="etcdserver: request is too large"):
-        check_size(PutRequest(key=b"k", value=bytes(3 * 512 * 1024)))
-    check_size(RangeRequest(key=b"k"))
 
 
 def test_deepest_allowed_txn_parses_inside_a_batch():

@@ -1,9 +1,8 @@
 """The `AcceptorLog` contract, checked against both the SQLite and the in-memory implementation.
 
 The log holds a node's Paxos promises, votes (`accept`) and values known to be decided (`learn`) for the slots
-[first_slot, log_end). Its `sequence` is the number of its last record, its *storage id* identifies it, and the
-*incarnation* counts how often it was opened. A cluster's `reconfig_delay_slots` is the number of slots after which a
-membership change takes effect.
+[first_slot, log_end). A cluster's `reconfig_delay_slots` is the number of slots after which a membership change takes
+effect.
 """
 
 from collections.abc import Iterator

@@ -82,5 +82,5 @@ def test_sigkill_releases_lock_and_keeps_acknowledged_records(tmp_path: Path) ->
 
     assert log.sequence >= last_acknowledged >= 41
     assert log.recover(from_slot=Slot(0)).log_end == log.sequence  # `log_end` is one past the highest slot
-    assert log.identity.incarnation == 2  # counts how often the log was opened, excluding the rejected attempt
+    assert log.identity.incarnation == 2
     log.close()

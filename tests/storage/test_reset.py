@@ -1,22 +1,14 @@
-"""Log reset: replacing a corrupt acceptor log with an empty one that has a new storage id.
+"""Log reset: replacing a corrupt acceptor log with an empty one that has a new storage id."""
 
-The acceptor log holds a node's Paxos promises and votes, and the *storage id* identifies it. The `high-water` file
-repeats that id and records the log's end, to detect lost records.
-"""
-
-import sqlite3
 from collections.abc import Callable
-from contextlib import closing
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from kvstore.paxos.types import Slot
-from kvstore.storage import ClusterInfo, records
+from kvstore.storage import ClusterInfo
 from kvstore.storage.errors import DirectoryUnusable, StorageError
-from kvstore.storage.meta import read_meta, write_truncated_prefix
-from kvstore.storage.recovery import reset_log
+from kvstore.storage.opening import reset_log
 from tests.storage.helpers import (
     NODE_ID,
     accept,
@@ -104,30 +96,6 @@ def test_reset_gives_a_new_storage_id_and_remembers_the_old_one(
     assert (log.replaced_log.storage_ids, log.replaced_log.cluster_id) == ((before.storage_id,), b"cluster!")
     assert (log.cluster_info, recovered.accepted, recovered.promised) == (None, {}, ballot(0, 0))
     log.close()
-
-
-@pytest.mark.parametrize("has_recovered", [False, True])
-def test_log_reset_by_format_1_is_usable_only_if_it_had_recovered(
-    directory: Path, has_recovered: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Releases that used file format 1 emptied a corrupt log in place and flagged that in its metadata.
-
-    They wrote a RECOVERY_DONE record once peers had supplied the lost votes.
-    """
-    if has_recovered:
-        with closing(open_sqlite_acceptor_log(directory)) as log, monkeypatch.context() as patch:
-            patch.setattr(records, "PROMISE", records.RECOVERY_DONE)  # writes the promise below as that record type
-            log.append(write(promise(round_=2)))
-    with closing(sqlite3.connect(directory / "acceptor.db", isolation_level=None)) as connection:
-        write_truncated_prefix(connection, replace(read_meta(connection).truncated_prefix, was_reset_in_place=True))
-        connection.execute("PRAGMA user_version = 1")
-    if not has_recovered:
-        assert_corrupt(directory)
-        assert reset_log(directory, node_id=NODE_ID)
-    for _ in range(2):  # the second pass checks that the log still opens after the truncation
-        with closing(open_sqlite_acceptor_log(directory)) as log:
-            assert (log.replaced_log is None) == has_recovered
-            log.truncate(first_slot=Slot(2))
 
 
 def test_reset_keeps_readable_metadata(directory: Path) -> None:

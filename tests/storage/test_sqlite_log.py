@@ -63,7 +63,7 @@ def test_flipped_bit_in_value_is_detected(directory: Path) -> None:
         open_sqlite_acceptor_log(directory)
 
 
-@pytest.mark.parametrize("column", ["kind", "slot", "round", "node", "checksum"])
+@pytest.mark.parametrize("column", ["kind", "slot", "round", "acceptor_id", "checksum"])
 def test_checksum_covers_every_column(directory: Path, column: str) -> None:
     edit_log_row(directory, f"UPDATE records SET {column} = {column} + 1 WHERE sequence = 3")
     with pytest.raises(CorruptRecord, match="record 3 "):
@@ -77,7 +77,7 @@ def test_wrong_column_type_is_detected(directory: Path) -> None:
 
 
 def test_changed_chain_hash_is_detected(directory: Path) -> None:
-    edit_log_row(directory, "UPDATE records SET chain = zeroblob(16) WHERE sequence = 4")
+    edit_log_row(directory, "UPDATE records SET chain_hash = zeroblob(16) WHERE sequence = 4")
     with pytest.raises(BrokenChain, match="record 4 "):
         open_sqlite_acceptor_log(directory)
 
@@ -336,7 +336,7 @@ def test_ignored_pragma_is_detected() -> None:
     connection.close()
 
 
-def test_connection_is_durable_and_exclusive(directory: Path) -> None:
+def test_connection_is_durable(directory: Path) -> None:
     log = open_sqlite_acceptor_log(directory)
 
     def setting(name: str) -> object:
@@ -344,8 +344,6 @@ def test_connection_is_durable_and_exclusive(directory: Path) -> None:
 
     assert setting("journal_mode") == "wal"
     assert setting("synchronous") == 2  # FULL
-    with pytest.raises(sqlite3.OperationalError, match="locked"):
-        sqlite3.connect(directory / "acceptor.db", timeout=0).execute("SELECT * FROM records")
     log.close()
 
 

@@ -9,8 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.snapshot.install import replace_database
-from kvstore.storage.directory import block_new_state_readers, open_state_read_only
+from kvstore.storage.directory import block_new_state_readers, open_state_read_only, replace_database
 
 SWAPS = 100
 
@@ -29,14 +28,8 @@ def swap_repeatedly(state: Path) -> None:
         new = state.with_name("new.db")
         with closing(open_writer(new)) as connection:
             connection.executemany("INSERT INTO versions VALUES (?)", [(version,)] * 50)
-        while True:
-            with block_new_state_readers():
-                if writer.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()[0]:
-                    continue  # A reader blocked the checkpoint.
-                writer.close()
-                replace_database(new, state)
-                writer = open_writer(state)
-                break
+        with block_new_state_readers(), closing(writer):
+            writer = replace_database(new, state, reopen=lambda: open_writer(state))
         # Leave changes in the WAL, so that readers have to use it too.
         writer.execute("UPDATE versions SET version = version + 1000")
     writer.close()

@@ -18,7 +18,6 @@ from kvstore.net.ports import is_free
 from kvstore.paxos.types import NodeId
 from kvstore.storage import SqliteAcceptorLog
 from kvstore.storage.errors import DirectoryLocked
-from kvstore.testing import cluster as cluster_module
 from kvstore.testing.cluster import ClusterError, InProcessCluster, NodeFailed
 from tests.e2e.clusters import get_value, retry
 from tests.waiting import WAIT_S, block_until
@@ -66,8 +65,9 @@ def test_starting_a_cluster_takes_little_cpu_time() -> None:
 
 
 def test_stop_releases_all_resources() -> None:
+    cluster = InProcessCluster()
     threads, descriptors = set(threading.enumerate()), open_files()
-    with InProcessCluster() as cluster:
+    with cluster:
         addresses, scratch = cluster.endpoints, cluster.data_dir
         cluster.kill(1)
         cluster.restart(1)
@@ -78,28 +78,14 @@ def test_stop_releases_all_resources() -> None:
     assert not scratch.exists()
 
 
-def test_failed_start_releases_resources(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cluster_module, "_START_ATTEMPTS", 1)
-    base_port = cluster_module.free_base_port(nodes=3)
-    port = base_port + 20  # node 3's client port, since each node has 10 ports
-    with socket.create_server(("127.0.0.1", port)):
-        monkeypatch.setattr(cluster_module, "free_base_port", lambda **_: base_port)
-        cluster = InProcessCluster(tmp_path / "cluster")
-        with pytest.raises(Exception, match=f"cannot listen on 127.0.0.1:{port}"):
-            cluster.start()
+def test_failed_start_releases_resources(tmp_path: Path) -> None:
+    cluster = InProcessCluster(tmp_path / "cluster")
+    host, port = cluster.endpoint(3).split(":")
+    with socket.create_server((host, int(port))), pytest.raises(ClusterError, match=f"cannot use {host}:{port}"):
+        cluster.start()
     assert not any(thread.name == "in-process cluster" for thread in threading.enumerate())
     with pytest.raises(ClusterError, match="is not running"):
-        cluster.endpoints  # noqa: B018
-
-
-def test_start_retries_on_port_conflict(monkeypatch: pytest.MonkeyPatch) -> None:
-    find = cluster_module.free_base_port
-    with socket.create_server(("127.0.0.1", 0)) as blocker:
-        bases = [blocker.getsockname()[1] - 10]  # the first attempt gives node 2 the occupied port
-        monkeypatch.setattr(cluster_module, "free_base_port", lambda *, nodes: (bases or [find(nodes=nodes)]).pop())
-        with InProcessCluster() as cluster, client_of(cluster) as client:
-            assert client.put("key", "value").revision == 2
-            assert bases == []
+        cluster.kill(1)
 
 
 def test_explicit_directory_keeps_data(tmp_path: Path) -> None:
@@ -175,7 +161,7 @@ def test_kill_releases_log_lock(cluster: InProcessCluster) -> None:
     cluster.kill(1)
     log = SqliteAcceptorLog.open(directory, node_id=NodeId(1))
     try:
-        assert log.identity.incarnation == 2  # counts how often the log was opened
+        assert log.identity.incarnation == 2
         assert log.sequence > 0  # the log has records
     finally:
         log.close()
@@ -297,7 +283,7 @@ def test_partition_survives_restart(cluster: InProcessCluster) -> None:
     cluster.partition(3, {1, 2})
     cluster.kill(3)
     cluster.restart(3)
-    with pytest.raises(ClusterError, match=r"not every node knows a leader after 0\.5 s"):
+    with pytest.raises(ClusterError, match=r"node 3 is not serving after 0\.5 s"):
         cluster.wait_serving(3, timeout_s=0.5)
     cluster.heal()
     cluster.wait_serving(3)

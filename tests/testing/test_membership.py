@@ -3,7 +3,7 @@
 import pytest
 from kvclient import Client
 
-from kvstore.devcluster.members import next_node_id
+from kvstore.devcluster.base import next_node_id
 from kvstore.testing.cluster import ClusterError
 from tests.waiting import WAIT_S, block_until
 

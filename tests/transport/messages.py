@@ -6,7 +6,7 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from kvproto.command_pb2 import CommandBatch
 
-from kvstore.paxos.membership import (
+from kvstore.configuration.changes import (
     AddMember,
     ChangeOutcome,
     Join,
@@ -35,16 +35,17 @@ from kvstore.paxos.messages import (
     SnapshotOffer,
     Transfer,
 )
-from kvstore.paxos.types import ZERO_BALLOT, AcceptorId, Ballot, Configuration, Noop, Payload, Slot
+from kvstore.paxos.types import ZERO_BALLOT, AcceptorId, Ballot, Configuration, Impairment, Noop, Payload, Slot
 from kvstore.replica.messages import (
     ChangeReply,
     ChangeRequest,
     Forward,
+    ForwardArriving,
     ForwardRejected,
-    LeaseTtl,
-    LeaseTtlReply,
     ReadIndex,
     ReadIndexReply,
+    RenewLeases,
+    RenewLeasesReply,
     StateDigest,
 )
 from kvstore.transport.codec import PeerMessage
@@ -74,7 +75,6 @@ def _configurations(draw: st.DrawFn) -> Configuration:
         learners=tuple(members[voters:]),
         addresses=addresses,
         read_lease_ms=draw(st.integers(0, 2**32 - 1)),
-        # A storage id is the random id of a member's log.
         storage_ids={member: draw(st.binary(max_size=16)) for member in addresses},
         promoting=tuple(members[voters::2]),  # learners that await promotion
         leaving=tuple(members[voters + 1 :: 2]),  # learners that were voters and are being removed
@@ -105,7 +105,15 @@ OUTCOMES = st.builds(
     ChangeOutcome,
     CONFIGURATIONS,
     st.none() | st.builds(Refusal, st.sampled_from(RefusalReason), TEXTS),
-    st.tuples(st.builds(MemberProgress, ACCEPTOR_IDS, is_reachable=st.booleans(), lag_slots=UINT64S)),
+    st.tuples(
+        st.builds(
+            MemberProgress,
+            ACCEPTOR_IDS,
+            is_reachable=st.booleans(),
+            lag_slots=UINT64S,
+            impairment=st.sampled_from(Impairment),
+        )
+    ),
 )
 VALUES = st.one_of(st.just(Noop()), st.binary(max_size=200).map(Payload), CONFIGURATIONS)
 
@@ -161,22 +169,34 @@ STRATEGY_BY_TYPE: dict[Callable[..., PeerMessage], st.SearchStrategy[PeerMessage
     Accept: st.builds(Accept, BALLOTS, st.integers(0, SQLITE_INTEGER_MAX - 1).map(Slot), VALUES, SLOTS),
     Accepted: _accepted(),
     Nack: st.builds(Nack, BALLOTS),
-    Heartbeat: st.builds(Heartbeat, BALLOTS, SLOTS, UINT64S, SECONDS, SECONDS),
-    HeartbeatReply: st.builds(HeartbeatReply, BALLOTS, UINT64S, SECONDS, SLOTS, SECONDS, UINT64S, VERSIONS),
-    CatchUp: st.builds(CatchUp, SLOTS),
+    Heartbeat: st.builds(Heartbeat, BALLOTS, SLOTS, UINT64S, SECONDS, SECONDS, st.booleans()),
+    HeartbeatReply: st.builds(
+        HeartbeatReply,
+        BALLOTS,
+        UINT64S,
+        SECONDS,
+        SLOTS,
+        SECONDS,
+        UINT64S,
+        VERSIONS,
+        st.sampled_from(Impairment),
+        st.integers(0, 2**32 - 1),
+    ),
+    CatchUp: st.builds(CatchUp, SLOTS, st.integers(0, 2**32 - 1), st.integers(0, 2**32 - 1)),
     Decided: _decided(),
     SnapshotOffer: st.builds(SnapshotOffer, SLOTS, SLOTS),
     Transfer: st.builds(Transfer, BALLOTS),  # leadership transfer
     Forward: st.builds(Forward, UINT64S, BATCHES),
+    ForwardArriving: st.builds(ForwardArriving),
     ForwardRejected: st.builds(ForwardRejected, UINT64S),
-    StateDigest: st.builds(StateDigest, SLOTS, st.binary(max_size=32), st.integers(0, 2**32 - 1), SLOTS),
-    ReadIndex: st.builds(ReadIndex, UINT64S),
+    StateDigest: st.builds(StateDigest, SLOTS, st.binary(max_size=32)),
+    ReadIndex: st.builds(ReadIndex, UINT64S, BALLOTS | st.just(ZERO_BALLOT)),
     ReadIndexReply: st.builds(ReadIndexReply, UINT64S, st.booleans(), SLOTS),
-    LeaseTtl: st.builds(LeaseTtl, UINT64S, st.booleans(), st.lists(LEASE_IDS, max_size=5).map(tuple)),
-    # Maps each lease to its remaining seconds, or to -1 if it is unknown.
-    LeaseTtlReply: st.builds(LeaseTtlReply, UINT64S, st.dictionaries(LEASE_IDS, st.integers(-1, 10**10))),
-    ChangeRequest: st.builds(ChangeRequest, CHANGE_IDS, UINT64S, CHANGES),
-    ChangeReply: st.builds(ChangeReply, CHANGE_IDS, OUTCOMES),
+    RenewLeases: st.builds(RenewLeases, UINT64S, st.lists(LEASE_IDS, max_size=5).map(tuple)),
+    # Maps each lease to its TTL, or to -1 if it is unknown.
+    RenewLeasesReply: st.builds(RenewLeasesReply, UINT64S, st.dictionaries(LEASE_IDS, st.integers(-1, 10**10))),
+    ChangeRequest: st.builds(ChangeRequest, CHANGE_IDS, UINT64S, CHANGES, BALLOTS, st.booleans()),
+    ChangeReply: st.builds(ChangeReply, CHANGE_IDS, OUTCOMES, BALLOTS),
 }
 
 MESSAGES = st.one_of(*STRATEGY_BY_TYPE.values())

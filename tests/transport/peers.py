@@ -1,8 +1,7 @@
 """Test harness for the peer transport: a recording listener, a recording link and a scriptable fake peer.
 
-A *link* is an outbound connection to a peer, which makes the streaming `Link` call. Its handshake has the dialer's
-storage id (the id of its data directory), incarnation (number of starts) and log sequence (number of its last log
-record). Its `Channel` is a traffic class, consensus or bulk. `Hello` is the call by which nodes form a new cluster.
+A *link* is an outbound connection to a peer, which makes the streaming `Link` call. Its `Channel` is a traffic class,
+consensus or bulk. `Hello` is the call by which nodes form a new cluster.
 """
 
 import asyncio
@@ -20,6 +19,7 @@ from kvproto import paxos_pb2 as pb
 from kvproto.command_pb2 import CommandBatch, Entry
 from kvproto.etcd.rpc_pb2 import PutRequest
 
+from kvstore.configuration.versions import LATEST_CLUSTER_VERSION
 from kvstore.paxos.messages import CatchUp
 from kvstore.paxos.types import AcceptorId, Configuration, Slot
 from kvstore.replica.messages import Forward
@@ -42,7 +42,9 @@ from tests.waiting import WAIT_S
 LISTENER_ID, DIALER_ID, OTHER_PEER_ID = AcceptorId(1), AcceptorId(2), AcceptorId(3)
 CLUSTER_ID = b"\xc1" * 8
 STORAGE_IDS = {acceptor_id: bytes([acceptor_id]) * 16 for acceptor_id in (LISTENER_ID, DIALER_ID, OTHER_PEER_ID)}
-CONFIGURATION = Configuration(epoch=1, voters=tuple(STORAGE_IDS), storage_ids=STORAGE_IDS)
+CONFIGURATION = Configuration(
+    version=LATEST_CLUSTER_VERSION, epoch=1, voters=tuple(STORAGE_IDS), storage_ids=STORAGE_IDS
+)
 
 
 PeerScript = Callable[[Any], Awaitable[None]]
@@ -114,8 +116,7 @@ class Receiver:
         return [message.page_start for acceptor_id, message in self.messages if acceptor_id == sender]
 
 
-@contextlib.asynccontextmanager
-async def no_snapshot(_snapshot_id: bytes) -> AsyncIterator[Any]:
+async def no_snapshot(_request: object) -> AsyncIterator[bytes]:
     raise AssertionError("unexpected snapshot request")
     yield
 
@@ -138,6 +139,8 @@ async def running_listener(
         handle_join=options.pop("handle_join", AsyncMock()),
         on_handshake=receiver.on_handshake,
         on_messages=receiver.on_messages,
+        on_diverged=lambda _peer, _slot: None,
+        on_partial_message=options.pop("on_partial_message", lambda _sender, _channel: None),
         on_lost=receiver.lost_peers.append,
         open_snapshot=options.pop("open_snapshot", no_snapshot),
         **options,

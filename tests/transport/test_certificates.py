@@ -17,7 +17,7 @@ from kvstore.net.tls.certificate import parse_certificates
 from kvstore.transport import connector as connector_module
 from kvstore.transport.connector import Connector
 from kvstore.transport.identity import PeerCertificateChecker
-from kvstore.transport.snapshots import SnapshotTransferError, fetch_snapshot
+from kvstore.transport.snapshots import SnapshotTransferError
 from kvstore.transport.wire import HELLO_METHOD, JOIN_METHOD
 from tests.net.tls.certificates import issue_for_host, tls_credentials, write_crl
 from tests.transport.peers import CONFIGURATION, STORAGE_IDS, make_handshake, running_link, running_listener
@@ -76,7 +76,7 @@ async def try_every_call(listener_tls, dialer_tls, caplog, *, claimed=MEMBERS) -
             reply = await connector.call_unary(address, method, request, reply_class, timeout_s=WAIT_S)
             errors.append(connector.access_errors[address] if reply is None else None)
         try:
-            await fetch_snapshot(connector, address, make_handshake(**claims), destination)
+            await destination.fetch(connector, address, make_handshake(**claims))
             errors.append(None)
         except SnapshotTransferError as error:
             errors.append(str(error))

@@ -1,8 +1,7 @@
 """Round trips of peer messages and frames, and rejection of malformed input.
 
 A frame is a batch of messages, with an optional handshake. A long reply is split into *pages*, and `page_start` is the
-first slot of a page. Error messages write a ballot as ROUND.ACCEPTOR_ID. `decided_end` is the sender's first undecided
-slot.
+first slot of a page. Error messages write a ballot as ROUND.ACCEPTOR_ID.
 """
 
 import contextlib
@@ -187,18 +186,17 @@ MALFORMED = [
     ({"accepted": {"ballot": BALLOT, "start": 5, "end": 4}}, "empty slot range"),
     ({"heartbeat": {"ballot": BALLOT, "sent_at": "NaN"}}, "sent_at is nan"),
     ({"heartbeat_reply": {"ballot": BALLOT, "sent_at": "-Infinity"}}, "sent_at is -inf"),
-    ({"decided": {"values": [entry(3), entry(5)], "decided_end": 9}}, "gap between .* 3 and 5"),
-    ({"decided": {"values": [entry(3), entry(3)], "decided_end": 9}}, "gap between .* 3 and 3"),
-    ({"decided": {"values": [entry(3), entry(4)], "decided_end": 4}}, "slot 4 is not below decided_end"),
-    ({"decided": {"values": [entry(3, ballot=None)], "decided_end": 4}}, "DecidedValue without ballot"),
-    (promise(5, 4, last_page=True), "slot 4 is out of order"),
-    (promise(4, 4, last_page=True), "slot 4 is out of order"),
-    (promise(5, page_start=6, last_page=True), "slot 5 is out of order"),
+    ({"decided": {"entries": [entry(3), entry(5)], "decided_end": 9}}, "gap between .* 3 and 5"),
+    ({"decided": {"entries": [entry(3), entry(3)], "decided_end": 9}}, "gap between .* 3 and 3"),
+    ({"decided": {"entries": [entry(3), entry(4)], "decided_end": 4}}, "slot 4 is not below decided_end"),
+    ({"decided": {"entries": [entry(3, ballot=None)], "decided_end": 4}}, "DecidedEntry without ballot"),
+    (promise(5, 4), "slot 4 is out of order"),
+    (promise(4, 4), "slot 4 is out of order"),
+    (promise(5, page_start=6), "slot 5 is out of order"),
     (promise(7, next_page_start=7), "slot 7 is out of order"),
     (promise(page_start=6, next_page_start=6), "from slot 6 has next_page_start 6"),
-    (promise(next_page_start=6, last_page=True), "last Promise page has next_page_start 6"),
-    (promise(accepted=[entry(4, value=None)], last_page=True), "AcceptedValue in slot 4 without a value"),
-    ({"lease_ttl_reply": {"lease_ids": [7], "remaining_s": [1, 2]}}, "2 TTLs for 1 leases"),
+    (promise(accepted=[entry(4, value=None)]), "AcceptedEntry in slot 4 without a value"),
+    ({"renew_leases_reply": {"lease_ids": [7], "ttls_s": [1, 2]}}, "2 TTLs for 1 leases"),
     ({"read_index_reply": {"index": 2**63}}, f"index {2**63} exceeds"),
 ]
 

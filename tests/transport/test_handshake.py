@@ -1,9 +1,7 @@
 """Handshake verification and encoding.
 
-Node 2 dials node 1, and presents its storage id (the id of its data directory), incarnation (number of starts) and log
-sequence (number of its last log record). A configuration is a member list, and its epoch counts membership changes.
-A handshake's `version` is the highest cluster version that its sender supports, which error messages also call the
-peer protocol. The `_seen` fields hold the highest values that node 1 has seen from node 2.
+Node 2 dials node 1. A handshake's `version` is the highest cluster version that its sender supports, which error
+messages also call the peer protocol. The `_seen` fields hold the highest values that node 1 has seen from node 2.
 
 Each `Channel` (consensus messages or bulk transfers) has its own connection.
 """
@@ -16,6 +14,7 @@ from hypothesis import strategies as st
 from kvproto import paxos_pb2 as pb
 
 from kvstore.paxos.types import AcceptorId, Configuration, node_id_of
+from kvstore.state.timeline import Run, TimelineTail
 from kvstore.transport.handshake import (
     Channel,
     Handshake,
@@ -29,7 +28,7 @@ from kvstore.transport.wire import SQLITE_INTEGER_MAX, MalformedMessage, encode_
 from tests.transport.messages import ACCEPTOR_IDS, CONFIGURATIONS, HYPOTHESIS_SETTINGS
 from tests.transport.peers import CLUSTER_ID, DIALER_ID, LISTENER_ID, STORAGE_IDS, make_handshake
 
-MEMBERS = Configuration(epoch=1, voters=(LISTENER_ID, DIALER_ID), storage_ids=STORAGE_IDS)
+MEMBERS = Configuration(epoch=1, voters=(LISTENER_ID, DIALER_ID), storage_ids=STORAGE_IDS, version=3)
 HANDSHAKE = make_handshake(configuration=MEMBERS, incarnation=4, log_sequence=1_000)
 CONTEXT = HandshakeContext(
     acceptor_id=LISTENER_ID,
@@ -40,7 +39,7 @@ CONTEXT = HandshakeContext(
 )
 
 MISMATCHES = [
-    ({"version": 2, "configuration": None}, "node 2 runs an earlier release with peer protocol 2"),
+    ({"version": 2}, "node 2 supports version 2, but the cluster is at version"),
     ({"version": 99, "configuration": dataclasses.replace(MEMBERS, epoch=2, version=99)}, "node 1 supports version"),
     ({"cluster_id": b"\xdd" * 8}, f"cluster {'dd' * 8}, this node to cluster {CLUSTER_ID.hex()}"),
     ({"cluster_id": b""}, "belongs to cluster none"),
@@ -101,7 +100,11 @@ def test_member_without_known_storage_id_is_rejected() -> None:
         acceptor_id=ACCEPTOR_IDS,
         storage_id=st.binary(max_size=20),
         incarnation=st.integers(0, SQLITE_INTEGER_MAX),
-        configuration=st.none() | CONFIGURATIONS,
+        configuration=CONFIGURATIONS,
+        start_id=st.integers(0, 2**64 - 1),
+        timeline=st.builds(
+            TimelineTail, st.integers(0, 99), st.tuples(st.builds(Run, st.integers(0, 99), st.binary()))
+        ),
         log_sequence=st.integers(0, SQLITE_INTEGER_MAX),
         to_acceptor_id=st.just(AcceptorId(0)) | ACCEPTOR_IDS,
         channel=st.sampled_from(Channel),

@@ -119,6 +119,10 @@ BAD_FIRST_FRAMES = {
     "empty": (b"", "does not start with a handshake"),
     "messages without handshake": (encode_frame([encode(numbered_message(1))]), "does not start with a handshake"),
     "messages with handshake": (handshake_frame(numbered_message(1)), "before the handshake was accepted"),
+    "handshake without configuration": (
+        pb.Frame(handshake=pb.Handshake(acceptor_id=2, channel=pb.CHANNEL_CONSENSUS)).SerializeToString(),
+        "without a configuration",
+    ),
     "invalid handshake": (handshake_frame(acceptor_id=AcceptorId(0)), "invalid node id 0"),
 }
 
@@ -203,7 +207,7 @@ async def test_unused_connection_is_closed() -> None:
 async def test_connection_limit_protects_established_streams(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(listener_module, "connection_limits", lambda: ConnectionLimits(clients=1, peers=1))
+    monkeypatch.setattr(listener_module, "connection_limits", lambda: ConnectionLimits(clients=1, peers=1, probes=1))
 
     async with running_listener(handshake_timeout_s=0.5) as (receiver, address):
         async with raw_link_call(address) as call:

@@ -11,7 +11,7 @@ import pytest
 from kvproto.command_pb2 import CommandBatch
 
 from kvstore.paxos.messages import Accept, Accepted, Envelope, Heartbeat, HeartbeatReply
-from kvstore.paxos.types import Ballot, Noop
+from kvstore.paxos.types import ZERO_BALLOT, Ballot, Noop
 from kvstore.replica.messages import Forward, ReadIndex
 from kvstore.transport.thrifty import CLIENTS_IDLE_S, DELAY_MAX_S, ThriftySender
 
@@ -103,7 +103,7 @@ def test_decision_does_not_overtake_its_accept(after_write: ThriftySender) -> No
     assert after_write.messages_to_send_now([decision], now=0.0) == [Envelope(4, accept(11)), decision]
 
 
-@pytest.mark.parametrize("message", [Forward(1, CommandBatch()), ReadIndex(1)])
+@pytest.mark.parametrize("message", [Forward(1, CommandBatch()), ReadIndex(1, ZERO_BALLOT)])
 def test_follower_gets_accepts_at_once_while_it_has_clients(after_write: ThriftySender, message) -> None:
     """A follower that forwards writes or asks for a read index has clients, until it stops for `CLIENTS_IDLE_S`."""
     after_write.on_received(4, message, VOTERS, now=0.0)

@@ -46,7 +46,9 @@ async def dial_fake_peer(reply: pb.HandshakeReply, *, nodes: int = 2, accepted_f
         )
 
     handshaker = Mock(
-        acceptor_id=DIALER_ID, create=lambda _peer, channel: make_handshake(channel=channel, log_sequence=7)
+        acceptor_id=DIALER_ID,
+        create=lambda _peer, channel: make_handshake(channel=channel, log_sequence=7),
+        find_divergence=lambda _timeline: None,
     )
     async with fake_peer(script) as address:
         transport = PeerTransport(
@@ -62,15 +64,16 @@ async def dial_fake_peer(reply: pb.HandshakeReply, *, nodes: int = 2, accepted_f
             handle_join=AsyncMock(),
             on_configuration=lambda _configuration: events.append("configuration"),
             on_messages=lambda _sender, _messages: None,
+            on_partial_message=lambda _sender, _channel: None,
             on_up=lambda _peer: None,
             on_lost=lambda _peer: None,
+            on_diverged=lambda _peer, _slot: events.append("diverged"),
             on_log_rollback=lambda _reason: events.append("rollback"),
             on_stale_incarnation=lambda _reason: events.append("stale incarnation"),
             on_wrong_cluster=lambda _reason: events.append("wrong cluster"),
             open_snapshot=no_snapshot,
         )
         addresses = {AcceptorId(n): address if n == LISTENER_ID else "127.0.0.1:1" for n in range(1, nodes + 1)}
-        # A storage id identifies a node's data directory.
         storage_ids = {acceptor_id: STORAGE_IDS[acceptor_id] for acceptor_id in addresses}
         configuration = Configuration(epoch=1, voters=tuple(addresses), addresses=addresses, storage_ids=storage_ids)
         transport.connect(CLUSTER_ID, configuration)
@@ -83,7 +86,7 @@ async def dial_fake_peer(reply: pb.HandshakeReply, *, nodes: int = 2, accepted_f
     ("fields", "expected"),
     [
         ({"log_sequence_seen": 8}, {"rollback"}),
-        ({"log_sequence_seen": 7}, set()),  # no rollback: the node itself has reported 7
+        ({"diverged_slot": 0}, {"diverged"}),
         ({"incarnation_seen": 2}, {"stale incarnation"}),
         ({}, set()),
     ],

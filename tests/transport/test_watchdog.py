@@ -9,16 +9,17 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import AsyncIterator
+from unittest.mock import Mock
 
 import pytest
 
 from kvstore.transport import snapshots, watchdog
 from kvstore.transport.codec import encode
 from kvstore.transport.connector import Connector
-from kvstore.transport.snapshots import SnapshotTransferError, fetch_snapshot
+from kvstore.transport.snapshots import SnapshotTransferError
 from tests.net.tls.certificates import logged_reasons
 from tests.tcp_proxy import TcpProxy
-from tests.transport.peers import LISTENER_ID, forwarded_put, make_handshake, running_link, running_listener
+from tests.transport.peers import DIALER_ID, LISTENER_ID, forwarded_put, make_handshake, running_link, running_listener
 from tests.transport.snapshot_fakes import SNAPSHOT_CONTENT, FakeSource, MemoryDestination
 from tests.waiting import until
 
@@ -60,6 +61,32 @@ async def test_link_is_closed_eventually_when_probes_fail_too(monkeypatch: pytes
         await until(lambda: ("lost", LISTENER_ID) in dialer.events)
 
 
+async def test_only_an_incomplete_message_is_reported_as_arriving() -> None:
+    reports = []
+    listener = proxied_listener(bytes_per_s=500_000, on_partial_message=lambda *report: reports.append(report))
+    async with listener as (receiver, _, address), running_link(address) as dialer:
+        await until(lambda: dialer.link.round_trips.sum_s)  # a keepalive has arrived
+        assert not reports
+        dialer.link.send(encode(forwarded_put(bytes(300_000))))
+        dialer.link.flush()
+        await until(lambda: receiver.messages)
+    assert set(reports) == {(DIALER_ID, dialer.link.channel)}
+
+
+@pytest.mark.slow
+async def test_connection_gets_time_to_recover_if_the_probe_was_slow() -> None:
+    async def answer_slowly(*_arguments: object) -> object:
+        await asyncio.sleep(0.5)
+        probed.set()
+        return object()
+
+    probed = asyncio.Event()
+    dog = watchdog.Watchdog(Mock(call_hello=answer_slowly), "peer:1")
+    async with dog.watching():
+        await probed.wait()
+        await asyncio.sleep(3 * watchdog.KEEPALIVE_S)  # raises `ConnectionStalled` if the watchdog gives up
+
+
 @pytest.mark.slow
 async def test_link_survives_idleness_a_paused_peer_and_a_slow_message() -> None:
     async with proxied_listener(bytes_per_s=100_000) as (receiver, proxy, address), running_link(address) as dialer:
@@ -83,10 +110,9 @@ async def test_link_survives_idleness_a_paused_peer_and_a_slow_message() -> None
 async def test_snapshot_survives_slow_creation_a_slow_link_and_a_slow_disk() -> None:
     content = SNAPSHOT_CONTENT[: 380 << 10]
 
-    @contextlib.asynccontextmanager
-    async def create_slowly(_snapshot_id: bytes) -> AsyncIterator[FakeSource]:
+    async def create_slowly(_request: object) -> AsyncIterator[bytes]:
         await asyncio.sleep(_LONG_PAUSE_S)
-        yield FakeSource(content=content)
+        yield content
 
     class SlowDisk(MemoryDestination):
         async def write(self, data: bytes) -> None:
@@ -96,25 +122,23 @@ async def test_snapshot_survives_slow_creation_a_slow_link_and_a_slow_disk() -> 
 
     destination = SlowDisk()
     async with proxied_listener(bytes_per_s=100_000, open_snapshot=create_slowly) as (_, _, address):
-        await fetch_snapshot(Connector(tls=None), address, make_handshake(), destination)
+        await destination.fetch(Connector(tls=None), address, make_handshake())
     assert destination.content == content
 
 
-async def test_snapshot_creation_has_its_own_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(snapshots, "_CHUNK_TIMEOUT_S", 0.01)
-    monkeypatch.setattr(snapshots, "_CREATE_TIMEOUT_S", 0.1)
+async def test_keepalives_alone_do_not_keep_a_snapshot_transfer_open(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(snapshots, "_CHUNK_TIMEOUT_S", 0.1)
 
-    @contextlib.asynccontextmanager
-    async def never_finish(_snapshot_id: bytes) -> AsyncIterator[FakeSource]:
+    async def never_finish(_request: object) -> AsyncIterator[bytes]:
         await asyncio.Event().wait()
-        yield FakeSource()
+        yield b""
 
     async with proxied_listener(open_snapshot=never_finish) as (_, _, address):
         with pytest.raises(SnapshotTransferError, match=r"no chunk received for 0\.1 s"):
-            await fetch_snapshot(Connector(tls=None), address, make_handshake(), MemoryDestination())
+            await MemoryDestination().fetch(Connector(tls=None), address, make_handshake())
 
 
-async def test_black_holed_snapshot_is_abandoned_and_resumed() -> None:
+async def test_black_holed_snapshot_is_abandoned() -> None:
     async with proxied_listener(open_snapshot=FakeSource().provide) as (_, proxy, address):
 
         class Interrupted(MemoryDestination):
@@ -124,26 +148,23 @@ async def test_black_holed_snapshot_is_abandoned_and_resumed() -> None:
 
         destination = Interrupted()
         with pytest.raises(SnapshotTransferError, match=_STALL_REASON):
-            await fetch_snapshot(Connector(tls=None), address, make_handshake(), destination)
-        assert destination.offset > 0
-        await fetch_snapshot(Connector(tls=None), address, make_handshake(), destination)
-    assert destination.content == SNAPSHOT_CONTENT
+            await destination.fetch(Connector(tls=None), address, make_handshake())
+    assert 0 < len(destination.content) < len(SNAPSHOT_CONTENT)
 
 
 async def test_sender_releases_the_snapshot_of_a_black_holed_transfer(monkeypatch: pytest.MonkeyPatch) -> None:
     released = asyncio.Event()
 
-    @contextlib.asynccontextmanager
-    async def provide(_snapshot_id: bytes) -> AsyncIterator[FakeSource]:
+    async def provide(_request: object) -> AsyncIterator[bytes]:
         monkeypatch.setattr(snapshots, "_CHUNK_TIMEOUT_S", 0.1)
         proxy.connections[0].black_hole()
         try:
-            yield FakeSource(content=bytes(32 << 20))
-        except TimeoutError:
+            while True:
+                yield bytes(256 << 10)
+        finally:
             released.set()
-            raise
 
     async with proxied_listener(open_snapshot=provide) as (_, proxy, address):
         with pytest.raises(SnapshotTransferError):
-            await fetch_snapshot(Connector(tls=None), address, make_handshake(), MemoryDestination())
+            await MemoryDestination().fetch(Connector(tls=None), address, make_handshake())
         await until(released.is_set)

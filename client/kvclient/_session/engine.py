@@ -1,7 +1,5 @@
 """The client side of the session protocol, as a state machine without I/O.
 
-The protocol is a kvstore extension. Its session, unlike etcd's lease-based one, exists to deduplicate retried writes.
-
 Submitted calls are queued until `take_batch` packs as many as the send window allows into one message. Responses may
 arrive in any order. After a stream is lost, outstanding calls are resent on the next one; writes keep their session and
 sequence number so that the server can deduplicate them. A write is *in doubt* if an earlier attempt may have been

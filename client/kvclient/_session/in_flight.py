@@ -2,8 +2,7 @@
 
 For speed, `SessionEngine`, which builds the batches, updates the public counters of these classes directly.
 
-The session stream is kvstore's RPC for batched calls. Its session, unlike etcd's lease-based one, lets servers
-recognize a retried write by its sequence number. A call is *abandoned* if its caller has stopped waiting for it.
+A call is *abandoned* if its caller has stopped waiting for it.
 """
 
 import math

@@ -1,7 +1,6 @@
 """A call on the session stream: its state, its encoding in a batch, and the errors that it can end with.
 
-The session stream is kvstore's streaming RPC for batched calls. A *session* is unrelated to leases: it is the cluster's
-record of which of a client's numbered writes have been applied, so that a resent write is not applied twice.
+The session stream is kvstore's streaming RPC for batched calls.
 
 *Plain* puts and gets, which have one key and no options, are the hot path. They are stored as bytes and encoded in flat
 lists, without a protobuf message per call. Every other request carries a `Call`: its protobuf message and the parser
@@ -12,7 +11,7 @@ import enum
 from collections.abc import Callable
 from typing import Any, Final
 
-from kvproto.command_pb2 import Entry
+from kvproto.command_pb2 import Entry, Increment
 from kvproto.etcd.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
 from kvproto.session_pb2 import ClientBatch, Read, ReadResponse, WriteResponse
 
@@ -32,12 +31,19 @@ class Kind(enum.Enum):
 
     PUT = "put"
     GET = "get"
+    INCREMENT = "increment"  # becomes part of a WRITE; see `increments`
     WRITE = "write"  # any other request that may write
     READ = "read"  # any read other than a plain get
 
 
 # The name of the protobuf oneof field that holds each type of request, and likewise its response.
-_FIELDS: Final = {PutRequest: "put", RangeRequest: "range", DeleteRangeRequest: "delete_range", TxnRequest: "txn"}
+_FIELDS: Final = {
+    PutRequest: "put",
+    RangeRequest: "range",
+    DeleteRangeRequest: "delete_range",
+    TxnRequest: "txn",
+    Increment: "increment",
+}
 _PLAIN_FIELDS: Final = {Kind.PUT: "put", Kind.GET: "range"}
 
 
@@ -255,7 +261,7 @@ def abort_error(call: PendingCall, failure: Failure, override: KvError | None) -
 
 def session_expired_error(message: str, endpoint: str) -> KvError:
     """Return the error for an in-doubt write that cannot be resent safely, because its session has expired."""
-    return errors.SessionExpired(code=Code.NOT_FOUND, message=message, endpoint=endpoint)
+    return errors.RetrySessionExpired(code=Code.NOT_FOUND, message=message, endpoint=endpoint)
 
 
 def too_large_error(call: PendingCall, *, endpoint: str, bytes_max: int) -> KvError:

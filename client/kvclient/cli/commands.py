@@ -5,13 +5,16 @@ from typing import BinaryIO
 
 import click
 
+from kvclient import __version__
 from kvclient._context import DEFAULT_TIMEOUT_S
 from kvclient._endpoints import DEFAULT_ENDPOINT
 from kvclient.cli import render
 from kvclient.cli.auth import auth, role, user
 from kvclient.cli.bench import bench
+from kvclient.cli.callers import callers
 from kvclient.cli.common import (
     BYTES,
+    INT64_MAX,
     ErrorHandlingGroup,
     ExitCode,
     Settings,
@@ -25,12 +28,15 @@ from kvclient.cli.common import (
     revision_option,
     run_command,
 )
+from kvclient.cli.coordination import group, queue
 from kvclient.cli.credentials import CredentialOptions, credential_options
 from kvclient.cli.export import export, import_
+from kvclient.cli.history import diff, history, rollback
 from kvclient.cli.leases import elect, lease, lock
 from kvclient.cli.maintenance import alarm, compaction, hashkv, move_leader, snapshot
 from kvclient.cli.members import member
 from kvclient.cli.txn_text import TxnSyntaxError, parse_transaction
+from kvclient.history import Moment, parse_moment
 from kvclient.results import Event, RangeResult
 from kvclient.transaction import Compare, Get, Put
 
@@ -91,7 +97,7 @@ PREFIX_OPTION = click.option("--prefix", is_flag=True, help="Treat KEY as a pref
     "[default: table for status, member list, hashkv and snapshot status; otherwise plain]",
 )
 @credential_options
-@click.version_option(package_name="paxos-kvstore", prog_name="kv-client")
+@click.version_option(__version__, prog_name="kv-client")
 @click.pass_context
 def main(
     ctx: click.Context, endpoints: str, timeout: float, output: str | None, credentials: CredentialOptions
@@ -126,7 +132,7 @@ def put(settings: Settings, key: bytes, value: bytes, *, lease_id: int | None, t
       kv-client put photo - < photo.jpg
       printf - | kv-client put dash -
       kv-client put --ttl 60 session/ada here
-    """  # noqa: DOC501 - help text
+    """
     if lease_id and ttl:
         raise click.UsageError("--lease and --ttl are mutually exclusive")
     if value == b"-":
@@ -141,11 +147,20 @@ def put(settings: Settings, key: bytes, value: bytes, *, lease_id: int | None, t
     "--limit", type=int, default=0, metavar="N", callback=check_non_negative, help="Maximum keys; 0 for no limit."
 )
 @revision_option("Revision to read at; 0 for the latest.")
+@click.option("--at", type=parse_moment, metavar="MOMENT", help="Revision, ISO 8601 time or duration ago to read at.")
 @click.option("--keys-only", is_flag=True, help="Print keys without their values.")
 @click.option("--serializable", is_flag=True, help="Read the endpoint's local state, which may be stale.")
 @click.pass_context
 def get(
-    ctx: click.Context, key: bytes, *, prefix: bool, limit: int, rev: int, keys_only: bool, serializable: bool
+    ctx: click.Context,
+    key: bytes,
+    *,
+    prefix: bool,
+    limit: int,
+    rev: int,
+    at: Moment | None,
+    keys_only: bool,
+    serializable: bool,
 ) -> None:
     """Print the value of KEY.
 
@@ -158,11 +173,16 @@ def get(
       kv-client get --prefix user/ --limit 10
       kv-client get --prefix '' --keys-only
       kv-client get greeting --rev 17
-    """  # noqa: DOC501 - help text
+      kv-client get greeting --at 2026-12-24T09:00:00Z
+    """
     if not key and not prefix:
         raise click.UsageError("KEY is empty; to get all keys, use --prefix ''", ctx)
     settings: Settings = ctx.obj
+    if rev and at is not None:
+        raise click.UsageError("--rev and --at are mutually exclusive", ctx)
     client = settings.connect()
+    if at is not None:
+        rev = client.revision_at(at)
     if prefix:
         result = client.get_prefix(key, limit=limit, revision=rev, keys_only=keys_only, serializable=serializable)
     else:
@@ -206,7 +226,7 @@ def cas(ctx: click.Context, key: bytes, values: tuple[bytes, ...], *, absent: bo
     Examples:
       kv-client cas leader alice bob
       kv-client cas --absent leader alice
-    """  # noqa: DOC501 - help text
+    """
     if len(values) != (1 if absent else 2):
         raise click.UsageError(
             "--absent takes KEY NEW" if absent else "cas takes KEY OLD NEW, or --absent KEY NEW", ctx
@@ -253,7 +273,7 @@ def txn(settings: Settings, file: BinaryIO) -> None:
     \b
       get lock
       END
-    """  # noqa: DOC501 - help text
+    """
     try:
         parsed = parse_transaction(_read_input(file))
     except TxnSyntaxError as error:
@@ -284,7 +304,7 @@ def watch(ctx: click.Context, key: bytes, command: tuple[bytes, ...], *, prefix:
       kv-client watch greeting
       kv-client -o json watch --prefix config/ --rev 17 --prev-kv
       kv-client watch --prefix config/ -- sh -c 'echo "$KV_EVENT_KEY changed" && systemctl reload web'
-    """  # noqa: DOC501 - help text
+    """
     if not key and not prefix:
         raise click.UsageError("KEY is empty; to watch all keys, use --prefix ''", ctx)
     settings: Settings = ctx.obj
@@ -309,6 +329,25 @@ def _event_environment(event: Event) -> dict[str, bytes]:
 
 
 @main.command()
+@click.argument("key", type=BYTES)
+@click.option(
+    "--by", type=click.IntRange(-INT64_MAX - 1, INT64_MAX), default=1, metavar="N", help="Amount to add; 1 by default."
+)
+@click.pass_obj
+def incr(settings: Settings, key: bytes, by: int) -> None:
+    """Add to the counter KEY and print its new value.
+
+    A missing key counts as 0. Exits with 3 if the value is not a decimal integer, or would overflow 64 bits.
+
+    \b
+    Examples:
+      kv-client incr visits
+      kv-client incr --by -5 stock/pencils
+    """
+    render.print_number("value", settings.connect(pipelined=True).incr(key, by), settings.output)
+
+
+@main.command()
 @click.pass_context
 def status(ctx: click.Context) -> None:
     """Print the status of each endpoint.
@@ -330,8 +369,8 @@ def status(ctx: click.Context) -> None:
         ctx.exit(ExitCode.FAILED)
 
 
-_ADMINISTRATION = (alarm, auth, compaction, hashkv, member, move_leader, role, snapshot, user)
-for command in (bench, elect, export, import_, lease, lock, *_ADMINISTRATION):
+_ADMINISTRATION = (alarm, auth, callers, compaction, hashkv, member, move_leader, role, snapshot, user)
+for command in (bench, diff, elect, export, group, history, import_, lease, lock, queue, rollback, *_ADMINISTRATION):
     main.add_command(command)
 
 

@@ -48,10 +48,9 @@ class Settings:
     output: str | None
     credentials: CredentialOptions
 
-    def connect(self) -> Client:
-        """Create a client that is closed when the command ends."""
-        # `pipelined=False` sends each call as its own RPC, because a command makes too few calls to gain from batching.
-        client = self.credentials.connect(Client, self.endpoints, timeout=self.timeout_s, pipelined=False)
+    def connect(self, *, pipelined: bool = False) -> Client:
+        """Create a client that is closed when the command ends. Few commands make enough calls to need `pipelined`."""
+        client = self.credentials.connect(Client, self.endpoints, timeout=self.timeout_s, pipelined=pipelined)
         return click.get_current_context().with_resource(client)
 
 

@@ -39,9 +39,6 @@ class CredentialOptions:
     ) -> _AnyClient:
         """Create a client. The first call prompts for the password if necessary.
 
-        Returns:
-            A client that uses these credentials.
-
         Raises:
             click.UsageError: If an endpoint or a file is invalid, or the password is missing.
         """

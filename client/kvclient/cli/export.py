@@ -25,15 +25,15 @@ class LineError(ValueError):
 
 @click.command()
 @click.argument("prefix", type=BYTES, default="")
-@click.argument("file", type=click.File("wb"), default="-")
+@click.argument("file", type=click.Path(dir_okay=False, allow_dash=True), default="-")
 @revision_option("Revision to export; 0 for the latest.")
 @click.pass_obj
-def export(settings: Settings, prefix: bytes, file: BinaryIO, *, rev: int) -> None:
+def export(settings: Settings, prefix: bytes, file: str, *, rev: int) -> None:
     """Export the keys under PREFIX as JSON Lines.
 
     Reads at a single revision and writes to FILE or standard output, one line per key, such as
     {"key": "user/1", "value": "Ada"}. Data that is not valid UTF-8 is written as "key_base64" or "value_base64".
-    Leases are not exported.
+    Leases are not exported. Only its owner can read FILE; a redirection leaves that to the shell.
 
     \b
     Examples:
@@ -41,13 +41,13 @@ def export(settings: Settings, prefix: bytes, file: BinaryIO, *, rev: int) -> No
       kv-client export user/ users.jsonl
     """
     client = settings.connect()
-    with progress_bars() as progress:
-        summary = client.get_prefix(prefix, revision=rev, count_only=True)
+    summary = client.get_prefix(prefix, revision=rev, count_only=True)
+    with _open_output(file) as output, progress_bars() as progress:
         task = progress.add_task("export", total=summary.count, note="")  # no text after the bar
         for kv in client.scan(prefix, revision=rev or summary.revision):
-            file.write(encode_line(kv))
+            output.write(encode_line(kv))
             progress.advance(task)
-        file.flush()
+        output.flush()
     if prefix and not summary.count:
         print_error(f"no key begins with {preview(prefix)}")  # the user may have passed a file name as PREFIX
 
@@ -65,7 +65,7 @@ def import_(settings: Settings, file: str) -> None:
     Examples:
       kv-client import users.jsonl
       kv-client --endpoints old:2379 export user/ | kv-client --endpoints new:2379 import
-    """  # noqa: DOC501 - this is the --help text, so it has no Raises section
+    """
     count = 0
     client = settings.connect()
     with _open_input(file) as lines, progress_bars() as progress:
@@ -136,6 +136,20 @@ def _open_input(path: str) -> AbstractContextManager[BinaryIO]:
         return cast("AbstractContextManager[BinaryIO]", click.open_file(path, "rb"))
     except OSError as error:
         raise click.UsageError(f"cannot read {path}: {error.strerror}") from None
+
+
+def _open_output(path: str) -> AbstractContextManager[BinaryIO]:
+    def open_private(name: str, flags: int) -> int:
+        if os.path.isfile(name):
+            os.chmod(name, 0o600)  # an existing file would keep its mode
+        return os.open(name, flags, 0o600)
+
+    if path == "-":
+        return cast("AbstractContextManager[BinaryIO]", click.open_file(path, "wb"))
+    try:
+        return open(path, "wb", opener=open_private)
+    except OSError as error:
+        raise click.UsageError(f"cannot write {path}: {error.strerror}") from None
 
 
 def _file_size(file: BinaryIO) -> int | None:

@@ -33,7 +33,8 @@ WAIT_OPTION: Final = click.option(
 )
 
 
-def _check_name(ctx: click.Context, param: click.Parameter, name: bytes) -> bytes:
+def check_name(ctx: click.Context, param: click.Parameter, name: bytes) -> bytes:
+    """Reject an empty NAME (a click callback)."""
     if not name:
         raise click.BadParameter("the name is empty", ctx=ctx, param=param)
     return name
@@ -146,7 +147,7 @@ def _exit_not_found(ctx: click.Context, lease_id: int) -> None:
 
 
 @click.command()
-@click.argument("name", type=BYTES, callback=_check_name)
+@click.argument("name", type=BYTES, callback=check_name)
 @click.argument("command", type=BYTES, nargs=-1, metavar="[-- COMMAND...]")
 @TTL_OPTION
 @WAIT_OPTION
@@ -174,7 +175,7 @@ def lock(ctx: click.Context, name: bytes, command: tuple[bytes, ...], *, ttl: in
 
 
 @click.command()
-@click.argument("name", type=BYTES, callback=_check_name)
+@click.argument("name", type=BYTES, callback=check_name)
 @click.argument("value", type=BYTES, required=False)
 @click.argument("command", type=BYTES, nargs=-1, metavar="[-- COMMAND...]")
 @click.option(
@@ -205,7 +206,7 @@ def elect(
       kv-client elect scheduler 10.0.0.7:8080
       kv-client elect scheduler 10.0.0.7:8080 -- ./scheduler
       kv-client elect --listen scheduler
-    """  # noqa: DOC501 - help text
+    """
     if listen == (value is not None):
         raise click.UsageError("elect takes NAME VALUE, or --listen NAME", ctx)
     settings: Settings = ctx.obj

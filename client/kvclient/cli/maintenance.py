@@ -1,10 +1,10 @@
 """The operator commands of `kv-client`: compaction, alarm, hashkv, move-leader and snapshot."""
 
+import json
 import os
 import shutil
-import sqlite3
+import struct
 import sys
-from contextlib import closing
 from pathlib import Path
 from typing import Final
 
@@ -16,7 +16,8 @@ from kvclient.cli.render import progress_bars
 from kvclient.maintenance import TrailingDigest
 
 READ_BYTES: Final = 1 << 20
-SQLITE_MAGIC: Final = b"SQLite format 3\0"
+BACKUP_MAGIC: Final = b"kvstore snapshot"
+BACKUP_FRAME_HEADER: Final = struct.Struct(">cQI")  # kind, length and checksum
 FILE: Final = click.Path(exists=True, dir_okay=False, path_type=Path)
 
 
@@ -134,7 +135,7 @@ def save(settings: Settings, file: Path) -> None:
     \b
     Example:
       kv-client snapshot save backup.db
-    """  # noqa: DOC501 - help text
+    """
     client = settings.connect()
     with progress_bars() as progress:
         task = progress.add_task("snapshot", total=None, note="")  # no text after the bar
@@ -190,7 +191,7 @@ def restore(ctx: click.Context, file: Path, data_dir: str, *, bump_revision: int
     \b
     Example:
       kv-client snapshot restore backup.db --data-dir kv-data/1
-    """  # noqa: DOC501 - help text
+    """
     sibling = Path(sys.executable).with_name("kv-admin")
     admin = str(sibling) if sibling.exists() else shutil.which("kv-admin")
     if admin is None:
@@ -213,12 +214,10 @@ def _has_valid_checksum(file: Path) -> bool:
 
 
 def _read_summary(file: Path) -> tuple[int | None, int | None]:
-    """Return the revision and key count of a kvstore snapshot. SQLite ignores the trailing checksum."""
+    """Return the revision and key count of a kvstore backup, whose first frame is a summary in JSON."""
     with file.open("rb") as data:
-        if data.read(len(SQLITE_MAGIC)) != SQLITE_MAGIC:
+        if data.read(len(BACKUP_MAGIC)) != BACKUP_MAGIC:
             return None, None
-    with closing(sqlite3.connect(f"{file.absolute().as_uri()}?mode=ro&immutable=1", uri=True)) as connection:
-        # `progress` is a one-row table of the store's counters.
-        query = "SELECT (SELECT revision FROM progress), (SELECT count(*) FROM current_keys)"
-        revision, keys = connection.execute(query).fetchone()
-    return revision, keys
+        _, length, _ = BACKUP_FRAME_HEADER.unpack(data.read(BACKUP_FRAME_HEADER.size))
+        summary = json.loads(data.read(length))
+    return summary["revision"], summary["keys"]

@@ -27,10 +27,10 @@ def member() -> None:
 @member.command(name="list")
 @click.pass_obj
 def list_members(settings: Settings) -> None:
-    """List the members with their role, reachability and lag.
+    """List the members with their role, reachability, lag and release.
 
     Reachability and lag (in log entries) are the leader's view. If the endpoint has no leader, they are shown as "-"
-    and the list may be out of date.
+    and the list may be out of date. The release is "-" for a member that the endpoint is not connected to.
 
     \b
     Examples:

@@ -36,11 +36,12 @@ if TYPE_CHECKING:
 PIPE_WIDTH = 10_000  # in characters; wide enough that piped tables are not wrapped
 KEY_COLUMNS = ("key", "value", "version", "created", "modified", "lease")
 # "ballot", "decided" and "applied" correspond to etcdctl's raft term, raft index and raft applied index.
-STATUS_COLUMNS = ("endpoint", "id", "leader", "ballot", "decided", "applied", "size", "version")
+STATUS_COLUMNS = ("endpoint", "id", "leader", "ballot", "decided", "applied", "size", "version", "release")
 ALARM_COLUMNS = ("id", "alarm")
 HASH_COLUMNS = ("endpoint", "hash", "revision", "compacted")
+CALLER_COLUMNS = ("endpoint", "caller", "kind", "connections", "time", "memory", "waiting", "slowed", "cut off")
 # "lag" is the number of log entries (slots) by which a member is behind the leader.
-MEMBER_COLUMNS = ("id", "name", "role", "reachable", "lag", "peers", "clients")
+MEMBER_COLUMNS = ("id", "name", "role", "reachable", "lag", "peers", "clients", "release")
 
 
 @contextmanager
@@ -77,6 +78,25 @@ def print_table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
 def print_put(result: PutResult, output: str | None) -> None:
     """Print OK for a put."""
     _print_result(output, _result_json(result), b"OK")
+
+
+def print_number(field: str, value: int, output: str | None) -> None:
+    """Print a number, which in JSON is called `field`."""
+    _print_result(output, {field: value}, b"%d" % value)
+
+
+def print_job(job_id: int, value: bytes, output: str | None) -> None:
+    """Print a job's value, and in JSON also its id."""
+    _print_result(output, {"id": job_id, "value": _base64(value)}, value)
+
+
+def print_by_id(values: dict[int, bytes] | dict[str, bytes], output: str | None) -> None:
+    """Print jobs or group members, one id and value per line."""
+    if output == "json":
+        _print_json([{"id": id_, "value": _base64(value)} for id_, value in values.items()])
+        return
+    for id_, value in values.items():
+        click.echo(b"%b\t%b" % (str(id_).encode(), value))
 
 
 def print_delete(result: DeleteResult, output: str | None) -> None:
@@ -193,12 +213,17 @@ def event_type(event: Event) -> str:
     return "DELETE" if event.kv is None else "PUT"
 
 
+def event_json(event: Event) -> dict[str, Any]:
+    """Convert an event to etcd's JSON form."""
+    kv = {"key": _base64(event.key), "mod_revision": event.revision} if event.kv is None else kv_json(event.kv)
+    previous = {} if event.prev_kv is None else {"prev_kv": kv_json(event.prev_kv)}
+    return {"type": event_type(event), "kv": kv, **previous}
+
+
 def print_event(event: Event, output: str | None, *, prev_kv: bool) -> None:
     """Print a watch event and flush, so that a pipe's reader sees it immediately."""
     if output == "json":
-        kv = {"key": _base64(event.key), "mod_revision": event.revision} if event.kv is None else _kv_json(event.kv)
-        previous = {} if event.prev_kv is None else {"prev_kv": _kv_json(event.prev_kv)}
-        _print_json({"type": event_type(event), "kv": kv, **previous})
+        _print_json(event_json(event))
     else:
         lines = [event_type(event).encode(), event.key, event.value or b""]
         if prev_kv:
@@ -210,7 +235,7 @@ def print_event(event: Event, output: str | None, *, prev_kv: bool) -> None:
 def print_leader(leader: KeyValue | None, output: str | None) -> None:
     """Print an election leader's value, or an empty line if there is no leader."""
     if output == "json":
-        _print_json(None if leader is None else _kv_json(leader))
+        _print_json(None if leader is None else kv_json(leader))
     else:
         click.echo(b"" if leader is None else leader.value)
     sys.stdout.flush()
@@ -249,6 +274,23 @@ def print_hashes(results: Sequence[EndpointHash], output: str | None) -> None:
         _print_json([_hash_json(result) for result in results])
     else:
         _print_rows(HASH_COLUMNS, list(map(_hash_row, results)), output)
+
+
+def print_callers(reports: Sequence[dict[str, Any]], output: str | None) -> None:
+    """Print one row per endpoint and caller."""
+    if output == "json":
+        _print_json(reports)
+        return
+    rows = [
+        [
+            *(report["endpoint"], to_printable(row["name"].encode()), row["kind"], str(row["connections"])),
+            *(f"{row['time_share']:.1%}", _format_size(row["held_bytes"]), f"{row['wait_share']:.1%}"),
+            *("yes" if row["is_slowed"] else "no", str(row["cut_offs"])),
+        ]
+        for report in reports
+        for row in report.get("callers", ())
+    ]
+    _print_rows(CALLER_COLUMNS, rows, output)
 
 
 def print_size(size_bytes: int, output: str | None) -> None:
@@ -300,6 +342,7 @@ def _status_row(status: EndpointStatus, *, plain: bool) -> list[str]:
         str(status.applied),
         str(status.size_bytes) if plain else _format_size(status.size_bytes),
         status.version,
+        status.release or "-",
     ]
 
 
@@ -312,6 +355,7 @@ def _member_row(member: Member) -> list[str]:
         "-" if member.lag_slots is None else str(member.lag_slots),
         ",".join(member.peer_urls),
         ",".join(member.client_urls) or "-",
+        member.release or "-",
     ]
 
 
@@ -345,7 +389,7 @@ def _result_json(result: OperationResult) -> dict[str, Any]:
         case DeleteResult():
             return {**header, "deleted": result.deleted}
         case RangeResult():
-            kvs = [_kv_json(kv) for kv in result.kvs]
+            kvs = [kv_json(kv) for kv in result.kvs]
             return {**header, "kvs": kvs, "more": result.more, "count": result.count}
         case _:
             assert_never(result)
@@ -364,7 +408,8 @@ def _txn_json(result: TxnResult) -> dict[str, Any]:
     }
 
 
-def _kv_json(kv: KeyValue) -> dict[str, Any]:
+def kv_json(kv: KeyValue) -> dict[str, Any]:
+    """Convert a key to etcdctl's JSON."""
     return {
         "key": _base64(kv.key),
         "create_revision": kv.create_revision,
@@ -387,6 +432,7 @@ def _status_json(status: EndpointStatus) -> dict[str, Any]:
         "applied": status.applied,
         "size": status.size_bytes,
         "version": status.version,
+        "release": status.release or None,
         "revision": status.revision,
         "learner": status.is_learner,
     }
@@ -402,6 +448,7 @@ def _member_json(member: Member) -> dict[str, Any]:
         "role": member.role,
         "isReachable": member.is_reachable,
         "lagSlots": member.lag_slots,
+        "release": member.release or None,
     }
 
 

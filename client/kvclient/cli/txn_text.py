@@ -16,6 +16,7 @@ import re
 import shlex
 
 from kvclient.cli.common import INT64_MAX
+from kvclient.keys import to_bytes
 from kvclient.transaction import Compare, Comparison, Delete, Get, Operation, Put, TransactionBuilder
 
 _RELATIONS = {"=": operator.eq, "!=": operator.ne, "<": operator.lt, ">": operator.gt}
@@ -97,7 +98,7 @@ def _parse_comparison(line_number: int, line: str) -> Comparison:
     if is_numeric and (not re.fullmatch(r"-?[0-9]{1,19}", operand) or abs(int(operand)) > INT64_MAX):
         raise TxnSyntaxError(f"line {line_number}: {target} must be compared with a number, not with {operand!r}")
     field = getattr(Compare, target)(key)
-    comparison: Comparison = _RELATIONS[relation](field, int(operand) if is_numeric else operand)
+    comparison: Comparison = _RELATIONS[relation](field, int(operand) if is_numeric else to_bytes(operand))
     return comparison
 
 

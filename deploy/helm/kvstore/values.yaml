@@ -11,8 +11,28 @@ image:
 
 # Further flags of kv-server, such as [--election-timeout-ms=2000].
 extraArgs: []
+# Additions to the nodes' pods, in the syntax of a pod specification.
+extraEnv: []
+extraEnvFrom: []
+extraVolumes: []
+extraVolumeMounts: []
 
-# Each node's volume. Leave room for three times the data, since each snapshot is a full copy of the database.
+# The Service for clients. List the names of a load balancer in tls.extraHosts.
+service:
+  type: ClusterIP
+  annotations: {}
+  labels: {}
+  nodePort: null # by default Kubernetes picks one
+  extraSpec: {} # such as {loadBalancerSourceRanges: [192.0.2.0/24], externalTrafficPolicy: Local}
+
+# Only nodes may connect to the peer port. Takes effect if the cluster's network plugin enforces policies.
+networkPolicy:
+  enabled: true
+  # Who may connect to the other ports, such as [{podSelector: {matchLabels: {app: shop}}}]. Empty means anyone.
+  clientsFrom: [] # the release's own pods always may
+  metricsFrom: []
+
+# Each node's volume. Leave room for twice the database: a node that lags far behind downloads a second one.
 # These settings cannot be changed after installation.
 storage:
   size: 32Gi
@@ -37,10 +57,16 @@ backup:
   existingClaim: "" # use this PersistentVolumeClaim instead of creating one
   shell: false # run the pod RELEASE-backup-shell, for `kubectl cp` to and from /backups
 
+# Continuous backup; see docs/guides/point-in-time.md.
+archive:
+  url: "" # such as s3://bucket/prefix; empty disables the archiver
+  secret: "" # a Secret with environment variables, such as AWS_ACCESS_KEY_ID or KV_USER
+  keepHours: 48
+
 # A file on the backup volume from which to create the cluster. Needs replicas: 1 and an empty data volume.
 restoreFrom: ""
 
-# Needs the Prometheus Operator.
+# Needs the Prometheus Operator. With archive.url, this also adds a PodMonitor for the archiver.
 serviceMonitor:
   enabled: false
   interval: 15s
@@ -63,6 +89,8 @@ podSecurityContext:
   seccompProfile: { type: RuntimeDefault }
 
 podAnnotations: {}
+podLabels: {}
+topologySpreadConstraints: []
 nodeSelector: {}
 tolerations: []
 priorityClassName: ""

@@ -1,14 +1,18 @@
 """The audit log: one JSON object per line for each login, denial and administrative call that this node handles.
 
-Only the request fields in `_FIELDS` are recorded, so passwords, tokens and values never are. Events that any client can
-cause are rate-limited, each kind separately. Administrative calls are always recorded.
+Only the request fields in `_FIELDS` are recorded, so passwords, tokens and values never are. Administrative calls are
+always recorded. Every other kind of event has a budget of bytes per user, and one for all callers who have not logged
+in, so that nobody can suppress a user's records or quickly rotate the old ones away.
 """
 
 import json
 import logging
+import math
+import os
 import time
-from collections import Counter
+from dataclasses import dataclass
 from datetime import UTC, datetime
+from io import TextIOWrapper
 from logging.handlers import RotatingFileHandler
 from pathlib import Path
 from typing import Any, Final, Literal
@@ -17,7 +21,8 @@ from google.protobuf.message import Message
 
 Event = Literal["login", "login_failed", "denied", "admin"]
 
-EVENTS_PER_MINUTE_MAX: Final = {"login": 6000, "login_failed": 600, "denied": 600}
+# (bytes in a burst, bytes per second). Callers who have not logged in need a week to fill the old files.
+_BUDGETS: Final = {"login": (1 << 20, 1000), "login_failed": (64 << 10, 50), "denied": (64 << 10, 50)}
 _FILE_BYTES_MAX: Final = 16 << 20
 _OLD_FILES_MAX: Final = 4
 _TEXT_LENGTH_MAX: Final = 256
@@ -30,7 +35,17 @@ _FIELDS: Final = frozenset(
 logger = logging.getLogger(__name__)
 
 
+@dataclass(slots=True)
+class _Budget:
+    bytes: float
+    updated_at: float
+    suppressed: int = 0
+
+
 class _FileHandler(RotatingFileHandler):
+    def _open(self) -> TextIOWrapper:
+        return open(self.baseFilename, "a", encoding="ascii", opener=lambda path, flags: os.open(path, flags, 0o600))
+
     def handleError(self, _record: logging.LogRecord) -> None:  # noqa: N802 - overrides
         logger.error("cannot write the audit log", extra={"path": self.baseFilename}, exc_info=True)
 
@@ -49,29 +64,33 @@ class AuditLog:
             self._handler = logging.StreamHandler()
         elif path is not None:
             self._handler = _FileHandler(path, maxBytes=_FILE_BYTES_MAX, backupCount=_OLD_FILES_MAX, delay=True)
-        self._minute_ends_at = 0.0
-        self._recorded: Counter[Event] = Counter()
-        self._suppressed: Counter[Event] = Counter()
+        self._budgets: dict[tuple[Event, str], _Budget] = {}  # by event and user
 
     def record(self, event: Event, request: Message | None = None, **fields: str) -> None:
-        """Write a record, unless its kind is over the rate limit.
-
-        The next record of that kind reports how many were suppressed.
-        """
-        if (now := time.monotonic()) >= self._minute_ends_at:
-            self._minute_ends_at = now + 60
-            self._recorded.clear()
-        if self._recorded[event] == EVENTS_PER_MINUTE_MAX.get(event):
-            self._suppressed[event] += 1
+        """Write a record, unless its budget is used up. The budget's next record reports how many were suppressed."""
+        budget = self._refilled_budget(event, fields.get("user", ""))
+        if budget.bytes <= 0:
+            budget.suppressed += 1
             return
-        self._recorded[event] += 1
         line: dict[str, object] = {"time": datetime.now(UTC).isoformat(timespec="milliseconds"), "event": event}
         line |= {name: text[:_TEXT_LENGTH_MAX] for name, text in fields.items()}
         if request is not None:
             line["request"] = _describe(request)
-        if event in self._suppressed:
-            line["suppressed"] = self._suppressed.pop(event)
-        self._handler.handle(logging.makeLogRecord({"msg": json.dumps(line)}))
+        if budget.suppressed:
+            line["suppressed"], budget.suppressed = budget.suppressed, 0
+        text = json.dumps(line)
+        budget.bytes -= len(text)
+        self._handler.handle(logging.makeLogRecord({"msg": text}))
+
+    def _refilled_budget(self, event: Event, user: str) -> _Budget:
+        if event == "admin":
+            return _Budget(math.inf, 0.0)
+        (burst, bytes_per_s), now = _BUDGETS[event], time.monotonic()
+        # The user of a failed login is only a claim.
+        budget = self._budgets.setdefault((event, "" if event == "login_failed" else user), _Budget(burst, now))
+        budget.bytes = min(burst, budget.bytes + (now - budget.updated_at) * bytes_per_s)
+        budget.updated_at = now
+        return budget
 
     def close(self) -> None:
         """Close the file."""

@@ -5,7 +5,7 @@ checked later, against the very state that a request reads or changes.
 """
 
 from collections.abc import AsyncIterator, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -46,7 +46,37 @@ class AuthInterceptor(Service):
             handler=None if method.handler is None else partial(self._call_unary, method),
             stream_handler=None if method.stream_handler is None else partial(self._call_stream, method),
             batch_handler=None if batch is None else replace(batch, handle=partial(self._call_batch, method)),
+            authenticator=self,
         )
+
+    def identify(self, context: Context) -> None:
+        """Move the account if the local state already knows the caller."""
+        with suppress(AccessDenied):
+            self._identify(Policy.USER, find_token(context), context)
+            self._log_in(context)
+
+    async def authenticate(self, method: Method, context: Context) -> None:
+        """Move the account, or raise `ApiError` if the method needs a login and the call has none."""
+        if method.policy is Policy.PUBLIC:
+            return
+        if not self._backend.store.auth.is_enabled:  # the handler's own check covers a node that lags behind
+            context.account.log_in("")
+            return
+        try:
+            await self._enforce_policy(Policy.USER if method.policy is Policy.ROOT else method.policy, context)
+        except ApiError as error:
+            if _is_denial(error):
+                if context.account.caller.kind == "host":  # it connected before authentication was enabled
+                    context.account.log_out()
+                self._record(method, context, error.message)
+            raise
+        self._log_in(context)
+
+    def _log_in(self, context: Context) -> None:
+        if not self._backend.store.auth.is_enabled:
+            context.account.log_in("")
+        elif context.user:  # a joining node is not a user, and stays anonymous
+            context.account.log_in(context.user)
 
     async def _call_unary(self, method: Method, request: Message, context: Context) -> Message | list[bytes]:
         assert method.handler is not None
@@ -76,7 +106,7 @@ class AuthInterceptor(Service):
             responses = iter([error] * len(requests))
 
         def audited() -> BatchResponses:
-            for request, response in zip(requests, responses, strict=True):
+            for request, response in zip(requests, responses, strict=False):
                 # Successful responses are already serialized.
                 if type(response) is not bytes and _is_denial(response):
                     self._record(method, context, _outcome(response), request)

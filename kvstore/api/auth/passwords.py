@@ -3,27 +3,26 @@
 One thread computes one hash at a time, and after a wrong password it sleeps for the CPU time that the hash took. A
 flood of guesses therefore takes at most half a core and the memory of one hash.
 
-Client hosts take turns at the thread. Within a host the user names take turns, and within a user name the connections
-do. Other logins thus wait for a few hashes rather than for the whole flood.
+Client hosts take turns at the thread. Within a host, the connection with the fewest failed and waiting logins goes
+first, and then the user name with the fewest waiting. Other logins thus wait for a few hashes, not for the whole flood.
 """
 
 import asyncio
 import hmac
 import secrets
 import time
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, suppress
-from typing import Final
+from typing import Final, NamedTuple
+from weakref import WeakKeyDictionary
 
 from argon2 import PasswordHasher
 from argon2.exceptions import VerificationError
 
-from kvstore.api.errors import TooManyLogins
+from kvstore.callers import Account
 
-WAITING_MAX: Final = 1024  # a quarter of the node's limit on unary calls
-WAITING_PER_CONNECTION_MAX: Final = 16
 _REMEMBERED_PASSWORDS_MAX: Final = 1024
 
 # Of the equally strong settings in OWASP's Password Storage Cheat Sheet, this one needs the least memory: 7 MiB.
@@ -35,43 +34,55 @@ def hash_password(password: str) -> str:
     return _HASHER.hash(password)
 
 
+class _Login(NamedTuple):
+    account: Account
+    user: str
+    turn: "asyncio.Future[None]"
+
+
 class PasswordChecker:
     """Hashes and verifies passwords off the event loop."""
 
     def __init__(self) -> None:
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="passwords")
-        self._waiting: Counter[tuple[str, ...]] = Counter()
-        self._locks: defaultdict[tuple[str, ...], asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._waiting: dict[str, dict[_Login, None]] = {}  # by host, the next one first
+        self._running: _Login | None = None
+        self._failures: WeakKeyDictionary[Account, int] = WeakKeyDictionary()
         # etcd's clients log in again for every stream, so correct passwords are remembered, as keyed digests.
         self._digest_key = secrets.token_bytes()
         self._verified: set[tuple[str | None, bytes]] = set()
 
     @asynccontextmanager
-    async def wait_in_queue(self, address: str, user: str) -> AsyncIterator[None]:
-        """Wait until the client at `address`, a `host:port`, may call `hash` or `verify` for `user`.
-
-        Raises:
-            TooManyLogins: If too many logins are waiting for this connection, user name or host, or in total.
-        """
-        host = address.rpartition(":")[0]
-        limits = {  # only the head of each queue moves on to the next one
-            ("connection", address): WAITING_PER_CONNECTION_MAX,
-            ("user", host, user): WAITING_MAX // 4,
-            ("host", host): WAITING_MAX // 2,
-            ("node",): WAITING_MAX,
-        }
-        if any(self._waiting[queue] >= limit for queue, limit in limits.items()):
-            raise TooManyLogins
-        self._waiting.update(limits.keys())
-        connection_lock, user_lock, host_lock, node_lock = (self._locks[queue] for queue in limits)
+    async def wait_in_queue(self, account: Account, user: str) -> AsyncIterator[None]:
+        """Wait until the connection may call `hash` or `verify` for `user`. Its account bounds how many wait."""
+        login = _Login(account, user, asyncio.get_running_loop().create_future())
+        self._waiting.setdefault(account.host, {})[login] = None
         try:
-            async with connection_lock, user_lock, host_lock, node_lock:
-                yield
+            if self._running is None:
+                self._call_next()
+            await login.turn
+            yield
         finally:
-            for queue in limits:
-                self._waiting[queue] -= 1
-                if not self._waiting[queue]:
-                    del self._waiting[queue], self._locks[queue]
+            logins = self._waiting[account.host]
+            del logins[login]
+            if not logins:
+                del self._waiting[account.host]
+            if self._running is login:
+                self._call_next()
+
+    def _call_next(self) -> None:
+        self._running = None
+        for host, logins in self._waiting.items():
+            if waiting := [login for login in logins if not login.turn.done()]:
+                self._waiting[host] = self._waiting.pop(host)
+                self._running = self._choose(waiting)
+                self._running.turn.set_result(None)
+                return
+
+    def _choose(self, logins: list[_Login]) -> _Login:
+        by_account, by_user = Counter(login.account for login in logins), Counter(login.user for login in logins)
+        by_account.update({account: self._failures.get(account, 0) for account in by_account})
+        return min(logins, key=lambda login: (by_account[login.account], by_user[login.user]))
 
     async def hash(self, password: str) -> str:
         """Hash a new password."""
@@ -82,7 +93,10 @@ class PasswordChecker:
 
         For an unknown user, `password_hash` is None. That takes as long as a wrong password, to hide which users exist.
         """
-        return await asyncio.wrap_future(self._thread.submit(self._verify, password_hash, password))
+        is_correct = await asyncio.wrap_future(self._thread.submit(self._verify, password_hash, password))
+        if not is_correct and self._running is not None:
+            self._failures[self._running.account] = self._failures.get(self._running.account, 0) + 1
+        return is_correct
 
     def _verify(self, password_hash: str | None, password: str) -> bool:
         # Even a remembered password waits its turn. Otherwise an attacker could test guesses without waiting: any

@@ -20,7 +20,6 @@ from kvstore.api.backend import Backend
 from kvstore.api.base import Service
 from kvstore.api.errors import ApiError
 from kvstore.api.method import Context
-from kvstore.paxos.types import CLUSTER_VERSION_WITH_AUTH
 from kvstore.state.auth import ROOT, Auth, AuthRejected, InvalidToken, User
 from kvstore.state.errors import RequestRejected, RequestTooLarge
 from kvstore.state.permissions import ROOT_GRANT
@@ -55,9 +54,8 @@ class AuthService(Service):
         return rpc.AuthenticateResponse(header=self._header(), token=token)
 
     async def _verify_login(self, request: rpc.AuthenticateRequest, context: Context) -> User:
-        # Wait in the bounded queue for password hashing first, so that a flood of logins causes no flood of
-        # ReadIndex requests and cannot exhaust the node's limit on concurrent calls.
-        async with self._passwords.wait_in_queue(context.caller.address, request.name):
+        # Wait for the password thread first, so that a flood of logins causes no flood of ReadIndex requests.
+        async with self._passwords.wait_in_queue(context.account, request.name):
             await self._backend.wait_for_read_index()
             auth = self._backend.store.auth
             if not auth.is_enabled:
@@ -72,12 +70,6 @@ class AuthService(Service):
         """Serve any method that changes users or roles, or that enables or disables authentication."""
         await self._check_leader_and_cluster_id(context)
         _check_size(request)
-        if (version := self._backend.configuration().version) < CLUSTER_VERSION_WITH_AUTH:
-            text = (
-                f"kvstore: auth needs cluster version {CLUSTER_VERSION_WITH_AUTH}, not {version}; "
-                "upgrade and start all members"
-            )
-            raise ApiError(Code.FAILED_PRECONDITION, text)
         if isinstance(request, rpc.AuthUserAddRequest | rpc.AuthUserChangePasswordRequest):
             await self._with_deadline(self._hash_password(request, context), context)
         command = AuthCommand(**{_COMMAND_FIELDS[request.DESCRIPTOR]: request})
@@ -97,7 +89,7 @@ class AuthService(Service):
         if not is_unusable:
             # Hashing is queued per user name. Use an empty name, so that the change does not wait behind attempts to
             # guess this user's password.
-            async with self._passwords.wait_in_queue(context.caller.address, ""):
+            async with self._passwords.wait_in_queue(context.account, ""):
                 request.hashedPassword = await self._passwords.hash(password)
 
     async def status(self, _request: rpc.AuthStatusRequest, context: Context) -> rpc.AuthStatusResponse:

@@ -3,11 +3,8 @@
 Like etcd's simple tokens, they expire only when unused. A new token is valid for twice the TTL. When it is used with
 less than one TTL left, the node replicates a later expiry time.
 
-A token has the form `<secret>.<applied_end>`, where `applied_end` is the number of log slots that the issuing node had
-applied. A node that does not know the token can therefore tell whether its own state is merely behind.
-
-A *credential* is the number that stands for a user and their current password in log entries. A password change gives
-the user a new number, which invalidates their tokens.
+A token has the form `<secret>.<applied_end>`, with the issuing node's `applied_end`. A node that does not know the
+token can therefore tell whether its own state is merely behind.
 """
 
 import asyncio

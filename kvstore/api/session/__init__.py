@@ -1,8 +1,4 @@
-"""The session stream that kvclient uses: pipelined requests with exactly-once writes (see `session.proto`).
-
-A *session* is unrelated to etcd's lease-based sessions. It deduplicates writes: the client gives each write a sequence
-number, and the state machine keeps the results, so that a retry is not applied again.
-"""
+"""The session stream that kvclient uses: pipelined requests with exactly-once writes (see `session.proto`)."""
 
 from kvstore.api.session.service import SessionService
 

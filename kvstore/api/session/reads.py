@@ -8,29 +8,30 @@ finished.
 """
 
 import asyncio
-from collections.abc import Callable, Iterable, Iterator
-from typing import Final, TypeVar
+from collections.abc import Iterable
+from dataclasses import replace
+from typing import Final
 
 from google.protobuf.message import Message
-from kvproto.session_pb2 import ClientBatch, Read
+from kvproto.session_pb2 import ClientBatch, Gets, Read
 from kvproto.status import Code
 
 from kvstore.api.backend import Backend
-from kvstore.api.base import NoLeaderMonitor, Service
-from kvstore.api.errors import ApiError
+from kvstore.api.base import NoLeaderMonitor
+from kvstore.api.errors import ApiError, TooManyRequests
+from kvstore.api.kv import KvService
 from kvstore.api.method import Context
 from kvstore.api.metrics import BatchMeasurements, Measurement, RequestMetrics
 from kvstore.api.session.responses import UNSENT_READ_BYTES_MAX, ResponseBuffer
 from kvstore.state import Rejection, txn_is_readonly
 from kvstore.state.errors import RequestRejected
-from kvstore.state.resumable import Resumable
-from kvstore.state.validation import check_txn
 
 _REQUEST_BYTES_MAX: Final = 32 << 20
 """A stream receives no more requests while its batches with unfinished reads exceed this total size."""
+_READ_BYTES: Final = 512  # approximate memory of a parsed read
+_GET_BYTES: Final = 128
+_GETS_PER_CHECK: Final = 256  # small gets between two looks at the clock
 _GET_OVERHEAD_BYTES: Final = 32  # approximate size of a response without keys and values
-
-T = TypeVar("T")
 
 
 class _ReadWouldWrite(RequestRejected):
@@ -47,14 +48,14 @@ class SessionReads:
     def __init__(
         self,
         backend: Backend,
-        service: Service,
+        service: KvService,
         buffer: ResponseBuffer,
         context: Context,
         *,
         leader_monitor: NoLeaderMonitor,
         metrics: RequestMetrics,
     ) -> None:
-        self._context = context
+        self._context = replace(context, can_buffer_response=lambda: not buffer.is_full_for_reads)
         self._backend = backend
         self._service = service
         self._buffer = buffer
@@ -69,8 +70,10 @@ class SessionReads:
     def start(self, batch: ClientBatch) -> None:
         """Start serving the reads and gets of `batch`."""
         self.in_flight += len(batch.reads) + len(batch.gets.keys)
-        task = asyncio.get_running_loop().create_task(self._serve_with_metrics(batch))
-        size = self._tasks[task] = batch.ByteSize()
+        size = batch.ByteSize()
+        held_bytes = self._context.parsed_bytes() + _READ_BYTES * len(batch.reads) + _GET_BYTES * len(batch.gets.keys)
+        task = self._context.account.spawn(self._serve_with_metrics(batch), held_bytes=held_bytes)
+        self._tasks[task] = size
         self._request_bytes += size
         task.add_done_callback(self._on_task_done)
 
@@ -127,96 +130,62 @@ class SessionReads:
             for read, measurement in linearizable:
                 self._reject(measurement, [read.read_id], rejection)
             return
-        if gets.read_ids:
-            await self._serve_gets(zip(gets.read_ids, gets.keys, strict=True), range_measurement)
+        await self._serve_gets(gets, range_measurement)
         for read, measurement in linearizable:
             await self._serve_read(read, measurement)
 
-    async def _serve_gets(self, gets: Iterator[tuple[int, bytes]], measurement: Measurement) -> None:
-        await self._buffer.wait_for_read_capacity()
-        self._buffer_gets(gets, measurement)
-        while self._buffer.is_full_for_reads:
-            await self._buffer.wait_for_read_capacity()
-            self._buffer_gets(gets, measurement)
-
-    def _buffer_gets(self, gets: Iterator[tuple[int, bytes]], measurement: Measurement) -> None:
-        """Consume `gets` until it ends or the results exceed `UNSENT_READ_BYTES_MAX`."""
-        get, buffer = self._backend.store.get, self._buffer
-        results = buffer.batch.get_results
-        count = size = 0
-        auth = self._backend.store.auth
-        for read_id, key in gets:
-            try:
-                if auth.is_enabled:
-                    auth.check_get(self._context.credential, key)
-                value, create_revision, mod_revision, version, lease = get(key)
-            except RequestRejected as error:
-                self._reject(measurement, [read_id], Rejection.from_error(error))
-                continue
-            results.read_ids.append(read_id)
-            results.values.append(value)
-            results.create_revisions.append(create_revision)
-            results.mod_revisions.append(mod_revision)
-            results.versions.append(version)
-            results.leases.append(lease)
-            count += 1
-            size += len(value) + _GET_OVERHEAD_BYTES
-            if size > UNSENT_READ_BYTES_MAX:
-                break
-        buffer.read_response_bytes += size
-        self._complete(measurement, count)
+    async def _serve_gets(self, gets: Gets, measurement: Measurement) -> None:
+        read_ids, keys, buffer = gets.read_ids[:], gets.keys[:], self._buffer
+        account = self._context.account
+        while keys:
+            if account.is_slice_over():
+                await asyncio.sleep(0)
+            await buffer.wait_for_read_capacity()
+            results = buffer.batch.get_results
+            served = failed = size = 0
+            for result in self._service.get_all(keys, self._context.credential):
+                if isinstance(result, RequestRejected):
+                    self._reject(measurement, [read_ids[served]], Rejection.from_error(result))
+                    failed += 1
+                else:
+                    value, create_revision, mod_revision, version, lease = result
+                    results.read_ids.append(read_ids[served])
+                    results.values.append(value)
+                    results.create_revisions.append(create_revision)
+                    results.mod_revisions.append(mod_revision)
+                    results.versions.append(version)
+                    results.leases.append(lease)
+                    size += len(value) + _GET_OVERHEAD_BYTES
+                served += 1
+                if size > UNSENT_READ_BYTES_MAX or (not served % _GETS_PER_CHECK and account.is_slice_over()):
+                    break
+            del read_ids[:served], keys[:served]
+            buffer.read_response_bytes += size
+            self._complete(measurement, served - failed)
 
     async def _serve_read(self, read: Read, measurement: Measurement) -> None:
-        await self._buffer.wait_for_read_capacity()
-        store, buffer = self._backend.store, self._buffer
-        try:
-            match read.WhichOneof("request"):
-                case "range":
-                    parts, range_response = await self._read(
-                        read.range, lambda: store.encoded_range_in_steps(read.range)
-                    )
-                    if parts:  # A large response's key-value pairs are returned separately, already serialized.
-                        buffer.add_encoded_range(read.read_id, [*parts, range_response.SerializeToString()])
-                        self._complete(measurement)
-                        return
-                    response = buffer.batch.reads.add()
-                    response.range.CopyFrom(range_response)
-                case "txn":
-                    operations_max = self._backend.limits.txn_operations_max
-                    check_txn(read.txn, store.limits, operations_max=operations_max)
-                    if not txn_is_readonly(read.txn):
-                        raise _ReadWouldWrite
-                    txn_response = await self._read(read.txn, lambda: store.read_txn_in_steps(read.txn, operations_max))
-                    response = buffer.batch.reads.add()
-                    response.txn.CopyFrom(txn_response)
-                case _:
-                    raise _EmptyRead
-        except RequestRejected as error:
-            self._reject(measurement, [read.read_id], Rejection.from_error(error))
-            return
-        response.read_id = read.read_id
-        buffer.read_response_bytes += response.ByteSize()
-        self._complete(measurement)
-
-    async def _read(self, request: Message, start: Callable[[], Resumable[T]]) -> T:
-        """Run the read that `start` returns: a generator that does the work in steps.
-
-        The service's `pacer` runs such generators and lets other tasks run between their steps. If concurrent reads use
-        too much memory, the pacer may abandon this read and restart it later. Permissions and the buffer's capacity are
-        therefore checked each time the read starts.
-
-        Returns:
-            The generator's return value.
-        """
-
-        def start_unless_full() -> Resumable[T | None]:
-            if self._buffer.is_full_for_reads:
-                return None
-            return (yield from self._service.authorized_read(request, start(), self._context))
-
-        while (response := await self._service.pacer.run_with_memory_limit(start_unless_full)) is None:
+        while True:
             await self._buffer.wait_for_read_capacity()
-        return response
+            try:
+                self._buffer.add_read_result(read.read_id, *await self._read(read))
+            except TooManyRequests:  # the buffer filled up while the read waited for its turn
+                continue
+            except RequestRejected as error:
+                self._reject(measurement, [read.read_id], Rejection.from_error(error))
+            else:
+                self._complete(measurement)
+            return
+
+    async def _read(self, read: Read) -> tuple[list[bytes], Message]:
+        """Return the encoded key-value pairs of a large range, if any, and the rest of the response."""
+        if read.HasField("range"):
+            return await self._service.read(self._backend.store.encoded_range_in_steps, read.range, self._context)
+        if not read.HasField("txn"):
+            raise _EmptyRead
+        self._service.check_write(read.txn, may_bypass_log=True)
+        if not txn_is_readonly(read.txn):
+            raise _ReadWouldWrite
+        return [], await self._service.read(self._service.read_txn_in_steps, read.txn, self._context)
 
     def _reject(self, measurement: Measurement, read_ids: Iterable[int], rejection: Rejection) -> None:
         for read_id in read_ids:

@@ -1,7 +1,5 @@
 """The unsent responses of a session stream, which is kvclient's RPC for pipelined requests.
 
-A *session* gives a client's writes sequence numbers, so that a retry is not applied twice. It is unrelated to leases.
-
 Responses accumulate in a single `ServerBatch` until the client is ready to receive more. The client matches responses
 to writes by sequence number, and to reads by read id.
 """
@@ -11,14 +9,17 @@ from collections.abc import Callable
 from typing import Final
 
 from google.protobuf.message import Message
+from kvproto.command_pb2 import IncrementResponse
 from kvproto.etcd.rpc_pb2 import DeleteRangeResponse, PutResponse, TxnResponse
 from kvproto.session_pb2 import Error, ReadResponse, ServerBatch
 
+from kvstore.callers import Account, Holding
 from kvstore.state import PutBatchResult, Rejection, Result
 from kvstore.state.auth import ACCESS_DENIED_MESSAGES
 from kvstore.state.errors import ResponseDropped
 from kvstore.state.limits import ITEM_OVERHEAD_BYTES, SMALL_COMMAND_BYTES
 from kvstore.state.mvcc.encoding import varint
+from kvstore.state.put_batch import split_result
 
 UNSENT_READ_BYTES_MAX: Final = 8 << 20
 """With this many bytes of unsent responses to reads, further reads wait."""
@@ -31,7 +32,8 @@ _RESPONSE_OVERHEAD_BYTES: Final = 256  # approximate size of a response without 
 class ResponseBuffer:
     """A stream's unsent responses. Producers add to `batch`, update the byte counts and call `wake_sender`."""
 
-    def __init__(self, audit_denial: Callable[[str], None]) -> None:
+    def __init__(self, audit_denial: Callable[[str], None], account: Account) -> None:
+        self._holding = Holding(account)
         self._audit_denial = audit_denial  # writes an authentication or permission error to the audit log
         self.batch = ServerBatch()
         self._encoded_ranges: list[bytes] = []  # large range responses, encoded as further fields of `batch`
@@ -40,7 +42,8 @@ class ResponseBuffer:
         self._drained = asyncio.Event()
 
     def wake_sender(self) -> None:
-        """Wake the task that sends the responses."""
+        """Wake the task that sends the responses, and count them against the account."""
+        self._holding.set(self.read_response_bytes + self.write_response_bytes)
         self._wakeup.set()
 
     async def wait_for_wakeup(self) -> None:
@@ -48,8 +51,14 @@ class ResponseBuffer:
         await self._wakeup.wait()
         self._wakeup.clear()
 
-    def add_encoded_range(self, read_id: int, parts: list[bytes]) -> None:
-        """Add the response to a read without copying its encoded `parts`."""
+    def add_read_result(self, read_id: int, pairs: list[bytes], response: Message) -> None:
+        """Add the response to a read. `pairs` are the encoded key-value pairs of a large range, and are not copied."""
+        if not pairs:
+            added = self.batch.reads.add(read_id=read_id)
+            getattr(added, "txn" if type(response) is TxnResponse else "range").CopyFrom(response)
+            self.read_response_bytes += added.ByteSize()
+            return
+        parts = [*pairs, response.SerializeToString()]
         size = sum(map(len, parts))
         prefix = ReadResponse(read_id=read_id).SerializeToString() + _field_prefix(
             ReadResponse.RANGE_FIELD_NUMBER, size
@@ -67,6 +76,7 @@ class ResponseBuffer:
         taken = self.batch, self._encoded_ranges
         self.batch, self._encoded_ranges = ServerBatch(), []
         self.read_response_bytes = self.write_response_bytes = 0
+        self._holding.set(0)
         self._drained.set()
         return taken
 
@@ -87,19 +97,16 @@ class ResponseBuffer:
             self._drained.clear()
             await self._drained.wait()
 
-    def add_write_result(self, sequence: int, result: Result) -> None:
-        """Add the result of a write. A successful put without `prev_kv` is reported only by its revision."""
-        if type(result) is PutBatchResult:
-            revisions = result.revisions
-            if type(revisions) is range:  # all succeeded, with consecutive revisions
-                self._add_puts(sequence, revisions.start, len(revisions))
+    def add_write_result(self, sequence: int, result: Result, requests: int) -> None:
+        """Add the result of an entry. A successful put without `prev_kv` is reported only by its revision."""
+        if type(result) is PutBatchResult and type(result.revisions) is range:  # all succeeded, one after another
+            self._add_puts(sequence, result.revisions.start, len(result.revisions))
+            return
+        for number, response in enumerate(split_result(result, requests), start=sequence):
+            if type(response) is PutResponse and not response.HasField("prev_kv"):
+                self._add_puts(number, response.header.revision, 1)
             else:
-                for offset, put_result in enumerate(result.results()):
-                    self.add_write_result(sequence + offset, put_result)
-        elif type(result) is PutResponse and not result.HasField("prev_kv"):
-            self._add_puts(sequence, result.header.revision, 1)
-        else:
-            self._add_full_response(sequence, result)
+                self._add_full_response(number, response)
 
     def _add_puts(self, sequence: int, revision: int, count: int) -> None:
         """Report `count` puts whose sequence numbers and revisions count up from the given ones."""
@@ -125,6 +132,8 @@ class ResponseBuffer:
                 response.delete_range.CopyFrom(result)
             case TxnResponse():
                 response.txn.CopyFrom(result)
+            case IncrementResponse():
+                response.increment.CopyFrom(result)
             case Rejection():
                 self._fill_error(response.error, result)
             case _:

@@ -16,8 +16,9 @@ from kvproto.session_pb2 import ClientBatch, Open, ServerBatch
 from kvproto.status import Code
 
 from kvstore.api.backend import Backend
-from kvstore.api.base import NoLeaderMonitor, Service
+from kvstore.api.base import NoLeaderMonitor
 from kvstore.api.errors import ApiError, NoLeader, TimedOut
+from kvstore.api.kv import KvService
 from kvstore.api.method import Context
 from kvstore.api.metrics import RequestMetrics
 from kvstore.api.session.stream import SessionStream
@@ -26,7 +27,7 @@ _OPEN_TIMEOUT_S: Final = 1.0
 _TOKEN_BYTES: Final = 16
 
 
-class SessionService(Service):
+class SessionService(KvService):
     """Handler of `kvstore.session.v1.Session`. Create it on the event loop that will run it."""
 
     def __init__(self, backend: Backend, metrics: RequestMetrics | None = None) -> None:
@@ -68,7 +69,7 @@ class SessionService(Service):
         self._backend.attach_session(session, stream.on_results)
         remove_leader_listener = self._backend.add_leader_listener(stream.on_leadership_change)
         unsubscribe = self.leader_monitor.subscribe(stream.reject_unproposed_writes)
-        reader = self._readers[session] = asyncio.get_running_loop().create_task(stream.receive(batches))
+        reader = self._readers[session] = context.account.spawn(stream.receive(batches))
         # Wake `stream.responses` when the reader ends, so that the response stream ends or fails too.
         reader.add_done_callback(lambda _: stream.buffer.wake_sender())
         try:
@@ -82,8 +83,9 @@ class SessionService(Service):
             remove_leader_listener()
             unsubscribe()
             self._backend.detach_session(session, stream.on_results)
-            stream.record_unanswered_writes_in_metrics()
+            stream.abandon_writes()
             await asyncio.gather(reader, stream.reads.close(), return_exceptions=True)
+            stream.buffer.take()  # releases its memory
 
     async def _authorize_resume(self, request: Open, context: Context) -> None:
         """Raise ApiError unless the request proves that its client owns the session."""

@@ -1,8 +1,7 @@
 """One session stream, kvclient's RPC for pipelined requests: validation, submission of writes and flow control.
 
-Within a *session*, which is unrelated to etcd's lease sessions, the client gives each write a sequence number, by which
-the state machine recognizes a retry. Writes are authorized after that deduplication, so a retry gets the result of the
-first attempt even if access was revoked since.
+Writes are authorized after deduplication, so a retry gets the result of the first attempt even if access was revoked
+since.
 
 A client that exceeds the in-flight limits loses its stream. While the replica is overloaded, the stream stops reading
 and HTTP/2 flow control blocks the client.
@@ -10,30 +9,35 @@ and HTTP/2 flow control blocks the client.
 
 import asyncio
 import math
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import suppress
 from typing import Final, NamedTuple
 
-from kvproto.command_pb2 import Entry
+from kvproto.command_pb2 import Entry, PutBatch
 from kvproto.session_pb2 import ClientBatch, ServerBatch
 from kvproto.status import Code
 
 from kvstore.api.backend import Backend
-from kvstore.api.base import NoLeaderMonitor, Service
+from kvstore.api.base import NoLeaderMonitor
 from kvstore.api.errors import ApiError, NoLeader
+from kvstore.api.kv import KvService
 from kvstore.api.method import Context
 from kvstore.api.metrics import BatchMeasurements, Measurement, RequestMetrics
 from kvstore.api.session.reads import SessionReads
 from kvstore.api.session.responses import ResponseBuffer
+from kvstore.callers import SMALL_BATCH_REQUESTS, Holding, Ticket, write_units
 from kvstore.state import PutBatchResult, Rejection, Result
-from kvstore.state.errors import LimitExceeded, RequestRejected
-from kvstore.state.limits import REQUEST_BYTES_MAX, TXN_TOTAL_OPERATIONS_MAX
-from kvstore.state.txn import txn_may_be_expensive
-from kvstore.state.validation import check_delete_range, check_put, check_size, check_txn
+from kvstore.state.errors import RequestRejected
+from kvstore.state.put_batch import count_requests, split_entry, split_result
 
 IN_FLIGHT_REQUESTS_MAX: Final = 4096
 IN_FLIGHT_BYTES_MAX: Final = 32 << 20
 PUT_BATCH_MAX: Final = 512
 """The most puts in one entry. An entry cannot span Paxos slots, and must leave space in its slot for other entries."""
+_WRITE_BYTES: Final = 1024  # approximate memory of a pending entry without its keys and values
+_READING_COMMANDS: Final = ("txn", "delete_range", "put")
+_SUBMIT_UNITS: Final = 128  # a large batch enters the write window in parts of this size
+_COMMANDS: Final = ("put", "put_batch", "delete_range", "txn", "increment")
 _SEQUENCE_LIMIT: Final = 2**63
 
 
@@ -44,7 +48,7 @@ class SessionStream:
         self,
         backend: Backend,
         session: int,
-        service: Service,
+        service: KvService,
         context: Context,
         *,
         leader_monitor: NoLeaderMonitor,
@@ -56,7 +60,7 @@ class SessionStream:
         self._session = session
         self._leader_monitor = leader_monitor
         self._metrics = metrics
-        self.buffer = ResponseBuffer(context.audit_denial)  # the callback writes denied requests to the audit log
+        self.buffer = ResponseBuffer(context.audit_denial, context.account)
         self.reads = SessionReads(
             backend, service, self.buffer, context, leader_monitor=leader_monitor, metrics=metrics
         )
@@ -66,6 +70,9 @@ class SessionStream:
         # With `consensus_s=inf`, the slow-request log attributes a write's whole duration to waiting for consensus.
         self._write_context = Context(caller=context.caller, user=context.user, consensus_s=math.inf)
         self._has_sent_leader_urls = False
+        self._window = context.account.scheduler.writes
+        self._tickets: dict[int, Ticket] = {}  # by the sequence number of the last write that each admitted
+        self._holding = Holding(context.account)
 
     def first_response(self, token: bytes) -> ServerBatch:
         """Return the response that tells the client its session, the token for resuming it and the limits."""
@@ -114,8 +121,12 @@ class SessionStream:
         self._has_sent_leader_urls = False
         self.buffer.wake_sender()
 
-    def record_unanswered_writes_in_metrics(self) -> None:
-        """Record the unanswered writes as cancelled in the metrics, after the stream has ended."""
+    def abandon_writes(self) -> None:
+        """Release the unanswered writes and record them as cancelled, after the stream has ended."""
+        for ticket in self._tickets.values():
+            self._window.leave(ticket, is_applied=False)
+        self._tickets.clear()
+        self._holding.set(0)
         for pending in self._pending.values():
             pending.measurement.end(pending.requests, Code.CANCELLED)
 
@@ -127,26 +138,33 @@ class SessionStream:
 
     def _reject_no_leader(self, sequences: list[int]) -> None:
         rejection = Rejection(NoLeader().code, NoLeader().message)
-        self.on_results(
-            [(sequence, _rejected_result(self._pending[sequence].requests, rejection)) for sequence in sequences]
-        )
+        self.on_results([(sequence, rejection) for sequence in sequences])
 
     def on_results(self, responses: Sequence[tuple[int, Result]]) -> None:
         """Buffer the results of writes, given as (sequence number, result)."""
         for sequence, result in responses:
-            pending = self._pending.pop(sequence, None)
-            if pending is not None:
-                self._writes_in_flight -= pending.requests
+            requests = 1
+            if (pending := self._pending.pop(sequence, None)) is not None:
+                requests = pending.requests
+                self._writes_in_flight -= requests
                 self._write_bytes_in_flight -= pending.size
                 pending.record(result)
-            self.buffer.add_write_result(sequence, result)
+            if (ticket := self._tickets.pop(sequence, None)) is not None:
+                self._window.leave(ticket, is_applied=type(result) is not Rejection)
+            self.buffer.add_write_result(sequence, result, requests)
+        self._count_writes()
         self.buffer.wake_sender()
+
+    def _count_writes(self) -> None:
+        self._holding.set(2 * self._write_bytes_in_flight + _WRITE_BYTES * len(self._pending))
 
     async def receive(self, batches: AsyncIterator[ClientBatch]) -> None:
         """Process request batches until the client half-closes."""
         async for batch in batches:
             if batch.HasField("open"):
                 raise ApiError(Code.INVALID_ARGUMENT, "kvstore: the session stream is already open")
+            if len(batch.entries) > IN_FLIGHT_REQUESTS_MAX:  # before any of them is submitted
+                self._check_in_flight_limits(len(batch.entries))
             if batch.entries:
                 await self.buffer.wait_for_write_capacity()
                 await self._submit_writes(batch)
@@ -157,135 +175,93 @@ class SessionStream:
     async def _submit_writes(self, batch: ClientBatch) -> None:
         first_new_sequence = batch.first_new_sequence or _SEQUENCE_LIMIT  # writes with lower sequences may be retries
         measurements = BatchMeasurements(self._metrics, self._write_context)
-        within_cost_limits = [
-            entry
-            for entry in batch.entries
-            if entry.sequence < first_new_sequence or not await self._reject_if_expensive(entry, measurements)
-        ]
-        entries = [
-            part
-            for entry in within_cost_limits
-            for part in self._split_oversized(entry)
-            if self._admit(part, measurements, is_new=part.sequence >= first_new_sequence)
-        ]
-        if not entries:
-            return
+        account, acknowledged_below = self._context.account, batch.acknowledged_below
+        entries, units = [], 0
+        for entry in self._checked_entries(batch):
+            # The size limit applies to each put, and not to the batch in which the client happened to send it.
+            is_oversized = entry.put_batch.ByteSize() > self._backend.limits.request_bytes_max
+            for part in split_entry(entry) if is_oversized else (entry,):
+                if part_units := await self._admit(part, measurements, may_be_retry=part.sequence < first_new_sequence):
+                    entries.append(part)
+                    units += part_units
+            if units >= (SMALL_BATCH_REQUESTS if self._window.wants_batches_divided else _SUBMIT_UNITS):
+                await self._submit(entries, units, acknowledged_below)
+                entries, units = [], 0
+            if account.is_slice_over():
+                await asyncio.sleep(0)
+        if entries:
+            await self._submit(entries, units, acknowledged_below)
+
+    def _checked_entries(self, batch: ClientBatch) -> Iterator[Entry]:
+        for entry in batch.entries:
+            self._check_protocol(entry)
+            is_large = len(entry.put_batch.keys) > SMALL_BATCH_REQUESTS
+            if is_large and self._window.wants_batches_divided and entry.sequence not in self._pending:
+                yield from _small_put_batches(entry)
+            else:
+                yield entry
+
+    async def _submit(self, entries: list[Entry], units: int, acknowledged_below: int) -> None:
+        account = self._context.account
+        self._count_writes()
+        if not self._leader_monitor.is_leaderless:
+            ticket = self._window.try_enter(account, units) or await self._window.wait(account, units)
+            if entries[-1].sequence in self._pending:
+                self._tickets[entries[-1].sequence] = ticket
+            else:
+                self._window.leave(ticket, is_applied=False)
         if self._leader_monitor.is_leaderless:
             self._reject_no_leader([entry.sequence for entry in entries])
             return
-        if batch.acknowledged_below:  # lets the state machine drop the results that the client has received
-            entries[0].acknowledged_below = batch.acknowledged_below
+        if acknowledged_below:  # lets the state machine drop the results that the client has received
+            entries[0].acknowledged_below = acknowledged_below
         await self._backend.submit_writes(self._session, entries)
 
-    async def _reject_if_expensive(self, entry: Entry, measurements: BatchMeasurements) -> bool:
-        """Reject a write that would read or return too much.
+    def _check_protocol(self, entry: Entry) -> None:
+        """Raise `ApiError`, which ends the stream, if no correct client would send `entry`."""
+        command, puts, requests = entry.WhichOneof("command"), entry.put_batch, count_requests(entry)
+        if entry.session != self._session:
+            problem = f"names session {entry.session}"
+        elif command not in _COMMANDS:
+            problem = f"has the unsupported command {command}"
+        elif not 0 < entry.sequence <= _SEQUENCE_LIMIT - requests:
+            problem = "needs sequence numbers from 1 to below 2^63"
+        elif command == "put_batch" and not 0 < requests == len(puts.values) <= PUT_BATCH_MAX:
+            problem = f"has {requests} keys and {len(puts.values)} values; expected 1 to {PUT_BATCH_MAX} pairs"
+        elif command == "increment" and not entry.increment.deltas:
+            problem = "has no deltas"
+        elif len(puts.leases) not in (0, requests):
+            problem = f"has {requests} keys and {len(puts.leases)} leases"
+        else:
+            return
+        raise ApiError(Code.INVALID_ARGUMENT, f"kvstore: write {entry.sequence} of session {self._session} {problem}")
 
-        Do not call this for a retry, whose first attempt may already have been applied.
-
-        Returns:
-            Whether the write was rejected.
-        """
-        command = entry.WhichOneof("command")
-        if command not in ("txn", "delete_range") or self._leader_monitor.is_leaderless:
-            return False
-        measurement = measurements[command]
-        try:
-            if command == "delete_range":
-                check_delete_range(entry.delete_range)
-            elif txn_may_be_expensive(entry.txn):
-                check_txn(entry.txn, self._backend.store.limits, operations_max=self._backend.limits.txn_operations_max)
-            else:
-                return False
-            await self._service.reject_if_too_expensive(entry, Context(credential=self._context.credential))
-        except LimitExceeded as error:
-            self._reject(entry.sequence, error, measurement)
-            return True
-        except (ApiError, RequestRejected):
-            pass  # the client gets these errors later, when the entry is validated or proposed
-        return False
-
-    def _split_oversized(self, entry: Entry) -> list[Entry]:
-        """Split a put batch into single puts if it exceeds a `--max-request-bytes` that is set below the default."""
-        # The limit applies to each put, and not to the batch in which the client happened to send it.
-        puts, bytes_max = entry.put_batch, self._backend.limits.request_bytes_max
-        if bytes_max >= REQUEST_BYTES_MAX or puts.ByteSize() <= bytes_max or entry.sequence >= _SEQUENCE_LIMIT:
-            return [entry]
-        return [
-            Entry(
-                session=entry.session, sequence=entry.sequence + i, put={"key": puts.keys[i], "value": puts.values[i]}
-            )
-            for i in range(self._put_batch_length(entry))
-        ]
-
-    def _admit(self, entry: Entry, measurements: BatchMeasurements, *, is_new: bool) -> bool:
-        """Return whether to propose `entry`. An invalid request gets an error response; a protocol violation raises."""
-        if entry.session != self._session or not entry.sequence:
-            raise ApiError(
-                Code.INVALID_ARGUMENT,
-                f"kvstore: expected session {self._session} and a non-zero sequence, "
-                f"got session {entry.session}, sequence {entry.sequence}",
-            )
+    async def _admit(self, entry: Entry, measurements: BatchMeasurements, *, may_be_retry: bool) -> int:
+        """Return the entry's units in the write window. If it is invalid or too expensive, respond and return 0."""
         if entry.sequence in self._pending:
-            return False  # the response to the pending copy answers this one too
-        command = entry.WhichOneof("command")
-        requests = self._put_batch_length(entry) if command == "put_batch" else 1
-        size, measurement = entry.ByteSize(), measurements[command]
-        if (last := entry.sequence + requests - 1) >= _SEQUENCE_LIMIT:
-            raise ApiError(Code.INVALID_ARGUMENT, f"kvstore: sequence {last} is not below 2^63; open a new session")
+            return 0  # the response to the pending copy answers this one too
+        command, requests, size = entry.WhichOneof("command"), count_requests(entry), entry.ByteSize()
+        request, measurement = getattr(entry, command or ""), measurements[command]
         self._check_in_flight_limits(requests, size)
-        try:
-            self._validate(entry, command, size, is_new=is_new)
-        except RequestRejected as error:
-            self._reject(entry.sequence, error, measurement, requests)
-            return False
-        entry.credential = self._context.credential  # overwrites any identity that the client claims
         self._pending[entry.sequence] = _PendingWrite(requests, size, measurement)
         self._writes_in_flight += requests
         self._write_bytes_in_flight += size
         measurement.add(requests)
-        return True
-
-    def _validate(self, entry: Entry, command: str | None, size: int, *, is_new: bool) -> None:
-        bytes_max = self._backend.limits.request_bytes_max
-        if not is_new:  # a retry, which a node with a higher limit may have applied
-            bytes_max = max(bytes_max, REQUEST_BYTES_MAX)
-        match command:
-            case "put_batch":
-                check_size(entry.put_batch, bytes_max)
-            case "put":
-                check_put(entry.put)
-                if size > bytes_max:
-                    check_size(entry.put, bytes_max)
-            case "delete_range":
-                check_delete_range(entry.delete_range)
-                check_size(entry.delete_range, bytes_max)
-            case "txn":
-                # The entry carries this node's --max-txn-ops, which the state machine checks after deduplication.
-                entry.txn_operations_max = self._service.txn_operations_max_for_log_entry()
-                # Only the fixed upper limit is checked here, so that a retry still gets the first attempt's result.
-                check_txn(entry.txn, self._backend.store.limits, operations_max=TXN_TOTAL_OPERATIONS_MAX)
-                check_size(entry.txn, bytes_max)
-            case other:
-                raise ApiError(Code.INVALID_ARGUMENT, f"kvstore: unsupported session command: {other or 'none'}")
-
-    def _reject(self, sequence: int, error: RequestRejected, measurement: Measurement, requests: int = 1) -> None:
-        measurement.add(requests)
-        measurement.end(requests, error.code)
-        self.buffer.add_write_result(sequence, _rejected_result(requests, Rejection.from_error(error)))
-        self.buffer.wake_sender()
-
-    def _put_batch_length(self, entry: Entry) -> int:
-        """Validate the entry's put batch and return the number of puts, each of which takes one sequence number."""
-        if entry.put_batch.leases:  # members that run an older server version would ignore the leases
-            raise ApiError(Code.INVALID_ARGUMENT, "kvstore: a session's put batch cannot have leases; send single puts")
-        keys, values = len(entry.put_batch.keys), len(entry.put_batch.values)
-        if not 0 < keys == values <= PUT_BATCH_MAX:
-            raise ApiError(
-                Code.INVALID_ARGUMENT,
-                f"kvstore: put batch {entry.sequence} of session {self._session} has {keys} keys and {values} "
-                f"values; expected 1 to {PUT_BATCH_MAX} pairs",
-            )
-        return keys
+        units = write_units(len(request.deltas) if command == "increment" else requests, size)
+        try:
+            self._service.check_write(request, may_be_retry=may_be_retry)
+            # A retry's first attempt may already have been applied, however expensive the write would be now.
+            if not may_be_retry and command in _READING_COMMANDS and not self._leader_monitor.is_leaderless:
+                with suppress(ApiError):  # a node that cannot catch up leaves the decision to the state machine
+                    context = Context(account=self._context.account, credential=self._context.credential)
+                    units += await self._service.reject_if_too_expensive(request, context)
+        except RequestRejected as error:
+            self.on_results([(entry.sequence, Rejection.from_error(error))])
+            return 0
+        entry.credential = self._context.credential  # overwrites any identity that the client claims
+        if command == "txn":
+            self._service.stamp_txn_limit(entry)
+        return units
 
     def _start_reads(self, batch: ClientBatch) -> None:
         read_ids, keys = len(batch.gets.read_ids), len(batch.gets.keys)
@@ -314,16 +290,16 @@ class _PendingWrite(NamedTuple):
 
     def record(self, result: Result) -> None:
         """Count the entry's requests by their outcome."""
-        if type(result) is Rejection:
-            self.measurement.end(self.requests, result.code)
-        elif type(result) is PutBatchResult and result.rejections:
-            for index in range(self.requests):
-                self.measurement.end(1, result.rejections[index].code if index in result.rejections else Code.OK)
-        else:
+        if type(result) is PutBatchResult and not result.rejections:
             self.measurement.end(self.requests)
+            return
+        for response in split_result(result, self.requests):
+            self.measurement.end(1, response.code if type(response) is Rejection else Code.OK)
 
 
-def _rejected_result(requests: int, rejection: Rejection) -> Result:
-    """Return the result of an entry whose requests were all rejected."""
-    revisions = [0] * requests
-    return PutBatchResult(revisions, dict.fromkeys(range(requests), rejection)) if requests > 1 else rejection
+def _small_put_batches(entry: Entry) -> Iterator[Entry]:
+    puts = entry.put_batch
+    for start in range(0, len(puts.keys), SMALL_BATCH_REQUESTS):
+        part = slice(start, start + SMALL_BATCH_REQUESTS)
+        small = PutBatch(keys=puts.keys[part], values=puts.values[part], leases=puts.leases[part])
+        yield Entry(session=entry.session, sequence=entry.sequence + start, put_batch=small)

@@ -26,9 +26,10 @@ _TYPE_DELETE: Final = b"\x08\x01"  # Event.type; PUT is the default and is omitt
 class WatchLimits:
     """Limits on a node's watches. They are not replicated and may differ between nodes."""
 
-    watches_max: int = 100_000
     control_responses_max: int = 1024
     """Unsent control responses (created, canceled, progress) at which a stream stops reading requests."""
+    overlapping_ranges_max: int = 64
+    """A watch is polled if its range is new and overlaps this many other ranges that its caller watches."""
     response_bytes_max: int = 512 << 10
     """Soft limit on a response: it ends with the revision that reaches this size."""
     fragment_bytes_max: int = 2 << 20

@@ -12,6 +12,10 @@ is matched over several steps, and becomes visible only when it is complete.
 up from the store's history, one page at a time. It delays no other watch, and only one response is buffered for its
 client.
 
+**Polled watches.** Matching a change takes time and memory for every range that contains its key, and cannot wait for
+any one caller's turn. A caller's watches on further overlapping ranges therefore get a feed that stays empty. They are
+woken by every revision, and read the history like unsynced watches, in their caller's turn and at its expense.
+
 **Budget.** A step may build a limited number of responses, its *budget*. Other delivery work is charged to the budget
 as an equivalent number of responses.
 
@@ -21,11 +25,16 @@ its watch or follows its cancellation.
 **Header revision.** A client that reconnects resumes after the revision in the last header. Event and progress
 responses therefore carry the revision up to which the watch has received everything, not the store's revision, which
 may be ahead.
+
+**Compaction.** A quiet watch would resume at an old revision, and be canceled although it missed nothing. Each
+compaction therefore sends it a progress notification, if its client expects those. A watch of a single key also
+continues from a compacted revision if the key provably did not change meanwhile.
 """
 
 from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -34,15 +43,16 @@ from kvproto.etcd.rpc_pb2 import ResponseHeader, WatchCreateRequest, WatchRespon
 from kvstore.api.backend import StateBackend
 from kvstore.api.errors import TooManyRequests
 from kvstore.api.watch.events import HistoryCache, PartialRevision, Selection, WatchLimits, encode_event
-from kvstore.api.watch.intervals import IntervalTree
+from kvstore.api.watch.intervals import IntervalTree, is_one_key
+from kvstore.callers import UNMETERED, Account
 from kvstore.state import Store
 from kvstore.state.errors import Compacted
 from kvstore.state.mvcc.history_table import Change
-from kvstore.state.mvcc.keyspace import RevisionPin
 from kvstore.state.permissions import KeySet
-from kvstore.state.resumable import BYTES_PER_WORK_UNIT
-from kvstore.state.validation import interval
+from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable, finish
+from kvstore.state.validation import Interval, interval
 
+_WATCH_BYTES: Final = 1536  # approximate memory of a watch and its feed, without their keys
 _EVENT_OVERHEAD_BYTES: Final = 500  # approximate memory of an event without its key and value
 _BYTES_PER_RESPONSE: Final = 16 << 10  # assembling this much counts as one more response
 _COPY_ROWS_MAX: Final = 8192  # one call of `queue_new_changes` stops once it has copied this many changes
@@ -52,6 +62,7 @@ _ROWS_PER_RESPONSE: Final = 4  # reading this many history rows counts as one re
 _COMPACTED_TRIM_DIVISOR: Final = 32  # divides the feeds' memory limit while they hold compacted events
 
 _NO_WATCH: Final = -1  # etcd's watch id for rejected creations and stream-wide progress responses
+_FILTERS_MAX = 64  # there are two kinds, but a request has room for a million, and searching them cannot be paused
 _EMPTY_RANGE: Final = "mvcc: watcher range is empty"
 _DUPLICATE_ID: Final = "mvcc: duplicate watch ID provided on the WatchStream"
 
@@ -63,6 +74,9 @@ class Feed:
         "_encoded",
         "_newest_bytes",
         "_revisions",
+        "creator",
+        "is_polled",
+        "newest_revision",
         "oversized_revision",
         "selection",
         "start_revision",
@@ -70,20 +84,23 @@ class Feed:
         "watch_count",
     )
 
-    def __init__(self, selection: Selection, *, start_revision: int) -> None:
+    def __init__(self, selection: Selection, *, start_revision: int, creator: object = None) -> None:
         self.selection = selection
+        self.creator = creator  # the caller whose watch was the first
+        self.is_polled = False
         self.start_revision = start_revision
         self.watch_count = 0
         self.synced_watches: dict[Watch, None] = {}  # ordered set of the watches that have read every event
         self._revisions: list[int] = []
         self._encoded: list[bytes] = []
         self._newest_bytes = 0  # size of the newest revision's events
+        self.newest_revision = 0  # of any event so far
         self.oversized_revision = 0  # the last revision that was dropped for its size
 
     def add(self, revision: int, encoded: bytes, revision_bytes_max: int) -> None:
         """Append an event, or drop all events if its revision grows too large. Revisions must not decrease."""
         if not self._revisions or self._revisions[-1] != revision:
-            self._newest_bytes = 0
+            self._newest_bytes, self.newest_revision = 0, revision
         self._newest_bytes += len(encoded)
         if self._newest_bytes > revision_bytes_max:
             self.oversized_revision = revision
@@ -143,12 +160,21 @@ class Watch:
     is_closed: bool = False
     is_idle: bool = True  # no event was sent in the current progress interval
     progress_due: bool = False
+    notified_revision: int = 0  # the revision before the start, or that of the last progress notification
+    compaction_notice_due: bool = False  # unlike `progress_due`, only an event at the current revision replaces it
+
+    @property
+    def held_bytes(self) -> int:
+        """The approximate memory that counts against the watch's caller."""
+        start, end = self.feed.selection.keys
+        return _WATCH_BYTES + len(start) + len(end or b"") + self.partial_revision.size_bytes
 
 
 class WatchStream:
     """The watches of one Watch RPC. `deliver` receives encoded responses, once per call of `allow_next_delivery`."""
 
-    def __init__(self, hub: "WatchHub", deliver: Callable[[list[bytes]], None]) -> None:
+    def __init__(self, hub: "WatchHub", deliver: Callable[[list[bytes]], None], account: Account) -> None:
+        self.account = account
         self._hub = hub
         self._limits = hub.limits
         self._deliver = deliver
@@ -175,8 +201,11 @@ class WatchStream:
         """Whether so many control responses are waiting that the caller should stop reading requests."""
         return len(self._control_responses) >= self._limits.control_responses_max
 
-    def create(self, request: WatchCreateRequest) -> None:
-        """Create a watch, and queue its confirmation or rejection."""
+    def create(self, request: WatchCreateRequest, *, accepts_progress: bool = False) -> None:
+        """Create a watch, and queue its confirmation or rejection.
+
+        `accepts_progress` says that the client can handle progress notifications that it did not request.
+        """
         store = self._hub.store
         start = request.start_revision
         keys = interval(request.key or b"\0", request.range_end)
@@ -186,12 +215,14 @@ class WatchStream:
             self.reject_create(_EMPTY_RANGE)
         elif request.watch_id in self._watches and request.watch_id:
             self.reject_create(_DUPLICATE_ID)
-        elif self._hub.is_full:
+        elif len(request.filters) > _FILTERS_MAX:
+            self.reject_create(f"kvstore: the watch has {len(request.filters)} filters; name each filter only once")
+        elif not self.account.has_room():
             self.reject_create(TooManyRequests().message)
         else:
             watch_id = request.watch_id or self._allocate_id()
             self._send_control(WatchResponse(watch_id=watch_id, created=True))
-            if 0 < start < store.compacted_revision:
+            if 0 < start < store.compacted_revision and not self._hub.missed_nothing(keys, start):
                 self._send_control(
                     WatchResponse(watch_id=watch_id, canceled=True, compact_revision=store.compacted_revision)
                 )
@@ -206,13 +237,15 @@ class WatchStream:
                 self,
                 watch_id,
                 WatchResponse(watch_id=watch_id).SerializeToString(),
-                self._hub.subscribe(selection),
-                next_revision=start or store.revision + 1,
+                self._hub.subscribe(selection, self.account.caller),
+                next_revision=max(start, store.compacted_revision) if start else store.revision + 1,
+                notified_revision=start - 1 if start else store.revision,
                 fragment=request.fragment,
             )
             self._watches[watch_id] = watch
-            if request.progress_notify:
-                self._hub.enable_progress(watch)
+            self.account.hold(watch.held_bytes)
+            if request.progress_notify or accepts_progress:
+                self._hub.enable_progress(watch, periodic=request.progress_notify)
             self.schedule(watch)
 
     def cancel(self, watch_id: int) -> None:
@@ -243,9 +276,18 @@ class WatchStream:
 
     def close(self) -> None:
         """Remove all watches without notifying the client."""
-        for watch in list(self._watches.values()):
-            self._remove(watch)
+        finish(self.close_in_steps())
+
+    def close_in_steps(self) -> Resumable[None]:
+        """Close like `close`, one watch at a time."""
+        self._is_ready = False
+        self._deliver = lambda _responses: None
+        self._scheduled_watches.clear()  # they refer to the stream, and may hold part of a revision
         self._hub.remove_stream(self)
+        for watch in list(self._watches.values()):
+            if not watch.is_closed:
+                self._remove(watch)
+                yield 1
 
     # Called by the hub
 
@@ -260,12 +302,13 @@ class WatchStream:
         self._is_queued = False
         responses, self._control_responses = self._control_responses, []
         hub, scheduled, size = self._hub, self._scheduled_watches, 0
-        while scheduled and size < self._limits.response_bytes_max and hub.response_budget > 0:
+        bytes_max, next_revision = self._limits.response_bytes_max, hub.revision + 1
+        while scheduled and size < bytes_max and hub.response_budget > 0:
             watch = scheduled.popleft()
             if watch.is_closed:
                 continue
             shared = hub.shared_responses.get((watch.feed, watch.next_revision))
-            if shared is None or watch.partial_revision.next_row:
+            if shared is None or watch.partial_revision.next_row or watch.compaction_notice_due:
                 encoded = self._next_responses(watch)
                 responses += encoded
                 size += sum(map(len, encoded))
@@ -273,7 +316,7 @@ class WatchStream:
             responses.append(shared + watch.encoded_id)
             size += len(shared)
             hub.response_budget -= 1
-            watch.next_revision = hub.revision + 1
+            watch.next_revision = next_revision
             watch.is_idle = watch.progress_due = False
             watch.feed.synced_watches[watch] = None
         if responses:
@@ -295,6 +338,8 @@ class WatchStream:
     def _next_responses(self, watch: Watch) -> list[bytes]:
         """Advance a watch and return its next response, if any. The list has several items only for fragments."""
         feed, start = watch.feed, watch.next_revision
+        if feed.is_polled:
+            self._hub.poll(feed)
         if watch in feed.synced_watches:  # scheduled only for a progress notification
             watch.next_revision = max(watch.next_revision, self._hub.revision + 1)
         if (
@@ -303,6 +348,7 @@ class WatchStream:
         ):
             return [self._cancel_oversized(watch)]
         if watch.next_revision < feed.start_revision or watch.partial_revision.next_row:
+            held_bytes = watch.held_bytes
             try:
                 encoded, next_revision = self._hub.read_history(
                     feed.selection,
@@ -311,11 +357,18 @@ class WatchStream:
                     bytes_max=self._limits.response_bytes_max,
                 )
             except Compacted as compacted:
+                if not watch.partial_revision.next_row and self._hub.missed_nothing(
+                    feed.selection.keys, watch.next_revision
+                ):
+                    watch.next_revision = self._hub.store.compacted_revision
+                    self._scheduled_watches.append(watch)
+                    return []
                 self._remove(watch)
                 cancellation = WatchResponse(
                     watch_id=watch.id, canceled=True, compact_revision=compacted.first_revision
                 )
                 return [self._encode(cancellation, self._hub.store.revision)]
+            self.account.hold(watch.held_bytes - held_bytes)
             self._scheduled_watches.append(watch)
         else:
             encoded, continue_from = feed.read(
@@ -330,9 +383,10 @@ class WatchStream:
         watch.next_revision = next_revision
         if encoded:
             watch.is_idle = watch.progress_due = False
-        elif not watch.progress_due or not self._is_synced(watch):
+            if watch.compaction_notice_due and self._is_synced(watch):
+                self._scheduled_watches.append(watch)  # clients resume after the last event, whatever the header says
+        elif not self._take_due_progress(watch):
             return []
-        watch.progress_due = False
         header = self._hub.encode_header(next_revision - 1)
         if sum(map(len, encoded)) <= self._limits.fragment_bytes_max:
             if encoded and feed.watch_count > 1 and watch in feed.synced_watches:
@@ -340,6 +394,17 @@ class WatchStream:
         elif watch.fragment:
             return _fragments(header + watch.encoded_id, encoded, bytes_max=self._limits.fragment_bytes_max)
         return [b"".join((header, watch.encoded_id, *encoded))]
+
+    def _take_due_progress(self, watch: Watch) -> bool:
+        """Return whether to send a progress notification now, and if so record it."""
+        if not (watch.progress_due or watch.compaction_notice_due) or watch not in watch.feed.synced_watches:
+            return False
+        is_due = watch.progress_due or max(watch.notified_revision, watch.feed.newest_revision) < self._hub.revision
+        watch.progress_due = watch.compaction_notice_due = False
+        if not self._is_synced(watch):  # it starts at a future revision
+            return False
+        watch.notified_revision = self._hub.revision
+        return is_due
 
     def _cancel_oversized(self, watch: Watch) -> bytes:
         self._remove(watch)
@@ -357,6 +422,7 @@ class WatchStream:
 
     def _remove(self, watch: Watch) -> None:
         watch.is_closed = True
+        self.account.hold(-watch.held_bytes)
         del self._watches[watch.id]
         if self._unsynced is watch:
             self._unsynced = None
@@ -414,15 +480,18 @@ class WatchHub:
         self._next_row_to_copy = 0  # where to continue inside revision `_next_revision_to_copy`, or 0 for its start
         self._matched_revision = self.revision  # the newest revision of which the feeds may have some events
         self._feeds_to_wake: dict[Feed, int] = {}  # maps each feed to the first revision of its new events
-        self._pin: RevisionPin | None = None  # while referenced, keeps compaction from deleting unread history
-        self._pinned_until = 0  # the revision at which the pin is dropped
+        self._pin = ExitStack()  # keeps compaction from deleting unread history
+        self._pinned_until = 0  # the revision at which the pin is dropped, or 0 if there is none
         self._inbox: deque[Change] = deque()
         self._inbox_bytes = 0  # total added since the inbox was last empty
         self._feeds: IntervalTree[dict[Selection, Feed]] = IntervalTree()
+        self._ranges_by_caller: dict[object, IntervalTree[set[Feed]]] = {}  # those of several keys, by creator
+        self._polled_feeds: dict[Feed, None] = {}  # those that may have a synced watch
         self._watch_count = 0
-        self._progress_watches: dict[Watch, None] = {}
+        self._progress_watches: dict[Watch, bool] = {}  # whether each also wants periodic notifications
+        self._compacted_revision = backend.store.compacted_revision  # the last that watches were notified of
         self._watches_to_schedule: deque[Watch] = deque()
-        self._ready_streams: deque[WatchStream] = deque()
+        self._ready_streams: dict[object, deque[WatchStream]] = {}  # by caller, the next one first
         self._progress_requests: dict[WatchStream, int] = {}  # the revision that each stream must reach
         self._history = HistoryCache(backend, limits)
         self.response_budget = 0  # how many more responses the current step may build
@@ -436,9 +505,9 @@ class WatchHub:
         self._recent_start = self.revision + 1
         self._recent_bytes = 0
 
-    def open(self, deliver: Callable[[list[bytes]], None]) -> WatchStream:
+    def open(self, deliver: Callable[[list[bytes]], None], account: Account = UNMETERED) -> WatchStream:
         """Open a stream that passes its encoded responses to `deliver`."""
-        return WatchStream(self, deliver)
+        return WatchStream(self, deliver, account)
 
     def queue_new_changes(self) -> None:
         """Copy newly applied changes to the inbox, as far as they fit.
@@ -448,12 +517,15 @@ class WatchHub:
         store = self.store
         if not self._watch_count:
             self._restart_at(store.revision + 1)
+            self._compacted_revision = store.compacted_revision
             return
         rows_max = len(self._inbox) + _COPY_ROWS_MAX
         while self._has_changes_to_copy and self._inbox_bytes < self.limits.inbox_bytes_max:
             if len(self._inbox) >= rows_max:
                 # Keep compaction from removing the remaining changes until later steps have read them.
-                self._pin, self._pinned_until = store.pin(self.revision), store.revision
+                self._pin.close()
+                self._pin.enter_context(store.pin(self.revision))
+                self._pinned_until = store.revision
                 return
             self._queue_next_page_of_changes()
 
@@ -465,13 +537,20 @@ class WatchHub:
             self._queue_next_page_of_changes()
         self._match_inbox()
         if self.revision >= self._pinned_until:
-            self._pin = None
+            self._unpin()
+        if self._has_new_compaction:
+            self._notify_compaction()
         for _ in range(min(len(self._watches_to_schedule), self.limits.step_matches_max)):
             watch = self._watches_to_schedule.popleft()
             if not watch.is_closed:
                 watch.stream.schedule(watch)
         while self._ready_streams and self.response_budget > 0:
-            self._ready_streams.popleft().serve()
+            caller = next(iter(self._ready_streams))
+            streams = self._ready_streams.pop(caller)
+            stream = streams.popleft()
+            if streams:
+                self._ready_streams[caller] = streams
+            stream.account.run_charged(stream.serve)
         self.shared_responses.clear()
         if self._progress_requests:
             self._send_requested_progress()
@@ -480,12 +559,16 @@ class WatchHub:
     @property
     def has_work(self) -> bool:
         """Whether `step` should be called."""
-        return bool(self._inbox or self._watches_to_schedule or self._ready_streams) or self._has_changes_to_copy
+        return (
+            bool(self._inbox or self._watches_to_schedule or self._ready_streams)
+            or self._has_changes_to_copy
+            or self._has_new_compaction
+        )
 
     def notify_progress(self) -> None:
         """Schedule a notification for each `progress_notify` watch that has been idle since the previous call."""
-        for watch in self._progress_watches:
-            if watch.is_idle and not watch.progress_due:
+        for watch, is_periodic in self._progress_watches.items():
+            if is_periodic and watch.is_idle and not watch.progress_due:
                 watch.progress_due = True
                 self._watches_to_schedule.append(watch)
             watch.is_idle = True
@@ -497,37 +580,60 @@ class WatchHub:
         """The local state machine."""
         return self._backend.store
 
-    @property
-    def is_full(self) -> bool:
-        """Whether the node has reached its limit on watches."""
-        return self._watch_count >= self.limits.watches_max
-
     def charge_budget(self, *, size_bytes: int) -> None:
         """Count the assembly of large responses against this step."""
         self.response_budget -= size_bytes // _BYTES_PER_RESPONSE
 
     def enqueue(self, stream: WatchStream) -> None:
-        """Queue a stream to be served by `step`."""
-        self._ready_streams.append(stream)
+        """Queue a stream to be served by `step`, in which callers take turns."""
+        self._ready_streams.setdefault(stream.account.caller, deque()).append(stream)
 
-    def enable_progress(self, watch: Watch) -> None:
-        """Include a watch in periodic progress notifications."""
-        self._progress_watches[watch] = None
+    def enable_progress(self, watch: Watch, *, periodic: bool) -> None:
+        """Send a watch progress notifications after compactions and, if `periodic`, whenever it has been idle."""
+        self._progress_watches[watch] = periodic
 
-    def subscribe(self, selection: Selection) -> Feed:
+    def missed_nothing(self, keys: Interval, revision: int) -> bool:
+        """Return whether `keys` certainly did not change from a compacted `revision` through the compaction.
+
+        Only a single key that exists can tell: compaction leaves no trace of a deletion.
+        """
+        return keys.end == keys.start + b"\0" and self.store.is_unchanged_until_compaction(keys.start, since=revision)
+
+    def subscribe(self, selection: Selection, caller: object) -> Feed:
         """Register one more watch for `selection`, and return its feed."""
         if not self._watch_count:
             self.queue_new_changes()
         self._watch_count += 1
-        feeds = self._feeds.get(selection.keys)
-        if feeds is None:
-            feeds = {}
-            self._feeds.add(selection.keys, feeds)
-        feed = feeds.get(selection)
-        if feed is None:
-            feed = feeds[selection] = Feed(selection, start_revision=self._matched_revision + 1)
+        feed = (self._feeds.get(selection.keys) or {}).get(selection) or self._create_feed(selection, caller)
         feed.watch_count += 1
         return feed
+
+    def _create_feed(self, selection: Selection, caller: object) -> Feed:
+        feed, keys = Feed(selection, start_revision=self._matched_revision + 1, creator=caller), selection.keys
+        if not is_one_key(keys):
+            ranges = self._ranges_by_caller.get(caller) or IntervalTree()
+            if (own := ranges.get(keys)) is None:
+                if ranges.overlaps_at_least(keys, self.limits.overlapping_ranges_max):
+                    feed.is_polled = True
+                    return feed
+                ranges.add(keys, own := set())
+            own.add(feed)
+            self._ranges_by_caller[caller] = ranges
+        if (feeds := self._feeds.get(keys)) is None:
+            self._feeds.add(keys, feeds := {})
+        feeds[selection] = feed
+        return feed
+
+    def poll(self, feed: Feed) -> None:
+        """Send the watch of a polled feed to the history for all revisions so far, and wake it at the next one."""
+        feed.start_revision = self.revision + 1
+        self._polled_feeds[feed] = None
+
+    def _wake_polled(self) -> None:
+        """Call this just before `revision` advances."""
+        for feed in self._polled_feeds:
+            self._watches_to_schedule += feed.wake(revision=self.revision + 1)
+        self._polled_feeds.clear()
 
     def unsubscribe(self, watch: Watch) -> None:
         """Unregister a watch, and drop its feed if no other watch uses it."""
@@ -536,7 +642,10 @@ class WatchHub:
         feed = watch.feed
         feed.synced_watches.pop(watch, None)
         feed.watch_count -= 1
-        if not feed.watch_count:
+        if feed.is_polled:
+            self._polled_feeds.pop(feed, None)
+        elif not feed.watch_count:
+            self._forget_range(feed)
             feeds = self._feeds.get(feed.selection.keys)
             assert feeds is not None, f"no feed is registered for {feed.selection}"
             del feeds[feed.selection]
@@ -544,6 +653,15 @@ class WatchHub:
             self._old_feeds.pop(feed, None)
             if not feeds:
                 self._feeds.remove(feed.selection.keys)
+
+    def _forget_range(self, feed: Feed) -> None:
+        ranges = self._ranges_by_caller.get(feed.creator)
+        if ranges is not None and (own := ranges.get(feed.selection.keys)) is not None:
+            own.remove(feed)
+            if not own:
+                ranges.remove(feed.selection.keys)
+            if not ranges:
+                del self._ranges_by_caller[feed.creator]
 
     def request_progress(self, stream: WatchStream) -> None:
         """Try to send the stream a progress response, now and after each step until that succeeds."""
@@ -602,6 +720,18 @@ class WatchHub:
         """Whether there are applied changes that have not been copied to the inbox yet."""
         return self._next_revision_to_copy <= self.store.revision
 
+    @property
+    def _has_new_compaction(self) -> bool:
+        """Whether the feeds have reached a compaction that the watches have not been notified of."""
+        return self._compacted_revision < self.store.compacted_revision <= self.revision
+
+    def _notify_compaction(self) -> None:
+        self._compacted_revision = self.store.compacted_revision
+        for watch in self._progress_watches:
+            if not watch.compaction_notice_due:
+                watch.compaction_notice_due = True
+                self._watches_to_schedule.append(watch)
+
     def _queue_next_page_of_changes(self) -> None:
         try:
             changes = self.store.changes(
@@ -653,9 +783,11 @@ class WatchHub:
             self._inbox_bytes = 0
         if revision == (inbox[0].revision if inbox else self._next_revision_to_copy):
             return  # more events of this revision follow
-        self.revision, self._feeds_to_wake = revision, {}
         for feed, first in feeds_to_wake.items():
             self._watches_to_schedule += feed.wake(revision=first)
+        if revision != self.revision:
+            self._wake_polled()
+        self.revision, self._feeds_to_wake = revision, {}
         self._recent_feeds.update(dict.fromkeys(feeds_to_wake))
         # Drop compacted events sooner than others, but not at once, which would cancel watches that lag only slightly.
         has_compacted_events = self._recent_start <= store.compacted_revision
@@ -675,6 +807,7 @@ class WatchHub:
             for feed in feeds.values():
                 self._watches_to_schedule += feed.wake(revision=self.revision + 1)
                 feed.trim(before=revision)
+        self._wake_polled()
         self._restart_at(revision)
 
     def _restart_at(self, revision: int) -> None:
@@ -684,4 +817,9 @@ class WatchHub:
         self._inbox_bytes = self._next_row_to_copy = 0
         self._next_revision_to_copy = revision
         self.revision = self._matched_revision = revision - 1
-        self._pin = None
+        self._unpin()
+
+    def _unpin(self) -> None:
+        if self._pinned_until:
+            self._pinned_until = 0
+            self._pin.close()

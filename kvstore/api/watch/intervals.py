@@ -24,6 +24,9 @@ class IntervalTree(Generic[T]):
         self._keys: dict[bytes, T] = {}
         self._root: _Node[T] | None = None
 
+    def __len__(self) -> int:
+        return len(self._items)
+
     def __iter__(self) -> Iterator[T]:
         return iter(self._items.values())
 
@@ -35,7 +38,7 @@ class IntervalTree(Generic[T]):
         """Add an interval that is not in the tree yet."""
         assert interval not in self._items, f"duplicate interval {interval}"
         self._items[interval] = item
-        if _is_one_key(interval):
+        if is_one_key(interval):
             self._keys[interval.start] = item
         else:
             self._root = _insert(self._root, _Node(interval, item))
@@ -43,7 +46,7 @@ class IntervalTree(Generic[T]):
     def remove(self, interval: Interval) -> None:
         """Remove an interval that is in the tree."""
         del self._items[interval]
-        if _is_one_key(interval):
+        if is_one_key(interval):
             del self._keys[interval.start]
         else:
             self._root = _remove(self._root, _order(interval))
@@ -68,8 +71,23 @@ class IntervalTree(Generic[T]):
                     found.append(node.item)
         return found
 
+    def overlaps_at_least(self, interval: Interval, count: int) -> bool:
+        """Return whether `count` or more intervals of several keys share a key with `interval`."""
+        start, end = _order(interval)
+        stack = [self._root]
+        while stack and count > 0:
+            node = stack.pop()
+            if node is None or node.max_end <= (False, start):
+                continue
+            stack.append(node.left)
+            if (False, node.order[0]) < end:
+                stack.append(node.right)
+                count -= node.order[1] > (False, start)
+        return count <= 0
 
-def _is_one_key(interval: Interval) -> bool:
+
+def is_one_key(interval: Interval) -> bool:
+    """Return whether only its start lies in the interval."""
     return interval.end == interval.start + b"\0"
 
 

@@ -1,13 +1,10 @@
 """etcd's Watch service: connects gRPC streams to the `WatchHub`, which matches changes to watches.
 
-The hub works in short steps, and other requests are served between them. If writes arrive while the hub is busy with
-earlier ones, the service also pauses after each step for as long as the step used the CPU, so that watches take about
-half of the event loop's time at most.
+The hub works in short steps. They are the slices of a shared account, so the hub takes turns like one more caller.
 """
 
 import asyncio
-import time
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from collections.abc import AsyncGenerator, AsyncIterator
 from typing import Final
 
 from kvproto.etcd.rpc_pb2 import WatchCreateRequest, WatchRequest
@@ -17,14 +14,13 @@ from kvstore.api.backend import Backend
 from kvstore.api.base import Service
 from kvstore.api.errors import ApiError, NoLeader
 from kvstore.api.method import Context
+from kvstore.api.pacing import run_in_slices
 from kvstore.api.watch.hub import WatchHub
+from kvstore.callers import UNMETERED, Holding
 from kvstore.state.auth import AccessDenied, PermissionDenied
 
 PROGRESS_INTERVAL_S: Final = 600.0
-_CONTENTION_S: Final = 0.1  # after a write finds the hub busy, the service pauses between steps for this period
-_PAUSE_MIN_S: Final = 0.0005  # shorter pauses are skipped, because the loop's timers are no finer than a millisecond
 _DENIED_REASON: Final = f"rpc error: code = PermissionDenied desc = {PermissionDenied.message}"  # etcd's cancel reason
-_REQUESTS_PER_YIELD: Final = 4  # a stream lets other tasks run after this many requests
 
 
 class WatchService(Service):
@@ -33,7 +29,6 @@ class WatchService(Service):
     Args:
         backend: The node whose changes are watched.
         progress_interval_s: Interval between progress notifications to idle watches.
-        cpu_clock: Returns the CPU seconds used by the event loop's thread.
     """
 
     def __init__(
@@ -41,16 +36,14 @@ class WatchService(Service):
         backend: Backend,
         *,
         progress_interval_s: float = PROGRESS_INTERVAL_S,
-        cpu_clock: Callable[[], float] = time.thread_time,
     ) -> None:
         super().__init__(backend)
         self._hub = WatchHub(backend)
         self._calls: dict[_WatchCall, None] = {}
         self._progress_interval_s = progress_interval_s
         self._progress_timer: asyncio.TimerHandle | None = None
-        self._step_handle: asyncio.Handle | None = None
-        self._contended_until = 0.0
-        self._cpu_clock = cpu_clock
+        self._is_step_scheduled = False
+        self._account = UNMETERED  # until a client watches
         self._auth_version = (False, 0)  # (is enabled, auth revision) when all watches were last checked
         backend.add_apply_listener(self._on_applied)
 
@@ -59,9 +52,11 @@ class WatchService(Service):
         await self._check_leader_and_cluster_id(context)
         if self._progress_timer is None:
             self._schedule_progress()
+        if self._account.is_exempt and not context.account.is_exempt:
+            self._account = context.account.scheduler.open_shared("watches")
         call = _WatchCall(self, self._hub, context)
         self._calls[call] = None
-        reader = asyncio.ensure_future(call.read(requests, context.stopping))
+        reader = context.account.spawn(call.read(requests, context.stopping))
         reader.add_done_callback(call.on_reader_done)
         unsubscribe = None
         if context.requires_leader:
@@ -71,16 +66,21 @@ class WatchService(Service):
                 yield tuple(responses)
         finally:
             del self._calls[call]
-            call.stream.close()
             if unsubscribe is not None:
                 unsubscribe()
             reader.cancel()
+            await call.close()
             await asyncio.gather(reader, return_exceptions=True)
 
+    def count_watches(self) -> int:
+        """Return the number of watches on all streams."""
+        return sum(call.stream.watch_count for call in self._calls)
+
     def wake(self) -> None:
-        """Schedule a step if the hub has work, unless a step or the pause after one is pending."""
-        if self._step_handle is None and self._hub.has_work:
-            self._step_handle = asyncio.get_running_loop().call_soon(self._step)
+        """Schedule a step if the hub has work, unless one is pending."""
+        if not self._is_step_scheduled and self._hub.has_work:
+            self._is_step_scheduled = True
+            asyncio.get_running_loop().call_soon(self._account.run, self._step)
 
     async def may_watch(self, request: WatchCreateRequest, context: Context) -> bool:
         """Return whether the caller may read the watched range. Raise `ApiError` if its login is no longer valid."""
@@ -111,13 +111,10 @@ class WatchService(Service):
 
     def _on_applied(self) -> None:
         self._enforce_revocations()
-        if self._step_handle is not None:
-            self._contended_until = asyncio.get_running_loop().time() + _CONTENTION_S
         self._hub.queue_new_changes()
         self.wake()
 
     def _step(self) -> None:
-        cpu_start_s = self._cpu_clock()
         try:
             self._enforce_revocations()  # `_on_applied` may not have run yet, if a log entry is partly applied
             self._hub.step()
@@ -125,18 +122,7 @@ class WatchService(Service):
             self._hub = WatchHub(self._backend)
             for call in list(self._calls):
                 call.fail(error)
-        # Measure in a later callback, so that the CPU time includes sending the step's responses.
-        self._step_handle = asyncio.get_running_loop().call_soon(self._pause, cpu_start_s)
-
-    def _pause(self, cpu_start_s: float) -> None:
-        loop, step_cpu_s = asyncio.get_running_loop(), self._cpu_clock() - cpu_start_s
-        if step_cpu_s >= _PAUSE_MIN_S and loop.time() < self._contended_until:
-            self._step_handle = loop.call_later(step_cpu_s, self._resume)
-        else:
-            self._resume()
-
-    def _resume(self) -> None:
-        self._step_handle = None
+        self._is_step_scheduled = False
         self.wake()
 
     def _schedule_progress(self) -> None:
@@ -156,7 +142,8 @@ class _WatchCall:
     def __init__(self, service: WatchService, hub: WatchHub, context: Context) -> None:
         self.context = context
         self._service = service
-        self.stream = hub.open(self._deliver)
+        self.stream = hub.open(self._deliver, context.account)
+        self._delivered = Holding(context.account)  # the responses that are on their way to the client
         self._waiter: asyncio.Future[list[bytes] | None] | None = None
         self._error: BaseException | None = None
         self._is_half_closed = False
@@ -164,12 +151,15 @@ class _WatchCall:
 
     async def read(self, requests: AsyncIterator[WatchRequest], stopping: "asyncio.Future[None] | None") -> None:
         """Process requests until the client half-closes or the server stops."""
-        stream, count = self.stream, 0
+        stream = self.stream
+        # etcd's Go client resumes by itself, after any progress notification. Other clients may not expect one:
+        # python-etcd3's `watch_once` fails on a response without events.
+        accepts_progress = "grpc-go/" in str(dict(self.context.metadata).get("user-agent"))
         async for request in requests:
             match request.WhichOneof("request_union"):
                 case "create_request":
                     if await self._service.may_watch(request.create_request, self.context):
-                        stream.create(request.create_request)
+                        stream.create(request.create_request, accepts_progress=accepts_progress)
                     else:
                         stream.reject_create(_DENIED_REASON)
                 case "cancel_request":
@@ -179,9 +169,6 @@ class _WatchCall:
                 case _:
                     pass  # like etcd, ignore request types of newer clients
             self._service.wake()
-            count += 1
-            if not count % _REQUESTS_PER_YIELD:
-                await asyncio.sleep(0)  # a client may send thousands at once
             while stream.is_full:  # too many replies to these requests are waiting to be sent
                 self._drained.clear()
                 await self._drained.wait()
@@ -202,6 +189,7 @@ class _WatchCall:
 
     async def next_responses(self) -> list[bytes] | None:
         """Wait for the next responses. Return None at the end of the stream, or raise the error that ended it."""
+        self._delivered.set(0)
         if self._error is not None:
             raise self._error
         if self._is_finished:
@@ -210,6 +198,14 @@ class _WatchCall:
         self.stream.allow_next_delivery()
         self._service.wake()
         return await self._waiter
+
+    async def close(self) -> None:
+        self._waiter = None
+        self._delivered.set(0)
+        try:
+            await run_in_slices(self.stream.close_in_steps(), self.context.account)
+        finally:
+            self.stream.close()  # in case the task was cancelled again
 
     def fail(self, error: BaseException) -> None:
         self._error = error
@@ -225,3 +221,4 @@ class _WatchCall:
         self._drained.set()
         if self._waiter is not None and not self._waiter.done():
             self._waiter.set_result(responses)
+            self._delivered.set(sum(map(len, responses)))

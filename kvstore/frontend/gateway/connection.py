@@ -10,7 +10,7 @@ import ipaddress
 import logging
 import re
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
-from contextlib import aclosing
+from contextlib import aclosing, closing
 from functools import lru_cache
 from http import HTTPStatus
 from typing import Final, cast
@@ -20,12 +20,19 @@ from google.protobuf.message import Message
 from kvproto.status import Code
 
 from kvstore.api import ApiError, Context, Method
-from kvstore.api.errors import TooManyLogins
-from kvstore.frontend.admission import ConnectionAdmission, Dispatcher, identify_caller
+from kvstore.api.pacing import run_in_slices
+from kvstore.callers import UNMETERED, Holding
+from kvstore.frontend.admission import Dispatcher, check_anonymous_size, identify_caller
 from kvstore.frontend.gateway.console import console_responses
-from kvstore.frontend.gateway.json_codec import JsonConverter, encode_error, encode_stream_error, http_status
-from kvstore.frontend.gateway.probes import HttpResponse, Probes
-from kvstore.net.http2 import BufferQuota
+from kvstore.frontend.gateway.json_codec import (
+    decode_in_steps,
+    encode_error,
+    encode_in_steps,
+    encode_stream_error,
+    http_status,
+)
+from kvstore.frontend.gateway.probes import HEALTH_PATHS, HttpResponse, Probes
+from kvstore.net import scheduled_transport
 
 logger = logging.getLogger(__name__)
 
@@ -37,6 +44,7 @@ _PATHS: Final[Mapping[str, tuple[str, ...]]] = {
     "etcdserverpb.KV/DeleteRange": ("/kv/deleterange",),
     "etcdserverpb.KV/Txn": ("/kv/txn",),
     "etcdserverpb.KV/Compact": ("/kv/compaction",),
+    "kvstore.history.v1.History/StampList": ("/history/stamps",),  # not in etcd; the console uses it
     "etcdserverpb.Watch/Watch": ("/watch",),
     "etcdserverpb.Lease/LeaseGrant": ("/lease/grant",),
     "etcdserverpb.Lease/LeaseRevoke": ("/lease/revoke", "/kv/lease/revoke"),
@@ -83,10 +91,14 @@ _PATHS: Final[Mapping[str, tuple[str, ...]]] = {
 }
 
 
-HEAD_BYTES_MAX: Final = 64 << 10  # a message's head is its request or status line and its headers
+HEAD_BYTES_MAX: Final = 16 << 10  # a message's head is its request or status line and its headers
 REQUEST_TIMEOUT_S: Final = 30.0
+ANONYMOUS_TIMEOUT_S: Final = 10.0
+"""For a caller that has not logged in: the time to send a request, and the time to read its response."""
 IDLE_TIMEOUT_S: Final = 300.0
 
+_WRITE_BYTES: Final = 512 << 10  # a larger body is written in parts
+_CHECK_BYTES_MAX: Final = 200
 _JSON: Final = "application/json"
 _TEXT: Final = "text/plain; charset=utf-8"
 _NOT_FOUND: Final = HttpResponse(404, _TEXT, b"Not Found\n")
@@ -117,7 +129,6 @@ class HttpConnection(asyncio.Protocol):
         self,
         dispatcher: Dispatcher,
         probes: Probes,
-        converter: JsonConverter,
         on_closed: Callable[[], None],
         *,
         trusted_hosts: Collection[str] = (),
@@ -128,18 +139,18 @@ class HttpConnection(asyncio.Protocol):
         self._console_files = {} if probes_only else console_responses()  # the web UI's files, by URL path
         self._body_bytes_max = 2 * dispatcher.message_bytes_max  # allows for base64 and field names
         self._dispatcher = dispatcher
-        self._admission = ConnectionAdmission(dispatcher)  # keeps this connection to its share of the server's quotas
         self._probes = probes
-        self._converter = converter
         self._on_closed = on_closed
         self._loop = asyncio.get_running_loop()
         self._http = h11.Connection(h11.SERVER, max_incomplete_event_size=HEAD_BYTES_MAX)
         self._request: h11.Request | None = None
         self._body = bytearray()
-        self._request_buffer_quota = BufferQuota(parent=dispatcher.request_buffer_quota)
+        self._received_bytes = 0  # of the current request and of those pipelined behind it
+        self._pipelined_bytes = 0  # received while the current request is being served
         self._handler_task: asyncio.Task[None] | None = None
         self._is_streaming = False
-        self._timer = self._loop.call_later(REQUEST_TIMEOUT_S, self.abort)
+        self._is_new = True  # no request has been served yet
+        self._timer = self._loop.call_later(min(REQUEST_TIMEOUT_S, ANONYMOUS_TIMEOUT_S), self.abort)
         self._is_between_requests = False
         self._last_request_at = 0.0
         self._can_write = asyncio.Event()
@@ -164,7 +175,16 @@ class HttpConnection(asyncio.Protocol):
         """Close the connection and discard its buffers."""
         self._transport.abort()
 
-    evict = abort  # the listener calls this to make room for a new connection
+    def evict(self, reason: str) -> None:
+        """Close the connection. A request that has no response yet gets `reason`."""
+        error = ApiError(Code.UNAVAILABLE, reason)
+        if self._http.our_state is h11.SEND_RESPONSE:
+            self._send_response(HttpResponse(http_status(error), _JSON, encode_error(error)))
+        elif self._is_streaming and self._http.our_state is h11.SEND_BODY:
+            self._send(h11.Data(data=encode_stream_error(error) + b"\n"), h11.EndOfMessage())
+        if self._handler_task is not None:
+            self._handler_task.cancel()
+        self.abort()
 
     def idle_since(self) -> float | None:
         """Return the loop time of the last request, or None while one is in progress."""
@@ -174,19 +194,26 @@ class HttpConnection(asyncio.Protocol):
         """Store the transport and identify the client."""
         self._transport = cast("asyncio.Transport", transport)  # uvloop's transports do not subclass it
         self._caller = identify_caller(transport)
+        self._scheduled = scheduled_transport(transport)
+        self._account = self._scheduled.account
+        self._buffers = Holding(self._account)
+        if self._routes:
+            self._dispatcher.identify(Context(caller=self._caller, account=self._account))
 
     def data_received(self, data: bytes) -> None:
-        """Parse received bytes, or abort the connection if they exceed its buffer limit."""
-        if not self._request_buffer_quota.add(len(data)) or self._request_buffer_quota.bytes > 2 * self._body_bytes_max:
-            self.abort()
-            return
-        self._report_buffered()
+        """Parse received bytes. Reading pauses while too many wait behind a request that is being served."""
+        self._received_bytes += len(data)
+        self._count_buffers()
+        if self._handler_task is not None:
+            self._pipelined_bytes += len(data)
+            if self._pipelined_bytes > HEAD_BYTES_MAX:
+                self._transport.pause_reading()
         if self._transport.is_closing():
             return
         if self._is_between_requests:  # one deadline covers the head and the body, from the first byte
             self._is_between_requests = False
             self._last_request_at = self._loop.time()
-            self._set_timeout(REQUEST_TIMEOUT_S)
+            self._set_timeout(self._request_timeout_s)
         self._http.receive_data(data)
         self._parse_request()
 
@@ -199,27 +226,29 @@ class HttpConnection(asyncio.Protocol):
     def pause_writing(self) -> None:
         """Hold back responses while the socket's write buffer is full."""
         self._can_write.clear()
-        self._report_buffered()
+        self._count_buffers()
 
     def resume_writing(self) -> None:
         """Continue sending responses."""
         self._can_write.set()
-        self._report_buffered()
+        self._count_buffers()
 
     def connection_lost(self, _error: Exception | None) -> None:
         """Release the buffers and cancel the running handler."""
         self._timer.cancel()
-        self._request_buffer_quota.add(-self._request_buffer_quota.bytes)
-        self._dispatcher.buffers.update(self, 0)
         if self._handler_task is not None:
             self._handler_task.cancel()
         self._closed.set_result(None)
-        self._on_closed()
+        on_closed, self._on_closed = self._on_closed, lambda: None  # a reference cycle would keep the buffers alive
+        on_closed()
 
-    def _report_buffered(self) -> None:
-        """Update the server-wide count of buffered bytes. Above its limit, the fullest connections are aborted."""
+    def _count_buffers(self) -> None:
         unsent_bytes = 0 if self._can_write.is_set() else self._transport.get_write_buffer_size()
-        self._dispatcher.buffers.update(self, self._request_buffer_quota.bytes + unsent_bytes)
+        self._buffers.set(self._received_bytes + unsent_bytes)
+
+    @property
+    def _request_timeout_s(self) -> float:
+        return min(REQUEST_TIMEOUT_S, ANONYMOUS_TIMEOUT_S) if self._account.is_anonymous else REQUEST_TIMEOUT_S
 
     def _set_timeout(self, seconds: float) -> None:
         self._timer.cancel()
@@ -227,7 +256,7 @@ class HttpConnection(asyncio.Protocol):
 
     def _parse_request(self) -> None:
         """Process parser events until a request is complete or more input is needed."""
-        while self._handler_task is None:
+        while self._handler_task is None and not self._transport.is_closing():
             try:
                 event = self._http.next_event()
             except h11.RemoteProtocolError as error:
@@ -239,15 +268,25 @@ class HttpConnection(asyncio.Protocol):
                     if (rejection := _check_head(event)) is not None:
                         self._reject_and_close(rejection)
                         return
+                    if self._routes and self._account.is_anonymous and event.method == b"POST":
+                        self._dispatcher.identify(self._context(event))  # before a large body arrives
                 case h11.Data():
                     self._body += event.data
                     if len(self._body) > self._body_bytes_max:
                         self._reject_and_close(_BODY_TOO_LARGE)
                         return
+                    if self._account.is_slice_over():
+                        self._scheduled.defer(self._parse_request)
+                        return
                 case h11.EndOfMessage():
                     self._timer.cancel()
                     assert self._request is not None, "end of message without a request"
-                    self._handler_task = self._loop.create_task(self._handle_request(self._request, bytes(self._body)))
+                    # A health check needs several steps. On a new connection, which has paid for it, they do not wait.
+                    target = self._request.target
+                    is_check = self._is_new and target.startswith(HEALTH_PATHS) and len(target) <= _CHECK_BYTES_MAX
+                    self._is_new = False
+                    work = self._handle_request(self._request, bytes(self._body))
+                    self._handler_task = (UNMETERED if is_check else self._account).spawn(work)
                     self._body.clear()
                 case h11.ConnectionClosed():
                     self._close_transport()
@@ -283,9 +322,11 @@ class HttpConnection(asyncio.Protocol):
             elif _may_be_dns_rebinding(request, self._trusted_hosts):
                 self._send_response(HttpResponse(403, _JSON, encode_error(_UNTRUSTED_HOST)))
             elif method.handler is not None:  # the handler for unary calls
-                self._send_response(await self._handle_unary(method, body, self._context(request)))
+                await self._handle_unary(method, body, self._context(request))
             else:
                 await self._handle_stream(method, body, self._context(request))
+            if self._account.is_anonymous and not self._can_write.is_set():
+                self._set_timeout(self._request_timeout_s)
             await self._can_write.wait()
         except Exception:
             logger.exception("HTTP request failed", extra={"path": target[:200]})
@@ -305,9 +346,9 @@ class HttpConnection(asyncio.Protocol):
         return Context(
             metadata=metadata,
             stopping=self._dispatcher.stopping,
-            # This tells handlers whether the queue of responses that await conversion to JSON has room.
-            can_buffer_response=self._converter.can_buffer_response,
+            can_buffer_response=self._account.has_room,
             caller=self._caller,
+            account=self._account,
         )
 
     def _start_next_request(self) -> None:
@@ -315,14 +356,15 @@ class HttpConnection(asyncio.Protocol):
             self._close_transport()
             return
         self._http.start_next_cycle()
-        # Release the finished request's bytes. Only those received after it still count against the quota.
-        self._request_buffer_quota.add(len(self._http.trailing_data[0]) - self._request_buffer_quota.bytes)
-        self._report_buffered()
+        self._received_bytes, self._pipelined_bytes = len(self._http.trailing_data[0]), 0
+        self._count_buffers()
         self._request = None
         self._last_request_at = self._loop.time()
-        self._is_between_requests = not self._request_buffer_quota.bytes
-        self._set_timeout(IDLE_TIMEOUT_S if self._is_between_requests else REQUEST_TIMEOUT_S)
-        self._parse_request()
+        self._is_between_requests = not self._received_bytes
+        self._set_timeout(IDLE_TIMEOUT_S if self._is_between_requests else self._request_timeout_s)
+        if self._received_bytes or self._http.trailing_data[1]:  # the latter is the end of the input
+            self._scheduled.defer(self._parse_request)
+        self._transport.resume_reading()
 
     async def _handle_get(self, path: str, query: str) -> HttpResponse | None:
         try:
@@ -331,32 +373,57 @@ class HttpConnection(asyncio.Protocol):
             api_error = self._dispatcher.to_api_error(error, path)
             return HttpResponse(http_status(api_error), _JSON, encode_error(api_error))
 
-    async def _handle_unary(self, method: Method, body: bytes, context: Context) -> HttpResponse:
+    async def _decode(self, method: Method, body: bytes, context: Context, holding: Holding) -> list[Message]:
+        await self._dispatcher.admit(method, context)
+        check_anonymous_size(self._account, len(body))
+        return await run_in_slices(decode_in_steps(body, method, holding), self._account)
+
+    async def _handle_unary(self, method: Method, body: bytes, context: Context) -> None:
         self._dispatcher.bytes_received += len(body)
-        with self._dispatcher.metrics.measure(method.path, context) as measurement:
-            try:
-                requests = await self._converter.decode_requests(body, method)
-                if len(requests) != 1:
-                    raise ApiError(Code.INVALID_ARGUMENT, f"expected one JSON value in the body, got {len(requests)}")
-                response = await self._admission.call_unary(method, requests[0], len(body), context)
-                text = await self._converter.encode_message(response)
-                self._dispatcher.bytes_sent += len(text)
-                return HttpResponse(200, _JSON, text)
-            except Exception as error:
-                api_error = self._dispatcher.record_failure(error, method, measurement)
-                if isinstance(api_error, TooManyLogins):
-                    await asyncio.sleep(api_error.THROTTLE_S)
-                return HttpResponse(http_status(api_error), _JSON, encode_error(api_error))
+        with closing(Holding(self._account)) as holding:
+            with self._dispatcher.metrics.measure(method.path, context) as measurement:
+                try:
+                    requests = await self._decode(method, body, context, holding)
+                    if len(requests) != 1:
+                        problem = f"expected one JSON value in the body, got {len(requests)}"
+                        raise ApiError(Code.INVALID_ARGUMENT, problem)
+                    context.request_bytes = len(body)
+                    response = await self._dispatcher.call_unary(method, requests[0], context)
+                    pieces = await run_in_slices(encode_in_steps(response, holding), self._account)
+                except Exception as error:
+                    api_error = self._dispatcher.record_failure(error, method, measurement)
+                    self._send_response(HttpResponse(http_status(api_error), _JSON, encode_error(api_error)))
+                    return
+            size = sum(map(len, pieces))
+            self._dispatcher.bytes_sent += size
+            if size <= _WRITE_BYTES:
+                self._send_response(HttpResponse(200, _JSON, b"".join(pieces)))
+                return
+            self._send(_head(200, _JSON, size))
+            await self._send_pieces(pieces)
+            self._send(h11.EndOfMessage())
+
+    async def _send_pieces(self, pieces: list[bytes]) -> None:
+        """Send a large body as fast as the socket takes it."""
+        start = size = 0
+        for end, piece in enumerate(pieces, start=1):
+            size += len(piece)
+            if size >= _WRITE_BYTES or end == len(pieces):
+                self._send(h11.Data(data=b"".join(pieces[start:end])))
+                start, size = end, 0
+                await self._can_write.wait()
+                if self._account.is_slice_over():
+                    await asyncio.sleep(0)
 
     async def _handle_stream(self, method: Method, body: bytes, context: Context) -> None:
         self._is_streaming, head_sent = True, False
         self._dispatcher.bytes_received += len(body)
         with self._dispatcher.metrics.measure(method.path, context) as measurement:
+            self._dispatcher.streams += 1
             try:
-                handle = self._admission.stream_handler(method)
-                requests = _async_iter(await self._converter.decode_requests(body, method))
-                with self._admission.hold_stream_quota():
-                    async with aclosing(handle(requests, context)) as responses:  # type: ignore[type-var] # handlers are generators
+                with closing(Holding(self._account)) as holding:
+                    requests = self._in_slices(await self._decode(method, body, context, holding))
+                    async with aclosing(self._dispatcher.stream_handler(method)(requests, context)) as responses:  # type: ignore[type-var] # handlers are generators
                         async for item in responses:
                             if not head_sent:
                                 head_sent = True
@@ -368,18 +435,29 @@ class HttpConnection(asyncio.Protocol):
                     head_sent = True
                     self._send(_head(http_status(api_error), _JSON))
                 self._send(h11.Data(data=encode_stream_error(api_error) + b"\n"))
+            finally:
+                self._dispatcher.streams -= 1
         if not head_sent:
             self._send(_head(200, _JSON))
         self._send(h11.EndOfMessage())
+
+    async def _in_slices(self, requests: Iterable[Message]) -> AsyncIterator[Message]:
+        for request in requests:
+            if self._account.is_slice_over():
+                await asyncio.sleep(0)
+            yield request
 
     async def _send_results(self, method: Method, items: tuple[Message | bytes | list[bytes], ...]) -> None:
         """Send one JSON line per item: a message, a serialized message, or a range response serialized in parts."""
         for item in items:
             response = method.response_class.FromString(item) if isinstance(item, bytes) else item
-            text = await self._converter.encode_message(response)
-            self._dispatcher.bytes_sent += len(text)
-            self._send(h11.Data(data=b'{"result":%b}\n' % text))
-            await self._can_write.wait()
+            with closing(Holding(self._account)) as holding:
+                pieces = await run_in_slices(encode_in_steps(response, holding), self._account)
+                line = b"".join((b'{"result":', *pieces, b"}\n"))  # one chunk, as some of etcd's clients expect
+                holding.add(len(line))
+                self._dispatcher.bytes_sent += len(line)
+                self._send(h11.Data(data=line))
+                await self._can_write.wait()
 
     def _send_response(self, response: HttpResponse) -> None:
         head = _head(response.status, response.content_type, len(response.body), response.headers)
@@ -389,9 +467,10 @@ class HttpConnection(asyncio.Protocol):
             self._send(head, h11.Data(data=response.body), h11.EndOfMessage())
 
     def _send(self, *events: h11.Event) -> None:
-        data = b"".join(self._http.send(event) or b"" for event in events)
-        if not self._transport.is_closing():  # uvloop raises otherwise
-            self._transport.write(data)
+        if not self._transport.is_closing():  # uvloop raises otherwise, and `evict` may have ended the response
+            self._transport.write(b"".join(self._http.send(event) or b"" for event in events))
+            if not self._can_write.is_set():
+                self._count_buffers()
 
 
 @lru_cache(maxsize=256)
@@ -442,8 +521,3 @@ def _may_be_dns_rebinding(request: h11.Request, trusted_hosts: Collection[str]) 
     except ValueError:
         return host != "localhost" and host not in trusted_hosts
     return False
-
-
-async def _async_iter(requests: Iterable[Message]) -> AsyncIterator[Message]:
-    for request in requests:
-        yield request

@@ -4,15 +4,15 @@ Output uses the `.proto` field names, strings for 64-bit integers, base64 for by
 omitted; clients would take `"TTL": "0"` to mean that a lease still exists. Input may use any form of the proto3 JSON
 mapping, and unknown fields are ignored. Unknown enum names and invalid base64 are rejected, because protobuf's parser
 drops them silently: a comparison with `"GREATR"` would test for equality.
+
+Protobuf's JSON mapping is pure Python and can take seconds, so large messages are converted one part at a time.
 """
 
-import asyncio
 import json
 import re
-from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Iterable
 from functools import cache
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from google.protobuf import json_format
 from google.protobuf.message import Message
@@ -20,6 +20,9 @@ from kvproto.etcd.rpc_pb2 import RangeResponse
 from kvproto.status import Code
 
 from kvstore.api import ApiError, Method
+from kvstore.callers import Holding
+from kvstore.frontend.item_count import is_repeated
+from kvstore.state.resumable import Resumable
 
 _HTTP_STATUS: Final = {
     Code.CANCELLED: 408,
@@ -38,14 +41,17 @@ _HTTP_STATUS: Final = {
 }
 
 REQUESTS_PER_BODY_MAX: Final = 1024
-_LARGE_BYTES: Final = 16 << 10  # messages of this size or more are converted in the worker thread
-_QUEUED_BYTES_MAX: Final = 128 << 20
+JSON_ITEMS_MAX: Final = 200_000
+"""Objects, arrays and commas in a body. Python's JSON parser cannot be paused, and takes about 20 ms for this many."""
+_ITEM_BYTES: Final = 250  # approximate memory of one such item, as parsed JSON and as protobuf
+_SCALARS_MAX: Final = 1024  # in one array; requests have only short lists of URLs and filters
+_DEPTH_MAX: Final = 100  # as in protobuf
+_PIECE_BYTES: Final = 64  # approximate memory of a piece of the output, without its text
+_LARGE_BYTES: Final = 4 << 10  # a smaller message is encoded in one step
 
 _NON_WHITESPACE: Final = re.compile(r"[^ \t\r\n]")
 _BASE64: Final = re.compile(r"[\w+/\r\n-]*+=*+[\r\n]*+", re.ASCII)  # standard or URL-safe; etcd allows line breaks
 _decoder: Final = json.JSONDecoder()
-
-T = TypeVar("T")
 
 
 def encode_message(message: Message) -> bytes:
@@ -53,18 +59,57 @@ def encode_message(message: Message) -> bytes:
     return _dump(json_format.MessageToDict(message, preserving_proto_field_name=True))
 
 
-def _encode_range_parts(parts: list[bytes]) -> bytes:
-    """Encode a range response one serialized part at a time, so that no single call holds the GIL for long."""
-    # The last part has the header and the count. The others have only key-value pairs.
-    pieces = [encode_message(RangeResponse.FromString(parts[-1])).removesuffix(b"}")]
-    for index, part in enumerate(parts[:-1]):
-        pairs = encode_message(RangeResponse.FromString(part)).removeprefix(b'{"kvs":[').removesuffix(b"]}")
-        pieces += (b"," if index else b',"kvs":[', pairs)
-    return b"".join((*pieces, b"]}"))
+def encode_in_steps(response: Message | list[bytes], holding: Holding) -> Resumable[list[bytes]]:
+    """Encode like `encode_message`, but in pieces, and add their memory to `holding`.
+
+    A list is a range response in serialized parts, and is emptied on the way.
+    """
+    pieces: list[bytes] = []
+    if isinstance(response, list):
+        holding.add(sum(map(len, response)))
+        # The last part has the header and the count. The others have only key-value pairs.
+        pieces += (encode_message(RangeResponse.FromString(response.pop())).removesuffix(b"}"), b',"kvs":[')
+        response.reverse()
+        while response:
+            holding.add(-len(part := response.pop()))
+            yield from _encode_items(RangeResponse.FromString(part).kvs, pieces, holding)
+        pieces[-1] = b"]}"
+    else:
+        holding.add(response.ByteSize())
+        yield from _encode(response, pieces, holding)
+    return pieces
 
 
-def decode_requests(body: bytes, method: Method) -> list[Message]:
-    """Decode one request per JSON value in `body`.
+def _encode(message: Any, pieces: list[bytes], holding: Holding) -> Resumable[None]:
+    if message.ByteSize() < _LARGE_BYTES or not any(field.message_type for field in message.DESCRIPTOR.fields):
+        pieces.append(encode_message(message))
+        holding.add(len(pieces[-1]) + _PIECE_BYTES)
+        yield 1
+        return
+    pieces.append(b"{")
+    for field, value in message.ListFields():
+        if field.message_type is None:
+            pieces.append(encode_message(type(message)(**{field.name: value}))[1:-1])
+        elif is_repeated(field):
+            pieces.append(b'"%b":[' % field.name.encode())
+            yield from _encode_items(value, pieces, holding)
+            pieces[-1] = b"]"
+        else:
+            pieces.append(b'"%b":' % field.name.encode())
+            yield from _encode(value, pieces, holding)
+        pieces.append(b",")
+    pieces[-1] = b"}"
+
+
+def _encode_items(messages: Iterable[Message], pieces: list[bytes], holding: Holding) -> Resumable[None]:
+    """Append each message and a comma. The caller replaces the last comma."""
+    for message in messages:
+        yield from _encode(message, pieces, holding)
+        pieces.append(b",")
+
+
+def decode_in_steps(body: bytes, method: Method, holding: Holding) -> Resumable[list[Message]]:
+    """Decode one request per JSON value in `body`, and add their memory to `holding`.
 
     Returns:
         At least one request: an empty body counts as an empty request.
@@ -72,6 +117,9 @@ def decode_requests(body: bytes, method: Method) -> list[Message]:
     Raises:
         ApiError: If the body is invalid or has more than `REQUESTS_PER_BODY_MAX` values.
     """
+    if (items := body.count(b",") + body.count(b"{") + body.count(b"[")) > JSON_ITEMS_MAX:
+        raise ApiError(Code.INVALID_ARGUMENT, f"the body has {items} JSON items; the limit is {JSON_ITEMS_MAX}")
+    holding.add(3 * len(body) + _ITEM_BYTES * items)
     requests: list[Message] = []
     try:
         text, position = body.decode("utf-8"), 0
@@ -79,54 +127,72 @@ def decode_requests(body: bytes, method: Method) -> list[Message]:
             if len(requests) == REQUESTS_PER_BODY_MAX:
                 raise ApiError(Code.INVALID_ARGUMENT, f"more than {REQUESTS_PER_BODY_MAX} values in the body")
             value, position = _decoder.raw_decode(text, start.start())
-            _check_and_normalize(value, method.request_class.DESCRIPTOR)
-            requests.append(json_format.ParseDict(value, method.request_class(), ignore_unknown_fields=True))
+            requests.append(method.request_class())
+            yield from _decode(value, requests[-1], depth=1)
     except (json_format.ParseError, AttributeError, TypeError, ValueError, RecursionError) as error:
         name = method.request_class.__name__
         raise ApiError(Code.INVALID_ARGUMENT, f"invalid JSON for {name}: {error}") from None
     return requests or [method.request_class()]
 
 
-def _check_and_normalize(value: object, descriptor: Any) -> None:
-    """Reject enum names and base64 text that protobuf's parser would silently drop.
-
-    Also convert base64 to the URL-safe alphabet. Protobuf uses Python's URL-safe decoder, and Python 3.15 deprecates
-    "+" and "/" in that decoder's input.
-
-    Raises:
-        ValueError: If `value` is not an object, or has such a field.
-    """
+def _decode(value: object, message: Any, *, depth: int) -> Resumable[None]:
+    """Merge `value` into `message`. Protobuf's parser gets one object at a time, with its nested objects emptied."""
     if not isinstance(value, dict):
         raise ValueError("an object is expected")
-    fields = _checked_fields(descriptor)
-    for name, field_value in value.items():
-        name.encode()  # raises ValueError for an unpaired surrogate, for which protobuf raises SystemError
-        expected = fields.get(name)
-        if expected is None or field_value is None:
+    if depth > _DEPTH_MAX:
+        raise ValueError(f"objects are nested more than {_DEPTH_MAX} deep")
+    fields = _fields(message.DESCRIPTOR)
+    flat, nested = {}, []
+    for name, field in fields.items():  # unknown fields are ignored
+        if (item := value.get(name)) is None:
             continue
-        for item in field_value if isinstance(field_value, list) else (field_value,):
-            if not isinstance(expected, re.Pattern):
-                _check_and_normalize(item, expected)
-            elif isinstance(item, str) and not expected.fullmatch(item):
-                raise ValueError(f"{name} cannot be {item[:40]!r}")
-            elif isinstance(item, bool | float):
-                raise ValueError(f"{name} cannot be {item}")
-        if expected is _BASE64 and isinstance(field_value, str):
-            value[name] = field_value.replace("+", "-").replace("/", "_")
+        if field.message_type is None:
+            flat[name] = _check_and_normalize(field, item)
+        elif not is_repeated(field):
+            flat[name] = {}
+            nested.append((field, item))
+        elif isinstance(item, list):
+            nested.append((field, item))
+        else:
+            raise ValueError(f"{name} must be an array")
+    json_format.ParseDict(flat, message, ignore_unknown_fields=True)
+    yield 1
+    for field, item in nested:
+        target = getattr(message, field.name)
+        for part in item if is_repeated(field) else (item,):
+            yield from _decode(part, target.add() if is_repeated(field) else target, depth=depth + 1)
+
+
+def _check_and_normalize(field: Any, value: object) -> object:
+    """Raise `ValueError` for enum names and base64 text that protobuf's parser would silently drop.
+
+    Returns:
+        The value, with base64 in the URL-safe alphabet. Protobuf uses Python's URL-safe decoder, and Python 3.15
+        deprecates "+" and "/" in that decoder's input.
+    """
+    items = value if isinstance(value, list) else [value]
+    if len(items) > _SCALARS_MAX:
+        raise ValueError(f"{field.name} has more than {_SCALARS_MAX} items")
+    if (pattern := _pattern(field)) is not None:
+        for item in items:
+            if isinstance(item, str) and not pattern.fullmatch(item):
+                raise ValueError(f"{field.name} cannot be {item[:40]!r}")
+            if isinstance(item, bool | float):
+                raise ValueError(f"{field.name} cannot be {item}")
+    return value.replace("+", "-").replace("/", "_") if pattern is _BASE64 and isinstance(value, str) else value
 
 
 @cache
-def _checked_fields(descriptor: Any) -> dict[str, Any]:
-    """Map each field's proto and camelCase names to a descriptor (messages) or a validity pattern (enums, bytes)."""
-    fields: dict[str, Any] = {}
-    for field in descriptor.fields:
-        if field.enum_type is not None:
-            expected = re.compile("|".join([*field.enum_type.values_by_name, r"-?[0-9]+"]))
-        else:
-            expected = _BASE64 if field.type == field.TYPE_BYTES else field.message_type
-        if expected is not None:
-            fields[field.name] = fields[field.json_name] = expected
-    return fields
+def _pattern(field: Any) -> re.Pattern[str] | None:
+    if field.enum_type is not None:
+        return re.compile("|".join([*field.enum_type.values_by_name, r"-?[0-9]+"]))
+    return _BASE64 if field.type == field.TYPE_BYTES else None
+
+
+@cache
+def _fields(descriptor: Any) -> dict[str, Any]:
+    """Map the proto name and the camelCase name of each field to the field."""
+    return {name: field for field in descriptor.fields for name in (field.name, field.json_name)}
 
 
 def http_status(api_error: ApiError) -> int:
@@ -148,37 +214,3 @@ def encode_stream_error(api_error: ApiError) -> bytes:
 def _dump(value: object) -> bytes:
     # An error message may quote client input with unpaired surrogates, which UTF-8 cannot encode.
     return json.dumps(value, separators=(",", ":"), ensure_ascii=False).encode(errors="replace")
-
-
-class JsonConverter:
-    """Converts large messages in one worker thread that all connections share.
-
-    Protobuf's JSON mapping is pure Python and can take seconds. On the event loop it would delay heartbeats.
-    """
-
-    def __init__(self) -> None:
-        self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="json")
-        self._queued_bytes = 0
-
-    def can_buffer_response(self) -> bool:
-        """Return whether the worker thread's queue has room for another response."""
-        return self._queued_bytes <= _QUEUED_BYTES_MAX
-
-    async def decode_requests(self, body: bytes, method: Method) -> list[Message]:
-        """Run `decode_requests` without blocking the event loop."""
-        return await self._run(len(body), lambda: decode_requests(body, method))
-
-    async def encode_message(self, message: Message | list[bytes]) -> bytes:
-        """Run `encode_message` without blocking the event loop. A list is a range response in serialized parts."""
-        if isinstance(message, list):
-            return await self._run(sum(map(len, message)), lambda: _encode_range_parts(message))
-        return await self._run(message.ByteSize(), lambda: encode_message(message))
-
-    async def _run(self, size: int, work: Callable[[], T]) -> T:
-        if size < _LARGE_BYTES:
-            return work()
-        self._queued_bytes += size
-        try:
-            return await asyncio.get_running_loop().run_in_executor(self._thread, work)
-        finally:
-            self._queued_bytes -= size

@@ -16,11 +16,13 @@ from kvproto.etcd.rpc_pb2 import MemberListRequest, RangeRequest, StatusRequest
 from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, generate_latest
 
 from kvstore.api import ETCD_API_VERSION, ApiError, Context, Method, NoLeader, NotReady
-from kvstore.api.errors import Quarantined
+from kvstore.api.errors import STEPPED_ASIDE, Quarantined
 from kvstore.state.auth import INTERNAL_CREDENTIAL
 
 PUBLIC_PATHS: Final = ("health", "livez", "readyz", "version", "metrics")
 """The first path segments of these routes. They need no authentication, so they must reveal no keys or values."""
+
+HEALTH_PATHS: Final = (b"/health", b"/livez", b"/readyz")
 
 _PROBE_TIMEOUT_S: Final = 2.0
 _JSON: Final = "application/json"
@@ -63,6 +65,7 @@ class Probes:
                 "serializable_read": partial(self._check_read, serializable=True),
                 "linearizable_read": partial(self._check_read, serializable=False),
                 "non_learner": self._check_not_learner,
+                "not_stepped_aside": self._check_not_stepped_aside,
             },
         }
 
@@ -96,7 +99,11 @@ class Probes:
             for _, alarm in _alarms(await self._call("Maintenance/Status", StatusRequest())):
                 if alarm not in excluded_alarms:
                     return f"ALARM {alarm}"
+            if not serializable:  # that form serves as a liveness probe, and a restart would not help
+                await self._check_not_stepped_aside()
             await self._check_read(serializable=serializable)
+        except _CheckFailed as error:
+            return str(error)
         except NoLeader:
             return "RAFT NO LEADER"
         except ApiError as error:
@@ -123,6 +130,11 @@ class Probes:
             voters = {member.ID for member in members if not member.isLearner}
             if status.header.member_id in corrupt or 2 * len(corrupt & voters) >= len(voters):
                 raise _CheckFailed("alarm activated: CORRUPT")
+
+    async def _check_not_stepped_aside(self) -> None:
+        for error in (await self._call("Maintenance/Status", StatusRequest())).errors:
+            if error.startswith(STEPPED_ASIDE):
+                raise _CheckFailed(error)
 
     async def _check_not_learner(self) -> None:
         if (await self._call("Maintenance/Status", StatusRequest())).isLearner:

@@ -4,15 +4,17 @@ A server connection turns received bytes into events, such as `Drained` when a c
 application responds through `Calls`, which holds the connection's open calls.
 """
 
+import logging
+
 from kvstore.net.http2.calls import Calls
 from kvstore.net.http2.connection import ServerConnection
 from kvstore.net.http2.frames import PREFACE
 from kvstore.net.http2.headers import RequestHeaders
-from kvstore.net.http2.limits import BufferQuota
 from kvstore.net.http2.stream import (
     CallRejected,
     CallStarted,
     Cancelled,
+    Compressed,
     Drained,
     Event,
     HalfClosed,
@@ -22,11 +24,11 @@ from kvstore.net.http2.stream import (
 
 __all__ = [
     "PREFACE",
-    "BufferQuota",
     "CallRejected",
     "CallStarted",
     "Calls",
     "Cancelled",
+    "Compressed",
     "Drained",
     "Event",
     "HalfClosed",
@@ -35,3 +37,7 @@ __all__ = [
     "ServerConnection",
     "UnaryCallReceived",
 ]
+
+# At DEBUG, hpack would write tokens to the log of an application that embeds a node.
+if logging.getLogger("hpack").level == logging.NOTSET:
+    logging.getLogger("hpack").setLevel(logging.INFO)

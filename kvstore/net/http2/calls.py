@@ -2,8 +2,7 @@
 
 The application responds through `Calls`. A call that is aborted produces one `Cancelled` event, and later responses to
 it are discarded. The first event of a call is `UnaryCallReceived` for a complete unary request, and otherwise
-`CallStarted`. `BufferQuota` limits the memory of buffered requests, and `FloodLimiter` limits the rate of frames that
-are cheap to send but costly to handle.
+`CallStarted`.
 """
 
 from typing import Final
@@ -21,7 +20,6 @@ from kvstore.net.http2.frames import (
     window_update,
 )
 from kvstore.net.http2.headers import RequestHeaders
-from kvstore.net.http2.limits import BufferQuota, FloodLimiter
 from kvstore.net.http2.sender import Sender
 from kvstore.net.http2.stream import (
     CallRejected,
@@ -43,10 +41,11 @@ STREAMS_MAX: Final = 2048
 _WINDOW_HEADROOM_BYTES: Final = 64 << 10
 _CLOSED_LOCALLY_MAX: Final = 1024  # number of stream ids that `Calls._closed_locally` remembers
 _STATUS_CHARACTERS_MAX: Final = 1000  # even when percent-encoded, this many fit into one HEADERS frame
-_SMALL_FRAME_BYTES: Final = 1024  # shorter DATA frames count toward the flood limit
-_RESET_FLOOD_TOKENS: Final = 10  # what an aborted call takes from `FloodLimiter`'s token bucket; a small frame takes 1
-_QUOTA_GRANULARITY_BYTES: Final = 1024
-"""Smaller changes in a call's buffers are not charged to the quota. Even an empty call uses about this much memory."""
+_STREAM_BYTES: Final = 1024  # approximate memory of a call without its data
+_STREAM_ID_BYTES: Final = 100  # and of an entry in `Calls._closed_locally`
+
+LEADER_STREAM_PATHS = frozenset({"/etcdserverpb.Watch/Watch", "/etcdserverpb.Lease/LeaseKeepAlive"})
+"""With etcd's require-leader option, these calls start with their headers: they can fail before any message."""
 
 
 class Calls:
@@ -56,22 +55,25 @@ class Calls:
         streams: The streams, by id.
         last_stream_id: The highest stream id that the client has used.
         events: Events that `ServerConnection.receive` has yet to return.
+        buffered_bytes: The size of the calls' headers, and of their incomplete or unconsumed messages.
         initial_receive_window: A new stream's receive window in bytes, large enough for any permitted message.
     """
 
-    def __init__(
-        self, sender: Sender, flood_limiter: FloodLimiter, quota: BufferQuota, *, message_bytes_max: int
-    ) -> None:
+    def __init__(self, sender: Sender, *, message_bytes_max: int) -> None:
         self.streams: dict[int, Stream] = {}
         self.last_stream_id = 0
         self.events: list[Event] = []
         self.initial_receive_window = message_bytes_max + _WINDOW_HEADROOM_BYTES
         self._sender = sender
-        self._flood_limiter = flood_limiter
-        self._quota = quota
+        self.buffered_bytes = 0
         self._message_bytes_max = message_bytes_max
         self._closed_locally: dict[int, None] = {}
         """Streams that the server closed first. Frames still in flight for them are ignored."""
+
+    @property
+    def held_bytes(self) -> int:
+        """The approximate memory of the calls, apart from their responses."""
+        return self.buffered_bytes + _STREAM_BYTES * len(self.streams) + _STREAM_ID_BYTES * len(self._closed_locally)
 
     # Called by the application
 
@@ -104,13 +106,26 @@ class Calls:
         if self._sender.end(stream_id, stream, status, text[:_STATUS_CHARACTERS_MAX]):
             self._remove(stream_id, stream)
 
+    def end_all(self, status: Code, text: str) -> None:
+        """End every call with a status at once, discarding its queued messages."""
+        for stream_id, stream in list(self.streams.items()):
+            self._sender.discard_send_queue(stream_id, stream)
+            stream.trailers = None
+            self.end(stream_id, status, text)
+
     def consume(self, stream_id: int, size: int) -> None:
         """Acknowledge `size` bytes of messages as processed, which lets the client send more."""
         stream = self.streams.get(stream_id)
         if stream is not None:
             stream.unconsumed_bytes -= size
-            self._update_quota(stream)
+            stream.charged_bytes -= size
+            self.buffered_bytes -= size
             self._replenish_window(stream_id, stream)
+
+    def has_incomplete_message(self, stream_id: int) -> bool:
+        """Return whether only a part of the call's next request message has arrived."""
+        stream = self.streams.get(stream_id)
+        return stream is not None and stream.reader is not None and stream.reader.incomplete_bytes > 0
 
     def awaiting_first_message(self) -> list[int]:
         """Return the ids of the open calls that have not received a message yet."""
@@ -129,9 +144,11 @@ class Calls:
             self._remove(stream_id, stream)
             return
         stream.header_bytes = headers.size
-        self._check_quota(stream)
+        self._count_buffers(stream)
         if stream.half_closed:
             self._half_close(stream_id, stream)
+        elif headers.path in LEADER_STREAM_PATHS and ("hasleader", "true") in headers.metadata:
+            self._emit_started(stream_id, stream)
 
     def on_trailers(self, flags: int, stream_id: int) -> None:
         """Handle a stream's second header block, whose content is ignored."""
@@ -148,13 +165,11 @@ class Calls:
         if stream is None:
             return
         if stream.reader is None:
-            stream.reader = MessageReader(stream.headers.encoding, bytes_max=self._message_bytes_max)
+            stream.reader = MessageReader(bytes_max=self._message_bytes_max)
             stream.receive_window = self.initial_receive_window
         stream.receive_window -= len(payload)
         if stream.receive_window < 0:
             raise Http2StreamError(ErrorCode.FLOW_CONTROL_ERROR, "DATA exceeds the stream window")
-        if not flags & END_STREAM and len(payload) < _SMALL_FRAME_BYTES:
-            self._flood_limiter.spend(1)
         messages = stream.reader.feed(strip_padding(flags, payload))
         if (
             flags & END_STREAM
@@ -170,7 +185,7 @@ class Calls:
             self._emit_started(stream_id, stream)
             stream.unconsumed_bytes += len(message)
             self.events.append(MessageReceived(stream_id, message))
-        self._check_quota(stream)
+        self._count_buffers(stream)
         if flags & END_STREAM:
             self._half_close(stream_id, stream)
         else:
@@ -185,7 +200,6 @@ class Calls:
         # Clients use odd ids, so resetting an even id is still an error.
         if not stream_id & 1:
             self._check_not_idle(stream_id)
-        self._flood_limiter.spend(_RESET_FLOOD_TOKENS)
         if stream_id in self.streams:
             self.cancel(stream_id)
 
@@ -209,7 +223,6 @@ class Calls:
     def reject(self, stream_id: int, status: Code, text: str) -> None:
         """End a call with an error status, and emit `Cancelled` if the application has seen the call."""
         if not self.streams[stream_id].awaits_first_message:
-            self._flood_limiter.spend(_RESET_FLOOD_TOKENS)
             self.events.append(Cancelled(stream_id))
         self.end(stream_id, status, text)
 
@@ -221,12 +234,11 @@ class Calls:
             self.events.append(Cancelled(stream_id))
 
     def reset(self, stream_id: int, code: ErrorCode) -> None:
-        """Send RST_STREAM for a stream error. It counts toward the flood limit like a reset by the client."""
+        """Send RST_STREAM for a stream error."""
         self._sender.write_frame(frame(RST_STREAM, 0, stream_id, code.to_bytes(4, "big")))
         if stream_id in self.streams:
             self.cancel(stream_id)
         self._mark_closed_locally(stream_id)
-        self._flood_limiter.spend(_RESET_FLOOD_TOKENS)
 
     def on_send_queue_drained(self, stream_id: int) -> None:
         """Emit `Drained` for a stream whose send queue is now empty, or remove the stream if it has ended."""
@@ -242,7 +254,6 @@ class Calls:
         if stream is not None and not stream.half_closed:
             return stream
         self._check_not_idle(stream_id)
-        self._flood_limiter.spend(1)
         if stream_id in self._closed_locally:
             return None
         raise Http2StreamError(ErrorCode.STREAM_CLOSED, "frame received after END_STREAM")
@@ -275,23 +286,14 @@ class Calls:
             stream.receive_window += consumed
             self._sender.write_frame(window_update(stream_id, consumed))
 
-    def _check_quota(self, stream: Stream) -> None:
-        if not self._update_quota(stream):
-            raise CallRejected(Code.RESOURCE_EXHAUSTED, "grpc: the server's receive buffers are full; retry later")
-
-    def _update_quota(self, stream: Stream) -> bool:
-        """Charge the stream's buffers to the quota, and return whether they fit."""
-        size = stream.header_bytes + stream.unconsumed_bytes + (stream.reader.incomplete_bytes if stream.reader else 0)
-        delta = size - stream.charged_bytes
-        if -_QUOTA_GRANULARITY_BYTES <= delta <= _QUOTA_GRANULARITY_BYTES:
-            return True
+    def _count_buffers(self, stream: Stream) -> None:
+        size = stream.header_bytes + stream.unconsumed_bytes + (stream.reader.held_bytes if stream.reader else 0)
+        self.buffered_bytes += size - stream.charged_bytes
         stream.charged_bytes = size
-        return self._quota.add(delta)
 
     def _remove(self, stream_id: int, stream: Stream) -> None:
         del self.streams[stream_id]
-        if stream.charged_bytes:
-            self._quota.add(-stream.charged_bytes)
+        self.buffered_bytes -= stream.charged_bytes
         if stream.send_queue:
             self._sender.discard_send_queue(stream_id, stream)
         if not stream.half_closed:

@@ -54,7 +54,7 @@ class ClientCall:
         self._headers_end_stream = self._is_half_closed = False
         self._unacknowledged_bytes = 0
         self._decoder = Decoder(HEADER_LIST_BYTES_MAX)
-        self._reader = MessageReader(encoding="identity", bytes_max=_RESPONSE_BYTES_MAX)
+        self._reader = MessageReader(bytes_max=_RESPONSE_BYTES_MAX)
         target = ((":method", "POST"), (":scheme", scheme), (":path", path), (":authority", authority))
         block = encode_header_block(*target, ("content-type", "application/grpc"), ("te", "trailers"))
         self._output: list[bytes | memoryview] = [
@@ -71,8 +71,15 @@ class ClientCall:
     def send(self, message: bytes) -> None:
         """Queue a request message. Requires `can_send`."""
         assert self.can_send
-        self._unsent = memoryview(_pack_message_prefix(len(message)) + message)
-        self._frame_unsent()
+        data = _pack_message_prefix(len(message)) + message
+        size = len(data)
+        if size <= min(self._connection_window, self._stream_window, self._settings.frame_bytes_max):
+            self._output += (_pack_data_header(size << 8, _STREAM_ID), data)
+            self._connection_window -= size
+            self._stream_window -= size
+        else:
+            self._unsent = memoryview(data)
+            self._frame_unsent()
 
     def ping(self) -> None:
         """Queue a PING frame."""

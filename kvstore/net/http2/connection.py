@@ -8,13 +8,13 @@ each, and emits one `UnaryCallReceived` for the whole call. All other frames tak
 
 A stream's receive window fits the largest message and is replenished as messages are consumed. The connection's window
 is replenished unconditionally: otherwise partial messages could use it up, and none of them could be completed. Memory
-is bounded instead by rejecting the calls that exceed the `BufferQuota`.
+is bounded instead by the application, which counts `held_bytes` against the caller.
 """
 
 from collections.abc import Callable, Hashable
 from typing import Final, NamedTuple
 
-from kvstore.net.http2.calls import STREAMS_MAX, Calls
+from kvstore.net.http2.calls import LEADER_STREAM_PATHS, STREAMS_MAX, Calls
 from kvstore.net.http2.frames import (
     ACK,
     CONTINUATION,
@@ -41,12 +41,10 @@ from kvstore.net.http2.frames import (
     window_update,
 )
 from kvstore.net.http2.headers import HEADER_LIST_BYTES_MAX, HeaderReader
-from kvstore.net.http2.limits import BufferQuota, FloodLimiter
 from kvstore.net.http2.sender import Sender
 from kvstore.net.http2.stream import MESSAGE_PREFIX_BYTES, CallRejected, Event, Stream, UnaryCallReceived
 
 _RECEIVE_WINDOW_BYTES: Final = 16 << 20
-_SETTINGS_FLOOD_TOKENS: Final = 10  # the base cost of a SETTINGS frame in the token bucket of `FloodLimiter`
 
 
 class _PartialHeaders(NamedTuple):
@@ -62,17 +60,16 @@ class ServerConnection:
 
     Args:
         message_bytes_max: Size limit of an incoming message.
-        quota: The receive buffer quota shared by all connections.
     """
 
-    def __init__(self, *, message_bytes_max: int, quota: BufferQuota) -> None:
+    def __init__(self, *, message_bytes_max: int) -> None:
+        self.has_unread_frames = False
+        """Whether `receive` stopped early, and should be called again even without new bytes."""
         self.closed = False
         """Whether GOAWAY has been queued. The socket can be closed once the output is written."""
         self._sender = Sender()
-        self._flood_limiter = FloodLimiter()
-        self._header_reader = HeaderReader(self._flood_limiter)
-        self._quota = BufferQuota(parent=quota)
-        self.calls = Calls(self._sender, self._flood_limiter, self._quota, message_bytes_max=message_bytes_max)
+        self._header_reader = HeaderReader()
+        self.calls = Calls(self._sender, message_bytes_max=message_bytes_max)
         self._receive_window = _RECEIVE_WINDOW_BYTES
         self._unparsed = b""
         self._received_bytes = 0
@@ -88,28 +85,24 @@ class ServerConnection:
             frame(SETTINGS, 0, 0, settings) + window_update(0, _RECEIVE_WINDOW_BYTES - WINDOW_DEFAULT)
         )
 
-    def receive(self, data: bytes, now: float) -> list[Event]:
+    def receive(self, data: bytes, should_stop: Callable[[], bool] = lambda: False) -> list[Event]:
         """Process incoming bytes.
 
         Protocol violations do not raise: they reset the stream or close the connection.
 
         Args:
             data: The next bytes from the socket, split at any point.
-            now: Monotonic time in seconds.
-
-        Returns:
-            The events that these bytes caused, in order.
+            should_stop: Asked after each frame that may have been slow to process.
         """
+        self.has_unread_frames = False
         if self.closed:
             return []
-        # The limiter's token bucket refills with time and with sent DATA frames, as clients may ping after each one.
-        self._flood_limiter.now, self._flood_limiter.data_frames_sent = now, self._sender.data_frames_sent
         self._received_bytes += len(data)
         if self._unparsed:
             data = self._unparsed + data
         try:
             offset = 0 if self._has_preface else self._read_preface(data)
-            self._unparsed = data[self._read_frames(data, offset) if self._has_preface else offset :]
+            self._unparsed = data[self._read_frames(data, offset, should_stop) if self._has_preface else offset :]
         except Http2ConnectionError as error:
             self.close(error.code, error.text)
         if self._receive_window < _RECEIVE_WINDOW_BYTES // 2:
@@ -153,10 +146,6 @@ class ServerConnection:
             parts.add(("headers", self._partial_headers.stream_id))
         return parts
 
-    def disable_flood_limit(self) -> None:
-        """Exempt a trusted client, such as another node of the cluster, from flood protection."""
-        self._flood_limiter.disable()
-
     @property
     def has_output(self) -> bool:
         """Whether `take_output` would return any bytes."""
@@ -164,13 +153,16 @@ class ServerConnection:
 
     @property
     def unsent_response_bytes(self) -> int:
-        """The size of the response data that is blocked by flow control or waits for `take_output`."""
-        return 0 if self.closed else self._sender.blocked_bytes + self._sender.output_data_bytes
+        """The memory of the responses that are blocked by flow control or wait for `take_output`."""
+        return 0 if self.closed else self._sender.held_bytes
 
     @property
-    def buffered_request_bytes(self) -> int:
-        """The size of the received data that is incomplete or not yet consumed."""
-        return self._quota.bytes
+    def held_bytes(self) -> int:
+        """The approximate memory that the client has made this connection hold."""
+        if self.closed:
+            return 0
+        partial_bytes = len(self._unparsed) + (len(self._partial_headers.data) if self._partial_headers else 0)
+        return partial_bytes + self._header_reader.cache_bytes + self.calls.held_bytes + self._sender.held_bytes
 
     # Frames
 
@@ -180,8 +172,8 @@ class ServerConnection:
         self._has_preface = len(data) >= len(PREFACE)
         return len(PREFACE) if self._has_preface else 0
 
-    def _read_frames(self, data: bytes, offset: int) -> int:
-        """Process all complete frames, and return the offset of the remaining bytes."""
+    def _read_frames(self, data: bytes, offset: int, should_stop: Callable[[], bool]) -> int:
+        """Process the complete frames, and return the offset of the remaining bytes."""
         calls, header_cache, end = self.calls, self._header_reader.cache, len(data)
         while end - offset >= FRAME_HEADER_BYTES:
             size_high, size_low, kind, flags, stream_id = unpack_frame_header(data, offset)
@@ -218,11 +210,15 @@ class ServerConnection:
                     and stream_id > calls.last_stream_id
                     and stream_id & 0x80000001 == 1  # odd, and without the reserved bit
                     and len(calls.streams) < STREAMS_MAX
+                    and headers.path not in LEADER_STREAM_PATHS
                 ):
                     calls.last_stream_id = stream_id
                     calls.streams[stream_id] = Stream(headers, self._sender.peer_settings.stream_window)
                     continue
             self._on_frame(kind, flags, stream_id & 0x7FFFFFFF, data[begin:offset])
+            if offset < end and should_stop():
+                self.has_unread_frames = True
+                break
         return offset
 
     def _on_frame(self, kind: int, flags: int, stream_id: int, payload: bytes) -> None:
@@ -231,8 +227,7 @@ class ServerConnection:
         if (self._partial_headers is None) == (kind == CONTINUATION):
             raise Http2ConnectionError(ErrorCode.PROTOCOL_ERROR, "missing or unexpected CONTINUATION")
         if kind >= len(_HANDLERS):
-            self._flood_limiter.spend(1)  # unknown frame types are ignored (RFC 9113, section 4.1)
-            return
+            return  # unknown frame types are ignored (RFC 9113, section 4.1)
         try:
             _HANDLERS[kind](self, flags, stream_id, payload)
         except Http2StreamError as error:
@@ -263,7 +258,6 @@ class ServerConnection:
         expected, headers_flags, _ = self._partial_headers
         if stream_id != expected:
             raise Http2ConnectionError(ErrorCode.PROTOCOL_ERROR, f"CONTINUATION on stream {stream_id}, not {expected}")
-        self._flood_limiter.spend(1)
         self._buffer_header_fragment(payload)
         if flags & END_HEADERS:
             self._on_header_block(headers_flags, stream_id, self._take_partial_headers())
@@ -272,18 +266,14 @@ class ServerConnection:
         assert self._partial_headers is not None
         block = self._partial_headers.data
         block += part
-        within_quota = self._quota.add(len(part))
         if len(block) > HEADER_LIST_BYTES_MAX:
             raise Http2ConnectionError(ErrorCode.ENHANCE_YOUR_CALM, f"headers exceed {HEADER_LIST_BYTES_MAX} bytes")
-        if not within_quota:
-            raise Http2ConnectionError(ErrorCode.ENHANCE_YOUR_CALM, "the server's receive buffers are full")
 
     def _take_partial_headers(self) -> bytes:
-        """Return the buffered header block, if any, and release its quota."""
+        """Return the buffered header block, if any, and forget it."""
         if self._partial_headers is None:
             return b""
         block, self._partial_headers = bytes(self._partial_headers.data), None
-        self._quota.add(-len(block))
         return block
 
     def _on_header_block(self, flags: int, stream_id: int, block: bytes) -> None:
@@ -300,7 +290,6 @@ class ServerConnection:
     def _on_priority(self, _flags: int, stream_id: int, payload: bytes) -> None:
         if not stream_id:
             raise Http2ConnectionError(ErrorCode.PROTOCOL_ERROR, "PRIORITY on stream 0")
-        self._flood_limiter.spend(1)
         if len(payload) != PRIORITY_BYTES:
             raise Http2StreamError(ErrorCode.FRAME_SIZE_ERROR, f"PRIORITY has invalid length {len(payload)}")
 
@@ -314,7 +303,6 @@ class ServerConnection:
             _check_size(payload, 0, "SETTINGS ACK")
             return
         self._has_settings = True
-        self._flood_limiter.spend(_SETTINGS_FLOOD_TOKENS + len(self.calls.streams))
         before = self._sender.peer_settings.stream_window
         self._sender.peer_settings.update(payload)
         self._sender.write_frame(frame(SETTINGS, ACK, 0))
@@ -327,18 +315,15 @@ class ServerConnection:
     def _on_ping(self, flags: int, stream_id: int, payload: bytes) -> None:
         _check_stream_zero(stream_id, "PING")
         _check_size(payload, 8, "PING")
-        self._flood_limiter.spend(1)
         if not flags & ACK:
             self._sender.write_frame(frame(PING, ACK, 0, payload))
 
     def _on_goaway(self, _flags: int, stream_id: int, _payload: bytes) -> None:
         """Let the open calls continue. The client will not start new ones."""
         _check_stream_zero(stream_id, "GOAWAY")
-        self._flood_limiter.spend(1)
 
     def _on_window_update(self, _flags: int, stream_id: int, payload: bytes) -> None:
         _check_size(payload, 4, "WINDOW_UPDATE")
-        self._flood_limiter.spend(1)
         increment = int.from_bytes(payload, "big") & 0x7FFFFFFF
         if stream_id:
             self.calls.on_window_update(stream_id, increment)

@@ -7,7 +7,6 @@ Responses do not use the dynamic table, so all connections share the same encode
 connection sets the table size to zero, which satisfies any limit that the client may set later.
 """
 
-import base64
 import math
 import re
 from collections.abc import Iterable, Sequence
@@ -18,7 +17,6 @@ from hpack import Decoder, Encoder, HPACKError, NeverIndexedHeaderTuple, Oversiz
 from hpack.table import HeaderTable
 
 from kvstore.net.http2.frames import ErrorCode, Http2ConnectionError, Http2StreamError
-from kvstore.net.http2.limits import FloodLimiter
 
 _SECONDS_PER_TIMEOUT_UNIT: Final = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
 _VALID_NAME: Final = re.compile(rb"[!#$%&'*+.^_`|~0-9a-z-]+")
@@ -31,16 +29,13 @@ _OBJECT_BYTES: Final = 100
 
 _RESERVED_HEADERS: Final = frozenset(("content-type", "te", "grpc-encoding", "grpc-accept-encoding", "grpc-timeout"))
 
-HEADER_LIST_BYTES_MAX: Final = 64 << 10
-"""Size limit of a call's headers, both encoded and decoded."""
+HEADER_LIST_BYTES_MAX: Final = 16 << 10
+"""Size limit of a call's headers, both encoded and decoded. A block is decoded in one slice."""
 
 _CACHE_BYTES_MAX: Final = 64 << 10
 _CACHE_ENTRY_BYTES_MAX: Final = 4 << 10
 
 _INTERNED_MAX: Final = 8  # distinct `RequestHeaders` objects kept for reuse
-
-_FIELDS_PER_TOKEN: Final = 16
-"""Decoding this many fields costs one token of `FloodLimiter`'s token bucket. An ordinary request has fewer."""
 
 _MANY_RESIZES: Final = re.compile(rb"(?:[\x20-\x3e]|\x3f[\x80-\xff]*[\x00-\x7f]){3}")
 """Matches three dynamic table size updates. An encoder needs at most two (RFC 7541, section 4.2)."""
@@ -57,14 +52,14 @@ class RequestHeaders(NamedTuple):
     path: str
     timeout_s: float = math.inf
     encoding: str = "identity"
-    metadata: tuple[tuple[str, str | bytes], ...] = ()
+    metadata: tuple[tuple[str, str], ...] = ()
     http_status: int = 200
 
     @property
     def size(self) -> int:
         """The approximate memory use in bytes."""
         texts = sum(len(name) + len(value) + _OBJECT_BYTES for name, value in self.metadata)
-        return _OBJECT_BYTES + len(self.path) + texts
+        return _OBJECT_BYTES + len(self.path) + len(self.encoding) + texts
 
 
 def parse_headers(fields: Iterable[tuple[bytes, bytes]]) -> RequestHeaders:
@@ -99,7 +94,7 @@ def parse_headers(fields: Iterable[tuple[bytes, bytes]]) -> RequestHeaders:
         path=pseudo[b":path"].decode("latin-1"),
         timeout_s=_timeout_s(named.get("grpc-timeout")),
         encoding=named.get("grpc-encoding", "identity"),
-        metadata=tuple(_metadata(regular)),
+        metadata=tuple(field for field in regular if field[0] not in _RESERVED_HEADERS),  # `-bin` values stay encoded
         http_status=http_status,
     )
 
@@ -119,29 +114,13 @@ def _timeout_s(text: str | None) -> float:
 
     Raises:
         Http2StreamError: If the value is malformed.
-    """  # noqa: DOC501 - ruff mistakes `_malformed` for an exception class
+    """
     if text is None:
         return math.inf
     if not re.fullmatch(r"[0-9]{1,8}[HMSmun]", text):
         raise _malformed(b"grpc-timeout")
     digits = str(int(text[:-1]))
     return int(digits[:2].ljust(len(digits), "0")) * _SECONDS_PER_TIMEOUT_UNIT[text[-1]]
-
-
-def _metadata(fields: Iterable[tuple[str, str]]) -> Iterable[tuple[str, str | bytes]]:
-    """Yield the custom metadata. Binary values are comma-separated base64 with optional padding."""
-    for name, text in fields:
-        if name in _RESERVED_HEADERS:
-            continue
-        if not name.endswith("-bin"):
-            yield name, text
-            continue
-        for part in text.split(","):
-            encoded = part.strip().rstrip("=")
-            try:
-                yield name, base64.b64decode(encoded + "=" * (-len(encoded) % 4), validate=True)
-            except ValueError:
-                raise _malformed(name.encode()) from None
 
 
 class _Table(HeaderTable):
@@ -159,14 +138,13 @@ class _Table(HeaderTable):
 class HeaderReader:
     """The HPACK decoder of one connection. It must see every header block, in order."""
 
-    __slots__ = ("_cache_bytes", "_decoder", "_flood_limiter", "_interned", "_table", "cache")
+    __slots__ = ("_decoder", "_interned", "_table", "cache", "cache_bytes")
 
-    def __init__(self, flood_limiter: FloodLimiter) -> None:
-        self._flood_limiter = flood_limiter
+    def __init__(self) -> None:
         self._decoder = Decoder(max_header_list_size=HEADER_LIST_BYTES_MAX)
         self._table = self._decoder.header_table = _Table()
         self.cache: dict[bytes, RequestHeaders] = {}
-        self._cache_bytes = 0
+        self.cache_bytes = 0
         self._interned: dict[RequestHeaders, RequestHeaders] = {}
 
     def read(self, block: bytes) -> RequestHeaders:
@@ -191,10 +169,10 @@ class HeaderReader:
                 self._interned.clear()
             headers = self._interned.setdefault(headers, headers)
             if headers.http_status == 200 and self._table.insertions == insertions and not _resizes_table(block):
-                if self._cache_bytes + size > _CACHE_BYTES_MAX:
+                if self.cache_bytes + size > _CACHE_BYTES_MAX:
                     self._clear_cache()
                 self.cache[block] = headers
-                self._cache_bytes += size
+                self.cache_bytes += size
         return headers
 
     def decode(self, block: bytes) -> Sequence[tuple[bytes, bytes]]:
@@ -203,9 +181,7 @@ class HeaderReader:
             raise Http2ConnectionError(ErrorCode.COMPRESSION_ERROR, "too many dynamic table size updates")
         insertions = self._table.insertions
         try:
-            fields = list(self._decoder.decode(block, raw=True))
-            self._flood_limiter.spend(len(fields) // _FIELDS_PER_TOKEN)
-            return fields
+            return list(self._decoder.decode(block, raw=True))
         except OversizedHeaderListError:
             raise Http2ConnectionError(
                 ErrorCode.ENHANCE_YOUR_CALM, f"headers exceed {HEADER_LIST_BYTES_MAX} bytes"
@@ -218,7 +194,7 @@ class HeaderReader:
 
     def _clear_cache(self) -> None:
         self.cache.clear()
-        self._cache_bytes = 0
+        self.cache_bytes = 0
 
 
 def _resizes_table(block: bytes) -> bool:

@@ -6,7 +6,7 @@ round-robin, one frame each, so that a large response does not delay small ones.
 
 from collections import deque
 from struct import Struct
-from typing import Final
+from typing import Final, cast
 
 from kvstore.net.http2.frames import (
     DATA,
@@ -45,16 +45,20 @@ _pack_response_start: Final = Struct(f">5sL{len(RESPONSE_HEADERS)}sHBHLBL").pack
 _pack_response_end: Final = Struct(f">5sL{len(_OK_TRAILERS)}s").pack
 
 
+def _whole_size(rest: memoryview) -> int:
+    return len(cast("bytes", rest.obj))
+
+
 class Sender:
     """The output buffer and send window of one connection."""
 
     __slots__ = (
         "_awaiting_connection_window",
+        "_copied_bytes",
         "_parts",
         "_table_size_update",
         "blocked_bytes",
         "connection_window",
-        "data_frames_sent",
         "output_data_bytes",
         "peer_settings",
     )
@@ -63,10 +67,10 @@ class Sender:
         self.peer_settings = PeerSettings()
         self.connection_window = WINDOW_DEFAULT
         self.blocked_bytes = 0
-        """The size of the data that is blocked by flow control."""
+        """The memory of the data that is blocked by flow control. A partly sent piece counts in full."""
         self.output_data_bytes = 0
         """The size of the data in the output buffer that came from `send`. Only this data is held as memoryviews."""
-        self.data_frames_sent = 0
+        self._copied_bytes = 0  # the size of the other responses in the output buffer
         self._parts: list[bytes | memoryview] = []
         self._awaiting_connection_window: dict[int, Stream] = {}
         # The HPACK instruction that disables the dynamic table. It is sent with the first header block, then cleared.
@@ -86,13 +90,18 @@ class Sender:
             parts, self._parts = parts[:end], parts[end:]
             self.output_data_bytes -= size
         else:
-            self._parts, self.output_data_bytes = [], 0
+            self._parts, self.output_data_bytes, self._copied_bytes = [], 0, 0
         return b"".join(parts)
 
     @property
     def has_output(self) -> bool:
         """Whether the output buffer has any bytes."""
         return bool(self._parts)
+
+    @property
+    def held_bytes(self) -> int:
+        """The memory of all unsent responses."""
+        return self.blocked_bytes + self.output_data_bytes + self._copied_bytes
 
     def write_frame(self, whole_frame: bytes) -> None:
         """Append a frame that is not subject to flow control."""
@@ -111,7 +120,7 @@ class Sender:
         ):
             return False
         self.connection_window -= size
-        self.data_frames_sent += 1
+        self._copied_bytes += size
         self._parts += (
             _pack_response_start(
                 _HEADERS_FRAME_START,
@@ -158,7 +167,6 @@ class Sender:
         ):
             self.connection_window -= size
             stream.send_window -= size
-            self.data_frames_sent += 1
             self.output_data_bytes += len(message)
             header = size.to_bytes(3, "big") + _DATA_TYPE_AND_FLAGS + stream_id.to_bytes(4, "big")
             self._parts += (header + prefix, memoryview(message))
@@ -190,7 +198,7 @@ class Sender:
     def discard_send_queue(self, stream_id: int, stream: Stream) -> None:
         """Discard the queued data of a cancelled stream."""
         if stream.send_queue:
-            self.blocked_bytes -= sum(map(len, stream.send_queue))
+            self.blocked_bytes -= sum(map(_whole_size, stream.send_queue))
             stream.send_queue.clear()
         self._awaiting_connection_window.pop(stream_id, None)
 
@@ -257,14 +265,12 @@ class Sender:
                 len(first), self.connection_window, stream.send_window, self.peer_settings.frame_bytes_max, _WRITE_BYTES
             )
             if size == len(first):
-                stream.send_queue.popleft()
+                self.blocked_bytes -= _whole_size(stream.send_queue.popleft())
             else:
                 stream.send_queue[0] = first[size:]
             self.connection_window -= size
             stream.send_window -= size
-            self.blocked_bytes -= size
             self.output_data_bytes += size
-            self.data_frames_sent += 1
             self._parts += (size.to_bytes(3, "big") + _DATA_TYPE_AND_FLAGS + stream_id.to_bytes(4, "big"), first[:size])
             if not stream.send_queue:
                 drained.append(stream_id)

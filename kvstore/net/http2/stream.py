@@ -17,6 +17,8 @@ MESSAGE_PREFIX_BYTES: Final = 5
 _PIECES_MAX: Final = 1024
 """The pieces of an incomplete message are joined once there are this many, to bound their per-object overhead."""
 
+_PIECE_OVERHEAD_BYTES: Final = 56
+
 _WINDOW_BITS: Final = {"gzip": zlib.MAX_WBITS | 16, "deflate": zlib.MAX_WBITS}
 
 ResponseData: TypeAlias = bytes | list[bytes] | tuple[bytes, ...]
@@ -32,13 +34,36 @@ class CallRejected(Exception):
         self.text = text
 
 
+class Compressed(bytes):
+    """A message as it was sent. The application inflates it only once it has admitted the call."""
+
+    __slots__ = ()
+
+    def inflate(self, encoding: str, *, bytes_max: int) -> bytes:
+        """Decompress with the call's `grpc-encoding`. Raise `CallRejected` if that fails or exceeds `bytes_max`."""
+        window_bits = _WINDOW_BITS.get(encoding)
+        if window_bits is None:
+            raise CallRejected(Code.UNIMPLEMENTED, f"grpc: unsupported message encoding {encoding!r}")
+        decompressor = zlib.decompressobj(window_bits)
+        try:
+            plain = decompressor.decompress(self, bytes_max + 1)
+        except zlib.error as error:
+            raise CallRejected(Code.INTERNAL, f"grpc: failed to decompress the message: {error}") from None
+        if len(plain) > bytes_max:
+            raise CallRejected(
+                Code.RESOURCE_EXHAUSTED, f"grpc: message after decompression larger than max ({bytes_max})"
+            )
+        if not decompressor.eof:
+            raise CallRejected(Code.INTERNAL, "grpc: failed to decompress the message: truncated data")
+        return plain
+
+
 class MessageReader:
     """Reassembles the messages of one call. A message's pieces are joined at the end, to avoid repeated copying."""
 
-    __slots__ = ("_bytes_max", "_encoding", "_is_compressed", "_missing", "_pieces", "_prefix", "_size")
+    __slots__ = ("_bytes_max", "_is_compressed", "_missing", "_pieces", "_prefix", "_size")
 
-    def __init__(self, encoding: str, *, bytes_max: int) -> None:
-        self._encoding = encoding
+    def __init__(self, *, bytes_max: int) -> None:
         self._bytes_max = bytes_max
         self._prefix = b""  # an incomplete length prefix
         self._pieces: list[bytes] = []  # of the incomplete message, which the next fields describe
@@ -50,6 +75,11 @@ class MessageReader:
         """The bytes received so far of an incomplete message."""
         return MESSAGE_PREFIX_BYTES + self._size - self._missing if self._pieces else len(self._prefix)
 
+    @property
+    def held_bytes(self) -> int:
+        """The approximate memory of an incomplete message."""
+        return self.incomplete_bytes + _PIECE_OVERHEAD_BYTES * len(self._pieces) if self._pieces else len(self._prefix)
+
     def feed(self, data: bytes) -> list[bytes]:
         """Consume a DATA payload.
 
@@ -57,7 +87,7 @@ class MessageReader:
             The messages that it completes.
 
         Raises:
-            CallRejected: If a message is too large or cannot be decompressed.
+            CallRejected: If a message is too large.
         """
         messages: list[bytes] = []
         offset = 0
@@ -70,10 +100,12 @@ class MessageReader:
                     self._pieces = [b"".join(self._pieces)]
                 return messages
             message, self._pieces = b"".join(self._pieces), []
-            messages.append(self._decompress(message) if self._is_compressed else message)
+            messages.append(Compressed(message) if self._is_compressed else message)
             offset = len(piece)
         elif self._prefix:
             data, self._prefix = self._prefix + data, b""
+        elif int.from_bytes(data[:MESSAGE_PREFIX_BYTES]) == len(data) - MESSAGE_PREFIX_BYTES <= self._bytes_max:
+            return [data[MESSAGE_PREFIX_BYTES:]]  # the usual payload: one whole message, without the compression flag
         while len(data) - offset >= MESSAGE_PREFIX_BYTES:
             begin = offset + MESSAGE_PREFIX_BYTES
             is_compressed, size = bool(data[offset]), int.from_bytes(data[offset + 1 : begin], "big")
@@ -87,27 +119,9 @@ class MessageReader:
                 self._pieces.append(data[begin:])
                 self._is_compressed, self._size, self._missing = is_compressed, size, offset - len(data)
                 return messages
-            messages.append(self._decompress(data[begin:offset]) if is_compressed else data[begin:offset])
+            messages.append(Compressed(data[begin:offset]) if is_compressed else data[begin:offset])
         self._prefix = data[offset:]
         return messages
-
-    def _decompress(self, message: bytes) -> bytes:
-        """Decompress with a bound on the output, which defeats compression bombs."""
-        window_bits = _WINDOW_BITS.get(self._encoding)
-        if window_bits is None:
-            raise CallRejected(Code.UNIMPLEMENTED, f"grpc: unsupported message encoding {self._encoding!r}")
-        decompressor = zlib.decompressobj(window_bits)
-        try:
-            plain = decompressor.decompress(message, self._bytes_max + 1)
-        except zlib.error as error:
-            raise CallRejected(Code.INTERNAL, f"grpc: failed to decompress the message: {error}") from None
-        if len(plain) > self._bytes_max:
-            raise CallRejected(
-                Code.RESOURCE_EXHAUSTED, f"grpc: message after decompression larger than max ({self._bytes_max})"
-            )
-        if not decompressor.eof:
-            raise CallRejected(Code.INTERNAL, "grpc: failed to decompress the message: truncated data")
-        return plain
 
 
 class Stream:
@@ -127,7 +141,7 @@ class Stream:
     header_bytes = 0
     """Memory used by the headers, unless they are shared through the connection's cache of decoded headers."""
     charged_bytes = 0
-    """Bytes of this call that currently count towards the limit on buffered request data."""
+    """Bytes of this call that are included in `Calls.buffered_bytes`."""
 
     # Sending
     headers_sent = False
@@ -143,7 +157,7 @@ class Stream:
 
 
 class CallStarted(NamedTuple):
-    """A new call. Emitted just before its first `MessageReceived` or `HalfClosed`."""
+    """A new call. Emitted just before its first `MessageReceived` or `HalfClosed`, but see `LEADER_STREAM_PATHS`."""
 
     stream_id: int
     headers: RequestHeaders

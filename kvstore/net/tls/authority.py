@@ -9,6 +9,7 @@ import os
 import re
 import secrets
 import tempfile
+import time
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -19,8 +20,8 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from kvstore import platform
 from kvstore.net.tls.config import NODE_URI_PREFIX, CertsDirectory, KeyPair, TlsConfigError
+from kvstore.system import platform
 
 CA_DAYS: Final = 3650
 CERTIFICATE_DAYS: Final = 365
@@ -122,7 +123,7 @@ class Authority:
 
 
 def _is_current(path: Path) -> bool:
-    return path.exists() and x509.load_pem_x509_certificate(path.read_bytes()).not_valid_after_utc > datetime.now(UTC)
+    return path.exists() and x509.load_pem_x509_certificate(path.read_bytes()).not_valid_after_utc > _now()
 
 
 def _name(common_name: str) -> x509.Name:
@@ -142,7 +143,7 @@ def parse_host(host: str) -> x509.GeneralName:
 def _start_certificate(
     subject: x509.Name, key: ec.EllipticCurvePrivateKey, *, days: float, is_ca: bool
 ) -> x509.CertificateBuilder:
-    now = datetime.now(UTC)
+    now = _now()
     expires_at = now + timedelta(days=days)
     usage = x509.KeyUsage(
         digital_signature=True,
@@ -182,3 +183,8 @@ def _write(path: Path, content: bytes, *, mode: int) -> None:
         file.flush()
         platform.fsync(file.fileno())
     Path(file.name).replace(path)
+
+
+def _now() -> datetime:
+    """Return the real time even in a test that freezes `datetime.now`, since other processes check the certificates."""
+    return datetime.fromtimestamp(time.clock_gettime(time.CLOCK_REALTIME), UTC)

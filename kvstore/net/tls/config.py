@@ -30,6 +30,8 @@ class TlsConfig:
         min_version: Lowest protocol version.
         max_version: Highest protocol version.
         cipher_suites: IANA names of the permitted TLS 1.2 cipher suites. Empty means secure defaults.
+        accepts_plaintext: Also accept connections without TLS, which are not authenticated. For peers only.
+        dials_plaintext: Connect to peers without TLS.
     """
 
     cert_file: Path
@@ -44,6 +46,8 @@ class TlsConfig:
     min_version: ssl.TLSVersion = ssl.TLSVersion.TLSv1_2
     max_version: ssl.TLSVersion = ssl.TLSVersion.TLSv1_3
     cipher_suites: tuple[str, ...] = ()
+    accepts_plaintext: bool = False
+    dials_plaintext: bool = False
 
 
 class KeyPair(NamedTuple):

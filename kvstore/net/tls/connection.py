@@ -1,15 +1,13 @@
 """One TLS connection: moves bytes between a socket, an `ssl.SSLObject` and an asyncio protocol.
 
-asyncio's own TLS transport is not used because it cannot rate-limit handshakes, and because it closes a failed
-handshake without sending the alert, which is the other side's only way to learn the cause.
+asyncio's own TLS transport is not used because it closes a failed handshake without sending the alert, which is the
+other side's only way to learn the cause.
 """
 
 import asyncio
 import contextlib
 import logging
 import ssl
-from collections.abc import Callable
-from contextlib import AbstractAsyncContextManager
 from typing import Any, Final, cast
 
 from kvstore.net.http2.frames import GOAWAY, ErrorCode, frame
@@ -63,19 +61,12 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self._has_input = asyncio.Event()
         self._error: TlsError | None = None
 
-    async def handshake(
-        self,
-        check: CertificateCheck,
-        *,
-        server_name: str | None = None,
-        pace: Callable[[], AbstractAsyncContextManager[object]] = contextlib.nullcontext,
-    ) -> None:
+    async def handshake(self, check: CertificateCheck, *, server_name: str | None = None) -> None:
         """Perform the handshake. If this fails or is cancelled, the caller must close the connection.
 
         Args:
             check: Given the other side's verified, unrevoked certificate, returns a reason to reject it, or None.
             server_name: The host that was dialed, or None for an accepted connection.
-            pace: Returns a context manager that wraps each CPU-heavy step of the handshake and may delay it.
 
         Raises:
             TlsError: If the handshake fails or the certificate is rejected.
@@ -86,12 +77,9 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         loaded = self._credentials.current  # replaced whenever the certificate files are reloaded
         context = loaded.server_context if is_server else loaded.client_context
         self._ssl = context.wrap_bio(self._incoming, self._outgoing, is_server, server_name)
-        while True:
-            async with pace():
-                if self._continue_handshake():
-                    problem = self._check_certificate(check)
-                    break
+        while not self._continue_handshake():
             await self._wait_for_records(is_server=is_server)
+        problem = self._check_certificate(check)
         if problem is not None:
             if is_server:  # `ssl` cannot send an alert after the handshake
                 self.write(_encode_refusal(problem, is_http2=self._ssl.selected_alpn_protocol() == "h2"))

@@ -1,12 +1,11 @@
 """Checks of the consensus invariants against an independent model of the cluster.
 
 The checker observes durable writes and the messages that nodes send and receive. From these alone, never from a node's
-internal state, it computes which values are *chosen*: durably accepted by a quorum in one ballot, perhaps without any
-node knowing. It validates each message, decision and read index against the chosen values.
+internal state, it computes which values are chosen. It validates each message, decision and read index against the
+chosen values.
 
-A *vote* is an acceptance in phase 2. A `LearnRecord` is not a vote, but a decided value copied from a peer. A long
-promise is sent in several *pages*. A *read lease* lets a leader serve reads without a heartbeat round, because a quorum
-has agreed not to elect another leader for some time. A node's `decided_end` is the first slot that it has not decided.
+A long promise is sent in several *pages*. A *read lease* lets a leader serve reads without a heartbeat round, because a
+quorum has agreed not to elect another leader for some time.
 """
 
 from collections.abc import Callable, Collection, Iterable
@@ -16,6 +15,7 @@ from typing import NamedTuple
 from kvstore.paxos.durability import AcceptRecord, EffectiveConfiguration, LearnRecord, LogWrite, PromiseRecord
 from kvstore.paxos.effects import DecidedValue, ReadReady
 from kvstore.paxos.messages import (
+    EMPTY_PAGE_START,
     Accept,
     Accepted,
     AcceptedEntry,
@@ -27,6 +27,7 @@ from kvstore.paxos.messages import (
     Promise,
 )
 from kvstore.paxos.types import ZERO_BALLOT, AcceptorId, Ballot, Configuration, ReadId, Slot, Value
+from kvstore.replica.messages import ReadIndex
 from kvstore.sim.checkers.invariants import InvariantTracker
 from kvstore.sim.checkers.membership import AcceptorLogChecker
 from kvstore.sim.checkers.read_leases import ReadLeaseChecker
@@ -81,8 +82,12 @@ class _Node:
     decided_end: Slot = Slot(0)
     acked_rounds: dict[AcceptorId, _HeartbeatRound] = field(default_factory=dict)
     """This node's latest heartbeat round that each peer has acknowledged."""
-    reads: dict[ReadId, tuple[_HeartbeatRound, Slot]] = field(default_factory=dict)
-    """Pending reads: the newest heartbeat round and the cluster-wide `decided_end` when each arrived."""
+    reads: dict[ReadId, tuple[_HeartbeatRound, Slot, AcceptorId | None]] = field(default_factory=dict)
+    """Pending reads: the newest heartbeat round and cluster-wide `decided_end` when each arrived, and who vouched."""
+    requests_sent: dict[int, tuple[Ballot, Slot]] = field(default_factory=dict)
+    """This node's promise and the cluster-wide `decided_end` when it sent each ReadIndex, by message id."""
+    request_received: dict[AcceptorId, int] = field(default_factory=dict)
+    """The id of the ReadIndex that this node received last from each peer."""
     newest_round: _HeartbeatRound = field(default=_HeartbeatRound(ZERO_BALLOT, heartbeat_number=0))
     """The latest heartbeat round that this node has sent."""
 
@@ -232,6 +237,10 @@ class ConsensusChecker:
         node.decided_end = Slot(slot + 1)
         self.decided_end = max(self.decided_end, node.decided_end)
 
+    def on_divergence_reported(self, acceptor_id: AcceptorId, peer: AcceptorId, slot: int) -> None:
+        """Fail: if no other check has found two values in a slot, the report is a false alarm."""
+        self._fail("Agreement", f"nodes {acceptor_id} and {peer} report different timelines at slot {slot}")
+
     def on_snapshot_installed(self, acceptor_id: AcceptorId, end: Slot) -> None:
         """Record that a snapshot gave the node all slots below `end`."""
         node = self._nodes[acceptor_id]
@@ -239,10 +248,16 @@ class ConsensusChecker:
             self.logs[acceptor_id].setdefault(slot, self.decided[slot])
         node.decided_end = end
 
-    def on_read_index_requested(self, acceptor_id: AcceptorId, read_id: ReadId) -> None:
-        """Record the arrival of a linearizable read at the leader."""
+    def on_read_index_requested(
+        self, acceptor_id: AcceptorId, read_id: ReadId, asker: AcceptorId | None = None
+    ) -> None:
+        """Record a linearizable read that arrives at the leader, or that arrived at `asker` before its ReadIndex."""
         node = self._nodes[acceptor_id]
-        node.reads[read_id] = (node.newest_round, self.decided_end)
+        required, voucher = self.decided_end, None
+        if asker is not None:
+            promised, required = self._nodes[asker].requests_sent[node.request_received[asker]]
+            voucher = asker if promised <= node.promised else None
+        node.reads[read_id] = (node.newest_round, required, voucher)
 
     def on_read_ready(
         self, acceptor_id: AcceptorId, ready: ReadReady, *, decided_end_before_paxos_output: Slot
@@ -250,6 +265,7 @@ class ConsensusChecker:
         """Check that a read index covers all earlier decisions, and that the node has confirmed its leadership.
 
         Confirmation takes a read lease, or a quorum's replies to a heartbeat round that began after the read arrived.
+        A follower that asked for the index need not reply, unless it had promised a higher ballot.
 
         Paxos returns its output in batches. The batch that contains `ready` may also contain decisions that change the
         voters. A quorum of any configuration in effect from `decided_end_before_paxos_output` to the node's current
@@ -258,7 +274,7 @@ class ConsensusChecker:
         The leader's own acceptor counts towards the quorum unless it has promised another node's ballot.
         """
         node = self._nodes[acceptor_id]
-        arrival_round, required = node.reads.pop(ready.read_id)
+        arrival_round, required, voucher = node.reads.pop(ready.read_id)
         self._checks["Linearizable reads"] += 1
         if ready.index < required:
             self._fail("Linearizable reads", f"{node} returns read index {ready.index}, below {required}")
@@ -271,6 +287,8 @@ class ConsensusChecker:
         confirmed_by = {peer for peer, acked_round in node.acked_rounds.items() if acked_round > arrival_round}
         if node.promised.acceptor_id == acceptor_id:
             confirmed_by.add(acceptor_id)
+        if voucher is not None:
+            confirmed_by.add(voucher)
 
         def is_quorum(nodes: Collection[AcceptorId]) -> bool:
             return any(_is_quorum(configuration, nodes) for configuration in configurations)
@@ -283,7 +301,9 @@ class ConsensusChecker:
         self.read_leases.on_read_ready(acceptor_id, ballot, is_quorum=is_quorum)
 
     def on_receive(self, acceptor_id: AcceptorId, sender: AcceptorId, message: AnyMessage) -> None:
-        """Record a promise or heartbeat acknowledgement that a node takes from its inbox."""
+        """Record a promise, heartbeat acknowledgement or ReadIndex that a node takes from its inbox."""
+        if isinstance(message, ReadIndex):
+            self._nodes[acceptor_id].request_received[sender] = message.message_id
         if isinstance(message, HeartbeatReply):
             node = self._nodes[acceptor_id]
             acked_round = _HeartbeatRound(message.ballot, message.heartbeat_number)
@@ -291,6 +311,8 @@ class ConsensusChecker:
             self.read_leases.on_receive(sender, message)
             return
         if not isinstance(message, Promise) or message.ballot.acceptor_id != acceptor_id:
+            return
+        if message.page_start == EMPTY_PAGE_START:
             return
         promise = self._promises.setdefault(message.ballot, {}).setdefault(sender, _PromisePages(message.page_start))
         if promise.add_page(message):
@@ -315,6 +337,8 @@ class ConsensusChecker:
                 node.newest_round = max(node.newest_round, _HeartbeatRound(ballot, message.heartbeat_number))
             case HeartbeatReply() | PreVoteReply():
                 self._check_decided_end(node, message.decided_end)
+            case ReadIndex(message_id):
+                node.requests_sent[message_id] = (node.promised, self.decided_end)
             case Prepare(ballot=ballot):
                 self._check_ballot(node, ballot)
             case Promise():
@@ -459,7 +483,7 @@ class ConsensusChecker:
     def _advance_chosen_end(self) -> None:
         while self.chosen_end in self.chosen:
             chosen = self.chosen[self.chosen_end]
-            # A configuration whose epoch (sequence number) is outdated acts as a no-op.
+            # A configuration whose epoch is outdated acts as a no-op.
             if isinstance(chosen, Configuration) and chosen.epoch > self.newest_configuration.epoch:
                 self.acceptor_log_checker.on_configuration(self.newest_configuration, chosen)
                 self.configurations.append(

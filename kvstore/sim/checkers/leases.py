@@ -3,23 +3,31 @@
 The `read_leases` module checks the unrelated lease under which a leader serves reads locally.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
-from kvproto.command_pb2 import Entry
+from kvproto.command_pb2 import Entry, Origin
 from kvproto.etcd.lock_pb2 import LockResponse
 from kvproto.etcd.rpc_pb2 import LeaseGrantResponse, LeaseRevokeResponse
 
+from kvstore.paxos.types import Payload, Value
 from kvstore.sim.checkers.invariants import InvariantTracker
-from kvstore.sim.engine.events import LOCK_NAME, MachineId
+from kvstore.sim.engine.events import LOCK_NAME
 from kvstore.sim.linearizability.model import KeyValue, Model, prefix_end
 from kvstore.state.results import CommandResult, LeasesExpired
 
-_ROUNDING_S = 1e-6
+_ROUNDING_S: Final = 1e-6
+_LATE_MAX_S: Final = 2.0
+_LATE_PER_ELECTION_MAX_S: Final = 1.0
+_BATCH_GAP_MAX_S: Final = 0.5  # a longer gap between two batches includes time without a quorum
 
-ClockReadings = Mapping[MachineId, float]
-"""One instant, in seconds on each node's clock."""
+
+class ClockReadings(NamedTuple):
+    """One instant, in seconds on two imaginary clocks that bound the rates of all nodes' clocks."""
+
+    slowest: float
+    fastest: float
 
 
 @dataclass(slots=True)
@@ -27,25 +35,22 @@ class _Lease:
     """One lease from grant to expiry.
 
     Attributes:
-        renewals: The arrival time of each successful grant or renewal.
-        expiry: The leader that expired the lease, and when.
+        started_at: `LeaseChecker._served_s` when the grant or the latest renewal was applied.
+        renewals: The arrival time of each successful grant or renewal, on the fastest clock, like `expired_at`.
     """
 
     ttl_s: int
-    renewals: list[ClockReadings] = field(default_factory=list)
-    expiry: tuple[MachineId, ClockReadings] | None = None
+    started_at: float
+    renewals: list[float] = field(default_factory=list)
+    expired_at: float | None = None
 
 
 class LeaseChecker:
-    """Checks that a lease lasts for its TTL after each successful grant or renewal.
+    """Checks that a lease ends neither early nor late.
 
-    Time is measured from the request's arrival at a node until the first replica applies the expiry, on the clock of
-    the leader that proposed the expiry.
-
-    Args:
-        tracker: Counts the checks.
-        read_clocks: Returns the time on each node's clock. If the simulation bounds clock drift, TTLs must hold in
-            the simulator's true time, so the function returns the true time for every node.
+    It must last for its TTL from the arrival of each successful grant or renewal until the first replica applies the
+    expiry. Without renewals it must end within 2 s more, plus 1 s per election and the time without a quorum. A leader
+    that proposes nothing at all looks like the lack of a quorum here, and fails the liveness phase instead.
     """
 
     def __init__(self, tracker: InvariantTracker, read_clocks: Callable[[], ClockReadings]) -> None:
@@ -55,30 +60,57 @@ class LeaseChecker:
         """The latest lease with each id, including expired ones."""
         self.active: dict[int, None] = {}
         """The ids of the leases that have neither expired nor been revoked, as an ordered set."""
-        self._requests: dict[int, tuple[int, ClockReadings, _Lease | None]] = {}
+        self._requests: dict[int, tuple[int, float, _Lease | None]] = {}
         """By call id: the lease id, the arrival time, and the lease if it was active then."""
+        self._served_s = 0.0
+        """The time with a quorum on the slowest clock, less the allowance for elections."""
+        self._last_batch_at = 0.0
+        self._last_ballot = (0, 0)
+        self._proposed_at: dict[Value | None, float] = {}
 
-    def on_apply(self, machine_id: MachineId, entry: Entry, result: CommandResult) -> None:
-        """Record the first application of an entry proposed by `machine_id`."""
+    def on_proposed(self, value: Value) -> None:
+        """Record when a leader proposes a batch."""
+        if isinstance(value, Payload):
+            self._proposed_at[value] = self._read_clocks().slowest
+
+    def on_batch(self, origin: Origin, value: Value | None = None) -> None:
+        """Check that no lease is overdue when a batch, which was proposed as `value`, is first applied."""
+        now, ballot = self._read_clocks().slowest, (origin.round, origin.acceptor_id)
+        gap_s, proposed_at = now - self._last_batch_at, self._proposed_at.pop(value, now)
+        if gap_s > _BATCH_GAP_MAX_S:  # the leader answers for the time until its proposal, but not for the wait after
+            gap_s = min(max(0.0, proposed_at - self._last_batch_at), _BATCH_GAP_MAX_S)
+        self._served_s += gap_s
+        if ballot != self._last_ballot:
+            self._served_s -= _LATE_PER_ELECTION_MAX_S
+        self._last_batch_at, self._last_ballot = now, ballot
+        for lease_id in self.active:
+            self._tracker.checks["Lease lifetime"] += 1
+            lease = self._leases[lease_id]
+            if (late_s := self._served_s - lease.started_at - lease.ttl_s) > _LATE_MAX_S:
+                self._tracker.fail("Lease lifetime", f"lease {lease_id} has outlived its TTL by {late_s:.3f} s")
+
+    def on_apply(self, entry: Entry, result: CommandResult) -> None:
+        """Record the first application of an entry."""
         match result:
             case LeaseGrantResponse():
-                self._leases[result.ID] = _Lease(result.TTL)
+                self._leases[result.ID] = _Lease(result.TTL, self._served_s)
                 self.active[result.ID] = None
             case LeaseRevokeResponse():
                 del self._leases[entry.lease_revoke.ID], self.active[entry.lease_revoke.ID]
             case LeasesExpired(lease_ids):
-                now = self._read_clocks()
+                for lease_id in filter(self.active.__contains__, entry.update_leases.renew):
+                    self._leases[lease_id].started_at = self._served_s
                 for lease_id in lease_ids:
                     del self.active[lease_id]
                     lease = self._leases[lease_id]
-                    lease.expiry = machine_id, now
+                    lease.expired_at = self._read_clocks().fastest
                     for requested_at in lease.renewals:
                         self._check(lease_id, lease, requested_at)
 
     def on_request(self, call_id: int, lease_id: int) -> None:
         """Record the arrival of a grant or renewal."""
         lease_at_arrival = self._leases.get(lease_id) if lease_id in self.active else None
-        self._requests[call_id] = lease_id, self._read_clocks(), lease_at_arrival
+        self._requests[call_id] = lease_id, self._read_clocks().fastest, lease_at_arrival
 
     def on_granted_or_renewed(self, call_id: int) -> None:
         """Check a successful response, which a node may send when the lease has already expired."""
@@ -95,16 +127,11 @@ class LeaseChecker:
         if lease_at_arrival is not None and lease_id in self.active and self._leases[lease_id] is lease_at_arrival:
             self._tracker.fail("Lease lifetime", f"active lease {lease_id} was reported as not found")
 
-    def _check(self, lease_id: int, lease: _Lease, requested_at: ClockReadings) -> None:
+    def _check(self, lease_id: int, lease: _Lease, requested_at: float) -> None:
         self._tracker.checks["Lease lifetime"] += 1
-        if lease.expiry is None:
-            return
-        leader, expired_at = lease.expiry
-        lasted_s = expired_at[leader] - requested_at[leader]
-        if lasted_s < lease.ttl_s - _ROUNDING_S:
+        if lease.expired_at is not None and (lasted_s := lease.expired_at - requested_at) < lease.ttl_s - _ROUNDING_S:
             self._tracker.fail(
-                "Lease lifetime",
-                f"node {leader} expired lease {lease_id} {lasted_s:.6f} s after a renewal; TTL is {lease.ttl_s} s",
+                "Lease lifetime", f"lease {lease_id} expired {lasted_s:.6f} s after a renewal; TTL is {lease.ttl_s} s"
             )
 
 

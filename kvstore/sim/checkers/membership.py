@@ -1,9 +1,6 @@
 """Checks of the Stable identity, Log integrity and Reconfiguration invariants (see `invariants`).
 
-A *configuration* is a member list, numbered by its *epoch*. It is *chosen* once a quorum has accepted it, even if no
-node knows that yet. The configuration takes effect at a later slot, `from_slot`. To bind each acceptor to one disk, the
-list includes the acceptor's *storage id*, a random id that is created with the acceptor's log. A node whose disk is
-replaced keeps its node id, but gets a new acceptor id.
+The configuration takes effect at a later slot, `from_slot`.
 
 The simulated disk tells the checker whenever a fault corrupts or destroys a log, and numbers the logs that it creates
 (`log_generation`). The checks therefore rely neither on a node detecting the loss nor on storage ids being unique.
@@ -12,8 +9,8 @@ The simulated disk tells the checker whenever a fault corrupts or destroys a log
 from collections.abc import Sequence
 from typing import Final
 
+from kvstore.configuration.changes import ListMembers
 from kvstore.paxos.durability import EffectiveConfiguration
-from kvstore.paxos.membership import ListMembers
 from kvstore.paxos.messages import Accepted, HeartbeatReply, Promise
 from kvstore.paxos.types import AcceptorId, Configuration, node_id_of
 from kvstore.sim.checkers.invariants import InvariantTracker
@@ -92,6 +89,7 @@ class ReconfigurationChecker:
         self._checked = 1  # The initial configuration is not a change.
         self._durable_ends: dict[AcceptorId, int] = {}
         """By acceptor: the first slot whose effects a power loss could remove from its database."""
+        self._refused: set[str] = set()  # change ids
         self.completed = dict.fromkeys(MEMBERSHIP_CHANGE_KINDS, 0)
 
     def is_durably_in_effect(self, configuration: Configuration) -> bool:
@@ -107,9 +105,9 @@ class ReconfigurationChecker:
             self._check_transition(previous.configuration, chosen.configuration)
         if type(event) is StateCheckpointed:  # a node has synced its database to disk
             self._durable_ends[event.acceptor] = event.end
-        elif type(event) is MembershipChangeAnswered and not (
-            event.outcome.refusal or isinstance(event.change, ListMembers)
-        ):
+        elif type(event) is MembershipChangeAnswered and event.outcome.refusal:
+            self._refused.add(event.change_id)
+        elif type(event) is MembershipChangeAnswered and not isinstance(event.change, ListMembers):
             self._check_acknowledgement(event.acceptor, event.outcome.configuration)
 
     def _is_durable(self, configuration: Configuration, acceptor_id: AcceptorId) -> bool:
@@ -124,6 +122,8 @@ class ReconfigurationChecker:
         # `change_ids` ends with the id of the request for this change. The id is empty if the leader acted on its own.
         if chosen.change_ids[-1] and chosen.change_ids[-1] in previous.change_ids:
             self._fail("Reconfiguration", f"{name} carries out request {chosen.change_ids[-1]} again")
+        if chosen.change_ids[-1] and chosen.change_ids[-1] in self._refused:
+            self._fail("Reconfiguration", f"{name} carries out request {chosen.change_ids[-1]}, which was refused")
         for voter in set(chosen.voters) - set(previous.voters):
             self.completed["promotions"] += 1
             if voter not in previous.learners or not self._is_durable(previous, voter):

@@ -2,8 +2,7 @@
 
 The log is replayed on the reference model, which shares no code with the store.
 
-A write carries a *session* id and a sequence number, so that it is applied only once even if it is retried. These
-sessions are unrelated to leases. A node opens a *node session* on behalf of clients that have no session of their own.
+A node opens a *node session* on behalf of clients that have no session of their own.
 """
 
 from collections.abc import Iterable, Iterator, Sequence

@@ -1,8 +1,4 @@
-"""A reference model of write deduplication, with which the simulator checks that each write is applied exactly once.
-
-A *session*, unrelated to etcd's lease sessions, gives each of a client's writes a sequence number (`sequence`). The
-store caches the responses to these writes, so that a retry is not applied twice.
-"""
+"""A reference model of write deduplication, with which the simulator checks that each write is applied exactly once."""
 
 import enum
 from dataclasses import dataclass, field
@@ -11,7 +7,7 @@ from kvproto.command_pb2 import Entry
 
 from kvstore.state.limits import StateLimits
 from kvstore.state.response_cache import logical_size
-from kvstore.state.results import CommandResult, Rejection, SessionOpened, SessionsExpired
+from kvstore.state.results import CommandResult, Rejection, RetrySessionOpened, RetrySessionsExpired
 
 
 class _Outcome(enum.Enum):
@@ -69,7 +65,7 @@ class SessionModel:
     def _open(self, slot: int, result: CommandResult) -> str | None:
         if len(self._sessions) >= self._limits.sessions_max:
             del self._sessions[min(self._sessions, key=lambda id_: (self._sessions[id_].last_used_slot, id_))]
-        if not isinstance(result, SessionOpened) or result.session <= self._newest_id:
+        if not isinstance(result, RetrySessionOpened) or result.session <= self._newest_id:
             return f"expected a new session id above {self._newest_id}"
         self._newest_id = result.session
         self._sessions[result.session] = _Session(slot)
@@ -79,7 +75,7 @@ class SessionModel:
         before = len(self._sessions)
         self._sessions = {id_: s for id_, s in self._sessions.items() if s.last_used_slot >= unused_since}
         dropped = before - len(self._sessions)
-        if result == SessionsExpired(dropped):
+        if result == RetrySessionsExpired(dropped):
             return None
         return f"{dropped} sessions were unused since slot {unused_since}"
 

@@ -2,11 +2,9 @@
 
 The checker observes every applied slot, every commit and the state that each starting process finds, and compares them
 across replicas and with the values that Paxos decided. A *commit* is always a SQLite commit of a node's state.
-`applied_end` is the first slot that is not yet applied, and `decided_end` the first that is not yet decided.
 
-A *session*, unrelated to etcd's lease sessions, gives each of a client's writes a sequence number. The store caches
-their responses, so that a retry is not applied twice. A *leadership confirmation* is the check by which a node makes
-sure that it is still the leader before it returns a read index or renews a lease.
+A *leadership confirmation* is the check by which a node makes sure that it is still the leader before it returns a read
+index.
 
 A *machine* is a simulated host, and its node votes under an *acceptor id*. The two ids are equal for the initial
 members. A node that joins later, or whose log is replaced, gets a new acceptor id.
@@ -14,6 +12,7 @@ members. A node that joins later, or whose log is replaced, gets a new acceptor 
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
+from itertools import chain
 
 from kvproto.command_pb2 import CommandBatch, Entry
 
@@ -23,10 +22,11 @@ from kvstore.sim.checkers.invariants import InvariantTracker
 from kvstore.sim.checkers.leases import ClockReadings, LeaseChecker
 from kvstore.sim.checkers.sessions import SessionModel
 from kvstore.sim.engine.events import MachineId
-from kvstore.sim.workloads.actions import expand_put_batch_results, expand_put_batches
+from kvstore.sim.workloads.actions import expand_put_batches
 from kvstore.state.limits import StateLimits
+from kvstore.state.put_batch import count_requests, split_result
 from kvstore.state.response_cache import encode_result
-from kvstore.state.results import CommandResult, Rejection, Result, SessionOpened
+from kvstore.state.results import CommandResult, Rejection, Result, RetrySessionOpened
 
 _EncodedResponse = tuple[str, int, bytes]  # the result of `encode_result`, which is only compared for equality
 _WriteId = tuple[int, int]  # (session, sequence)
@@ -57,7 +57,7 @@ class StateChecker:
         consensus: ConsensusChecker,
         limits: StateLimits = StateLimits(),  # noqa: B008 - frozen
         *,
-        read_clocks: Callable[[], ClockReadings] = dict,
+        read_clocks: Callable[[], ClockReadings] = lambda: ClockReadings(0.0, 0.0),
     ) -> None:
         self._fail = tracker.fail
         self._checks = tracker.checks
@@ -70,8 +70,6 @@ class StateChecker:
         """Requests that a node reported as never proposed."""
         self._sessions = SessionModel(limits)
         self.leases = LeaseChecker(tracker, read_clocks)
-        self._renewals: dict[int, int] = {}
-        """For each pending renewal, by call id: how many confirmations had started before the renewal arrived."""
         self._confirmations_started = 0
         self._latest_successful_confirmation = 0
         self._opened_sessions: set[int] = set()
@@ -160,10 +158,12 @@ class StateChecker:
         if not _is_same(decided, batch):
             self._fail("Apply order", f"node {machine_id} applies an undecided value in slot {slot}: {batch}")
         if batch is not None:
+            if slot not in self.results:
+                self.leases.on_batch(batch.origin, decided)
             self._check_responses(machine_id, slot, batch, results)
 
     def _check_responses(self, machine_id: MachineId, slot: Slot, batch: CommandBatch, results: list[Result]) -> None:
-        responses = list(expand_put_batch_results(results))
+        responses = list(chain.from_iterable(map(split_result, results, map(count_requests, batch.entries))))
         encoded = [encode_result(response) for response in responses]
         expected = self._encoded_results.get(slot)
         self._checks["Determinism"] += 1
@@ -175,16 +175,15 @@ class StateChecker:
             return
         self._encoded_results[slot] = encoded
         self.results[slot] = responses
-        proposer = self._consensus.acceptor_log_checker.machine_of(AcceptorId(batch.origin.acceptor_id))
         # A put batch is one entry that holds several puts. Each put is checked as a request of its own.
         entries = expand_put_batches(batch.entries)
         for index, (entry, result, response) in enumerate(zip(entries, responses, encoded, strict=True)):
             # `acceptor_id` names the node that requested the session, for itself or for a client. It is missing only
             # in entries that a test has built by hand.
-            if isinstance(result, SessionOpened) and entry.open_session.acceptor_id:
+            if isinstance(result, RetrySessionOpened) and entry.open_session.acceptor_id:
                 self._opened_sessions.add(result.session)
             if (entry.session, entry.sequence) not in self._responses:
-                self.leases.on_apply(proposer, entry, result)
+                self.leases.on_apply(entry, result)
             error = self._sessions.apply(slot, entry, result)
             if error is not None:
                 self._fail("Exactly once", f"slot {slot}: {error}; node {machine_id} returned {response}")
@@ -276,20 +275,6 @@ class StateChecker:
             self._fail("Linearizable reads", f"node {machine_id} allows a read at {applied_end}, below {decided_end}")
         if self._latest_successful_confirmation <= confirmations:
             self._fail("Linearizable reads", f"node {machine_id} allows a read without confirming leadership")
-
-    def on_renewal_request(self, call_id: int, lease_id: int) -> None:
-        """Record the arrival of a lease renewal."""
-        self._renewals[call_id] = self._confirmations_started
-        self.leases.on_request(call_id, lease_id)
-
-    def on_renewal_response(self, machine_id: MachineId, call_id: int, *, found: bool) -> None:
-        """Check a renewal's response, and that leadership was confirmed after the request arrived."""
-        if self._latest_successful_confirmation <= self._renewals.pop(call_id):
-            self._fail("Lease lifetime", f"node {machine_id} responds to a renewal without confirming leadership")
-        if found:
-            self.leases.on_granted_or_renewed(call_id)
-        else:
-            self.leases.on_not_found(call_id)
 
     def on_unknown_outcome(self, machine_id: MachineId, entry: Entry) -> None:
         """Check that a node reports an unknown outcome only if the write's session or cached response is gone."""

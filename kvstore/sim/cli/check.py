@@ -150,7 +150,7 @@ def check(
 
     Runs one simulation per seed and stops at the first violation. The report names the seed and the invariant, lists
     the last events and gives a command that reproduces the failure.
-    """  # noqa: DOC501 - help text
+    """
     if not nodes:
         raise click.BadParameter("give at least one cluster size", param_hint="--nodes")
     started_at = time.monotonic()
@@ -172,12 +172,12 @@ def check(
                 "replay": failure.job.format_command(),
             }
         common.print_json(fields)
+    elif failure:
+        _print_failure(failure)
     else:
         _print_coverage(coverage, wall_s=time.monotonic() - started_at, cpu_s=cpu_s)
         for gap in gaps:
             click.echo(f"insufficient coverage: {gap}")
-        if failure:
-            _print_failure(failure)
         if ok:
             click.secho("All invariants held.", fg="green", bold=True)
     if not ok:
@@ -233,9 +233,6 @@ def minimize(fault_ids: Sequence[int], fails: Callable[[tuple[int, ...]], bool])
     """Reduce a failing input until removing any single element makes it pass.
 
     This is delta debugging (Zeller and Hildebrandt, "Simplifying and Isolating Failure-Inducing Input", 2002).
-
-    Returns:
-        The remaining elements, in their original order.
     """
     if fails(()):
         return ()
@@ -305,10 +302,11 @@ def _print_coverage(coverage: _Coverage, *, wall_s: float, cpu_s: float) -> None
 
 
 def _print_failure(failure: _Failure) -> None:
+    click.echo(failure.last_events)
     if failure.job.fault_ids is not None:
         click.echo(
             "\nThe failure occurs with these faults:" if failure.job.fault_ids else "\nThe failure needs no faults."
         )
         for fault in failure.job.draw_config().plan:
             click.echo(f"  {fault.id} {common.FAULT_NAMES[fault.kind]} at {fault.at:.3f} s: {fault}")
-    click.echo(f"\n{failure.last_events}\n\nTo reproduce: {failure.job.format_command()}")
+    click.echo(f"\nTo reproduce: {failure.job.format_command()}")

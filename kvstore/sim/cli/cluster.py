@@ -7,12 +7,12 @@ from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import PutRequest
 
 from kvstore.paxos.effects import Role
-from kvstore.paxos.messages import Transfer
+from kvstore.paxos.messages import Heartbeat, HeartbeatReply, Transfer
 from kvstore.paxos.types import AcceptorId, Ballot
 from kvstore.sim import InvariantViolation, World, WorldConfig
 from kvstore.sim.diagrams.recording import Recording
 from kvstore.sim.diagrams.text import TextTrace
-from kvstore.sim.engine.events import Attempt, Event, FaultBegan, FaultEnded, MachineId
+from kvstore.sim.engine.events import Attempt, Event, FaultBegan, FaultEnded, LeadershipChanged, MachineId, MessageSent
 from kvstore.sim.engine.machine import ProcessState
 from kvstore.sim.linearizability import Failed, Put
 from kvstore.sim.workloads.clients import Client, Script, Sleep, outcome_of
@@ -46,6 +46,7 @@ class ScriptedCluster:
         self.recording = Recording(self.world.machine_ids, self.world.consensus_checker.configuration_at)
         self.trace = TextTrace(self.recording, echo=echo, show_idle_heartbeats=show_idle_heartbeats)
         self._in_setup = False
+        self._hides_leadership = False
         self._setup_slots = 0
         self._last_partition_id = 0
         self.world.trace.subscribe(self._on_event)
@@ -56,14 +57,16 @@ class ScriptedCluster:
         Each node also opens its deduplication session, which keeps retried writes from being applied twice. Opening one
         takes a log entry, which would clutter the trace if it came later.
         """
-        self._in_setup = True
-        self.world.start()
-        links = len(self.world.initial_members) * (len(self.world.initial_members) - 1)
-        self.wait_for("all nodes to connect", lambda: self.world.trace.counts["LinkUp"] == links)
+        self._start_and_connect()
         self.campaign(leader)
         self.wait_until_stable(f"node {leader} to become leader", lambda: self.role(leader) is Role.LEADER)
         for node in self.world.initial_members:
             self._open_session(node)
+
+    def start_without_leader(self) -> None:
+        """Start the initial members, and leave heartbeats and roles out of the trace: one value needs neither."""
+        self._hides_leadership = True
+        self._start_and_connect()
 
     def start_trace(self, note: str) -> None:
         """End the setup: persist every node's state, clear the recording and open the trace with `note`."""
@@ -137,7 +140,26 @@ class ScriptedCluster:
         client.run(_put_with_failover(client, (node, *fallbacks), Put(key.encode(), value.encode()), timeout_s))
         return client
 
+    def propose(self, node: int, key: str, value: str) -> None:
+        """Make `node`, which has completed phase 1, propose a put that belongs to no client and is never retried."""
+        self.world.add_client(f"node {node}").record_invocation(Put(key.encode(), value.encode()))  # for the checkers
+        entry = Entry(put=PutRequest(key=key.encode(), value=value.encode()))
+        self.world.machines[node].run_on_replica(
+            lambda replica, _now: replica.writes.submit_without_deduplication(entry)
+        )
+
+    def _start_and_connect(self) -> None:
+        self._in_setup = True
+        self.world.start()
+        links = len(self.world.initial_members) * (len(self.world.initial_members) - 1)
+        self.wait_for("all nodes to connect", lambda: self.world.trace.counts["LinkUp"] == links)
+
     def _on_event(self, event: Event) -> None:
+        if self._hides_leadership and (
+            isinstance(event, LeadershipChanged)
+            or (isinstance(event, MessageSent) and isinstance(event.message, Heartbeat | HeartbeatReply))
+        ):
+            return
         self.recording.record(event)
         if not self._in_setup:
             self.trace.flush()

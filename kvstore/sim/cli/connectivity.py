@@ -49,9 +49,6 @@ class Graph:
 def parse_graph(text: str) -> Graph:
     """Parse a graph such as `5:1-2,3>4`: five nodes, a two-way link between 1 and 2, and a one-way link from 3 to 4.
 
-    Returns:
-        The graph, with each two-way link as two one-way links.
-
     Raises:
         ValueError: If `text` is malformed.
     """

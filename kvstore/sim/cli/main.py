@@ -1,10 +1,15 @@
 """Entry point of `kv-sim`, the command line of the deterministic simulator."""
 
+import logging
+
 import click
 
 from kvstore.sim.cli.check import check
 from kvstore.sim.cli.connectivity import connectivity
 from kvstore.sim.cli.run import run
+
+# Under injected faults the nodes' warnings are expected. Worker processes import this module too.
+logging.getLogger("kvstore").addHandler(logging.NullHandler())
 
 
 class _DefaultRunGroup(click.Group):

@@ -1,8 +1,7 @@
 """`kv-sim run`: runs rounds of writes or a named scenario, and prints the message trace and a summary.
 
 A *script* is the function that drives the simulated cluster through the writes or the scenario. In a *round of writes*,
-each proposer writes once; this is unrelated to a ballot's round. A value is *chosen* once a quorum has accepted it in
-one ballot, even if no node knows that yet.
+each proposer writes once; this is unrelated to a ballot's round.
 """
 
 from collections import Counter
@@ -164,7 +163,7 @@ def run(
 
     Prints each message with its effect, then the decided log and a summary. The same options, seed and version always
     produce the same output. Ballots are written ROUND.NODE, so 2.3 is round 2 of node 3.
-    """  # noqa: DOC501 - help text
+    """
     if proposers > nodes:
         raise click.BadParameter(f"{proposers} proposers exceed the cluster size of {nodes}", param_hint="--proposers")
     if diagram is not None and diagram.suffix not in _RENDERERS:
@@ -199,19 +198,21 @@ def run(
         if quiet:
             del fields["trace"]
         common.print_json(fields)
+    elif result.ok:
+        _print_summary(result)
     else:
-        _print_summary(result, command)
+        click.echo(f"{result.last_events}\n\nTo reproduce: {command}")
     if not result.ok:
         context.exit(common.EXIT_FAILURE)
 
 
-def _print_summary(result: RunResult, command: str) -> None:
+def _print_summary(result: RunResult) -> None:
     table = Table("slot", "value", "chosen in ballot", "decided by nodes", title="Decided log", title_justify="left")
     for row in result.log:
         table.add_row(str(row.slot), escape(row.value), row.ballot, " ".join(map(str, row.decided_by)))
     console = common.make_console()
     console.print(table)
-    console.print(f"\n[bold {'green' if result.ok else 'red'}]Verdict:[/] {escape(result.verdict)}")
+    console.print(f"\n[bold green]Verdict:[/] {escape(result.verdict)}")
     console.print(f"\nsimulated time: {result.simulated_s * 1000:.3f} ms, seed {result.seed}")
     console.print(f"messages sent: {_format_counts(result.messages)}")
     console.print(f"messages dropped: {_format_counts(result.dropped_messages)}")
@@ -219,8 +220,6 @@ def _print_summary(result: RunResult, command: str) -> None:
     console.print(f"leader ballots: {', '.join(result.leader_ballots) or 'none'}")
     console.print(f"faults: {_format_counts(result.faults)}")
     console.print(f"writes acknowledged: {result.acknowledged_writes}")
-    if not result.ok:
-        click.echo(f"\n{result.last_events}\n\nTo reproduce: {command}")
 
 
 def _format_counts(counts: dict[str, int]) -> str:

@@ -3,9 +3,8 @@
 A scenario waits for a precise event, such as a persisted acceptance, before it injects a fault. It therefore works with
 any seed; the seed only affects timing, such as which node campaigns first.
 
-A value is *chosen* once a quorum has accepted it, even if no node knows that yet. The cluster is *stable* when all
-running nodes follow one leader and have applied every decided slot. The first argument of each wait describes what it
-waits for. `cluster.role` returns None for a node that is not running.
+The cluster is *stable* when all running nodes follow one leader and have applied every decided slot. The first argument
+of each wait describes what it waits for. `cluster.role` returns None for a node that is not running.
 """
 
 from collections.abc import Callable
@@ -13,9 +12,9 @@ from dataclasses import dataclass, replace
 from random import Random
 from typing import Final
 
+from kvstore.configuration.changes import RemoveMember
 from kvstore.paxos.durability import AcceptRecord, PromiseRecord
 from kvstore.paxos.effects import Role
-from kvstore.paxos.membership import RemoveMember
 from kvstore.paxos.messages import Accept
 from kvstore.paxos.types import NodeId
 from kvstore.sim.cli.cluster import ScriptedCluster, config_for_readable_traces
@@ -104,6 +103,30 @@ class WriteRounds:
         count = min(max(1, self.rounds * 2 // 3), len(plan))
         indexes = sorted(rng.sample(range(len(plan)), count))
         return tuple(replace(plan[index], id=fault_id) for fault_id, index in enumerate(indexes, 1))
+
+
+def _run_single_value(cluster: ScriptedCluster) -> None:
+    """Show basic Paxos: two proposers compete for one slot."""
+
+    def prepare(node: int, note: str) -> None:
+        cluster.recording.add_note(note)
+        cluster.campaign(node)
+        cluster.wait_for(f"a quorum to promise node {node}", lambda: cluster.role(node) is Role.LEADER)
+
+    cluster.start_without_leader()
+    cluster.start_trace("Node 1 wants x=red and node 3 wants x=blue. They can reach only node 2.")
+    cluster.partition("nodes 1 and 3 cannot reach each other", [(1, 3), (3, 1)])
+    prepare(1, "Node 1 runs phase 1. No value is reported, so it may propose its own.")
+    prepare(3, "Node 3 runs phase 1 with a higher ballot, and may propose its own value too.")
+    cluster.recording.add_note("Node 1 runs phase 2, but node 2 has promised a higher ballot.")
+    cluster.propose(1, "x", "red")
+    cluster.wait_for("node 1 to be rejected", lambda: cluster.role(1) is Role.FOLLOWER)
+    cluster.recording.add_note("Node 3 runs phase 2. Its value is chosen, and it crashes before it finds out.")
+    cluster.propose(3, "x", "blue")
+    cluster.wait_for("a value to be chosen", lambda: bool(cluster.recording.chosen_ballots))
+    cluster.world.crash(3)
+    prepare(1, "Node 1 tries again. It still wants red, but must propose the value that phase 1 reports.")
+    cluster.wait_until_stable("nodes 1 and 2 to learn the value", lambda: cluster.has_decided(slots=1))
 
 
 def _run_clean(cluster: ScriptedCluster) -> None:
@@ -260,11 +283,13 @@ def _restart_and_catch_up(cluster: ScriptedCluster, node: int) -> None:
 
 
 SCENARIOS: Final = {
+    # The timers are so long that only the script starts a ballot.
+    "single-value": Scenario(_run_single_value, config=replace(_THREE_NODES, heartbeat_s=1.0, election_timeout_s=5.0)),
     "clean": Scenario(_run_clean),
-    "duel": Scenario(_run_duel, seed=9),
-    "leader-crash": Scenario(_run_leader_crash, seed=31),
+    "duel": Scenario(_run_duel, seed=15),
+    "leader-crash": Scenario(_run_leader_crash, seed=9),
     "adoption": Scenario(_run_adoption),
-    "gap": Scenario(_run_gap, seed=40),
+    "gap": Scenario(_run_gap, seed=3),
     "partition": Scenario(_run_partition),
     "reconfiguration": Scenario(
         _run_reconfiguration,

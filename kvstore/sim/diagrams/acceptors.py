@@ -18,7 +18,7 @@ class StateChange(TypedDict, total=False):
     role: str
     is_paused: bool
     promised: str
-    applied_end: int  # the first slot that the node has not applied
+    applied_end: int
     entry: tuple[int, str, str]  # the slot, ballot and value to store
     decided: tuple[int, str]  # a slot and its value, which a node may apply before its own log has it
     snapshot_end: int  # a snapshot supersedes the entries below this slot

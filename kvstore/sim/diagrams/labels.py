@@ -6,7 +6,7 @@ from typing import assert_never
 
 from kvproto.command_pb2 import CommandBatch, Entry
 
-from kvstore.paxos.membership import format_nodes
+from kvstore.configuration.changes import format_nodes
 from kvstore.paxos.messages import (
     Accept,
     Accepted,
@@ -29,11 +29,12 @@ from kvstore.replica.messages import (
     ChangeReply,
     ChangeRequest,
     Forward,
+    ForwardArriving,
     ForwardRejected,
-    LeaseTtl,
-    LeaseTtlReply,
     ReadIndex,
     ReadIndexReply,
+    RenewLeases,
+    RenewLeasesReply,
     StateDigest,
 )
 from kvstore.sim.engine.event_text import describe_message
@@ -77,9 +78,9 @@ def classify_message(message: AnyMessage) -> MessageKind:
             return MessageKind.HEARTBEAT
         case CatchUp() | Decided() | SnapshotOffer() | StateDigest():  # nodes compare digests to detect divergence
             return MessageKind.CATCH_UP
-        case Forward() | ForwardRejected() | ReadIndex() | ReadIndexReply() | LeaseTtl() | LeaseTtlReply():
+        case Forward() | ForwardRejected() | ReadIndex() | ReadIndexReply() | RenewLeases() | RenewLeasesReply():
             return MessageKind.FORWARD
-        case ChangeRequest() | ChangeReply():  # a membership change that is forwarded to the leader
+        case ForwardArriving() | ChangeRequest() | ChangeReply():
             return MessageKind.FORWARD
         case Transfer():
             return MessageKind.TRANSFER
@@ -160,7 +161,7 @@ def _format_entries(entries: Iterable[AcceptedEntry | DecidedEntry]) -> str:
 
 
 def _format_batch(batch: CommandBatch) -> str:
-    return ", ".join(map(_format_command, batch.entries))
+    return ", ".join(map(_format_command, batch.entries)) or "clock tick"
 
 
 def _format_command(entry: Entry) -> str:

@@ -49,7 +49,7 @@ function describeAcceptor(node, step) {
     element("tr", oldRows.has(String(cells)) ? "" : "changed", ...cells.map(text => element("td", "", text))));
   const headings = element("tr", "", ...["Slot", "Ballot", "Value"].map(text => element("th", "", text)));
   return element("section", state.role,
-    element("h2", "", `Node ${node} · ${state.role}${state.is_paused ? ", paused" : ""}`),
+    element("h2", "", `Node ${node}${state.role === "follower" ? "" : ` · ${state.role}`}${state.is_paused ? ", paused" : ""}`),
     element("div", state.promised === before.promised ? "" : "changed", "Promised ", element("b", "", state.promised)),
     element("div", "log", rows.length ? element("table", "", headings, ...rows) : "The log is empty."));
 }

@@ -240,7 +240,6 @@ class Recording:
                 self._acceptors[event.node] = event.acceptor
                 if event.at == 0:  # A node that runs from the beginning needs no start mark.
                     return
-                # `incarnation` counts the starts of the node's process, and `decided_end` is its first undecided slot.
                 verb = "starts" if event.incarnation == 1 else "restarts"
                 text = f"{verb}: promised {event.promised}, applied below {event.decided_end}"
                 self._add_mark(event.node, MarkKind.STARTED, text)

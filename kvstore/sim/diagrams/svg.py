@@ -4,9 +4,8 @@ Messages are arrows between lifelines, and dropped ones end in a cross. Bars sho
 and symbols show its state changes. The HTML page (`page.html`, `page.css` and `page.js`) adds message filters, and lets
 the reader step through the events with each acceptor's state beside them.
 
-A *mark* is a state change at one node, and an *idle* heartbeat is one that had no effect. A value is *chosen* once a
-quorum has accepted it, even if no node knows that yet. A `Placement` positions one `point` of the timeline: a message,
-a mark, or the start or end of an injected fault. Coordinates are in pixels.
+A *mark* is a state change at one node, and an *idle* heartbeat is one that had no effect. A `Placement` positions one
+`point` of the timeline: a message, a mark, or the start or end of an injected fault. Coordinates are in pixels.
 """
 
 import json

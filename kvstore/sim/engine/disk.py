@@ -1,10 +1,13 @@
-"""The simulated disk under a node's acceptor log: write latency, I/O errors, and writes that a crash interrupts."""
+"""The simulated disk under a node's acceptor log: capacity, latency, I/O errors, and writes that a crash interrupts."""
 
 from collections import deque
 from collections.abc import Callable
+from math import inf
 from random import Random
+from typing import Final
 
-from kvstore.paxos.durability import LogWrite
+from kvstore.paxos.acceptor import size_of
+from kvstore.paxos.durability import LogWrite, PromiseRecord
 from kvstore.paxos.types import AcceptorId, NodeId, Slot
 from kvstore.sim.checkers.consensus import ConsensusChecker
 from kvstore.sim.engine.events import LogReset, LogWriteLost, LogWritePersisted, LogWriteStarted, MachineId, Trace
@@ -12,7 +15,47 @@ from kvstore.sim.engine.log_files import LogFiles
 from kvstore.sim.engine.scheduler import Scheduler
 from kvstore.storage.errors import LogRollbackDetected, StorageError
 from kvstore.storage.memory_log import MemoryAcceptorLog
+from kvstore.storage.space import DiskSpace, Usage
 from kvstore.storage.types import ClusterInfo
+
+FREE_MIN_BYTES: Final = 8 << 20
+"""The nodes' `--disk-free-min-mib`."""
+_CAPACITY_BYTES: Final = 1 << 40
+_COMMIT_BYTES: Final = 32 << 10  # a log write takes at least a page of the log, and later one of the state database
+
+
+class SimulatedVolume:
+    """The free space of a disk, as a `kvstore.storage.space.Volume`. Only the end of a fault frees any."""
+
+    def __init__(self) -> None:
+        self._free_bytes = _CAPACITY_BYTES
+        self._reserve_bytes = 0
+
+    def usage(self) -> Usage:
+        """Measure the volume."""
+        return Usage(self._free_bytes, inf, self._reserve_bytes)
+
+    def set_reserve(self, size_bytes: int) -> None:
+        """Allocate or delete the reserve file."""
+        self._free_bytes += self._reserve_bytes - size_bytes
+        self._reserve_bytes = size_bytes
+
+    def fill(self, *, leave_bytes: int) -> None:
+        """Let another program take all but `leave_bytes` of the free space."""
+        self._free_bytes = min(self._free_bytes, leave_bytes)
+
+    def clear(self) -> None:
+        """Give the node ample space again."""
+        self._free_bytes = _CAPACITY_BYTES
+
+    def take_space(self, write: LogWrite) -> bool:
+        """Take the space for `write`, or return False if it does not fit."""
+        values = (record.value for record in write.records if not isinstance(record, PromiseRecord))
+        size_bytes = _COMMIT_BYTES + 2 * sum(map(size_of, values))
+        if size_bytes > self._free_bytes:
+            return False
+        self._free_bytes -= size_bytes
+        return True
 
 
 class SimulatedDisk:
@@ -51,11 +94,13 @@ class SimulatedDisk:
         self.is_rolled_back = False
         self._log: MemoryAcceptorLog | None = None
         self._pending: deque[tuple[LogWrite, Callable[[], None]]] = deque()
-        self._busy_until = 0.0
+        self.busy_until = 0.0
         self.slowdowns: dict[int, float] = {}
         """The latency factor of each active fault, by fault id. The largest applies."""
         self.next_write_fails = False
         self.next_write_stalls_s = 0.0
+        self.volume = SimulatedVolume()
+        self.space = DiskSpace(self.volume, free_min_bytes=FREE_MIN_BYTES)
         self._rollback_reason = ""
 
     def open(self) -> MemoryAcceptorLog:
@@ -113,9 +158,9 @@ class SimulatedDisk:
         slowdown = max(self.slowdowns.values(), default=1.0)
         delay_s = self._log_write_s * self._rng.uniform(0.5, 1.5) * slowdown + self.next_write_stalls_s
         self.next_write_stalls_s = 0.0
-        self._busy_until = max(self._busy_until, now) + delay_s
+        self.busy_until = max(self.busy_until, now) + delay_s
         log = self._log
-        self._scheduler.at(self._busy_until, lambda: self._finish(log, write))
+        self._scheduler.at(self.busy_until, lambda: self._finish(log, write))
         return True
 
     @property
@@ -154,7 +199,7 @@ class SimulatedDisk:
         if power_lost:
             self._files.lose_power(self._rng)
         self._pending.clear()
-        self._busy_until = 0.0
+        self.busy_until = 0.0
         self._log = None
 
     def corrupt(self, corruptor: Callable[[LogFiles, Random], bool], rng: Random) -> bool:

@@ -1,15 +1,14 @@
 """Formats trace events as single lines of text that are identical wherever the simulation runs.
 
 A ballot is written ROUND.NODE and a batch of commands NODE.INCARNATION.NUMBER, where the incarnation counts the node's
-starts. A client numbers its writes within a deduplication *session*, which is unrelated to leases. The pair
-(session, sequence) identifies a write across its retries.
+starts.
 """
 
 from collections.abc import Sequence
 from typing import assert_never
 
 from google.protobuf.message import DecodeError
-from kvproto.command_pb2 import CommandBatch, Entry, OpenSession
+from kvproto.command_pb2 import CommandBatch, Entry, OpenRetrySession
 from kvproto.etcd.lock_pb2 import LockRequest, LockResponse, UnlockRequest, UnlockResponse
 from kvproto.etcd.rpc_pb2 import (
     LeaseGrantRequest,
@@ -20,7 +19,7 @@ from kvproto.etcd.rpc_pb2 import (
     LeaseRevokeResponse,
 )
 
-from kvstore.paxos import membership
+from kvstore.configuration import changes
 from kvstore.paxos import messages as paxos
 from kvstore.paxos.durability import AcceptRecord, LearnRecord, PromiseRecord, Record
 from kvstore.paxos.types import Configuration, Noop, Payload, Value
@@ -152,6 +151,8 @@ def describe_message(message: events.AnyMessage) -> str:
             return f"Transfer {ballot}"
         case replica.Forward(message_id, batch):  # a follower passes its clients' writes to the leader
             return f"Forward {message_id}: {', '.join(map(_entry, batch.entries))}"
+        case replica.ForwardArriving():
+            return "ForwardArriving"
         case replica.ForwardRejected(message_id):
             return f"ForwardRejected {message_id}"
         case replica.ReadIndex(message_id):
@@ -164,11 +165,11 @@ def describe_message(message: events.AnyMessage) -> str:
             return f"ChangeRequest {change_id}: {describe_change(change)}"
         case replica.ChangeReply(change_id, outcome):
             return f"ChangeReply {change_id}: {describe_change_outcome(outcome)}"
-        case replica.LeaseTtl(message_id, renew, lease_ids):
-            return f"LeaseTtl {message_id}: {'renew' if renew else 'query'} {' '.join(map(str, lease_ids))}"
-        case replica.LeaseTtlReply(message_id, remaining_s):
-            times = ", ".join(f"{lease_id} has {seconds} s" for lease_id, seconds in remaining_s.items())
-            return f"LeaseTtlReply {message_id}: {times or 'rejected'}"
+        case replica.RenewLeases(message_id, lease_ids):
+            return f"RenewLeases {message_id}: {' '.join(map(str, lease_ids))}"
+        case replica.RenewLeasesReply(message_id, ttls_s):
+            times = ", ".join(f"{lease_id} has {seconds} s" for lease_id, seconds in ttls_s.items())
+            return f"RenewLeasesReply {message_id}: {times or 'rejected'}"
         case _:
             assert_never(message)
 
@@ -178,9 +179,9 @@ def describe_value(value: Value) -> str:
     match value:
         case Noop():
             return "no-op"
-        case Configuration():  # a member list, whose epoch counts the membership changes
-            learners = f"; learners {membership.format_nodes(value.learners)}" if value.learners else ""
-            return f"configuration {value.epoch} (voters {membership.format_nodes(value.voters)}{learners})"
+        case Configuration():
+            learners = f"; learners {changes.format_nodes(value.learners)}" if value.learners else ""
+            return f"configuration {value.epoch} (voters {changes.format_nodes(value.voters)}{learners})"
         case Payload(data):
             try:
                 batch = CommandBatch.FromString(data)
@@ -193,34 +194,34 @@ def describe_value(value: Value) -> str:
             assert_never(value)
 
 
-def describe_change(change: membership.Change) -> str:
+def describe_change(change: changes.Change) -> str:
     """Format a membership request."""
     match change:
-        case membership.AddMember():
+        case changes.AddMember():
             return f"add {change.address}"
-        case membership.Join():  # a node with an empty log asks to join, possibly under an existing member's id
+        case changes.Join():  # a node with an empty log asks to join, possibly under an existing member's id
             return f"{'replace' if change.replace or change.was_member else 'admit'} node {change.node_id}"
-        case membership.PromoteMember(node_id):
+        case changes.PromoteMember(node_id):
             return f"promote node {node_id}"
-        case membership.RemoveMember(node_id):
+        case changes.RemoveMember(node_id):
             return f"remove node {node_id}"
-        case membership.UpdateMember(node_id, address):
+        case changes.UpdateMember(node_id, address):
             return f"move node {node_id} to {address}"
-        case membership.ListMembers():
+        case changes.ListMembers():
             return "list the members"
         case _:
             assert_never(change)
 
 
-def describe_change_outcome(outcome: membership.ChangeOutcome) -> str:
+def describe_change_outcome(outcome: changes.ChangeOutcome) -> str:
     """Format the reply to a membership request."""
     return f"refused: {outcome.refusal.message}" if outcome.refusal else f"OK, {describe_value(outcome.configuration)}"
 
 
-def describe_action(action: Action | events.LeaseOrLockRequest | OpenSession) -> str:
+def describe_action(action: Action | events.LeaseOrLockRequest | OpenRetrySession) -> str:
     """Format a client request."""
     match action:
-        case OpenSession():
+        case OpenRetrySession():
             return "open a session"
         case Put(key, value, lease):
             return f"put {key!r} {value!r}" + _with_lease(lease)
@@ -264,8 +265,8 @@ def _entry(entry: Entry) -> str:
             return f"{session}{describe_action(entry.lease_grant)}"
         case "lease_revoke":
             return f"{session}{describe_action(entry.lease_revoke)}"
-        case "expire_leases":
-            return f"expire leases {' '.join(map(str, entry.expire_leases.ids)) or '(none)'}"
+        case "update_leases":
+            return f"renew leases {list(entry.update_leases.renew)}, expire {list(entry.update_leases.expire)}"
         case _:
             return f"{session}{kind}"
 

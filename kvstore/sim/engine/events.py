@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from kvproto.command_pb2 import Entry, OpenSession
+from kvproto.command_pb2 import Entry, OpenRetrySession
 from kvproto.etcd.lock_pb2 import LockRequest, LockResponse, UnlockRequest, UnlockResponse
 from kvproto.etcd.rpc_pb2 import (
     LeaseGrantRequest,
@@ -21,9 +21,9 @@ from kvproto.etcd.rpc_pb2 import (
     RangeResponse,
 )
 
+from kvstore.configuration.changes import Change, ChangeOutcome
 from kvstore.paxos.durability import LogWrite
 from kvstore.paxos.effects import Role
-from kvstore.paxos.membership import Change, ChangeOutcome
 from kvstore.paxos.messages import Message
 from kvstore.paxos.types import AcceptorId, Ballot, Slot, Value
 from kvstore.replica.messages import ReplicaMessage
@@ -56,12 +56,11 @@ class Attempt:
     """A request that a client sends to one node, without retries.
 
     All attempts of one write carry the same `session` id and `sequence` number, so that the store applies it only once.
-    Both are 0 if the client does not number the request. The action `OpenSession` asks for a new session id. These
-    sessions are unrelated to leases.
+    Both are 0 if the client does not number the request. The action `OpenRetrySession` asks for a new session id.
     """
 
     node: MachineId
-    action: Action | LeaseOrLockRequest | OpenSession
+    action: Action | LeaseOrLockRequest | OpenRetrySession
     timeout_s: float
     session: int = 0
     sequence: int = 0
@@ -210,7 +209,7 @@ class LeadershipChanged(_NodeEvent):
 class ProcessStarted(_NodeEvent):
     """A process started, and recovered `promised` and `decided_end` from disk.
 
-    `decided_end` is the first undecided slot. `incarnation` numbers the starts, beginning at 1.
+    `incarnation` begins at 1.
     """
 
     acceptor: AcceptorId
@@ -256,6 +255,7 @@ class MembershipChangeAnswered(_NodeEvent):
     acceptor: AcceptorId
     change: Change
     outcome: ChangeOutcome
+    change_id: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -310,7 +310,7 @@ class ClientCalled(_Event):
 
 @dataclass(frozen=True, slots=True)
 class ClientReturned(_Event):
-    """A call completed or timed out. For `OpenSession`, lease and lock calls, `outcome` is the node's `Reply`."""
+    """A call completed or timed out. For `OpenRetrySession`, lease and lock calls, `outcome` is the node's `Reply`."""
 
     client: str
     call_id: int

@@ -8,7 +8,7 @@ from kvproto.command_pb2 import CommandBatch
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.durability import RecoveredState
 from kvstore.paxos.effects import Effects
-from kvstore.paxos.types import PaxosConfig, ProposalId, ReadId, Slot, Value
+from kvstore.paxos.types import AcceptorId, Asker, PaxosConfig, ProposalId, ReadId, Slot, Value
 from kvstore.sim.engine.state_file import StateFile
 from kvstore.state.limits import StateLimits
 from kvstore.state.members import MemberSet
@@ -18,7 +18,7 @@ from kvstore.state.store import Store
 
 
 class InstrumentedPaxos(Paxos):
-    """Paxos, reporting to callbacks each read index request and all effects (messages, log writes and decisions)."""
+    """Paxos, reporting to callbacks each proposal, read index request and effect (message, write or decision)."""
 
     def __init__(
         self,
@@ -27,24 +27,27 @@ class InstrumentedPaxos(Paxos):
         *,
         rng: Random,
         now: float,
-        on_read_index_requested: Callable[[ReadId], None],
+        on_read_index_requested: Callable[[ReadId, AcceptorId | None], None],
         on_effects: Callable[[Effects], None],
+        on_proposed: Callable[[Value], None] = lambda _: None,
     ) -> None:
         super().__init__(config, recovered, rng=rng, now=now)
         self._on_read_index_requested = on_read_index_requested
         self._on_effects = on_effects
+        self._on_proposed = on_proposed
         self._unresolved: dict[ProposalId, Value] = {}
 
-    def _propose(self, value: Value, now: float) -> ProposalId:
-        proposal_id = super()._propose(value, now)
+    def _propose(self, value: Value, now: float, awaited_by: tuple[AcceptorId, ...] = ()) -> ProposalId:
+        proposal_id = super()._propose(value, now, awaited_by)
         assert proposal_id not in self._unresolved, f"proposal id {proposal_id} is reused"
         self._unresolved[proposal_id] = value
+        self._on_proposed(value)
         return proposal_id
 
-    def confirm_leadership(self, now: float) -> ReadId:
+    def confirm_leadership(self, now: float, asker: Asker | None = None) -> ReadId:
         """Start the heartbeat round that confirms leadership for a read index request, and report the request."""
-        read_id = super().confirm_leadership(now)
-        self._on_read_index_requested(read_id)
+        read_id = super().confirm_leadership(now, asker)
+        self._on_read_index_requested(read_id, None if asker is None else asker.acceptor_id)
         return read_id
 
     def take_effects(self) -> Effects:
@@ -102,13 +105,6 @@ class InstrumentedStore(Store):
         """Checkpoint SQLite's write-ahead log, and record the checkpoint in the simulated database file."""
         super().checkpoint()
         self._file.on_checkpoint()
-
-    def install(self, content: bytes) -> None:
-        """Replace the state with a snapshot."""
-        is_closed = self.try_checkpoint_and_close()
-        assert is_closed, "cannot close the database: another connection is reading it"
-        self._file.replace(content)
-        self.load_database(self._file.connection)
 
     def end_applying(self) -> None:
         """Report the first unapplied slot and the state hash at the end of an iteration of the node's main loop."""

@@ -4,12 +4,6 @@ The model follows SQLite. Recent transactions stay in the WAL until a checkpoint
 all later transactions, while corruption in the database affects only the record itself. Detecting corruption is left to
 the production code that opens the log.
 
-A record's *sequence* is its number in append order, and its *chain hash* covers it and all earlier records.
-
-The *high-water mark* is a separate file with the latest sequence and the node's *incarnation*, which counts its starts.
-A log that ends before the mark has lost records. The *truncated prefix* stands for the records discarded from the log's
-start, and keeps their last sequence and chain hash.
-
 Losses beyond the high-water mark are not injected, because the node cannot detect them. The mark is synced a few
 milliseconds late, so a real drive that lost both the latest synced transactions and their marks would go unnoticed.
 """

@@ -1,32 +1,31 @@
 """A simulated machine: its disk, its clock and the node that runs on it, across restarts and replacements.
 
 The node's process runs a loop, and each *iteration* handles the inputs queued in its inbox.
-
-In `StateFile`, `StateChecker` and `state_hash`, *state* means the key-value database. `applied_end` and `decided_end`
-are the first slots that are not yet applied and not yet decided.
 """
 
 import enum
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import replace
 from functools import partial
 from random import Random
-from typing import Final
+from typing import Any, Final
 
 from kvproto import paxos_pb2 as pb
 from kvproto.etcd.lock_pb2 import LockRequest, UnlockRequest
 
-from kvstore.membership.join import JoinFailed, make_join_reply, parse_join_request
+from kvstore.configuration.changes import Change, ChangeOutcome, RefusalReason, reason_node_must_exit
+from kvstore.membership.handshaker import LogHandshaker
+from kvstore.membership.join import ClusterContact, Joiner, JoinFailed, make_join_reply, parse_join_request
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.effects import Status
-from kvstore.paxos.membership import Change, ChangeOutcome, reason_node_must_exit
-from kvstore.paxos.types import AcceptorId, NodeId, Slot
-from kvstore.recovery import SnapshotNeeded
+from kvstore.paxos.types import AcceptorId, Impairment, NodeId, Slot
+from kvstore.recovery.replica import SnapshotNeeded, load_configurations
 from kvstore.replica.replica import Replica
 from kvstore.replica.steps import Step
 from kvstore.sim.checkers.consensus import ConsensusChecker
 from kvstore.sim.checkers.state import StateChecker
-from kvstore.sim.engine.disk import SimulatedDisk
+from kvstore.sim.engine.addresses import address_of, machine_of, machines_of_peers
+from kvstore.sim.engine.disk import FREE_MIN_BYTES, SimulatedDisk
 from kvstore.sim.engine.events import (
     Call,
     LinkLost,
@@ -44,24 +43,30 @@ from kvstore.sim.engine.events import (
 )
 from kvstore.sim.engine.instrumented import InstrumentedStore
 from kvstore.sim.engine.network import Network, Packet
+from kvstore.sim.engine.peer_calls import (
+    RPC_TIMEOUT_IN_ELECTION_TIMEOUTS,
+    BackgroundTasks,
+    JoinOptions,
+    SimulatedSnapshotFiles,
+    SnapshotConnection,
+    run_in_simulated_thread,
+    wait_for_callback,
+)
 from kvstore.sim.engine.process import NodeSettings, ReceivedMessage, SimulatedProcess
 from kvstore.sim.engine.scheduler import Clock, Scheduler
-from kvstore.sim.engine.startup import (
-    RPC_TIMEOUT_IN_ELECTION_TIMEOUTS,
-    JoinOptions,
-    PeerRpc,
-    StartupSteps,
-    fetch_first_snapshot,
-    join,
-)
-from kvstore.sim.engine.state_file import StateFile, applied_end_of_snapshot
+from kvstore.sim.engine.state_file import StateFile
 from kvstore.sim.linearizability.history import Failed, Unknown
 from kvstore.sim.workloads.watchers import WatchServer
+from kvstore.snapshot.install import SnapshotFetcher
+from kvstore.snapshot.send import SnapshotSender
+from kvstore.state.errors import StateCorrupt
 from kvstore.state.store import Store
 from kvstore.storage.memory_log import MemoryAcceptorLog
-from kvstore.transport.handshake import Handshake
+from kvstore.transport.handshake import Channel, Handshake
+from kvstore.transport.snapshots import ChunkHandler, SnapshotTransferError
 
 _INBOX_MAX: Final = 2000  # packets are dropped while the inbox holds this many inputs
+_SNAPSHOT_FRAME_ROWS: Final = 32  # few, so that faults and compactions strike in the middle of a snapshot
 
 
 class ProcessState(enum.Enum):
@@ -76,11 +81,13 @@ class ProcessState(enum.Enum):
 class Machine:
     """Runs a node that can be started, killed and paused. Inputs to a stopped node are dropped.
 
-    `fetch_snapshot(to, source)` requests a snapshot, which arrives through `receive_snapshot`. A starting node
-    sends its RPCs to the other `machines`. `watch_rng` makes the random choices in serving watch streams.
+    Join requests and snapshot requests go to the other `machines`. `watch_rng` makes the random choices in serving
+    watch streams.
 
     Attributes:
         is_in_service: Whether the machine has a node that should be running, even if it is down now.
+        snapshots_sent: The number of snapshot transfers that the machine has begun.
+        snapshot_problem: Why the node has no room for a snapshot that it needs, or None.
     """
 
     def __init__(
@@ -98,7 +105,6 @@ class Machine:
         trace: Trace,
         rng: Random,
         watch_rng: Random,
-        fetch_snapshot: Callable[[MachineId, MachineId], None],
     ) -> None:
         self.id = machine_id
         self.disk = disk
@@ -106,18 +112,20 @@ class Machine:
         self._settings = settings
         self._machines = machines
         self._join_options = JoinOptions()
-        self._startup: StartupSteps | None = None
+        self._tasks: BackgroundTasks | None = None  # None while the node is down
         self.is_in_service = False
         self._scheduler = scheduler
         self._network = network
-        self._state_file = state_file
+        self.state_file = state_file
         self._consensus = consensus
         self._state_checker = state_checker
         self._trace = trace
         self._rng = rng
         self._watch_rng = watch_rng
-        self._fetch_snapshot = fetch_snapshot
-        self._power_lost = False
+        self._fetcher: SnapshotFetcher | None = None
+        self.snapshots_sent = 0
+        self.snapshot_problem: str | None = None
+        self._power_lost = self._has_lost_state = False
         self._process: SimulatedProcess | None = None  # None while the node is down or still starting
 
     # Lifecycle
@@ -125,28 +133,41 @@ class Machine:
     def start(self) -> None:
         """Start the node from the contents of the disk. It first joins the cluster if it is not a member."""
         assert self.state is ProcessState.DOWN, f"node {self.id} is {self.state.value}"
+        if self.disk.space.reason_not_to_start(self._scheduler.now) is not None:
+            self._scheduler.after(self._settings.paxos.heartbeat_s, self._start_if_down)
+            return
         self.clock.reset(self._rng.uniform(0.0, 1000.0))  # a monotonic clock starts at an arbitrary reading
         # `state_hash` is a hash of all changes applied so far.
-        applied_end, state_hash = self._state_file.read_progress(self._settings.limits)
+        applied_end, state_hash = self.state_file.read_progress(self._settings.limits)
         # Check that the database on disk has no half-applied slot and no table that has outgrown its limit.
         self._state_checker.on_start(
             self.id,
             applied_end=applied_end,
             state_hash=state_hash,
             power_lost=self._power_lost,
-            rows_from_unapplied_slots=self._state_file.rows_from_unapplied_slots(),
-            exceeded_limits=self._state_file.exceeded_limits(self._settings.limits),
+            rows_from_unapplied_slots=self.state_file.rows_from_unapplied_slots(),
+            exceeded_limits=self.state_file.exceeded_limits(self._settings.limits),
         )
         self._power_lost = False
         self.is_in_service = True
-        self._startup = self._start_up(self.disk.open())
-        self._continue_startup(self._startup)
+        self._tasks = BackgroundTasks(self._scheduler, self.clock, is_paused=lambda: self.state is ProcessState.PAUSED)
+        self._start_up(self.disk.open())
+
+    def _start_if_down(self) -> None:
+        if self.is_in_service and self.state is ProcessState.DOWN:
+            self.start()
+
+    def _on_disk_full(self) -> None:
+        """Close the databases as in a crash, like the server. The machine counts as down while it waits for room."""
+        self.kill("disk full")
+        self.disk.space.on_write_failed(self._scheduler.now)
+        self._scheduler.after(self._settings.paxos.heartbeat_s, self._start_if_down)
 
     def erase_and_prepare_join(self, node_id: NodeId, options: JoinOptions) -> None:
         """Destroy the machine's node, and set up an empty directory and the flags to join as node `node_id`."""
         self.kill("disk destroyed", power_lost=True)
         self.disk.erase(node_id)
-        self._state_file.erase()
+        self.state_file.erase()
         self._state_checker.on_disk_destroyed(self.id)
         self._join_options = options
         self.is_in_service = True
@@ -156,66 +177,129 @@ class Machine:
         self.erase_and_prepare_join(NodeId(self.id), JoinOptions())
         self.is_in_service = False
 
-    def _start_up(self, log: MemoryAcceptorLog) -> StartupSteps:
+    def lose_state(self) -> None:
+        """Delete the state database of a node that is down, and keep its log."""
+        self.state_file.erase()
+        self._state_checker.on_disk_destroyed(self.id)
+        self._has_lost_state = True
+
+    def set_join_flag(self, *seeds: MachineId) -> None:
+        """Change the machines that `--join` names."""
+        self._join_options = replace(self._join_options, seeds=seeds)
+
+    def _start_up(self, log: MemoryAcceptorLog) -> None:
+        """Run the node, or else start the step that must come first and come back when that is done."""
         if log.cluster_info is None:
-            # The seeds are the machines that the node asks to admit it.
-            options = replace(self._join_options, seeds=(*self._join_options.seeds, *self._machines))
-            yield from join(log, Store(self._state_file.connection, self._settings.limits), self.id, options)
-        assert log.cluster_info is not None
-        while not (reason := reason_node_must_exit(log.cluster_info.configuration, log.acceptor_id)):
-            # No simulated fault destroys the database but keeps the log, so the log must have the next slot to apply.
-            applied_end = self._state_checker.applied_end(self.id)
-            self._state_checker.check_log_start(self.id, self.disk.first_slot, applied_end=applied_end)
+            self._start_up_after(self._join(log), log)
+        elif reason := reason_node_must_exit(log.cluster_info.configuration, log.acceptor_id):
+            self._shut_down(reason)
+        else:
+            if not self._has_lost_state:  # otherwise only a bug leaves the log without the next slot to apply
+                applied_end = self._state_checker.applied_end(self.id)
+                self._state_checker.check_log_start(self.id, self.disk.first_slot, applied_end=applied_end)
             try:
                 self._run(log)
-                return
+                self._has_lost_state = False
             except SnapshotNeeded as needed:
-                install = partial(self._install_first_snapshot, min_applied_end=needed.min_applied_end)
-            yield from fetch_first_snapshot(log, install)
-        self._shut_down(reason)
+                self._start_up_after(self._fetch_first_snapshot(log, needed.min_applied_end), log)
 
-    def _continue_startup(self, startup: StartupSteps, reply: object = None) -> None:
-        if startup is not self._startup:
-            return  # The process has crashed since.
-        try:
-            rpc = startup.send(reply)
-        except StopIteration:
-            self._startup = None
-        except JoinFailed as error:
-            self._shut_down(str(error))
-        else:
-            if rpc is None:  # The generator asks for a pause before it retries.
-                self._scheduler.after(self._settings.paxos.heartbeat_s / 2, partial(self._continue_startup, startup))
-            else:
-                self._send_rpc(rpc, partial(self._continue_startup, startup))
+    def _start_up_after(self, step: Coroutine[Any, Any, None], log: MemoryAcceptorLog) -> None:
+        async def find_failure() -> str | None:
+            try:
+                await step
+            except JoinFailed as error:
+                return str(error)
+            return None
 
-    def _send_rpc(self, rpc: PeerRpc, then: Callable[[object], None]) -> None:
-        waiting = [then]
+        self.tasks.spawn(find_failure(), lambda failure: self._shut_down(failure) if failure else self._start_up(log))
+        self.tasks.wake()
 
-        # Only the first of the reply, a network failure and the timeout reaches `then`. The last two pass None.
-        def finish(reply: object = None) -> None:
-            if waiting:
-                waiting.pop()(reply)
+    async def _join(self, log: MemoryAcceptorLog) -> None:
+        options, store = self._join_options, Store(self.state_file.connection, self._settings.limits)
+        joiner = Joiner(
+            log,
+            address=address_of(self.id),
+            seeds=[address_of(seed) for seed in (*options.seeds, *self._machines)],
+            stored_configurations=load_configurations(store),
+            has_applied_entries=store.applied_end > 0,
+            is_learner=options.is_learner,
+            replace=options.replace,
+        )
+        await self._contact(log).join(joiner, report=lambda _reason: None)
 
-        def respond(reply: object) -> None:
-            self._network.send_rpc_message(rpc.machine_id, self.id, deliver=partial(finish, reply), fail=finish)
+    async def _fetch_first_snapshot(self, log: MemoryAcceptorLog, min_applied_end: Slot) -> None:
+        async def refresh_peers() -> None:
+            # As in the server, the members that dial this node reveal their addresses.
+            callers = [m.id for m in self._machines.values() if m.is_up and log.acceptor_id in m.process.peer_machines]
+            addresses = [address_of(machine_id) for machine_id in (*machines_of_peers(log).values(), *callers)]
+            configuration = await self._contact(log).refresh_membership(addresses)
+            if reason := reason_node_must_exit(configuration, log.acceptor_id):
+                raise JoinFailed(RefusalReason.NOT_FOUND, reason)
 
-        serve = partial(self._machines[rpc.machine_id].serve_peer, rpc.request, respond)
-        self._network.send_rpc_message(self.id, rpc.machine_id, deliver=serve, fail=finish)
-        self._scheduler.after(self._rpc_timeout_s, finish)
+        await self._snapshot_fetcher(log, Store(self.state_file.connection, self._settings.limits)).install_first(
+            min_applied_end=min_applied_end, peers=lambda: list(machines_of_peers(log)), refresh_peers=refresh_peers
+        )
+
+    def _contact(self, log: MemoryAcceptorLog) -> ClusterContact:
+        async def find_seeds() -> list[str]:
+            return [address_of(seed) for seed in self._join_options.seeds if seed != self.id]
+
+        return ClusterContact(log, call=self._call_join, find_seeds=find_seeds)
+
+    async def _call_join(self, address: str, request: pb.JoinRequest) -> pb.JoinReply | None:
+        peer = self._machines[machine_of(address)]
+
+        def send(finish: Callable[..., None]) -> None:
+            def respond(reply: pb.JoinReply | None) -> None:
+                self._network.send_rpc_message(peer.id, self.id, deliver=partial(finish, reply), fail=finish)
+
+            serve = partial(peer.serve_join, request, respond)
+            self._network.send_rpc_message(self.id, peer.id, deliver=serve, fail=finish)
+
+        reply: pb.JoinReply | None = await wait_for_callback(send, timeout_s=self._rpc_timeout_s)
+        return reply
 
     @property
     def _rpc_timeout_s(self) -> float:
         return RPC_TIMEOUT_IN_ELECTION_TIMEOUTS * self._settings.paxos.election_timeout_s
 
-    def _install_first_snapshot(self, source: MachineId, content: bytes, *, min_applied_end: Slot) -> bool:
-        if applied_end_of_snapshot(content) < min_applied_end:
-            return False
-        self._state_file.replace(content)
-        end, state_hash = self._state_file.read_progress(self._settings.limits)
-        self._state_checker.on_snapshot_installed(self.id, applied_end=end, state_hash=state_hash)
-        self._trace.emit(SnapshotInstalled(self._scheduler.now, self.id, source, Slot(end)))
-        return True
+    def _on_snapshot_offer(self, source: AcceptorId) -> None:
+        if self._fetcher is None:
+            self._fetcher = self._snapshot_fetcher(self.process.log, self.store)
+            self.tasks.spawn(self._fetcher.run(self.replica, self.process.post))
+            self.tasks.wake()
+        self._fetcher.offer(source)
+
+    def _snapshot_fetcher(self, log: MemoryAcceptorLog, store: Store) -> SnapshotFetcher:
+        async def fetch(source: AcceptorId, request: pb.SnapshotRequest, on_chunk: ChunkHandler) -> None:
+            if (peer := machines_of_peers(log).get(source)) is None:
+                raise SnapshotTransferError("not a member")
+            connection = SnapshotConnection(self._network, sender=peer, receiver=self.id, timeout_s=self._rpc_timeout_s)
+            serve = partial(self._machines[peer].serve_snapshot, LogHandshaker(log).create(source), request, connection)
+            self._network.send_rpc_message(self.id, peer, deliver=serve, fail=partial(connection.close, "unreachable"))
+            await connection.receive(on_chunk)
+
+        def report(problem: str | None) -> None:
+            self.snapshot_problem = problem
+            if self._process is not None:
+                self.replica.health.set_impairment(Impairment.NO_ROOM_FOR_SNAPSHOT, problem)
+
+        def on_installed(source: AcceptorId) -> None:
+            end = Slot(store.applied_end)
+            if self._process is not None:
+                self._process.on_snapshot_installed()
+            self._state_checker.on_snapshot_installed(self.id, applied_end=end, state_hash=store.state_hash)
+            sender = self._consensus.acceptor_log_checker.machine_of(source)
+            self._trace.emit(SnapshotInstalled(self._scheduler.now, self.id, sender, end))
+
+        return SnapshotFetcher(
+            store,
+            SimulatedSnapshotFiles(self.state_file, self.disk.space),
+            fetch=fetch,
+            report=report,
+            on_installed=on_installed,
+            run_blocking=run_in_simulated_thread,
+        )
 
     def _run(self, log: MemoryAcceptorLog) -> None:
         self._process = process = SimulatedProcess(
@@ -226,16 +310,29 @@ class Machine:
             clock=self.clock,
             network=self._network,
             disk=self.disk,
-            state_file=self._state_file,
+            state_file=self.state_file,
             consensus=self._consensus,
             state_checker=self._state_checker,
             trace=self._trace,
             rng=Random(self._rng.getrandbits(64)),  # noqa: S311
             watch_rng=self._watch_rng,
             kill=self.kill,
+            on_disk_full=self._on_disk_full,
             shut_down=self._shut_down,
-            fetch_snapshot=lambda source: self._fetch_snapshot(self.id, source),
+            on_snapshot_offer=self._on_snapshot_offer,
+            on_new_run=self._compare_timelines,
             intercept=self.intercept,
+        )
+        self._fetcher = None
+        self._snapshots = SnapshotSender(
+            process.replica,
+            name=f"{log.acceptor_id}/{log.identity.incarnation}",
+            connect=self.state_file.connect,
+            room_bytes=lambda: self.disk.space.available_bytes - FREE_MIN_BYTES,
+            on_corruption=_fail_on_corruption,
+            post=process.post,
+            run_blocking=run_in_simulated_thread,
+            frame_rows_max=_SNAPSHOT_FRAME_ROWS,
         )
         # This is the Paxos state that the process has read from its disk.
         recovered = process.recovered
@@ -259,7 +356,7 @@ class Machine:
         """Crash the process unless it is down. With `power_lost`, unsynced data may be lost too."""
         if self.state is not ProcessState.DOWN:
             self._stop(power_lost=power_lost)
-            applied_end, _ = self._state_file.read_progress(self._settings.limits)
+            applied_end, _ = self.state_file.read_progress(self._settings.limits)
             self._trace.emit(ProcessCrashed(self._scheduler.now, self.id, reason, Slot(applied_end)))
 
     def _shut_down(self, reason: str) -> None:
@@ -268,15 +365,16 @@ class Machine:
         self._trace.emit(ProcessExited(self._scheduler.now, self.id, reason))
 
     def _stop(self, *, power_lost: bool) -> None:
-        process, self._process, self._startup = self._process, None, None
+        self.tasks.end()
+        process, self._process, self._tasks, self.snapshot_problem = self._process, None, None, None
         lock_calls = [] if process is None else process.locks.calls
         if process is not None:
             process.end()
         self.disk.crash(power_lost=power_lost)
         if power_lost:
-            self._state_file.lose_power()
+            self.state_file.lose_power()
         else:
-            self._state_file.crash()
+            self.state_file.crash()
         self._power_lost = power_lost
         if process is None:
             return
@@ -292,7 +390,9 @@ class Machine:
         return False
 
     def cancel_tasks(self) -> None:
-        """Cancel the tasks that serve Lock and Unlock calls, at the end of a simulation."""
+        """Cancel the node's asyncio tasks, at the end of a simulation."""
+        if self._tasks is not None:
+            self._tasks.end()
         if self._process is not None:
             self._process.locks.end()
 
@@ -315,6 +415,7 @@ class Machine:
         """Continue the process, like SIGCONT."""
         if self._process is not None and self._process.is_paused:
             self._trace.emit(ProcessResumed(self._scheduler.now, self.id))
+            self._scheduler.after(0.0, self.tasks.wake)
             self._process.resume()
 
     def set_clock_rate(self, rate: float) -> None:
@@ -337,7 +438,7 @@ class Machine:
     def state(self) -> ProcessState:
         """Whether the process is starting, running, paused or down."""
         if self._process is None:
-            return ProcessState.DOWN if self._startup is None else ProcessState.STARTING
+            return ProcessState.DOWN if self._tasks is None else ProcessState.STARTING
         return ProcessState.PAUSED if self._process.is_paused else ProcessState.RUNNING
 
     @property
@@ -371,6 +472,12 @@ class Machine:
         assert self._process is not None, f"node {self.id} is down"
         return self._process
 
+    @property
+    def tasks(self) -> BackgroundTasks:
+        """The event loop on which the node joins, and sends and fetches snapshots."""
+        assert self._tasks is not None, f"node {self.id} is down"
+        return self._tasks
+
     def status(self) -> Status:
         """Return the node's Paxos role, ballot and progress."""
         return self.paxos.status()
@@ -390,6 +497,11 @@ class Machine:
         sender = process.peer_acceptors[packet.sender]
         process.post(ReceivedMessage(packet.message_id, sender, packet.message))
         return True
+
+    def deliver_partial(self, packet: Packet) -> None:
+        """Notify the replica that a part of the packet has arrived."""
+        sender, is_bulk = self.process.peer_acceptors[packet.sender], packet.connection.channel is Channel.BULK
+        self.run_on_replica(lambda replica, now: replica.on_partial_message(sender, now, is_bulk=is_bulk))
 
     def shake_hands(self, other: "Machine") -> bool:
         """Let two nodes dial each other, and return whether both were accepted."""
@@ -417,6 +529,9 @@ class Machine:
         rejection = listener.process.accept_handshake(self.process.handshaker.create(member))
         if rejection is None:
             return True
+        if rejection.diverged_slot is not None:
+            self._on_diverged(listener, rejection.diverged_slot)
+            return False
         # The rejection may carry a newer member list than this node has.
         self.process.learn_configuration(rejection.configuration)
         # A handshake reports the number of the node's last log record (`log_sequence`) and its number of starts
@@ -427,13 +542,37 @@ class Machine:
             self.start()
         return False
 
-    def serve_peer(self, request: pb.JoinRequest | Handshake, respond: Callable[[object], None]) -> None:
-        """Answer a join request, or a handshake that asks for a snapshot. Respond with None if unable to serve it."""
+    def _compare_timelines(self) -> None:
+        """Exchange timelines with the connected peers, as a refreshed handshake does."""
+        for machine_id, peer in list(self.process.peer_acceptors.items()):
+            other = self._machines[machine_id]
+            if not (self.is_up and other.is_up and other.acceptor_id == peer):
+                continue
+            if (slot := other.store.timeline.find_divergence(self.store.timeline.tail())) is not None:
+                self._on_diverged(other, slot)
+
+    def _on_diverged(self, other: "Machine", slot: int) -> None:
+        ours, theirs = self.process.log.acceptor_id, other.process.log.acceptor_id
+        self._consensus.on_divergence_reported(ours, theirs, slot)
+        self._network.break_connection(self.id, other.id, detected_after_s=0.0)
+        for machine, peer in ((self, theirs), (other, ours)):
+            divergence = machine.process.divergence
+            divergence.on_diverged(peer, slot)
+            if divergence.is_outvoted(machine.replica.membership.configuration):
+                machine._shut_down(divergence.describe())  # noqa: SLF001 - one of the two is another machine
+
+    def serve_snapshot(self, handshake: Handshake, request: pb.SnapshotRequest, connection: SnapshotConnection) -> None:
+        """Answer a request for a snapshot."""
+        if self.state is ProcessState.RUNNING and self.process.accept_handshake(handshake) is None:
+            self.snapshots_sent += 1
+            self.tasks.spawn(connection.send(self._snapshots.stream(request)))
+        else:
+            connection.close("refused")
+
+    def serve_join(self, request: pb.JoinRequest, respond: Callable[[pb.JoinReply | None], None]) -> None:
+        """Answer a join request. Respond with None if unable to serve it."""
         if self.state is not ProcessState.RUNNING:
             respond(None)
-        elif isinstance(request, Handshake):
-            is_available = self.process.accept_handshake(request) is None and not self.store.is_slot_partly_applied
-            respond(self.take_snapshot() if is_available else None)
         else:
             # This holds the cluster's id, settings and members, as stored in the node's log.
             cluster = self.process.handshaker.cluster
@@ -441,13 +580,16 @@ class Machine:
             if isinstance(parsed, pb.JoinReply):  # The request is invalid, or only asks for the member list.
                 respond(parsed)
             else:
-                self.change_membership(parsed, lambda outcome: respond(outcome and make_join_reply(cluster, outcome)))
+                self.change_membership(
+                    parsed, lambda outcome: respond(make_join_reply(cluster, outcome) if outcome else None)
+                )
 
     def link_up(self, peer: MachineId) -> None:
         """Notify the replica that `peer` is connected."""
         if self.is_up:
             self._trace.emit(LinkUp(self._scheduler.now, self.id, peer))
             acceptor = self.process.peer_acceptors[peer]
+            self.process.divergence.on_link_up(acceptor)
             self.run_on_replica(lambda replica, _now: replica.link_up(acceptor))
 
     def link_lost(self, peer: MachineId) -> None:
@@ -455,18 +597,8 @@ class Machine:
         if self.is_up:
             self._trace.emit(LinkLost(self._scheduler.now, self.id, peer))
             acceptor = self.process.peer_acceptors[peer]
+            self.process.divergence.on_link_lost(acceptor)
             self.run_on_replica(lambda replica, now: replica.link_lost(acceptor, now))
-
-    def take_snapshot(self) -> bytes:
-        """Commit pending changes to SQLite, and return a copy of the database."""
-        self.store.commit_to_sqlite()
-        return self._state_file.connection.serialize()
-
-    def receive_snapshot(self, source: MachineId, content: bytes) -> None:
-        """Queue a snapshot from `source` for installation."""
-        process = self._process
-        if process is not None:
-            process.post(lambda now: process.install_snapshot(source, content, now))
 
     def transfer_leadership(self) -> None:
         """Start a leadership transfer if this node is the leader."""
@@ -479,7 +611,10 @@ class Machine:
 
         def answer(outcome: ChangeOutcome | None) -> None:
             if outcome is not None:
-                self._trace.emit(MembershipChangeAnswered(self._scheduler.now, self.id, acceptor_id, change, outcome))
+                change_id = process.replica.membership.change_id(request_id)
+                self._trace.emit(
+                    MembershipChangeAnswered(self._scheduler.now, self.id, acceptor_id, change, outcome, change_id)
+                )
             respond(outcome)
 
         self._trace.emit(MembershipChangeRequested(self._scheduler.now, self.id, change))
@@ -519,3 +654,7 @@ class Machine:
         if process is not None:
             handler = process.locks if isinstance(call.request, LockRequest | UnlockRequest) else process.handler
             process.post(lambda _now: handler.cancel(call))
+
+
+def _fail_on_corruption(error: StateCorrupt) -> None:
+    raise AssertionError(f"a snapshot's sender reports a corrupt database, which no fault causes: {error}")

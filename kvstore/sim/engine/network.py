@@ -17,6 +17,8 @@ from math import inf
 from random import Random
 from typing import Final
 
+from kvstore.paxos.messages import Accept
+from kvstore.sim.engine.bottleneck import Bottleneck
 from kvstore.sim.engine.events import (
     AnyMessage,
     DropCause,
@@ -28,10 +30,14 @@ from kvstore.sim.engine.events import (
     Trace,
 )
 from kvstore.sim.engine.scheduler import Scheduler
+from kvstore.transport.codec import encode
 from kvstore.transport.handshake import Channel
+from kvstore.transport.host_monitor import Traffic
 from kvstore.transport.link_state import BULK_MESSAGES, Direction, LinkState
+from kvstore.transport.wire import ACK_INTERVAL_S
 
 _STALL_POLL_S: Final = 0.05
+_PROBE_BYTES: Final = 66
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -39,7 +45,8 @@ class LinkFault:
     """The effect of a fault on one link.
 
     `loss`, `duplicate` and `reorder` are probabilities per message. A `stalled` link holds messages until the fault
-    ends. A `cut` link drops them, although its connections may appear open.
+    ends. A `cut` link drops them, although its connections may appear open. Several links can share a
+    `bottleneck`.
     """
 
     loss: float = 0.0
@@ -48,6 +55,9 @@ class LinkFault:
     delay_s: float = 0.0
     stalled: bool = False
     cut: bool = False
+    loses_accepts: bool = False
+    """Whether every Accept is lost while smaller messages pass, as on a path that drops large packets."""
+    bottleneck: Bottleneck | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,6 +81,10 @@ class Link:
     effect: LinkFault = field(default_factory=LinkFault)
     held: list[Packet] = field(default_factory=list)
     """Messages delayed by a stall, in order."""
+    probes_sent: int = 0
+    arrivals: int = 0
+    """Number of messages, parts of messages and acknowledgements of probes that have reached the receiving host."""
+    probe_round_trip_s: float = 0.0
 
     def combine_faults(self) -> None:
         """Recompute `effect` after a change to `faults`."""
@@ -82,6 +96,8 @@ class Link:
             delay_s=sum(f.delay_s for f in faults),
             stalled=any(f.stalled for f in faults),
             cut=any(f.cut for f in faults),
+            loses_accepts=any(f.loses_accepts for f in faults),
+            bottleneck=next((f.bottleneck for f in faults if f.bottleneck), None),
         )
 
 
@@ -96,6 +112,7 @@ class Connection:
     resets: int = 0
     last_arrival: float = 0.0
     """The latest scheduled arrival, which keeps messages in order."""
+    next_partial_report_at: float = 0.0
     stalled: bool = False
     held: list[Packet] = field(default_factory=list)
     """Messages delayed by a stall, in order."""
@@ -107,6 +124,7 @@ class Network:
     Args:
         is_up: Returns whether a node's process exists, even if paused.
         deliver: Puts a packet in the receiver's inbox; returns False if that is full.
+        deliver_partial: Tells the receiver that a part of the packet has arrived.
         shake_hands: Returns whether two nodes accept each other's handshakes.
         link_up: Notifies a node that a peer is connected.
         link_lost: Notifies a node that a peer is disconnected.
@@ -122,6 +140,7 @@ class Network:
         latency_s: float,
         is_up: Callable[[MachineId], bool],
         deliver: Callable[[Packet], bool],
+        deliver_partial: Callable[[Packet], None],
         shake_hands: Callable[[MachineId, MachineId], bool],
         link_up: Callable[[MachineId, MachineId], None],
         link_lost: Callable[[MachineId, MachineId], None],
@@ -133,6 +152,7 @@ class Network:
         self._latency_s = latency_s
         self._is_up = is_up
         self._deliver = deliver
+        self._deliver_partial = deliver_partial
         self._shake_hands = shake_hands
         self._link_up = link_up
         self._link_lost = link_lost
@@ -156,8 +176,19 @@ class Network:
             self._drop(packet, DropCause.NOT_CONNECTED)
         elif link.effect.cut:
             self._drop(packet, DropCause.CUT)
-        elif link.effect.loss and self._rng.random() < link.effect.loss:
+        elif (link.effect.loses_accepts and isinstance(message, Accept)) or (
+            link.effect.loss and self._rng.random() < link.effect.loss
+        ):
             self._drop(packet, DropCause.LOSS)
+        elif link.effect.bottleneck is not None:
+            link.effect.bottleneck.send(
+                (sender, to, connection.channel, connection.resets),
+                len(encode(message)),
+                on_progress=lambda: self._scheduler.after(
+                    link.effect.delay_s, partial(self._arrive_in_part, link, packet)
+                ),
+                on_done=partial(self._dispatch, link, packet),
+            )
         else:
             self._dispatch(link, packet)
             if link.effect.duplicate and self._rng.random() < link.effect.duplicate:
@@ -167,12 +198,24 @@ class Network:
                 self._scheduler.after(self._latency() * 10 * self._rng.random(), lambda: self._arrive(link, copy))
 
     def send_rpc_message(
-        self, sender: MachineId, to: MachineId, *, deliver: Callable[[], None], fail: Callable[[], None]
+        self,
+        sender: MachineId,
+        to: MachineId,
+        *,
+        deliver: Callable[[], None],
+        fail: Callable[[], None],
+        size_bytes: int = 0,
     ) -> None:
         """Carry the request or reply of a join or snapshot RPC. Call `fail` instead of `deliver` if it is lost."""
         effect = self.links[sender, to].effect
         if effect.stalled:
-            self._scheduler.after(_STALL_POLL_S, partial(self.send_rpc_message, sender, to, deliver=deliver, fail=fail))
+            self._scheduler.after(
+                _STALL_POLL_S,
+                partial(self.send_rpc_message, sender, to, deliver=deliver, fail=fail, size_bytes=size_bytes),
+            )
+        elif size_bytes and effect.bottleneck is not None:
+            rest = partial(self.send_rpc_message, sender, to, deliver=deliver, fail=fail)
+            effect.bottleneck.send((sender, to), size_bytes, on_progress=lambda: None, on_done=rest)
         else:
             is_lost = effect.cut or self._rng.random() < effect.loss
             self._scheduler.after(self._latency() + effect.delay_s, fail if is_lost else deliver)
@@ -184,6 +227,15 @@ class Network:
         else:
             packet.connection.last_arrival = arrival = max(arrival, packet.connection.last_arrival)
         self._scheduler.at(arrival, lambda: self._arrive(link, packet))
+
+    def _arrive_in_part(self, link: Link, packet: Packet) -> None:
+        connection, now = packet.connection, self._scheduler.now
+        if packet.resets_when_sent != connection.resets or link.effect.cut or link.effect.stalled or connection.stalled:
+            return
+        link.arrivals += 1
+        if now >= connection.next_partial_report_at and self._is_up(packet.to):
+            connection.next_partial_report_at = now + ACK_INTERVAL_S
+            self._deliver_partial(packet)
 
     def _arrive(self, link: Link, packet: Packet) -> None:
         connection = packet.connection
@@ -200,6 +252,7 @@ class Network:
         elif not self._deliver(packet):
             self._drop(packet, DropCause.QUEUE_FULL)
         else:
+            link.arrivals += 1
             self._trace.emit(
                 MessageDelivered(
                     self._scheduler.now, packet.message_id, packet.sender, packet.to, packet.message, packet.sent_at
@@ -216,6 +269,29 @@ class Network:
     def _latency(self) -> float:
         return self._latency_s * (0.5 + self._rng.random())
 
+    # Probes
+
+    def traffic(self, node: MachineId, peer: MachineId) -> Traffic:
+        """Return what `node`'s kernel would know about its consensus connection to `peer`."""
+        out, back = self.links[node, peer], self.links[peer, node]
+        round_trip_s = max(out.probe_round_trip_s, 2 * self._latency_s + out.effect.delay_s + back.effect.delay_s)
+        return Traffic(out.probes_sent, back.arrivals, 3 * round_trip_s)
+
+    def send_probe(self, node: MachineId, peer: MachineId) -> None:
+        """Send a segment that `peer`'s kernel acknowledges, even if its process is paused or waits for the disk."""
+        connection, sent_at = self.connection(node, peer, bulk=False), self._scheduler.now
+        self.links[node, peer].probes_sent += 1
+
+        def carry(sender: MachineId, to: MachineId, then: Callable[[], None]) -> None:
+            if connection.up and not connection.stalled:
+                self.send_rpc_message(sender, to, deliver=then, fail=lambda: None, size_bytes=_PROBE_BYTES)
+
+        def on_acknowledged() -> None:
+            self.links[peer, node].arrivals += 1
+            self.links[node, peer].probe_round_trip_s = self._scheduler.now - sent_at
+
+        carry(node, peer, partial(carry, peer, node, on_acknowledged))
+
     # Link faults
 
     def add_fault(self, fault_id: int, sender: MachineId, to: MachineId, link_fault: LinkFault) -> None:
@@ -227,8 +303,10 @@ class Network:
     def clear_fault(self, fault_id: int) -> None:
         """End a fault on all links, release held messages and redial broken connections."""
         for link in self.links.values():
-            if link.faults.pop(fault_id, None) is None:
+            if (fault := link.faults.pop(fault_id, None)) is None:
                 continue
+            if fault.bottleneck is not None:
+                fault.bottleneck.lift()
             link.combine_faults()
             if not link.effect.stalled:
                 held, link.held = link.held, []

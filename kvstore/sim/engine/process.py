@@ -4,24 +4,25 @@ The replica (Paxos plus the state machine) does no network or log I/O. It yields
 for the loop to perform. An iteration of the loop drains the inbox and performs the steps in order. An iteration starts
 shortly after an input arrives, or when the replica's next timer is due on the node's clock.
 
-Everything that survives a crash belongs to the `Machine`, the simulated host. An *acceptor id* is a node id plus a
-count of the replacements of that node's disk, so one machine can host different acceptors over time.
+Everything that survives a crash belongs to the `Machine`, the simulated host.
 """
 
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from random import Random
 from typing import Final, NamedTuple, assert_never
 
+from kvstore.configuration.changes import reason_node_must_exit
+from kvstore.membership.divergence import Divergence
 from kvstore.membership.handshaker import LogHandshaker
 from kvstore.paxos.durability import LogWrite, RecoveredState
 from kvstore.paxos.effects import Effects
-from kvstore.paxos.membership import reason_node_must_exit
 from kvstore.paxos.messages import Envelope
-from kvstore.paxos.types import AcceptorId, Configuration, PaxosConfig, ReadId, Slot
-from kvstore.recovery import load_configurations, recover_replica
+from kvstore.paxos.types import AcceptorId, Configuration, Impairment, PaxosConfig, ReadId, Slot
+from kvstore.recovery.replica import recover_replica
+from kvstore.replica.cluster_clock import ClusterClock
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.steps import (
     AppendLog,
@@ -45,7 +46,6 @@ from kvstore.sim.engine.events import (
     LeadershipChanged,
     MachineId,
     SlotsApplied,
-    SnapshotInstalled,
     StateCheckpointed,
     TimerFired,
     Trace,
@@ -54,15 +54,15 @@ from kvstore.sim.engine.instrumented import InstrumentedPaxos, InstrumentedStore
 from kvstore.sim.engine.network import Network
 from kvstore.sim.engine.scheduler import Clock, Scheduler, SimulatedEventLoop
 from kvstore.sim.engine.services import LockHandler, RequestHandler
-from kvstore.sim.engine.state_file import StateFile, applied_end_of_snapshot
+from kvstore.sim.engine.state_file import StateFile
 from kvstore.sim.faults import Failpoint
 from kvstore.sim.workloads.watchers import WatchServer
 from kvstore.state.limits import StateLimits
 from kvstore.storage.memory_log import MemoryAcceptorLog
 from kvstore.transport.handshake import Handshake, HandshakeRejection
+from kvstore.transport.host_monitor import HostMonitor, Traffic
 from kvstore.transport.thrifty import ThriftySender
 
-_LOG_PAGE_BYTES_MAX: Final = 1 << 20
 _WAKE_DELAY_S: Final = 1e-4
 _DEADLINE_SLACK_S: Final = 1e-6  # so that rounding never fires a timer before its deadline
 
@@ -76,6 +76,10 @@ class NodeSettings:
 
     With `thrifty_leader` a busy leader sends at once only to the majority that replies fastest, and delays its messages
     to the other members, as the server does.
+
+    With `monitors_hosts` followers detect a leader whose host has vanished, as the server does on Linux.
+
+    `wall_clock_start_s` is what the node's wall clock, if it has one, shows when the simulation starts.
     """
 
     paxos: PaxosConfig
@@ -83,6 +87,8 @@ class NodeSettings:
     limits: StateLimits
     blocks_on_log_writes: bool
     thrifty_leader: bool = False
+    monitors_hosts: bool = False
+    wall_clock_start_s: float | None = None
 
 
 class _Killed(BaseException):
@@ -102,8 +108,10 @@ class SimulatedProcess:
 
     Args:
         kill: Crashes this process, given a reason.
+        on_disk_full: Ends this process, and starts another once there is room.
         shut_down: Stops this node for good, given a reason.
-        fetch_snapshot: Requests a snapshot from the given machine.
+        on_snapshot_offer: Called with a peer whose log lacks slots that this node needs.
+        on_new_run: Compares timelines again, after the applied slots have started a run.
         intercept: Sees each step first, and returns True if it has handled the step itself.
 
     Raises:
@@ -127,8 +135,10 @@ class SimulatedProcess:
         rng: Random,
         watch_rng: Random,
         kill: Callable[[str], None],
+        on_disk_full: Callable[[], None],
         shut_down: Callable[[str], None],
-        fetch_snapshot: Callable[[MachineId], None],
+        on_snapshot_offer: Callable[[AcceptorId], None],
+        on_new_run: Callable[[], None],
         intercept: Callable[[Step], bool],
     ) -> None:
         self._machine_id = machine_id
@@ -142,9 +152,11 @@ class SimulatedProcess:
         self._state_checker = state_checker
         self._trace = trace
         self._kill = kill
-        self._fetch_snapshot = fetch_snapshot
+        self._on_disk_full = on_disk_full
+        self._on_snapshot_offer = on_snapshot_offer
         self._intercept = intercept
         self._shut_down = shut_down
+        self._on_new_run = on_new_run
         self._state_file = state_file
         self._traced_durable_end = 0  # the first slot that the last traced database checkpoint does not cover
         self.log = log
@@ -158,13 +170,18 @@ class SimulatedProcess:
             on_state_commit=partial(state_checker.on_state_commit, machine_id),
         )
         self._traced_applied_end = Slot(self.store.applied_end)  # the first slot not yet traced as applied
+        start_id = hash(clock.now())  # each start sets the clock to a random reading
+        cluster_clock = None
+        if (start_s := settings.wall_clock_start_s) is not None:
+            cluster_clock = ClusterClock(wall=lambda: start_s + scheduler.now, monotonic=clock.now)
         self.replica = recover_replica(
             self.log,
             self.store,
             paxos_config=settings.paxos,
-            replica_config=settings.replica,
+            replica_config=replace(settings.replica, start_id=start_id),
             rng=rng,
             now=clock.now(),
+            clock=cluster_clock,
             make_paxos=self._make_paxos,
         )
         self.handler = RequestHandler(machine_id, self.replica, self.store, state_checker)
@@ -172,7 +189,9 @@ class SimulatedProcess:
         loop = SimulatedEventLoop(scheduler, clock, self.post)
         self.locks = LockHandler(machine_id, self.store, self.handler, loop, self.post)
         # This verifies connecting peers against the cluster id and the members that are recorded in the log.
-        self.handshaker = LogHandshaker(self.log)
+        self.handshaker = LogHandshaker(self.log, self.store, start_id=start_id, clock=cluster_clock)
+        self._compared_run = self.handshaker.last_run
+        self.divergence = Divergence(self._acceptor_id)
         self.peer_machines = machines_of_peers(self.log)
         self.peer_acceptors: dict[MachineId, AcceptorId] = {}
         """The acceptor that was last connected on each machine."""
@@ -186,6 +205,26 @@ class SimulatedProcess:
         self._iteration_scheduled = False
         self._timer_id = 0
         self._causes: tuple[int, ...] = ()  # ids of the messages received in this iteration, for the trace
+        if settings.monitors_hosts:
+            self._poll_host_monitor(
+                HostMonitor(
+                    heartbeat_s=settings.paxos.heartbeat_s,
+                    election_timeout_s=settings.paxos.election_timeout_s,
+                    traffic=self._traffic,
+                    send_probe=lambda peer: network.send_probe(machine_id, self.peer_machines[peer]),
+                    on_vanished=lambda peer: self.post(partial(self.replica.host_vanished, peer)),
+                )
+            )
+
+    def _traffic(self, peer: AcceptorId) -> Traffic | None:
+        machine_id = self.peer_machines.get(peer, self._machine_id)
+        return None if machine_id == self._machine_id else self._network.traffic(self._machine_id, machine_id)
+
+    def _poll_host_monitor(self, monitor: HostMonitor) -> None:
+        if self._can_run:
+            monitor.poll(self.replica.leader)
+        if not self._ended:
+            self._scheduler.after(monitor.interval_s, partial(self._poll_host_monitor, monitor))
 
     def _make_paxos(
         self, config: PaxosConfig, durable: RecoveredState, *, rng: Random, now: float
@@ -198,6 +237,7 @@ class SimulatedProcess:
             now=now,
             on_read_index_requested=self._on_read_index_requested,
             on_effects=self._on_effects,
+            on_proposed=self._state_checker.leases.on_proposed,
         )
         return self.paxos
 
@@ -228,22 +268,15 @@ class SimulatedProcess:
         self._ended = True
         self.locks.end()
 
-    def install_snapshot(self, source: MachineId, content: bytes, now: float) -> None:
-        """Install a snapshot, unless it is outdated or decided slots are waiting to be applied."""
-        store = self.store
-        if self.replica.has_unapplied_slots or applied_end_of_snapshot(content) <= store.applied_end:
-            return
-        store.install(content)
-        end = self._traced_applied_end = Slot(store.applied_end)
-        self._consensus.on_snapshot_installed(self._acceptor_id, end)
-        self._state_checker.on_snapshot_installed(self._machine_id, applied_end=end, state_hash=store.state_hash)
-        self._trace.emit(SnapshotInstalled(self._scheduler.now, self._machine_id, source, end))
-        self.replica.on_snapshot_installed(load_configurations(store), now)
+    def on_snapshot_installed(self) -> None:
+        """Tell the checkers that the store has switched to a snapshot."""
+        self._traced_applied_end = Slot(self.store.applied_end)
+        self._consensus.on_snapshot_installed(self._acceptor_id, self._traced_applied_end)
 
     # Membership
 
     def accept_handshake(self, handshake: Handshake) -> HandshakeRejection | None:
-        """Verify a peer's handshake. If it is accepted, learn the configuration (member list) that the peer sent."""
+        """Verify a peer's handshake. If it is accepted, learn the configuration that the peer sent."""
         rejection = self.handshaker.verify(handshake, self.handshaker.cluster.configuration)
         if rejection is None:
             self.handshaker.record_accepted_handshake(handshake)
@@ -320,6 +353,7 @@ class SimulatedProcess:
             else:
                 item(now)
         self._causes = tuple(causes)
+        self.replica.health.set_impairment(Impairment.LOW_DISK_SPACE, self._disk.space.check())
         self._steps = self.replica.run_loop_iteration(now)
         self._run_steps()
 
@@ -328,10 +362,12 @@ class SimulatedProcess:
         assert self._steps is not None
         try:
             for step in self._steps:
+                self._compare_timelines_if_due()
                 if not self._intercept(step):
                     self._perform(step)
                 if self._awaits_log_write or self._ended:
                     return
+            self._compare_timelines_if_due()
             if self._thrifty and self._clock.now() >= self._thrifty.deadline:
                 self._send(())  # There are no new messages, but delayed ones are due.
         except _Killed:
@@ -348,6 +384,13 @@ class SimulatedProcess:
         else:
             self._set_timer(deadline)
 
+    def _compare_timelines_if_due(self) -> None:
+        if self.handshaker.last_run is not self._compared_run:
+            self._compared_run = self.handshaker.last_run
+            self._on_new_run()
+            if self._ended:
+                raise _Killed
+
     def _perform(self, step: Step) -> None:
         match step:
             case Send(messages):
@@ -356,7 +399,7 @@ class SimulatedProcess:
                 self._write_log(write)
             # A lagging peer has asked for decided slots, which must be read from the log.
             case ReadLog(read):
-                entries = self.log.read_decided(read.start, read.end, bytes_max=_LOG_PAGE_BYTES_MAX)
+                entries = self.log.read_decided(read.start, read.end, bytes_max=read.bytes_max)
                 self._send([self.replica.catch_up_reply(read, entries)])
             case Respond(responses):
                 self._hit_failpoint("apply.after")
@@ -373,8 +416,7 @@ class SimulatedProcess:
                 self._hit_failpoint("truncate.before")
                 self._disk.truncate(first_slot)
             case FetchSnapshot(source):
-                if source in self.peer_machines:
-                    self._fetch_snapshot(self.peer_machines[source])
+                self._on_snapshot_offer(source)
             case MembershipChanged(configuration):
                 self._adopt_configuration(configuration)
             case StateQuarantined(reason):
@@ -398,8 +440,17 @@ class SimulatedProcess:
 
     def _write_log(self, write: LogWrite) -> None:
         self._hit_failpoint("log_write.before")
+        volume, started_at = self._disk.volume, self._clock.now()
+        if not volume.take_space(write) and not (self._disk.space.release_reserve() and volume.take_space(write)):
+            self._on_disk_full()
+            return
+
+        def on_durable() -> None:
+            self.replica.health.on_log_write(self._clock.now() - started_at, self._clock.now())
+            self._on_persisted(write)
+
         self._awaits_log_write = self._blocks_on_log_writes
-        if not self._disk.start_write(write, on_durable=lambda: self._on_persisted(write)):
+        if not self._disk.start_write(write, on_durable=on_durable):
             self._kill("disk error")
 
     def _on_persisted(self, write: LogWrite) -> None:
@@ -444,8 +495,8 @@ class SimulatedProcess:
             )
             self._state_checker.on_read_index_confirmed(self._machine_id, ready.read_id)
 
-    def _on_read_index_requested(self, read_id: ReadId) -> None:
-        self._consensus.on_read_index_requested(self._acceptor_id, read_id)
+    def _on_read_index_requested(self, read_id: ReadId, asker: AcceptorId | None) -> None:
+        self._consensus.on_read_index_requested(self._acceptor_id, read_id, asker)
         self._state_checker.on_read_index_requested(self._machine_id, read_id)
 
     def _on_slots_applied(self, applied_end: int, state_hash: bytes) -> None:

@@ -61,7 +61,7 @@ class Clock:
         self._since = 0.0  # the true time at which `_reading` and `_elapsed_s` were recorded
         self._reading = 0.0
         self._elapsed_s = 0.0
-        self._jumped_s = 0.0
+        self._gained_s = self._lost_s = 0.0
         self.rate = 1.0
         """Clock seconds per true second."""
 
@@ -75,13 +75,18 @@ class Clock:
         return self._elapsed_s + (self._scheduler.now - self._since) * self.rate
 
     @property
-    def elapsed_with_jumps_s(self) -> float:
-        """`elapsed_s` plus all jumps."""
-        return self.elapsed_s + self._jumped_s
+    def gained_s(self) -> float:
+        """The total of all jumps, and of the time gained on true time while running fast."""
+        return self._gained_s + (self._scheduler.now - self._since) * max(0.0, self.rate - 1)
+
+    @property
+    def lost_s(self) -> float:
+        """The total time lost on true time while running slow."""
+        return self._lost_s + (self._scheduler.now - self._since) * max(0.0, 1 - self.rate)
 
     def reset(self, reading: float) -> None:
         """Set the reading, as for a new process."""
-        self._elapsed_s = self.elapsed_s
+        self._elapsed_s, self._gained_s, self._lost_s = self.elapsed_s, self.gained_s, self.lost_s
         self._since, self._reading = self._scheduler.now, reading
 
     def set_rate(self, rate: float) -> None:
@@ -92,7 +97,7 @@ class Clock:
     def jump(self, seconds: float) -> None:
         """Move the clock forward."""
         assert seconds >= 0, f"a monotonic clock cannot jump by {seconds}"
-        self._jumped_s += seconds
+        self._gained_s += seconds
         self.reset(self.now() + seconds)
 
     def true_seconds_until(self, reading: float) -> float:

@@ -1,8 +1,5 @@
 """Client request handling in a simulated node, in place of the server's gRPC services.
 
-A *session* gives each of a client's writes a sequence number, under which the store caches the response, so that a
-retry is not applied twice. It is unrelated to etcd's lease-based sessions.
-
 A `Call` is one attempt of a client's request, with an id of its own. The replica assigns a separate *request id* to
 a request that it accepts, and includes that id in the response.
 """
@@ -25,12 +22,12 @@ from kvstore.api.kv import KvService
 from kvstore.api.lease import LeaseService
 from kvstore.api.method import Context
 from kvstore.api.watch import WatchService
-from kvstore.paxos.membership import Change, ChangeOutcome
+from kvstore.configuration.changes import Change, ChangeOutcome
 from kvstore.replica.config import Overloaded
 from kvstore.replica.replica import Replica
 from kvstore.replica.steps import (
     ClientResponse,
-    LeaseTtlResult,
+    LeasesRenewed,
     MembershipResult,
     ReadAllowed,
     SessionReady,
@@ -44,7 +41,8 @@ from kvstore.sim.engine.events import Call, MachineId, Reply
 from kvstore.sim.engine.scheduler import PostCallback, SimulatedEventLoop
 from kvstore.sim.linearizability.history import Failed, Unknown
 from kvstore.state.errors import RequestRejected
-from kvstore.state.results import Rejection, SessionOpened
+from kvstore.state.put_batch import split_result
+from kvstore.state.results import Rejection, RetrySessionOpened
 from kvstore.state.store import Store
 
 
@@ -101,7 +99,7 @@ class RequestHandler:
                         self._checker.leases.on_request(call.id, request.lease_grant.ID)
                 case LeaseKeepAliveRequest():
                     self._renewals[self._replica.keep_alive([request.ID])] = call
-                    self._checker.on_renewal_request(call.id, request.ID)
+                    self._checker.leases.on_request(call.id, request.ID)
                 case RangeRequest(serializable=True):
                     self._respond_to_range(call, request)
                 case RangeRequest():
@@ -141,16 +139,19 @@ class RequestHandler:
             case SessionResults(session, results):
                 for sequence, result in results:
                     for call in self._session_writes.pop((session, sequence), []):
-                        self._respond(call, result)
+                        self._respond(call, *split_result(result, 1))  # a simulated put batch has one put
             case SessionReady(request_id, session):
                 self._checker.on_client_session_opened(session)
                 call = self._session_opens.pop(request_id)
-                self._respond(call, SessionOpened(session))
-            case LeaseTtlResult(request_id, left_s):
+                self._respond(call, RetrySessionOpened(session))
+            case LeasesRenewed(request_id, ttls_s):
                 call = self._renewals.pop(request_id)
-                ((lease_id, ttl_s),) = left_s.items()
+                ((lease_id, ttl_s),) = ttls_s.items()
                 # As in etcd, a TTL of -1 means that the lease does not exist.
-                self._checker.on_renewal_response(self._machine_id, call.id, found=ttl_s >= 0)
+                if ttl_s < 0:
+                    self._checker.leases.on_not_found(call.id)
+                else:
+                    self._checker.leases.on_granted_or_renewed(call.id)
                 self._respond(call, LeaseKeepAliveResponse(ID=lease_id, TTL=max(ttl_s, 0)))
             case MembershipResult(request_id, outcome):
                 if request_id in self._membership_changes:
@@ -226,7 +227,7 @@ class LockHandler:
         backend = cast("Backend", self._backend)
         kv = KvService(backend)
         # `WaitQueues` makes each caller wait its turn for a lock. A constant CPU clock keeps runs deterministic.
-        queues = WaitQueues(backend, kv, LeaseService(backend), WatchService(backend, cpu_clock=lambda: 0.0))
+        queues = WaitQueues(backend, kv, LeaseService(backend), WatchService(backend))
         self._locks = LockService(kv, queues)
         self._calls: dict[Call, asyncio.Task[Any]] = {}
         self._applied_end = store.applied_end  # the first slot that watchers have not been notified of

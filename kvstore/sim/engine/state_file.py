@@ -11,7 +11,6 @@ caches the responses to its writes.
 import sqlite3
 from random import Random
 
-from kvstore.state.database.schema import mark_as_installed_snapshot
 from kvstore.state.limits import StateLimits
 from kvstore.state.store import Store
 
@@ -25,7 +24,7 @@ class StateFile:
     def __init__(self, rng: Random, *, checkpoint_chance: float) -> None:
         self._rng = rng
         self._checkpoint_chance = checkpoint_chance
-        self.connection = _open(None)
+        self.connection = open_in_memory(None)
         self._checkpoints: list[bytes] = []
         self.durable_end = 0
         """`applied_end` at the last checkpoint that the node asked for."""
@@ -48,10 +47,13 @@ class StateFile:
         (self.durable_end,) = self.connection.execute("SELECT applied_end FROM progress").fetchone()
 
     def replace(self, content: bytes) -> None:
-        """Durably replace the database with a snapshot, and mark it as received from a peer."""
+        """Durably replace the database with a snapshot."""
         self._reopen(content)
-        mark_as_installed_snapshot(self.connection)
         self.on_checkpoint()
+
+    def connect(self) -> sqlite3.Connection:
+        """Stand in for a second connection, which an in-memory database cannot have, with a copy."""
+        return open_in_memory(self.connection.serialize())
 
     def crash(self) -> None:
         """Roll back the open transaction and reopen the database."""
@@ -76,17 +78,17 @@ class StateFile:
 
     def rows_from_unapplied_slots(self) -> list[str]:
         """Describe the rows written by slots that, according to the `progress` table, have not been applied."""
-        # That table records the next slot to apply, the next row id in `revisions` (`rows_end`) and the number of
+        # That table records the next slot to apply, the next row id in `revisions` and the number of
         # sessions opened. It must be committed together with the rows, so anything reported here is a bug.
-        applied_end, rows_end, sessions_opened = self.connection.execute(
-            "SELECT applied_end, rows_end, sessions_opened FROM progress"
+        applied_end, next_row_id, sessions_opened = self.connection.execute(
+            "SELECT applied_end, next_row_id, sessions_opened FROM progress"
         ).fetchone()
         return [
             f"{label} {newest}"
             for label, query, end in (
-                ("revisions row", "SELECT max(id) FROM revisions", rows_end),
-                ("session used in slot", "SELECT max(last_slot) FROM sessions", applied_end),
-                ("session", "SELECT max(id) FROM sessions", sessions_opened + 1),
+                ("revisions row", "SELECT max(id) FROM revisions", next_row_id),
+                ("session used in slot", "SELECT max(last_slot) FROM retry_sessions", applied_end),
+                ("session", "SELECT max(id) FROM retry_sessions", sessions_opened + 1),
             )
             if (newest := self.connection.execute(query).fetchone()[0]) is not None and newest >= end
         ]
@@ -96,15 +98,15 @@ class StateFile:
         return [
             f"{label}: {found}"
             for label, query, allowed in (
-                ("sessions", "SELECT count(*) FROM sessions", limits.sessions_max),
+                ("sessions", "SELECT count(*) FROM retry_sessions", limits.sessions_max),
                 (
                     "responses per session",
-                    "SELECT max(number) FROM (SELECT count(*) AS number FROM answers GROUP BY session)",
+                    "SELECT max(number) FROM (SELECT count(*) AS number FROM responses GROUP BY session)",
                     limits.responses_per_session_max,
                 ),
                 (
                     "orphaned responses",
-                    "SELECT count(*) FROM answers WHERE session NOT IN (SELECT id FROM sessions)",
+                    "SELECT count(*) FROM responses WHERE session NOT IN (SELECT id FROM retry_sessions)",
                     0,
                 ),
             )
@@ -118,21 +120,12 @@ class StateFile:
 
     def _reopen(self, content: bytes | None) -> None:
         self.connection.close()
-        self.connection = _open(content)
+        self.connection = open_in_memory(content)
 
 
-def _open(content: bytes | None) -> sqlite3.Connection:
+def open_in_memory(content: bytes | None) -> sqlite3.Connection:
+    """Open a private copy of the database `content`, or an empty one."""
     connection = sqlite3.connect(":memory:", isolation_level=None, cached_statements=256)
     if content:
         connection.deserialize(content)
     return connection
-
-
-def applied_end_of_snapshot(content: bytes) -> int:
-    """Return the first slot that a snapshot does not contain."""
-    connection = _open(content)
-    try:
-        (applied_end,) = connection.execute("SELECT applied_end FROM progress").fetchone()
-        return int(applied_end)
-    finally:
-        connection.close()

@@ -2,49 +2,38 @@
 
 A history is linearizable if its requests have a total order that respects real time and in which the reference model
 returns every recorded response. Every response carries a revision, so only the writes with an unknown outcome still
-need a position in that order. The module `decided_log` takes their positions from the replicas' logs; without logs, the
-module `unknown_writes` searches for them.
+need a position in that order. The module `decided_log` takes their positions from the replicas' logs.
 
 The write that created revision r has position 2r, and the requests that read that revision have position 2r + 1.
 An *operation* is one attempt by a client; a *request* groups an operation with its retries.
 """
 
 import itertools
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from operator import itemgetter
 
 from kvstore.sim.linearizability.decided_log import Logs, check_logs
 from kvstore.sim.linearizability.history import Anomaly, History, Request, Verdict, Violation, merge_retries
-from kvstore.sim.linearizability.model import Put
-from kvstore.sim.linearizability.unknown_writes import check_without_logs
 
 
-def check(history: History, logs: Logs | None = None) -> Verdict:
+def check(history: History, logs: Logs) -> Verdict:
     """Check that a history is linearizable.
 
     Args:
         history: The operations of all clients.
         logs: The decided log of each replica. The logs must agree, contain every acknowledged write and contain no
-            write that no client sent. With logs, the verdict is never inconclusive.
-
-    Returns:
-        A verdict with the violations found. It is inconclusive if the search for the positions of the writes with an
-        unknown outcome gave up.
-
-    Raises:
-        ValueError: If the history attaches keys to leases and `logs` is None. Only the logs record lease expiry.
+            write that no client sent.
     """
     requests, violations = merge_retries(history.operations)
+    log_violations, unknown_writes = check_logs(history, requests, logs)
+    return Verdict((*violations, *log_violations, *check_order(requests, unknown_writes)))
+
+
+def check_order(requests: list[Request], unknown_writes: Mapping[int, Request]) -> list[Violation]:
+    """Check that revisions are unique and agree with real time. `unknown_writes` is keyed by the revision created."""
     positions = [(request.linearization_position, request) for request in requests if request.response is not None]
-    violations += _check_unique_revisions(requests)
-    if logs is not None:
-        log_violations, unknown_writes_by_revision = check_logs(history, requests, logs)
-        positions += [(2 * revision, request) for revision, request in unknown_writes_by_revision.items()]
-        return Verdict((*violations, *log_violations, *_check_real_time_order(positions)))
-    if any(isinstance(request.action, Put) and request.action.lease for request in requests):
-        raise ValueError("a history that uses leases can be checked only with the decided logs")
-    violations += _check_real_time_order(positions)
-    return Verdict(tuple(violations)) if violations else check_without_logs(history, requests)
+    positions += [(2 * revision, request) for revision, request in unknown_writes.items()]
+    return [*_check_unique_revisions(requests), *_check_real_time_order(positions)]
 
 
 def _check_unique_revisions(requests: list[Request]) -> Iterable[Violation]:

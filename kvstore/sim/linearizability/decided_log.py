@@ -1,8 +1,7 @@
 """Checks a history against the replicas' decided logs.
 
-A client may number its writes within a *session*, which is unrelated to leases. The pair (session, sequence) is a
-*write id*: all retries of a write carry the same one, so that the store applies the write only once. Session 0 means
-that the write has no id. A `Request` combines all attempts at one write, which the history records separately.
+The pair (session, sequence) is a *write id*, which all retries of a write share. Session 0 means that the write has no
+id. A `Request` combines all attempts at one write, which the history records separately.
 
 The logs are compared slot by slot and replayed on the reference model. Each command is then matched to a request: by
 write id if the command has one, otherwise by revision if the request was acknowledged, otherwise by action. Identical

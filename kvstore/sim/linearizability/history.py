@@ -6,7 +6,6 @@ An operation has one of three outcomes:
 - `Failed`: it did not take effect and never will.
 - `Unknown`: it may take effect at most once, at any time after its invocation.
 
-A client may give each write an id: its *session* (a client id, not etcd's lease-based session) and a *sequence* number.
 Operations with the same (session, sequence) are attempts of one `Request`, which must take effect at most once and have
 one response. A retry without a session is a separate request; record the first attempt as `Unknown`.
 
@@ -151,23 +150,16 @@ class Violation:
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """Result of a check.
-
-    A checker may have to search for an order of the writes with unknown outcome that explains every response. If it
-    gives up at its step limit, `inconclusive` is the apparent violation that it could not explain.
-    """
+    """Result of a check."""
 
     violations: tuple[Violation, ...] = ()
-    inconclusive: Violation | None = None
 
     @property
     def ok(self) -> bool:
         """Whether the history was shown to be linearizable."""
-        return not self.violations and self.inconclusive is None
+        return not self.violations
 
     def __str__(self) -> str:
-        if self.inconclusive is not None:
-            return f"inconclusive: too many possible orders of writes with unknown outcome\n{self.inconclusive}"
         return "\n".join(map(str, self.violations)) if self.violations else "ok"
 
 

@@ -3,12 +3,11 @@
 A put batch is one log entry that holds several puts. The checkers receive it as single puts, and so also verify that a
 batch has the same effect as its puts would have one by one.
 
-A *session* keeps a retried write from being applied twice: each write carries a session id and a sequence number, under
-which the store caches its response. These sessions are unrelated to etcd's lease-based ones. Each node has a session of
-its own, which it uses for the writes of clients that have not opened one.
+Each node has a session of its own, which it uses for the writes of clients that have not opened one.
 """
 
 from collections.abc import Callable, Iterable, Iterator
+from itertools import chain
 from typing import Final, assert_never
 
 from kvproto.command_pb2 import CommandBatch, Entry, PutBatch
@@ -40,7 +39,8 @@ from kvstore.sim.linearizability.model import (
     Response,
     Write,
 )
-from kvstore.state.results import CommandResult, LeasesExpired, PutBatchResult, Rejection, Result
+from kvstore.state.put_batch import split_entry
+from kvstore.state.results import CommandResult, LeasesExpired, Rejection
 
 _TARGETS: Final = {
     "value": Compare.VALUE,
@@ -52,30 +52,8 @@ _TARGET_NAMES: Final = {target: name for name, target in _TARGETS.items()}
 
 
 def expand_put_batches(entries: Iterable[Entry]) -> Iterator[Entry]:
-    """Yield the entries, with each put batch expanded into single puts."""
-    for entry in entries:
-        if not entry.HasField("put_batch"):
-            yield entry
-            continue
-        leases = entry.put_batch.leases
-        for offset, (key, value) in enumerate(zip(entry.put_batch.keys, entry.put_batch.values, strict=True)):
-            yield Entry(
-                session=entry.session,
-                sequence=entry.sequence + offset,
-                # This lets the store drop the responses cached for lower sequence numbers. Only the first put needs it.
-                acknowledged_below=0 if offset else entry.acknowledged_below,
-                credential=entry.credential,
-                put=PutRequest(key=key, value=value, lease=leases[offset] if leases else 0),
-            )
-
-
-def expand_put_batch_results(results: Iterable[Result]) -> Iterator[CommandResult]:
-    """Yield one result for each entry of `expand_put_batches`."""
-    for result in results:
-        if isinstance(result, PutBatchResult):
-            yield from result.results()
-        else:
-            yield result
+    """Yield one entry per request."""
+    return chain.from_iterable(map(split_entry, entries))
 
 
 def entry_of(action: Write, *, session: int, sequence: int, prev_kv: bool = True) -> Entry:

@@ -4,9 +4,6 @@ A client runs a script: a generator that yields a `Sleep` or an `Attempt` (one r
 reply. Operations are recorded in a history for the linearizability checker. A `Reply` is whatever ends an attempt,
 including a failure or a timeout; a `Response` is a successful result in the checker's model.
 
-A *session* deduplicates writes and has nothing to do with leases. The client gives each write a `sequence` number, and
-the store caches the response, so that a retry is not applied twice.
-
 A worker without a session retries only writes that definitely failed. A worker with a session retries the same sequence
 number at any node, and sometimes resends a completed write to check that it is applied only once.
 """
@@ -17,7 +14,7 @@ from itertools import count
 from random import Random
 from typing import Final
 
-from kvproto.command_pb2 import Entry, OpenSession
+from kvproto.command_pb2 import Entry, OpenRetrySession
 from kvproto.etcd.lock_pb2 import LockRequest, UnlockRequest
 from kvproto.etcd.rpc_pb2 import LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, RangeRequest
 
@@ -26,7 +23,7 @@ from kvstore.sim.engine.scheduler import Scheduler
 from kvstore.sim.linearizability.history import Failed, Outcome, Recorder, Unknown
 from kvstore.sim.linearizability.model import Action, CompareAndSwap, Delete, Put, Range, Response, Write, prefix_end
 from kvstore.sim.workloads.actions import entry_of, range_request, response_of
-from kvstore.state.results import Rejection, SessionOpened
+from kvstore.state.results import Rejection, RetrySessionOpened
 
 KEY_PREFIX: Final = b"k/"
 _ATTEMPTS_MAX: Final = 6
@@ -191,8 +188,8 @@ class Worker:
             if self._client.stopping:
                 return
             if self._uses_session and not self._session:
-                reply = yield Attempt(self._node, OpenSession(), self._timeout_s)
-                if isinstance(reply, SessionOpened):
+                reply = yield Attempt(self._node, OpenRetrySession(), self._timeout_s)
+                if isinstance(reply, RetrySessionOpened):
                     self._session, self._sequence = reply.session, 0
                 else:
                     self._switch_node()
@@ -301,7 +298,7 @@ class Worker:
 
 def _request(attempt: Attempt) -> Entry | RangeRequest | LeaseKeepAliveRequest | LockRequest | UnlockRequest:
     match attempt.action:
-        case OpenSession() as open_session:
+        case OpenRetrySession() as open_session:
             return Entry(open_session=open_session)
         case Range() as action:
             return range_request(action, serializable=attempt.serializable)

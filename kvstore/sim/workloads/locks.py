@@ -26,6 +26,7 @@ from kvstore.sim.engine.events import LOCK_NAME, Attempt, MachineId
 from kvstore.sim.linearizability.history import Unknown
 from kvstore.sim.linearizability.model import Put
 from kvstore.sim.workloads.clients import KEY_PREFIX, Client, Script, Sleep
+from kvstore.state.leases import lifetime_ms
 
 LEASE_TTL_S: Final = 2
 """The minimum lease TTL."""
@@ -42,7 +43,6 @@ class LeaseHolder:
         add_client: Creates a client, given its name.
         lock_checker: Is told when the holder acquires and releases the lock.
         keys: Number of keys to choose from.
-        lease_lifetime_s: How long a leader keeps an unrenewed lease: the TTL plus a margin for clock drift.
         timeout_s: Time limit of a request.
     """
 
@@ -53,7 +53,6 @@ class LeaseHolder:
         lock_checker: LockChecker,
         *,
         keys: int,
-        lease_lifetime_s: float,
         timeout_s: float,
     ) -> None:
         self._holder_id = holder_id
@@ -63,7 +62,6 @@ class LeaseHolder:
         self._lock_checker = lock_checker
         self._rng = self._owner.rng
         self._keys = keys
-        self._lease_lifetime_s = lease_lifetime_s
         self._timeout_s = timeout_s
         self._first_lease_id = 1000 * holder_id  # Each holder has its own range of lease ids.
         self._lease = 0
@@ -152,7 +150,7 @@ class LeaseHolder:
 
     def _next_renewal_delay_s(self) -> float:
         rng, now = self._renewer.rng, self._renewer.scheduler.now
-        near_expiry = self._renewed_at + self._lease_lifetime_s + rng.uniform(-0.005, 0.01)
+        near_expiry = self._renewed_at + lifetime_ms(LEASE_TTL_S) / 1000 + rng.uniform(-0.005, 0.01)
         if self._lease and near_expiry > now and rng.random() < 0.5:
             return near_expiry - now
         return rng.uniform(0.1, 0.6) * LEASE_TTL_S

@@ -6,7 +6,7 @@ must receive every event exactly once and in order, except for revisions that th
 
 from collections.abc import Callable, Iterable, Sequence
 from random import Random
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from kvproto.etcd.rpc_pb2 import Event, WatchCreateRequest, WatchResponse
 
@@ -17,8 +17,6 @@ from kvstore.sim.checkers.invariants import InvariantTracker
 from kvstore.sim.engine.events import MachineId
 from kvstore.sim.engine.scheduler import Scheduler
 from kvstore.state.store import Store
-
-_SLOW_READ_CHANCE: Final = 0.1
 
 
 class WatchEvent(NamedTuple):
@@ -91,6 +89,7 @@ class Watcher:
         latency_s: float,
         reconnect_interval_max_s: float,
         history_is_compacted: bool,
+        slow_read_chance: float = 0.1,
     ) -> None:
         self.name = name
         self._nodes = nodes
@@ -108,6 +107,7 @@ class Watcher:
         self._rng = rng
         self._latency_s = latency_s
         self._history_is_compacted = history_is_compacted
+        self._slow_read_chance = slow_read_chance
         self._connection = 0  # counts reconnects, so that responses to an earlier stream are ignored
         self._node = 0
         self._stream: WatchStream | None = None
@@ -164,7 +164,9 @@ class Watcher:
         for encoded in responses:
             self._on_response(WatchResponse.FromString(encoded))
         pause_s = (
-            self._rng.random() * self.reconnect_interval_max_s / 2 if self._rng.random() < _SLOW_READ_CHANCE else 0.0
+            self._rng.random() * self.reconnect_interval_max_s / 2
+            if self._rng.random() < self._slow_read_chance
+            else 0.0
         )
         self._scheduler.after(pause_s, lambda: self._send(lambda _server: stream.allow_next_delivery()))
 

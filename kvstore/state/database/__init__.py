@@ -1,1 +1,1 @@
-"""The SQLite file `state.db`: its tables, checksums, format migration and integrity check."""
+"""The SQLite file `state.db`: its tables, checksums and integrity check."""

@@ -5,15 +5,17 @@ import sqlite3
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from kvstore import platform
 from kvstore.state.errors import (
     StateCorrupt,
     StateFailed,
     StateFormatError,
+    StateFull,
     StateUnusable,
     translate_error,
     translate_open_error,
 )
+from kvstore.system import platform
+from kvstore.system.sqlite import APPLICATION_ID
 
 _CACHE_KIB = 16 * 1024
 PAGE_BYTES = 16 << 10  # SQLite's default of 4 KiB would fit only one 2 kB value per page, and need more system calls
@@ -21,7 +23,6 @@ _CHECKPOINT_BYTES = 4 << 20
 _WAL_BYTES = 5 << 20
 _SYNCHRONOUS_NORMAL = 1  # what `PRAGMA synchronous` reads back for NORMAL
 _INCREMENTAL_VACUUM = 2  # the `PRAGMA auto_vacuum` mode that can release free pages in steps
-_BUSY_TIMEOUT_MS = 5000  # the default of `sqlite3.connect`
 # Vacuuming keeps one free page for this many used ones, so that the next writes need not grow the file again.
 _USED_PAGES_PER_FREE_PAGE = 4
 
@@ -32,9 +33,6 @@ def open_state(path: str | os.PathLike[str]) -> sqlite3.Connection:
     It uses WAL mode with `synchronous=NORMAL`, which suffices because the Paxos log is the durable copy. Settings
     are read back, since SQLite silently ignores those it cannot apply.
 
-    Returns:
-        The configured connection.
-
     Raises:
         StateCorrupt: If the file is corrupt.
         StateFormatError: If SQLite ignored a setting.
@@ -43,10 +41,7 @@ def open_state(path: str | os.PathLike[str]) -> sqlite3.Connection:
     try:
         connection = sqlite3.connect(path, isolation_level=None, cached_statements=256)
         try:
-            platform.enable_full_fsync(connection)
-            # `page_size` and `auto_vacuum` affect only a new file.
-            connection.execute(f"PRAGMA page_size = {PAGE_BYTES}")
-            connection.execute(f"PRAGMA auto_vacuum = {_INCREMENTAL_VACUUM}")
+            _configure_file(connection)
             (journal_mode,) = connection.execute("PRAGMA journal_mode = WAL").fetchone()
             connection.execute("PRAGMA synchronous = NORMAL")
             (synchronous,) = connection.execute("PRAGMA synchronous").fetchone()
@@ -66,12 +61,34 @@ def open_state(path: str | os.PathLike[str]) -> sqlite3.Connection:
             raise
     except (sqlite3.Error, UnicodeDecodeError) as error:
         cause = translate_open_error(error)
-        if isinstance(cause, StateCorrupt):
+        if isinstance(cause, StateCorrupt | StateFull):
             raise cause from error
         if getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_READONLY and _has_invalid_version_bytes(path):
             raise StateCorrupt(f"invalid version in the SQLite header: {error}") from error
         raise StateFailed(f"cannot use the state database {os.fspath(path)}: {error}") from error
     return connection
+
+
+def create_scratch_state(path: str | os.PathLike[str]) -> sqlite3.Connection:
+    """Create a database that any thread may fill, to become a `state.db`. After a failed write it must be deleted."""
+    connection = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
+    try:
+        connection.execute("PRAGMA journal_mode = OFF")
+        _configure_file(connection)
+        connection.execute(f"PRAGMA application_id = {APPLICATION_ID}")
+        # Sync each commit, because a single large sync at the end would stall the writes to the acceptor log.
+        connection.execute("PRAGMA synchronous = NORMAL")
+    except BaseException:
+        connection.close()
+        raise
+    return connection
+
+
+def _configure_file(connection: sqlite3.Connection) -> None:
+    platform.enable_full_fsync(connection)
+    # These affect only a new file.
+    connection.execute(f"PRAGMA page_size = {PAGE_BYTES}")
+    connection.execute(f"PRAGMA auto_vacuum = {_INCREMENTAL_VACUUM}")
 
 
 def _has_invalid_version_bytes(path: str | os.PathLike[str]) -> bool:
@@ -132,19 +149,17 @@ class Database:
         return self._connection.in_transaction
 
     def checkpoint(self) -> bool:
-        """Copy the WAL into the file, and return False if a reader kept part of it from being copied."""
-        _, frames, copied_frames = self._pragma_row("wal_checkpoint(PASSIVE)")
-        return copied_frames == frames
-
-    def close_without_wal(self) -> bool:
-        """Empty the WAL into the file and close the connection. If a reader prevents that, return False instead."""
-        self._pragma("busy_timeout = 0")
-        is_busy, _, _ = self._pragma_row("wal_checkpoint(TRUNCATE)")
-        if is_busy:
-            self._pragma(f"busy_timeout = {_BUSY_TIMEOUT_MS}")
-        else:
-            self._connection.close()
-        return not is_busy
+        """Make all commits durable, and copy the WAL into the file. Return False if a reader kept part of it back."""
+        is_busy, frames, copied_frames = self._pragma_row("wal_checkpoint(PASSIVE)")
+        if is_busy or copied_frames < frames:  # SQLite has then not synced the WAL either
+            *_, path = self._pragma_row("database_list")
+            try:
+                with open(f"{path}-wal", "rb") as wal:
+                    platform.fsync(wal.fileno())
+            except OSError as error:
+                raise self.on_error(sqlite3.DatabaseError(f"cannot sync {path}-wal: {error}")) from error
+            return False
+        return True
 
     def vacuum(self, pages_max: int) -> bool:
         """Release up to `pages_max` free pages in the caller's transaction, and return whether more remain."""

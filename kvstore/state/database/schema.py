@@ -2,9 +2,10 @@
 
 - `revisions`: every change of a key, in the order of application. `previous` is the id of the key's preceding row.
 - `leases`: the leases, without their keys. Only an index in memory lists keys by lease or in sorted order.
-- `sessions`, `answers`: the clients' sequence numbers and cached responses, which deduplicate retried writes. These
-  sessions are unrelated to etcd's lease-based ones.
+- `retry_sessions`, `responses`: the clients' sequence numbers and cached responses.
 - `members`, `configurations`, `alarms`: cluster metadata.
+- `authors`, `time_resets`: what it takes to read the stamps in `revisions` (`kvstore.state.stamps`).
+- `runs`: who proposed the applied slots, which peers compare (`kvstore.state.timeline`).
 - `progress`: one row of counters, updated in the same transaction as the data, so that the two agree after a crash.
 - `meta`: the format version, the limits that all replicas must share (`StateLimits`), a schema fingerprint, users,
   roles and the hashes of tokens.
@@ -19,6 +20,7 @@ from typing import Final, NamedTuple
 import sqlite_utils
 
 from kvstore.state.database.tables import (
+    AUTHORS,
     CHECKSUMMED_TABLES,
     META,
     PROGRESS,
@@ -29,37 +31,34 @@ from kvstore.state.database.tables import (
 from kvstore.state.errors import StateCorrupt, StateFormatError
 from kvstore.state.limits import StateLimits
 from kvstore.state.mvcc.history_table import HISTORY_COLUMNS
-from kvstore.state.state_hash import EMPTY_DIGEST, HASH_VERSION
+from kvstore.state.stamps import CAUSES
+from kvstore.state.state_hash import EMPTY_DIGEST
+from kvstore.system.sqlite import APPLICATION_ID
 
-FORMAT_VERSION: Final = 9
+FORMAT_VERSION: Final = 11
 """Incremented by every incompatible change to the file format."""
 
-_READABLE_FORMATS = ("8", str(FORMAT_VERSION))  # `kvstore.state.database.migration` converts format 8
 
 _PROGRESS_ID = 0
-_INSTALLED_END = "installed_end"  # the `meta` row that holds the `applied_end` of the last snapshot from a peer
-_STORED_LIMIT_NAMES = {  # fields of `StateLimits` that have another name in the file format
-    "responses_per_session_max": "answers_per_session_max",
-    "response_bytes_per_session_max": "answer_bytes_per_session_max",
-}
+_INSTALLED_END = "installed_snapshot_end"  # the `meta` row with the `applied_end` of the last snapshot from a peer
 
 
 class Progress(NamedTuple):
     """The row of the `progress` table, in column order."""
 
-    applied_end: int = 0  # the first slot that has not been applied
+    applied_end: int = 0
     revision: int = 1  # starts at 1 so that 0 can mean "now" in requests
     compacted_revision: int = 0
     gc_revision: int = 0  # revision of the last completed garbage collection
     next_row_id: int = 1  # in the `revisions` table; starts at 1 so that 0 can mean "none"
     sessions_opened: int = 0
-    # The highest ballot in which any applied command was first proposed, kept to recognize lease expiries that a former
-    # leader proposed. A ballot consists of a round and the id of the acceptor (node) that leads the round.
-    highest_ballot_round: int = 0
-    highest_ballot_acceptor: int = 0
-    state_hash: str = EMPTY_DIGEST.hex()  # running hash of all changes since `state_hash_start_slot`
-    hash_version: int = HASH_VERSION  # identifies the algorithm that computes `state_hash`
-    state_hash_start_slot: int = 0
+    clock_ms: int = 0  # this field and the next four hold the `LeaseClock`
+    clock_round: int = 0
+    clock_acceptor_id: int = 0
+    clock_batches_end: int = 0
+    clock_other_ballots_end: int = 0
+    time_ms: int = 0  # of the latest stamp
+    state_hash: str = EMPTY_DIGEST.hex()
 
 
 def read_progress(connection: sqlite3.Connection) -> Progress:
@@ -75,11 +74,8 @@ def write_progress(connection: sqlite3.Connection, progress: Progress) -> None:
     PROGRESS.write(connection, [(_PROGRESS_ID, *progress)])
 
 
-def create_or_validate(connection: sqlite3.Connection, limits: StateLimits) -> int:
+def create_or_validate(connection: sqlite3.Connection, limits: StateLimits) -> None:
     """Create the schema in an empty database, or validate an existing one.
-
-    Returns:
-        The database's format version.
 
     Raises:
         StateFormatError: If the format is unsupported or the stored limits differ from `limits`.
@@ -88,12 +84,12 @@ def create_or_validate(connection: sqlite3.Connection, limits: StateLimits) -> i
     connection.execute("BEGIN IMMEDIATE")
     with connection:  # commits, or rolls back on an exception
         if not connection.execute("SELECT name FROM sqlite_master").fetchall():
-            create_schema(connection)
+            _create_schema(connection)
             META.write(connection, _encode_limits(limits).items())
+            AUTHORS.write(connection, CAUSES.items())
             write_progress(connection, Progress())
         meta = check_format(connection)
         _check_limits(meta, limits)
-    return int(meta["format_version"])
 
 
 def check_format(connection: sqlite3.Connection) -> dict[str, str]:
@@ -111,16 +107,12 @@ def check_format(connection: sqlite3.Connection) -> dict[str, str]:
         if "revisions" in tables:
             raise StateCorrupt("table meta is missing")
         raise StateFormatError(f"not a state database: table meta is missing; found {sorted(tables)}")
-    # Read the version first and without `META`, because other formats may lay out the table differently.
-    row = connection.execute("SELECT * FROM meta WHERE name = 'format_version'").fetchone()
-    # The row is (name, value, checksum), or (name, value) in a format without checksums. An unknown version with a
-    # wrong checksum is corruption, which `META.read` reports below.
-    if row is not None and row[1] not in _READABLE_FORMATS and (len(row) == 2 or table_row_checksum(row[:2]) == row[2]):
+    meta = dict(META.read(connection, "ORDER BY name"))
+    if (version := int(meta.get("format_version", FORMAT_VERSION))) != FORMAT_VERSION:
         raise StateFormatError(
-            f"the state database has format {row[1]}, but this release reads format {FORMAT_VERSION}: start the node "
+            f"the state database has format {version}, but this release reads format {FORMAT_VERSION}: start the node "
             "with the release that wrote it, or run kv-admin rebuild"
         )
-    meta = dict(META.read(connection, "ORDER BY name"))
     if "format_version" not in meta or meta.get("schema") != _fingerprint(connection):
         raise StateCorrupt("the schema does not match its fingerprint")
     return meta
@@ -136,7 +128,7 @@ def _fingerprint(connection: sqlite3.Connection) -> str:
 
 
 def _encode_limits(limits: StateLimits) -> dict[str, str]:
-    return {_STORED_LIMIT_NAMES.get(name, name): str(value) for name, value in asdict(limits).items()}
+    return {name: str(value) for name, value in asdict(limits).items()}
 
 
 def _check_limits(meta: dict[str, str], limits: StateLimits) -> None:
@@ -146,27 +138,30 @@ def _check_limits(meta: dict[str, str], limits: StateLimits) -> None:
         raise StateFormatError(f"the state database was created with the limits {stored}, expected {expected}")
 
 
-def create_schema(connection: sqlite3.Connection) -> None:
-    """Create the tables and views that are missing, and record the format version and the schema's fingerprint."""
+def _create_schema(connection: sqlite3.Connection) -> None:
+    """Create the tables and views, and record the format version and the schema's fingerprint."""
     db = sqlite_utils.Database(connection, recursive_triggers=False, execute_plugins=False)
-    existing = db.table_names()
-    if "revisions" not in existing:
-        _create_table(db, "revisions", HISTORY_COLUMNS, pk=("id",))
+    connection.execute(f"PRAGMA application_id = {APPLICATION_ID}")
+    _create_table(db, "revisions", HISTORY_COLUMNS, pk=("id",))
     for table in CHECKSUMMED_TABLES:
-        if table.name not in existing:
-            _create_table(db, table.name, table.columns, pk=table.key, without_rowid=table.without_rowid)
+        _create_table(db, table.name, table.columns, pk=table.key, without_rowid=table.without_rowid)
+    connection.execute("CREATE INDEX leases_by_expiry ON leases (expires_at_ms)")
     # The `record` column holds an encoded key-value pair, whose last bytes are the value.
     value = "substr(record, length(record) - value_length + 1)"
     pair = f"{_text_if_printable('r.key')} AS key, {_text_if_printable(value)} AS value"
     connection.execute(
-        f"CREATE VIEW IF NOT EXISTS current_keys AS SELECT {pair},"  # noqa: S608 - constants
+        f"CREATE VIEW current_keys AS SELECT {pair},"  # noqa: S608 - constants
         " create_revision, revision AS mod_revision, version, lease FROM revisions r"
         " WHERE version > 0 AND id NOT IN (SELECT previous FROM revisions) ORDER BY r.key"
     )
+    cap = "SELECT time_ms FROM time_resets WHERE revision >= r.revision ORDER BY revision LIMIT 1"
+    time_ms = f"nullif(min(time_ms, ifnull(({cap}), time_ms)), 0)"
     connection.execute(
-        "CREATE VIEW IF NOT EXISTS history AS"  # noqa: S608 - constants
+        "CREATE VIEW history AS"  # noqa: S608 - constants
         " SELECT id, revision, CASE WHEN version = 0 THEN 'delete' ELSE 'put' END AS operation,"
-        f" {pair}, create_revision, version, lease FROM revisions r ORDER BY id"
+        f" {pair}, create_revision, version, lease,"
+        f" strftime('%Y-%m-%dT%H:%M:%fZ', {time_ms} / 1000.0, 'unixepoch') AS time,"
+        " (SELECT nullif(name, '') FROM authors WHERE id = r.author) AS author FROM revisions r ORDER BY id"
     )
     META.write(connection, [("format_version", str(FORMAT_VERSION)), ("schema", _fingerprint(connection))])
 

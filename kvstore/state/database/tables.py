@@ -13,20 +13,6 @@ from zlib import crc32
 from kvstore.state.errors import StateCorrupt
 
 
-def key_change_checksum(  # noqa: PLR0917 - the columns of a row
-    row: int, revision: int, key: bytes, value: bytes, create_revision: int, version: int, lease: int
-) -> int:
-    """Compute the checksum of one change of a key. `row` is its id in `revisions`.
-
-    HashKV combines these checksums. Older databases (format version 8) also stored them with each change.
-
-    Returns:
-        A CRC-32 of all arguments.
-    """
-    mixed = revision ^ create_revision ^ lease  # 64 bits, folded below into the CRC's 32-bit initial value
-    return crc32(value, crc32(key, (row ^ version ^ mixed ^ (mixed >> 32)) & 0xFFFFFFFF))
-
-
 class ChecksummedTable:
     """A table whose last column is a checksum of the others. Reads raise `StateCorrupt` on a mismatch.
 
@@ -76,37 +62,47 @@ def table_row_checksum(row: tuple[Any, ...]) -> int:
 
 
 META: Final = ChecksummedTable("meta", {"name": str, "value": str})
-# `granted_in` is the slot of the grant.
-LEASES: Final = ChecksummedTable("leases", {"id": int, "ttl_s": int, "granted_in": int})
+LEASES: Final = ChecksummedTable("leases", {"id": int, "ttl_s": int, "expires_at_ms": int})
 ALARMS: Final = ChecksummedTable("alarms", {"member_id": int, "alarm": int}, key_length=2, without_rowid=True)
 MEMBERS: Final = ChecksummedTable("members", {"node_id": int, "name": str, "client_urls": str, "peer_urls": str})
 CONFIGURATIONS: Final = ChecksummedTable("configurations", {"from_slot": int, "configuration": bytes})
-# A session caches the responses to a client's numbered writes, so that a retried write is applied only once. Responses
-# up to the sequence number `floor` have been evicted, and `puts` holds the revisions that recent puts returned.
-# `last_slot` is the slot in which the session was last used.
-SESSIONS: Final = ChecksummedTable(
-    "sessions", {"id": int, "last_slot": int, "highest_sequence": int, "floor": int, "puts": bytes}
+# See `kvstore.state.timeline`.
+RUNS: Final = ChecksummedTable("runs", {"first_slot": int, "proposer": str, "digest": bytes})
+# See `kvstore.state.stamps`. An author's row outlives the user.
+AUTHORS: Final = ChecksummedTable("authors", {"id": int, "name": str})
+TIME_RESETS: Final = ChecksummedTable("time_resets", {"revision": int, "time_ms": int})
+# `puts` holds the revisions that recent puts returned.
+RETRY_SESSIONS: Final = ChecksummedTable(
+    "retry_sessions", {"id": int, "last_slot": int, "highest_sequence": int, "evicted_through": int, "puts": bytes}
 )
-# The sessions' response cache. In the file format, an "answer" is a response and its "weight" is the size that counts
-# toward the cache's limits. `number` holds the response's integer field, if any, such as the id of an opened session.
+# The response cache. `number` holds the response's integer field, if any, such as the id of an opened session.
 RESPONSES: Final = ChecksummedTable(
-    "answers",
-    {"session": int, "sequence": int, "kind": str, "number": int, "weight": int, "body": bytes},
+    "responses",
+    {"session": int, "sequence": int, "kind": str, "number": int, "logical_size": int, "body": bytes},
     key_length=2,
     without_rowid=True,
 )
-# One row of counters, read as `schema.Progress`. `applied_end` is the first unapplied slot, `swept_revision` is the
-# revision of the last completed garbage collection, and `rows_end` is the next row id in `revisions`. `leader_round`
-# and `leader_node` form the highest ballot in which applied writes were proposed. `state_hash` is a running digest of
-# all changes since the slot `hash_begun_at`, and `hash_version` identifies the algorithm that computes it.
+# One row of counters, read as `schema.Progress`.
 PROGRESS: Final = ChecksummedTable(
     "progress",
-    {"id": int, "applied_end": int, "revision": int, "compacted_revision": int, "swept_revision": int, "rows_end": int}
-    | {"sessions_opened": int, "leader_round": int, "leader_node": int}
-    | {"state_hash": str, "hash_version": int, "hash_begun_at": int},
+    {"id": int, "applied_end": int, "revision": int, "compacted_revision": int, "gc_revision": int, "next_row_id": int}
+    | {"sessions_opened": int, "clock_ms": int, "clock_round": int, "clock_acceptor_id": int}
+    | {"clock_batches_end": int, "clock_other_ballots_end": int, "time_ms": int, "state_hash": str},
 )
 
-CHECKSUMMED_TABLES: Final = (META, PROGRESS, MEMBERS, CONFIGURATIONS, ALARMS, LEASES, SESSIONS, RESPONSES)
+CHECKSUMMED_TABLES: Final = (
+    META,
+    PROGRESS,
+    RUNS,
+    MEMBERS,
+    CONFIGURATIONS,
+    ALARMS,
+    LEASES,
+    RETRY_SESSIONS,
+    RESPONSES,
+    AUTHORS,
+    TIME_RESETS,
+)
 
 
 def read_meta_value(connection: sqlite3.Connection, name: str) -> str:

@@ -6,11 +6,9 @@ dangling reference, so the tables are checked against each other too:
 - `revisions`, which holds one row per change of a key, has as many rows as were written and not garbage-collected.
 - After the compacted revision, row ids have no gaps and the previous row of each row's key exists.
 - The lease of every live key exists.
-- The counters in the one-row table `progress` match the other tables: `rows_end` is the next row id in `revisions`, and
-  `applied_end` is the next slot to apply.
+- The counters in the one-row table `progress` match the other tables.
 
-Each step runs in its own read transaction, so the replica can keep writing. A database of the older file format 8,
-which has not been migrated yet, is checked by the rules of that format.
+Each step runs in its own read transaction, so the replica can keep writing.
 """
 
 import sqlite3
@@ -20,7 +18,7 @@ from typing import Any, Final
 
 from kvstore.state.auth import read_auth_rows
 from kvstore.state.database.schema import read_progress
-from kvstore.state.database.tables import CHECKSUMMED_TABLES, RESPONSES, ChecksummedTable, key_change_checksum
+from kvstore.state.database.tables import CHECKSUMMED_TABLES, RESPONSES
 from kvstore.state.errors import StateCorrupt
 from kvstore.state.mvcc.history_table import check_rows
 
@@ -71,14 +69,14 @@ _RULES: Final = {
     "progress": (
         _Rule(
             "counters do not match the newest row",
-            "t.rows_end - 1 != (SELECT ifnull(max(id), 0) FROM revisions)"
-            " OR t.revision != (SELECT ifnull(max(revision), t.revision) FROM revisions WHERE id = t.rows_end - 1)",
+            "t.next_row_id - 1 != (SELECT ifnull(max(id), 0) FROM revisions)"
+            " OR t.revision != (SELECT ifnull(max(revision), t.revision) FROM revisions WHERE id = t.next_row_id - 1)",
         ),
     ),
-    # A session caches the responses to one client's writes, for retries. `last_slot` is the slot of its last use.
-    "sessions": (_Rule("session is ahead of progress", "t.id > :sessions_opened OR t.last_slot >= :applied_end"),),
-    RESPONSES.name: (_Rule("cached response has no session", "t.session NOT IN (SELECT id FROM sessions)"),),
-    "leases": (_Rule("lease was granted in an unapplied slot", "t.granted_in >= :applied_end"),),
+    "retry_sessions": (
+        _Rule("session is ahead of progress", "t.id > :sessions_opened OR t.last_slot >= :applied_end"),
+    ),
+    RESPONSES.name: (_Rule("cached response has no session", "t.session NOT IN (SELECT id FROM retry_sessions)"),),
 }
 _MISSING_ROW_RULES: Final = (
     _Rule(
@@ -98,8 +96,8 @@ _HISTORY: Final = _TableScan("revisions", ("id",), _MISSING_ROW_RULES, check_row
 # These rules need the whole of `revisions` in one transaction, so they run once, for the single row of `progress`.
 _ROW_COUNT: Final = _Rule(
     "rows are missing from revisions",
-    "t.rows_end - 1 != (SELECT count(*) FROM revisions)"
-    " + (SELECT total(value) FROM meta WHERE name = 'rows_collected')",
+    "t.next_row_id - 1 != (SELECT count(*) FROM revisions)"
+    " + (SELECT total(value) FROM meta WHERE name = 'garbage_collected_count')",
 )
 _LEASES_EXIST: Final = _Rule(
     "key is attached to a missing lease",
@@ -109,95 +107,15 @@ _LEASES_EXIST: Final = _Rule(
 )
 
 
-# Format 8 stored plain values, each key's newest row in `head`, and the keys of leases in `lease_keys`.
-
-
-def _check_old_rows(connection: sqlite3.Connection, clause: str, parameters: dict[str, Any]) -> None:
-    # The stored checksum is that of the first seven columns, plus the values of three integer columns (`previous`,
-    # `milestone` and `ordinal`). Those three serve only to find a key's older rows. The query subtracts them again.
-    columns = "id, revision, key, value, create_revision, version, lease, checksum - previous - milestone - ordinal"
-    for *row, checksum in connection.execute(f"SELECT {columns} {clause}", parameters):
-        if list(map(type, row)) != [int, int, bytes, bytes, int, int, int] or key_change_checksum(*row) != checksum:
-            raise StateCorrupt(f"checksum mismatch in row {row[0]}")
-
-
-_OLD_LEASE_KEYS: Final = _TableScan(
-    "lease_keys",
-    ("lease", "key"),
-    (
-        _Rule("key is attached to a missing lease", "t.lease NOT IN (SELECT id FROM leases)"),
-        _Rule(
-            "attached key is deleted or has another lease",
-            "NOT EXISTS (SELECT 1 FROM head h JOIN revisions r ON r.id = h.row"
-            " WHERE h.key = t.key AND r.version > 0 AND r.lease = t.lease)",
-        ),
-    ),
-    ChecksummedTable("lease_keys", {"lease": int, "key": bytes}).check,
-)
-_OLD_HISTORY: Final = _TableScan(
-    "revisions",
-    ("id",),
-    (
-        _Rule(
-            "head is missing or stale",
-            "NOT EXISTS (SELECT 1 FROM head h WHERE h.key = t.key AND h.row >= t.id)",
-        ),
-        *_MISSING_ROW_RULES,
-        _Rule(
-            "leased key is missing from lease_keys",
-            "t.lease != 0 AND EXISTS (SELECT 1 FROM head h WHERE h.key = t.key AND h.row = t.id)"
-            " AND NOT EXISTS (SELECT 1 FROM lease_keys l WHERE l.lease = t.lease AND l.key = t.key)",
-        ),
-    ),
-    _check_old_rows,
-)
-_OLD_HEADS: Final = _TableScan(
-    "head",
-    ("key",),
-    (
-        _Rule(
-            "head does not match its row",
-            "NOT EXISTS (SELECT 1 FROM revisions r WHERE r.id = t.row AND r.key = t.key"
-            " AND t.deleted = (r.version = 0))",
-        ),
-    ),
-)
-
-
-def _plan(connection: sqlite3.Connection, *, with_history: bool) -> list[_TableScan]:
-    tables = {name for (name,) in connection.execute("SELECT name FROM sqlite_master")}
-    if "head" in tables:  # only format 8 has this table
-        return [*(scan for scan in _TABLES if scan.table in tables), _OLD_LEASE_KEYS, _OLD_HISTORY, _OLD_HEADS]
+def _plan(*, with_history: bool) -> list[_TableScan]:
     if not with_history:
         return [*_TABLES]
     return [*_TABLES, _HISTORY, _TableScan("progress", ("id",), (_ROW_COUNT, _LEASES_EXIST))]
 
 
-def find_page_error(connection: sqlite3.Connection, *, with_indexes: bool = False) -> str | None:
-    """Run SQLite's check of the file's structure. This blocks until the whole file is checked.
-
-    Args:
-        connection: A state database.
-        with_indexes: Also compare indexes with their tables, which takes longer.
-
-    Returns:
-        The first error as one line, or None if there is none.
-
-    Raises:
-        sqlite3.Error: If the file is unreadable.
-    """
-    # SQLite 3.40 skips the list of free pages if the first object that it checks is a view, as it is in this schema. A
-    # wrong entry there lets a later write overwrite a page in use. Checking `sqlite_master` always includes that list.
-    for pragma in ("integrity_check(1)" if with_indexes else "quick_check(1)", "quick_check(sqlite_master)"):
-        result = str(connection.execute(f"PRAGMA {pragma}").fetchone()[0])
-        if result != "ok":
-            return " ".join(result.splitlines()[:2])  # a heading, then one line per error
-    return None
-
-
 def count_steps(connection: sqlite3.Connection, *, rows_max: int) -> int:
     """Predict the number of steps of a full `Verification`. A step never spans two tables."""
-    queries = [f"SELECT count(*) FROM {scan.table}" for scan in _plan(connection, with_history=True)]  # noqa: S608
+    queries = [f"SELECT count(*) FROM {scan.table}" for scan in _plan(with_history=True)]  # noqa: S608
     return sum(connection.execute(query).fetchone()[0] // rows_max + 1 for query in queries)
 
 
@@ -210,8 +128,7 @@ class Verification:
     """
 
     def __init__(self, *, with_history: bool = True) -> None:
-        self._with_history = with_history
-        self._scans: list[_TableScan] = []
+        self._scans = _plan(with_history=with_history)
         self._after: tuple[Any, ...] | None = None
 
     def step(self, connection: sqlite3.Connection, *, rows_max: int) -> bool:
@@ -226,7 +143,6 @@ class Verification:
         try:
             connection.execute("BEGIN")
             try:
-                self._scans = self._scans or _plan(connection, with_history=self._with_history)
                 self._after = self._scans[0].step(connection, self._after, rows_max)
                 if self._after is None and self._scans[0].table == "meta":
                     read_auth_rows(connection)  # `meta` holds the users and roles; this raises if one is missing

@@ -23,6 +23,16 @@ def varint(number: int) -> bytes:
     return _CONTINUATION_BYTES[number & 0x3FFF] + varint(number >> 14)
 
 
+class _Varints(dict[int, bytes]):
+    """`varint` as a lookup, which saves the call for numbers that are usually small."""
+
+    def __missing__(self, number: int) -> bytes:
+        return varint(number)
+
+
+_VARINTS: Final = _Varints(enumerate(_FINAL_BYTES[: 1 << 12]))
+
+
 def encode_record(  # noqa: PLR0917 - hot path; keyword arguments are slower
     key: bytes, value: bytes, create_revision: int, revision: int, version: int, lease: int
 ) -> bytes:
@@ -32,19 +42,19 @@ def encode_record(  # noqa: PLR0917 - hot path; keyword arguments are slower
     # Each field is preceded by its tag byte, `field number << 3 | wire type`. 0x12 is the tag of the whole record.
     fields = (
         b"\x0a",
-        varint(len(key)),
+        _VARINTS[len(key)],
         key,
         b"\x10",
         varint(create_revision),
         b"\x18",
         varint(revision),
         b"\x20",
-        varint(version),
+        _VARINTS[version],
         _encode_lease(lease) if lease else b"",
-        b"\x2a" + varint(len(value)) if value else b"",
+        b"\x2a" + _VARINTS[len(value)] if value else b"",
     )
     encoded = b"".join(fields)
-    return b"".join((b"\x12", varint(len(encoded) + len(value)), encoded, value))
+    return b"".join((b"\x12", _VARINTS[len(encoded) + len(value)], encoded, value))
 
 
 @lru_cache(maxsize=1024)  # lease ids are long, and many keys share one

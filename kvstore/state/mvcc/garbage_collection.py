@@ -43,6 +43,16 @@ class GarbageCollector:
         self.first_intact_revision = keyspace.compacted_revision  # an interrupted pass may have deleted older rows
         self._keyspace = keyspace
         self._pass: _Pass | None = None
+        self.paused_by: set[object] = set()
+        self.paused_size_bytes_max = 0
+        self._last_paused_at: int | None = None  # `gc_revision` at that time
+
+    def pause(self, owner: object, *, size_bytes_max: int) -> None:
+        """Record a pause, which the caller honours while the database is no larger than `paused_size_bytes_max`."""
+        # The limit is raised only once collection has had its turn. Otherwise one pause after another could starve it.
+        if not self.has_garbage or self._last_paused_at != self.gc_revision:
+            self.paused_size_bytes_max, self._last_paused_at = size_bytes_max, self.gc_revision
+        self.paused_by.add(owner)
 
     @property
     def has_garbage(self) -> bool:

@@ -6,13 +6,13 @@ increase with the revision, and `first_row_id_after(r)` is the id that follows t
 """
 
 from contextlib import closing
-from zlib import crc32
 
-from kvstore.state.database.tables import key_change_checksum
+from xxhash import xxh32
+
 from kvstore.state.errors import Compacted, StateCorrupt
 from kvstore.state.mvcc.garbage_collection import GarbageCollector
 from kvstore.state.mvcc.history_table import Change
-from kvstore.state.mvcc.keyspace import Keyspace, RevisionPin
+from kvstore.state.mvcc.keyspace import Keyspace
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable
 
 
@@ -93,7 +93,8 @@ class KvHash:
     """A resumable computation of etcd's `Maintenance.HashKV`.
 
     The hash covers the contents of all rows that survive garbage collection, so collection must be complete before
-    hashing starts. Two hashes are comparable if both `hashed_revision` and `compacted_revision` are equal.
+    hashing starts, and the caller must pin `compacted_revision` until it ends.
+    Two hashes are comparable if both `hashed_revision` and `compacted_revision` are equal.
 
     Args:
         keyspace: The key space.
@@ -112,13 +113,12 @@ class KvHash:
         self.compacted_revision = keyspace.compacted_revision
         self._keyspace = keyspace
         self._row_id_end = keyspace.first_row_id_after(self.hashed_revision)
-        self._pin = RevisionPin(keyspace, self.compacted_revision)  # protects the rows from later compactions
 
     def run(self) -> Resumable[int]:
         """Hash the rows and return the result. After each page, yield its cost so that the caller can pause."""
-        checksum = 0
-        for page in self._keyspace.decoded_row_pages(range(self._row_id_end)):
-            for row in page:
-                checksum = crc32(key_change_checksum(*row).to_bytes(4, "little"), checksum)
-            yield len(page) + sum(len(key) + len(value) for _, _, key, value, *_ in page) // BYTES_PER_WORK_UNIT
-        return checksum
+        hasher = xxh32()
+        for page in self._keyspace.pages_by_id(range(self._row_id_end)):
+            records = b"".join(self._keyspace.rows.records([header.row for _, header in page]))
+            hasher.update(records)
+            yield len(page) + len(records) // BYTES_PER_WORK_UNIT
+        return hasher.intdigest()

@@ -4,8 +4,9 @@ A *row* is one change of one key. It holds the key, a few integers (its `RowHead
 `KeyValue` that responses are made of. Row ids increase with revisions. Rows never change, so the caches need no
 invalidation.
 
-Each row has two checksums, so that the key index can be loaded without reading any value. Both are CRC-32s seeded
-with the row id. `record_checksum` covers the record. `head_checksum` covers the packed header and the key.
+Each row has two checksums, so that the key index can be loaded without reading any value. Both are seeded with the
+row id. `header_checksum` is a CRC-32 of the packed header and the key. `record_checksum` is the record's 64-bit XXH3,
+which also stands for the row in the state hash. A third, short one covers the row's stamp (`kvstore.state.stamps`).
 Keys, headers and records are verified whenever they are read: a wrong or missing row raises `StateCorrupt`.
 """
 
@@ -14,13 +15,16 @@ import struct
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import closing
 from functools import partial
-from itertools import chain, islice
+from itertools import chain, islice, repeat
 from operator import lt
 from typing import Any, Final, NamedTuple
 from zlib import crc32
 
+from xxhash import xxh3_64_digest
+
 from kvstore.state.database.tables import META, read_meta_value
 from kvstore.state.errors import StateCorrupt
+from kvstore.state.state_hash import StateHash
 
 KEY_CHANGES_PER_SKIP_LINK = 64  # the most rows of one key that a read of an old revision jumps back at once
 
@@ -69,15 +73,15 @@ _make_change: Final = partial(tuple.__new__, Change)
 # responses are not built from them.
 _SQL_FIELDS: Final = RowHeader._fields[1:7]
 # The record comes last, because SQLite has to pass over a long column to reach those behind it.
-# The column `head` holds the packed `RowHeader`.
+# The column `header` holds the packed `RowHeader`.
 HISTORY_COLUMNS: Final[dict[str, type]] = {
-    **dict.fromkeys(("id", *_SQL_FIELDS, "head_checksum", "record_checksum"), int),
-    **dict.fromkeys(("head", "key", "record"), bytes),
+    **dict.fromkeys(("id", *_SQL_FIELDS, "time_ms", "author", "stamp_checksum", "header_checksum"), int),
+    **dict.fromkeys(("record_checksum", "header", "key", "record"), bytes),
 }
 _WIDTH: Final = len(HISTORY_COLUMNS)  # the number of list items per row in the write buffer
 
 # Under this key, the `meta` table holds the number of rows that garbage collection has deleted.
-_GARBAGE_COLLECTED_COUNT_KEY: Final = "rows_collected"
+_GARBAGE_COLLECTED_COUNT_KEY: Final = "garbage_collected_count"
 
 _PENDING_BYTES_MAX = 4 << 20
 _PENDING_ROW_BYTES = 2048  # added to each buffered row's size, so that the byte limit also bounds the row count
@@ -90,9 +94,20 @@ _HEADER_CACHE_BYTES = 8 << 20
 _CACHE_ENTRY_BYTES = 130  # Python's memory overhead per entry: the integer key, the bytes object and the dict slot
 _ROWS_PER_FETCH = 128
 
-_HEADERS = "SELECT t.id, head_checksum, head, t.key"
+_HEADERS = "SELECT t.id, header_checksum, header, t.key"
 _RECORDS = "SELECT t.id, record_checksum, record"
 _CHANGES = f"{_HEADERS}, record_checksum, record"
+# Whether the id and the `_SQL_FIELDS` are numbers, which sort before any text, and equal the start of the header.
+_COPIES_MATCH = (
+    f"max({', '.join(_SQL_FIELDS)}) < '' AND"
+    f" hex(substr(header, 1, 52)) = printf('{'%016X' * 6}%08X', t.id, {', '.join(_SQL_FIELDS)})"
+)
+# A remainder by a prime changes with any single bit, takes three bytes, and can be computed by SQLite too.
+_AUTHOR_FACTOR, _STAMP_MODULUS = 1_000_003, 8_388_593
+_STAMP_MATCHES = (
+    "typeof(time_ms) = 'integer' AND typeof(author) = 'integer' AND"
+    f" stamp_checksum = (time_ms + (author & 0xffffffff) * {_AUTHOR_FACTOR}) % {_STAMP_MODULUS}"
+)
 _BY_ID = "FROM revisions t WHERE id = ?"
 _BY_IDS = "FROM json_each(?) j CROSS JOIN revisions t ON t.id = j.value"
 _BETWEEN = "FROM revisions t WHERE id >= ? AND id < ? ORDER BY id"
@@ -124,20 +139,41 @@ class _Cache:
 class HistoryTable:
     """Reads and appends rows. New rows are buffered and written in bulk, and reads see them at once."""
 
-    def __init__(self, connection: sqlite3.Connection, *, next_row_id: int) -> None:
+    def __init__(
+        self, connection: sqlite3.Connection, state_hash: StateHash, *, next_row_id: int, is_cached: bool = True
+    ) -> None:
+        self._hash = state_hash
         self.next_row_id = next_row_id
         self._connection = connection
         self._first_buffered_row = next_row_id
         self._pending: list[Any] = []  # the columns of all buffered rows, in one list
         self._pending_bytes = 0
-        self._records = _Cache(_RECORD_CACHE_BYTES)
-        self._headers = _Cache(_HEADER_CACHE_BYTES)
+        self._records = _Cache(_RECORD_CACHE_BYTES if is_cached else 0)
+        self._headers = _Cache(_HEADER_CACHE_BYTES if is_cached else 0)
+        self._stamp = (0, 0, 0)
+
+    def set_stamp(self, time_ms: int, author: int) -> None:
+        """Set the stamp of the rows that are appended from now on."""
+        self._stamp = time_ms, author, (time_ms + (author & 0xFFFFFFFF) * _AUTHOR_FACTOR) % _STAMP_MODULUS
+
+    def stamp(self, row: int) -> tuple[int, int]:
+        """Return the time and the author that were stored with a row that must exist."""
+        if row >= self._first_buffered_row:
+            self.flush()
+        for time_ms, author, is_intact in self._select(f"SELECT time_ms, author, {_STAMP_MATCHES}", [row]).fetchall():
+            if not is_intact:
+                raise _mismatch(row)
+            return time_ms, author
+        raise StateCorrupt(f"row {row} is missing")
 
     def append(self, key: bytes, header: tuple[int, ...], record: bytes) -> bytes:
-        """Buffer a row and return its packed header. `header` has the fields of `RowHeader`."""
+        """Buffer and hash a row, and return its packed header. `header` has the fields of `RowHeader`."""
         row, packed, pending = header[0], _pack(*header), self._pending
+        checksum = xxh3_64_digest(record, row)
+        self._hash.add_rows(checksum)
         pending += header[:7]  # the id and `_SQL_FIELDS`
-        pending += (crc32(key, crc32(packed, row)), crc32(record, row), packed, key, record)
+        pending += self._stamp
+        pending += (crc32(key, crc32(packed, row)), checksum, packed, key, record)
         self.next_row_id = row + 1
         self._pending_bytes += len(record) + _PENDING_ROW_BYTES
         if self._pending_bytes >= _PENDING_BYTES_MAX:
@@ -145,7 +181,7 @@ class HistoryTable:
         return packed
 
     def extend(self, keys: Sequence[bytes], fields: Sequence[Sequence[int]], records: Sequence[bytes]) -> list[bytes]:
-        """Buffer many rows without a Python loop.
+        """Buffer and hash many rows without a Python loop.
 
         `fields` has one sequence for each field of `RowHeader`, with that field's value for every row.
 
@@ -153,8 +189,11 @@ class HistoryTable:
             The packed headers of the rows.
         """
         rows, packed = fields[0], list(map(_pack, *fields))
-        checksums = map(crc32, keys, map(crc32, packed, rows)), map(crc32, records, rows)
-        self._pending += chain.from_iterable(zip(*fields[:7], *checksums, packed, keys, records, strict=True))
+        record_checksums = list(map(xxh3_64_digest, records, rows))
+        self._hash.add_rows(b"".join(record_checksums))
+        checksums = map(crc32, keys, map(crc32, packed, rows)), record_checksums
+        stamps = (repeat(column, len(rows)) for column in self._stamp)
+        self._pending += chain.from_iterable(zip(*fields[:7], *stamps, *checksums, packed, keys, records, strict=True))
         self.next_row_id += len(rows)
         self._pending_bytes += sum(map(len, records)) + len(rows) * _PENDING_ROW_BYTES
         if self._pending_bytes >= _PENDING_BYTES_MAX:
@@ -169,9 +208,9 @@ class HistoryTable:
         for start in range(0, len(self._pending), step):
             columns = self._pending[start : start + step]
             if sum(map(len, columns[_WIDTH - 1 :: _WIDTH])) <= _COPIED_BYTES_MAX:
-                # Pass `head`, `key` and `record` as bytearrays. For each `bytes` parameter, sqlite3 searches for an
+                # Pass the four BLOB columns as bytearrays. For each `bytes` parameter, sqlite3 searches for an
                 # adapter, which takes longer than copying a small value.
-                for blob in range(_WIDTH - 3, _WIDTH):
+                for blob in range(_WIDTH - 4, _WIDTH):
                     columns[blob::_WIDTH] = map(bytearray, columns[blob::_WIDTH])
                 if len(columns) == step:
                     self._connection.execute(_INSERT_MANY, columns)
@@ -187,7 +226,7 @@ class HistoryTable:
         self._headers.discard(rows)
         count = self._connection.executemany("DELETE FROM revisions WHERE id = ?", zip(rows)).rowcount
         if count > 0:
-            write_garbage_collected_count(self._connection, _read_garbage_collected_count(self._connection) + count)
+            _write_garbage_collected_count(self._connection, _read_garbage_collected_count(self._connection) + count)
 
     def record(self, row: int) -> bytes:
         """Return the record of a row that must exist."""
@@ -210,7 +249,7 @@ class HistoryTable:
     def _load_records(self, rows: list[int]) -> dict[int, bytes]:
         loaded = {}
         for row, checksum, record in self._select(_RECORDS, rows).fetchall():
-            if type(record) is not bytes or crc32(record, row) != checksum:
+            if type(record) is not bytes or xxh3_64_digest(record, row) != checksum:
                 raise _mismatch(row)
             loaded[row] = record
         _check_found(rows, loaded)
@@ -266,7 +305,7 @@ class HistoryTable:
         for offset in range(
             max(start - self._first_buffered_row, 0) * _WIDTH, (end - self._first_buffered_row) * _WIDTH, _WIDTH
         ):
-            row, revision, _, version, _, previous, _, _, _, _, key, record = self._pending[offset : offset + _WIDTH]
+            row, revision, _, version, _, previous, *_, key, record = self._pending[offset : offset + _WIDTH]
             yield _make_change((row, revision, key, version, previous, record))
 
     def all_keys_and_headers(self) -> Iterator[tuple[Sequence[bytes], Sequence[bytes]]]:
@@ -289,23 +328,39 @@ class HistoryTable:
                     raise StateCorrupt(f"checksum mismatch or wrong order in rows {rows[0]} to {rows[-1]}")
                 count, last = count + len(rows), rows[-1]
                 yield keys, headers
-        expected = self.next_row_id - 1 - _read_garbage_collected_count(self._connection)
-        if (count, last) != (expected, self.next_row_id - 1):
-            raise StateCorrupt(
-                f"found {count} rows up to id {last}, expected {expected} up to id {self.next_row_id - 1}"
-            )
+        check_row_count(self._connection, count=count, last=last, next_row_id=self.next_row_id)
+
+
+def expected_row_count(connection: sqlite3.Connection, *, next_row_id: int) -> int:
+    """Return the number of rows that were written and not garbage-collected."""
+    return next_row_id - 1 - _read_garbage_collected_count(connection)
+
+
+def check_row_count(connection: sqlite3.Connection, *, count: int, last: int, next_row_id: int) -> None:
+    """Raise `StateCorrupt` unless `count` rows up to the id `last` are all that the table should have."""
+    expected = expected_row_count(connection, next_row_id=next_row_id)
+    if (count, last) != (expected, next_row_id - 1):
+        raise StateCorrupt(f"found {count} rows up to id {last}, expected {expected} up to id {next_row_id - 1}")
 
 
 def check_rows(connection: sqlite3.Connection, clause: str, parameters: dict[str, Any]) -> None:
     """Verify all columns of the rows selected by `clause`, which starts with `FROM revisions t`."""
-    for _ in _verify_changes(connection.execute(f"{_CHANGES} {clause}", parameters)):
-        pass
-    for columns in connection.execute(f"SELECT head, id, {', '.join(_SQL_FIELDS)} {clause}", parameters):
-        if _unpack(columns[0])[:7] != columns[1:]:
-            raise _mismatch(columns[1])
+    # This takes most of the time that a snapshot's sender needs, so SQLite compares the copies of the header's fields.
+    query = f"{_CHANGES}, {_COPIES_MATCH} AND {_STAMP_MATCHES} {clause}"
+    for row, header_checksum, header, key, record_checksum, record, copies_match in connection.execute(
+        query, parameters
+    ):
+        try:
+            is_intact = (
+                crc32(key, crc32(header, row)) == header_checksum and xxh3_64_digest(record, row) == record_checksum
+            )
+        except TypeError:
+            is_intact = False
+        if not (is_intact and copies_match):
+            raise _mismatch(row)
 
 
-def write_garbage_collected_count(connection: sqlite3.Connection, count: int) -> None:
+def _write_garbage_collected_count(connection: sqlite3.Connection, count: int) -> None:
     """Record how many rows were deleted on purpose. Any further missing row is corruption."""
     META.write(connection, [(_GARBAGE_COLLECTED_COUNT_KEY, str(count))])
 
@@ -325,7 +380,7 @@ def _verify_headers(cursor: sqlite3.Cursor) -> Iterator[tuple[int, bytes, bytes]
 def _verify_changes(cursor: sqlite3.Cursor) -> Iterator[Change]:
     for row, header_checksum, header, key, record_checksum, record in cursor:
         try:
-            if crc32(key, crc32(header, row)) != header_checksum or crc32(record, row) != record_checksum:
+            if crc32(key, crc32(header, row)) != header_checksum or xxh3_64_digest(record, row) != record_checksum:
                 raise _mismatch(row)
         except TypeError:
             raise _mismatch(row) from None

@@ -12,8 +12,8 @@ Counting live keys and finding a page of them therefore take O(log n), however m
 """
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Iterator, Sequence
-from itertools import accumulate, chain, groupby, islice, repeat, starmap
+from collections.abc import Iterable, Iterator, MutableMapping, Sequence
+from itertools import accumulate, groupby, islice, repeat
 from typing import Final
 
 from sortedcontainers import SortedList
@@ -46,15 +46,18 @@ _ZERO: Final = bytes(8)  # any of these fields with the value 0
 class KeyIndex:
     """Maps keys to packed headers, and lists them by key range and by lease.
 
+    Args:
+        headers: An empty mapping to hold the headers, instead of dicts.
+
     Attributes:
         memory_bytes: Estimated memory of the index.
         last_tombstone_row: Id of the newest tombstone row, or an upper bound of it.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, headers: MutableMapping[bytes, bytes] | None = None) -> None:
         self.memory_bytes = 0
         self.last_tombstone_row = 0
-        self._shards: list[dict[bytes, bytes]] = [{} for _ in range(_SHARDS)]  # selected by the key's hash
+        self._shards = [{} if headers is None else headers for _ in range(_SHARDS)]  # selected by the key's hash
         self._live: SortedList[bytes] = SortedList()
         self._deleted: SortedList[bytes] = SortedList()
         self._leased: SortedList[bytes] = SortedList()  # the packed lease id, followed by the key
@@ -65,36 +68,9 @@ class KeyIndex:
         self._journal_bytes = 0
         self._deleted_bytes: dict[int, int] = {}  # by ascending revision; see `deleted_bytes`
 
-    def load(self, pages: Iterable[tuple[Sequence[bytes], Sequence[bytes]]], *, in_background: bool = False) -> None:
-        """Fill an empty index.
-
-        Args:
-            pages: The keys and packed headers of all rows, oldest first.
-            in_background: Whether to insert keys one by one, so that other threads can run in between. Sorting them
-                all at once is faster, but blocks those threads.
-        """
-        rows = chain.from_iterable(starmap(zip, pages))
-        if in_background:
-            for key, header in rows:
-                self.set(key, header)
-        else:
-            self._load_and_sort(rows)
-
-    def _load_and_sort(self, rows: Iterable[tuple[bytes, bytes]]) -> None:
-        shards = self._shards
-        keys: list[bytes] = []
-        deleted_or_leased: dict[bytes, bytes] = {}
-        header = _ZERO
-        for key, header in rows:
-            shard = shards[hash(key) % _SHARDS]
-            if shard.setdefault(key, header) is header:  # this is the key's first row
-                keys.append(key)
-            else:
-                shard[key] = header
-                deleted_or_leased.pop(key, None)
-            if header[_VERSION] == _ZERO or header[_LEASE] != _ZERO:
-                deleted_or_leased[key] = header
-        self.last_tombstone_row = int.from_bytes(header[_ROW])  # the newest row of any kind is an upper bound
+    def _finish_loading(self, keys: list[bytes], deleted_or_leased: dict[bytes, bytes], newest: bytes) -> None:
+        """Derive the rest of the index from its shards, which hold `keys`. `newest` is the last row's header."""
+        self.last_tombstone_row = int.from_bytes(newest[_ROW])  # the newest row of any kind is an upper bound
         self._journal_start = self.last_tombstone_row + 1
         leased = [header[_LEASE] + key for key, header in deleted_or_leased.items() if header[_LEASE] != _ZERO]
         deleted = {key for key, header in deleted_or_leased.items() if header[_VERSION] == _ZERO}
@@ -319,6 +295,58 @@ class KeyIndex:
             self._subtract_deleted_bytes(shard.pop(key), key)
             self._deleted.remove(key)
             self.memory_bytes -= len(key) + _KEY_OVERHEAD_BYTES
+
+
+class KeyIndexLoader:
+    """Builds an index from the keys and packed headers of all rows, oldest first.
+
+    Args:
+        in_background: Whether to insert keys one by one, so that other threads can run in between. Sorting them all at
+            once is faster, but blocks those threads.
+        headers: See `KeyIndex`.
+    """
+
+    def __init__(self, *, in_background: bool = False, headers: MutableMapping[bytes, bytes] | None = None) -> None:
+        self._in_background = in_background
+        self._index = KeyIndex(headers)
+        self._keys: list[bytes] = []
+        self._deleted_or_leased: dict[bytes, bytes] = {}
+        self._newest_header = _ZERO
+
+    def add(self, keys: Sequence[bytes], headers: Sequence[bytes]) -> None:
+        """Add the next rows, of which there must be at least one."""
+        if self._in_background:
+            for key, header in zip(keys, headers, strict=True):
+                self._index.set(key, header)
+            return
+        shards, deleted_or_leased, add_key = self._index._shards, self._deleted_or_leased, self._keys.append  # noqa: SLF001
+        for key, header in zip(keys, headers, strict=True):
+            shard = shards[hash(key) % _SHARDS]
+            if shard.setdefault(key, header) is header:  # this is the key's first row
+                add_key(key)
+            else:
+                shard[key] = header
+                deleted_or_leased.pop(key, None)
+            if header[_VERSION] == _ZERO or header[_LEASE] != _ZERO:
+                deleted_or_leased[key] = header
+        self._newest_header = headers[-1]
+
+    def finish(self) -> KeyIndex:
+        """Return the index. The loader cannot be used again."""
+        if not self._in_background:
+            self._index._finish_loading(self._keys, self._deleted_or_leased, self._newest_header)  # noqa: SLF001
+            self._keys, self._deleted_or_leased = [], {}
+        return self._index
+
+
+def load_key_index(
+    pages: Iterable[tuple[Sequence[bytes], Sequence[bytes]]], into: MutableMapping[bytes, bytes] | None = None
+) -> KeyIndex:
+    """Build an index from pages of keys and packed headers, oldest first. `into` is `KeyIndex`'s `headers`."""
+    loader = KeyIndexLoader(headers=into)
+    for keys, headers in pages:
+        loader.add(keys, headers)
+    return loader.finish()
 
 
 def _first(keys: "SortedList[bytes]", span: Interval, size: int, *, descending: bool = False) -> list[bytes]:

@@ -11,13 +11,14 @@ work. One unit is about the cost of writing a small row, so counts of cheaper op
 
 A *record* is a row's encoded `KeyValue`. A row links to its key's preceding row in `previous`. To shorten long walks,
 `skip_count` numbers a key's rows modulo `KEY_CHANGES_PER_SKIP_LINK`, and `skip_link` leads to the last earlier row
-numbered 0. A row with version 0 is a tombstone. The *state hash* is a running hash of all changes, which nodes compare.
+numbered 0. A row with version 0 is a tombstone.
 """
 
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from itertools import compress, repeat
 from typing import Final
-from weakref import WeakSet
 
 from kvproto.etcd.rpc_pb2 import KeyValue
 
@@ -42,19 +43,12 @@ _NO_HEADER: Final = (0,) * len(RowHeader._fields)
 _unpack = ROW_HEADER.unpack
 
 
-class RevisionPin:
-    """Keeps `revision` readable, even if it is compacted, for as long as this object is referenced."""
-
-    def __init__(self, keyspace: "Keyspace", revision: int) -> None:
-        self.revision = revision
-        keyspace.pins.add(self)
-
-
 class Keyspace:
     """The key space and its history.
 
     Attributes:
         revision: Revision of the last finished write transaction.
+        put_count: Puts appended through this object. It is only a metric, and not part of the state.
     """
 
     def __init__(
@@ -72,7 +66,8 @@ class Keyspace:
         self.revision = revision
         self.compacted_revision = compacted_revision
         self.leases = leases
-        self.pins: WeakSet[RevisionPin] = WeakSet()
+        self.put_count = 0
+        self._pins: Counter[int] = Counter()  # the number of readers of each revision
         self._hash = state_hash
         self._first_unfinished_row = rows.next_row_id  # the first row of the write transaction in progress
         self._row_id_ends: dict[int, int] = {}  # caches `first_row_id_after`
@@ -114,9 +109,20 @@ class Keyspace:
             self.import_pair(KeyValue(mod_revision=revision))
         self.compacted_revision = revision
 
+    @contextmanager
+    def pin(self, revision: int) -> Iterator[None]:
+        """Keep the rows that `revision` and later ones need, even if they are compacted meanwhile."""
+        self._pins[revision] += 1
+        try:
+            yield
+        finally:
+            self._pins[revision] -= 1
+            if not self._pins[revision]:
+                del self._pins[revision]
+
     def oldest_pinned_revision(self) -> int:
         """Return the oldest revision that is being read, or the current one if there are no readers."""
-        return min((pin.revision for pin in self.pins), default=self.revision)
+        return min(self._pins, default=self.revision)
 
     # Reading one key
 
@@ -149,10 +155,7 @@ class Keyspace:
     ) -> Resumable[tuple[list[bytes], list[bytes], Interval | None]]:
         """Examine up to `size` keys of an interval as they were before row `row_id_end`.
 
-        The caller must hold a `RevisionPin` for the revision that it reads.
-
-        Yields:
-            The units of work done in each step.
+        The caller must `pin` the revision that it reads.
 
         Returns:
             The keys that were live, their packed headers at that time, and the rest of the interval, if any.
@@ -222,40 +225,30 @@ class Keyspace:
         The index has only each key's current lease. If a key changes during the scan, its lease is therefore read from
         the last row that it had before the scan.
 
-        Yields:
-            The units of work done in each step.
-
         Returns:
             The sorted keys.
         """
-        _pin, row_id_end = RevisionPin(self, self.revision), self._first_unfinished_row
+        row_id_end = self._first_unfinished_row
         keys: dict[bytes, None] = {}
-        for attached in self.lease_key_pages(lease_id):
-            for key, packed in zip(attached, self.index.headers(attached), strict=True):
-                # The header's first field is its row id.
-                if _unpack(packed)[0] < row_id_end:
-                    keys[key] = None
-                yield 1 + len(key) // BYTES_PER_WORK_UNIT
-        for page in self._pages_by_id(range(row_id_end, self.rows.next_row_id)):
-            replaced = {
-                header.previous: key for key, header in page if header.version != 1 and header.previous < row_id_end
-            }
-            for previous in map(make_header, map(_unpack, self.rows.headers(list(replaced)))):
-                if previous.lease == lease_id:
-                    keys[replaced[previous.row]] = None
-            yield len(page) + sum(len(key) for key, _ in page) // BYTES_PER_WORK_UNIT
+        with self.pin(self.revision):
+            for attached in self.lease_key_pages(lease_id):
+                for key, packed in zip(attached, self.index.headers(attached), strict=True):
+                    # The header's first field is its row id.
+                    if _unpack(packed)[0] < row_id_end:
+                        keys[key] = None
+                    yield 1 + len(key) // BYTES_PER_WORK_UNIT
+            for page in self.pages_by_id(range(row_id_end, self.rows.next_row_id)):
+                replaced = {
+                    header.previous: key for key, header in page if header.version != 1 and header.previous < row_id_end
+                }
+                for previous in map(make_header, map(_unpack, self.rows.headers(list(replaced)))):
+                    if previous.lease == lease_id:
+                        keys[replaced[previous.row]] = None
+                yield len(page) + sum(len(key) for key, _ in page) // BYTES_PER_WORK_UNIT
         return sorted(keys)
 
-    def decoded_row_pages(self, ids: range) -> Iterator[list[tuple[int, int, bytes, bytes, int, int, int]]]:
-        """Yield pages of (id, revision, key, value, create revision, version, lease), for hashing the history."""
-        for page in self._pages_by_id(ids):
-            records = iter(self.rows.records([header.row for _, header in page if header.value_length]))
-            yield [
-                (row, revision, key, value_of(next(records), length) if length else b"", created, version, lease)
-                for key, (row, revision, created, version, lease, _, length, _, _) in page
-            ]
-
-    def _pages_by_id(self, ids: range) -> Iterator[list[tuple[bytes, RowHeader]]]:
+    def pages_by_id(self, ids: range) -> Iterator[list[tuple[bytes, RowHeader]]]:
+        """Yield the keys and headers of the existing rows with the given ids, in pages."""
         start = ids.start
         while start < ids.stop and (
             page := self.rows.page(start, ids.stop, rows_max=_PAGE_ROWS, bytes_max=_PAGE_BYTES)
@@ -292,12 +285,12 @@ class Keyspace:
 
     def put(self, key: bytes, value: bytes, lease: int) -> None:
         """Append a put."""
-        row, revision = self.rows.next_row_id, self.revision + 1
-        create_revision, version = self._append(key, value, lease, revision)
-        self._hash.add_row(row, revision, key, value, create_revision, version, lease)
+        self.put_count += 1
+        self._append(key, value, lease, self.revision + 1)
 
     def put_distinct_keys(self, keys: list[bytes], values: list[bytes], leases: list[int]) -> None:
         """Append puts of distinct keys. This is faster than calling `put` for each."""
+        self.put_count += len(keys)
         revision = self.revision + 1
         old = [_unpack(header) if header else _NO_HEADER for header in map(self.index.get, keys)]
         created = [create_revision or revision for _, _, create_revision, _, _, _, _, _, _ in old]
@@ -313,12 +306,10 @@ class Keyspace:
     def put_batch(self, keys: Sequence[bytes], values: Sequence[bytes], leases: Sequence[int]) -> range:
         """Append puts, each in its own write transaction, and return their revisions."""
         assert self._first_unfinished_row == self.rows.next_row_id, "a write transaction is in progress"
+        self.put_count += len(keys)
         revisions = range(self.revision + 1, self.revision + 1 + len(keys))
-        puts = zip(keys, values, leases, revisions, strict=True)
-        written = [self._append(key, value, lease, revision) for key, value, lease, revision in puts]
-        if any(leases):
-            self._hash.add_leases(leases)
-        self._hash.add_puts(self._first_unfinished_row, revisions.start, keys, values, *zip(*written, strict=True))
+        for key, value, lease, revision in zip(keys, values, leases, revisions, strict=True):
+            self._append(key, value, lease, revision)
         self._first_unfinished_row, self.revision = self.rows.next_row_id, revisions[-1]
         return revisions
 
@@ -327,7 +318,6 @@ class Keyspace:
         revision = self.revision + 1
         if len(keys) < BULK_ROWS_MIN:
             for key in keys:
-                self._hash.add_row(self.rows.next_row_id, revision, key, b"", 0, 0, 0)
                 self._append(key, b"", 0, revision, created_and_version=(0, 0))
         else:
             zeros, records = [0] * len(keys), encode_tombstones(keys, revision)
@@ -336,7 +326,7 @@ class Keyspace:
         yield 1 + len(keys) // 2 + sum(map(len, keys)) // BYTES_PER_WORK_UNIT
 
     def import_pair(self, pair: KeyValue) -> None:
-        """Append a row with the pair's own revisions and version, bypassing the Paxos log and the state hash."""
+        """Append a row with the pair's own revisions and version, bypassing the Paxos log."""
         assert pair.mod_revision >= self.revision, f"revision {pair.mod_revision} follows {self.revision}"
         self._append(pair.key, pair.value, pair.lease, pair.mod_revision, (pair.create_revision, pair.version))
         self._first_unfinished_row, self.revision = self.rows.next_row_id, pair.mod_revision
@@ -349,8 +339,8 @@ class Keyspace:
 
     def _append(
         self, key: bytes, value: bytes, lease: int, revision: int, created_and_version: tuple[int, int] | None = None
-    ) -> tuple[int, int]:
-        """Write a row and return its create revision and version, which default to those of a put."""
+    ) -> None:
+        """Write a row. Its create revision and version default to those of a put."""
         old = self.index.get(key)
         if old is None:
             previous = create_revision = old_version = old_lease = skip_link = skip_count = 0
@@ -358,7 +348,7 @@ class Keyspace:
             previous, _, create_revision, old_version, old_lease, _, _, skip_link, skip_count = _unpack(old)
             if not skip_count:
                 skip_link = previous
-        create_revision, version = written = created_and_version or (create_revision or revision, old_version + 1)
+        create_revision, version = created_and_version or (create_revision or revision, old_version + 1)
         skip_count = (skip_count + 1) % KEY_CHANGES_PER_SKIP_LINK
         header = (
             self.rows.next_row_id,
@@ -377,7 +367,6 @@ class Keyspace:
             self.index.update_live_key_with_same_lease(key, packed)
         else:
             self.index.set(key, packed)
-        return written
 
     def _extend(
         self,
@@ -392,10 +381,9 @@ class Keyspace:
         links = zip(previous, old_skip_links, old_skip_counts, strict=True)
         skip_links = [skip_link if skip_count else row for row, skip_link, skip_count in links]
         skip_counts = [(skip_count + 1) % KEY_CHANGES_PER_SKIP_LINK for skip_count in old_skip_counts]
-        hashed = (
+        leading = (
             list(range(self.rows.next_row_id, self.rows.next_row_id + len(keys))),
             [self.revision + 1] * len(keys),
             *new,
         )
-        self._hash.add_rows(keys, values, hashed)
-        return self.rows.extend(keys, (*hashed, previous, list(map(len, values)), skip_links, skip_counts), records)
+        return self.rows.extend(keys, (*leading, previous, list(map(len, values)), skip_links, skip_counts), records)

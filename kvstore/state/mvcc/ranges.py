@@ -26,7 +26,7 @@ from kvstore.state.errors import LimitExceeded
 from kvstore.state.limits import ITEM_OVERHEAD_BYTES, RANGE_BYTES_MAX
 from kvstore.state.mvcc.encoding import encode_record
 from kvstore.state.mvcc.history_table import ROW_HEADER, RowHeader, make_header
-from kvstore.state.mvcc.keyspace import Keyspace, RevisionPin
+from kvstore.state.mvcc.keyspace import Keyspace
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable
 from kvstore.state.validation import Interval, interval
 
@@ -92,12 +92,13 @@ class RangeScan:
             self._read_key()
             yield 1 + self.response_bytes // BYTES_PER_WORK_UNIT
             return
-        _pin = RevisionPin(keyspace, self._revision)  # holds off garbage collection until this method ends
         keys = interval(request.key, request.range_end)
-        if not request.count_only:
-            yield from self._read_by_key(keys) if request.sort_target == RangeRequest.KEY else self._read_sorted(keys)
-        if with_count and (request.count_only or has_filters or self._more):
-            self._count = yield from keyspace.count(keys, self._row_id_end)
+        with keyspace.pin(self._revision):
+            if not request.count_only:
+                read = self._read_by_key if request.sort_target == RangeRequest.KEY else self._read_sorted
+                yield from read(keys)
+            if with_count and (request.count_only or has_filters or self._more):
+                self._count = yield from keyspace.count(keys, self._row_id_end)
 
     def fill(self, response: RangeResponse, *, with_pairs: bool = True) -> RangeResponse:
         """Put the result of `run` into `response` and return it."""
@@ -131,9 +132,6 @@ class RangeScan:
         """Read the range sorted by a field other than the key, dropping rows as they fall beyond the request's limit.
 
         The rows arrive in key order and the sort is stable, so ties are broken by key.
-
-        Yields:
-            The cost of each step.
         """
         field = _SORT_FIELDS.get(self._request.sort_target)  # None when sorting by value
         rows: list[tuple[Any, bytes, bytes, int]] = []  # the value to sort by, key, packed header, size in bytes

@@ -274,7 +274,7 @@ class Member(_message.Message):
     def __init__(self, ID: _Optional[int] = ..., name: _Optional[str] = ..., peerURLs: _Optional[_Iterable[str]] = ..., clientURLs: _Optional[_Iterable[str]] = ..., isLearner: bool = ..., details: _Optional[_Union[MemberDetails, _Mapping]] = ...) -> None: ...
 
 class MemberDetails(_message.Message):
-    __slots__ = ("role", "is_reachable", "lag_slots", "is_connected")
+    __slots__ = ("role", "is_reachable", "lag_slots", "is_connected", "impairment", "release")
     class Role(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         VOTER: _ClassVar[MemberDetails.Role]
@@ -291,11 +291,15 @@ class MemberDetails(_message.Message):
     IS_REACHABLE_FIELD_NUMBER: _ClassVar[int]
     LAG_SLOTS_FIELD_NUMBER: _ClassVar[int]
     IS_CONNECTED_FIELD_NUMBER: _ClassVar[int]
+    IMPAIRMENT_FIELD_NUMBER: _ClassVar[int]
+    RELEASE_FIELD_NUMBER: _ClassVar[int]
     role: MemberDetails.Role
     is_reachable: bool
     lag_slots: int
     is_connected: bool
-    def __init__(self, role: _Optional[_Union[MemberDetails.Role, str]] = ..., is_reachable: bool = ..., lag_slots: _Optional[int] = ..., is_connected: bool = ...) -> None: ...
+    impairment: str
+    release: str
+    def __init__(self, role: _Optional[_Union[MemberDetails.Role, str]] = ..., is_reachable: bool = ..., lag_slots: _Optional[int] = ..., is_connected: bool = ..., impairment: _Optional[str] = ..., release: _Optional[str] = ...) -> None: ...
 
 class MemberListRequest(_message.Message):
     __slots__ = ("linearizable", "with_details")
@@ -314,10 +318,12 @@ class MemberListResponse(_message.Message):
     def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., members: _Optional[_Iterable[_Union[Member, _Mapping]]] = ...) -> None: ...
 
 class StatusRequest(_message.Message):
-    __slots__ = ("with_caller",)
+    __slots__ = ("with_caller", "with_release")
     WITH_CALLER_FIELD_NUMBER: _ClassVar[int]
+    WITH_RELEASE_FIELD_NUMBER: _ClassVar[int]
     with_caller: bool
-    def __init__(self, with_caller: bool = ...) -> None: ...
+    with_release: bool
+    def __init__(self, with_caller: bool = ..., with_release: bool = ...) -> None: ...
 
 class CallerDetails(_message.Message):
     __slots__ = ("user", "readable")
@@ -328,7 +334,7 @@ class CallerDetails(_message.Message):
     def __init__(self, user: _Optional[str] = ..., readable: _Optional[_Iterable[_Union[Permission, _Mapping]]] = ...) -> None: ...
 
 class StatusResponse(_message.Message):
-    __slots__ = ("header", "version", "dbSize", "leader", "raftIndex", "raftTerm", "raftAppliedIndex", "errors", "dbSizeInUse", "isLearner", "storageVersion", "dbSizeQuota", "downgradeInfo", "caller")
+    __slots__ = ("header", "version", "dbSize", "leader", "raftIndex", "raftTerm", "raftAppliedIndex", "errors", "dbSizeInUse", "isLearner", "storageVersion", "dbSizeQuota", "downgradeInfo", "caller", "release")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     DBSIZE_FIELD_NUMBER: _ClassVar[int]
@@ -343,6 +349,7 @@ class StatusResponse(_message.Message):
     DBSIZEQUOTA_FIELD_NUMBER: _ClassVar[int]
     DOWNGRADEINFO_FIELD_NUMBER: _ClassVar[int]
     CALLER_FIELD_NUMBER: _ClassVar[int]
+    RELEASE_FIELD_NUMBER: _ClassVar[int]
     header: ResponseHeader
     version: str
     dbSize: int
@@ -357,7 +364,8 @@ class StatusResponse(_message.Message):
     dbSizeQuota: int
     downgradeInfo: DowngradeInfo
     caller: CallerDetails
-    def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., version: _Optional[str] = ..., dbSize: _Optional[int] = ..., leader: _Optional[int] = ..., raftIndex: _Optional[int] = ..., raftTerm: _Optional[int] = ..., raftAppliedIndex: _Optional[int] = ..., errors: _Optional[_Iterable[str]] = ..., dbSizeInUse: _Optional[int] = ..., isLearner: bool = ..., storageVersion: _Optional[str] = ..., dbSizeQuota: _Optional[int] = ..., downgradeInfo: _Optional[_Union[DowngradeInfo, _Mapping]] = ..., caller: _Optional[_Union[CallerDetails, _Mapping]] = ...) -> None: ...
+    release: str
+    def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., version: _Optional[str] = ..., dbSize: _Optional[int] = ..., leader: _Optional[int] = ..., raftIndex: _Optional[int] = ..., raftTerm: _Optional[int] = ..., raftAppliedIndex: _Optional[int] = ..., errors: _Optional[_Iterable[str]] = ..., dbSizeInUse: _Optional[int] = ..., isLearner: bool = ..., storageVersion: _Optional[str] = ..., dbSizeQuota: _Optional[int] = ..., downgradeInfo: _Optional[_Union[DowngradeInfo, _Mapping]] = ..., caller: _Optional[_Union[CallerDetails, _Mapping]] = ..., release: _Optional[str] = ...) -> None: ...
 
 class DowngradeInfo(_message.Message):
     __slots__ = ("enabled", "targetVersion")

@@ -2,8 +2,7 @@
 
 alice may read and write a/, read r/ and write w/. bob may read and write b/. The user "" is anonymous, and
 INTERNAL_CREDENTIAL is the node's own identity. The node applies its `unapplied_entries` only when it catches up with
-the leader. A *session* is kvclient's request stream (the method "Stream"), which deduplicates writes by sequence
-number.
+the leader.
 """
 
 import asyncio
@@ -88,8 +87,8 @@ async def test_session_ignores_a_claimed_identity():
         for sequence, claim in enumerate((INTERNAL_CREDENTIAL, node.store.auth.users["root"].id), start=1):
             batch = await exchange(stream, session_put(sequence, b"b/1", credential=claim))
             assert [write.error.message for write in batch.writes] == [DENIED]
-        # Only the leader may propose `expire_leases`.
-        smuggled = ClientBatch(entries=[Entry(session=1, sequence=3, expire_leases={"ids": [7]})])
+        # Only the leader may propose `update_leases`.
+        smuggled = ClientBatch(entries=[Entry(session=1, sequence=3, update_leases={"expire": [7]})])
         assert "unsupported" in await outcome_of(exchange(stream, smuggled))
 
 

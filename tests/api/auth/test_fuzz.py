@@ -93,7 +93,9 @@ async def test_damaged_token_is_rejected(count, caplog):
 
 
 async def test_invalid_json_that_protobuf_mishandles():
-    bodies = (rb'{"\ud800": 1}', rb'{"compare": [{"result": true}]}', rb'{"compare": [{"result": 1e999}]}')
+    bodies = (rb'{"compare": [{"result": true}]}', rb'{"compare": [{"result": 1e999}]}')
     async with secured_node() as node:
         for url, body in [*(("kv/txn", body) for body in bodies), ("cluster/member/add", rb'{"peerURLs": "\ud800"}')]:
             assert await status_of(node, post(f"/v3/{url}", node.tokens["root"].encode(), body)) == 400
+        unknown_field = rb'{"\ud800": 1}'
+        assert await status_of(node, post("/v3/kv/txn", node.tokens["root"].encode(), unknown_field)) == 200

@@ -7,16 +7,15 @@ message. The method "Stream" is the streaming RPC over which kvclient, this proj
 
 import asyncio
 import time
-from dataclasses import replace
 from types import SimpleNamespace
 
+import pytest
+from kvproto.etcd import rpc_pb2 as rpc
 from kvproto.etcd.rpc_pb2 import LeaseKeepAliveRequest, WatchRequest
 from kvproto.session_pb2 import ClientBatch
 
-from kvstore.api import TooManyRequests
-from kvstore.api.auth import audit, passwords, recovery, tokens
-from kvstore.api.errors import TooManyLogins
-from kvstore.paxos.types import CLUSTER_VERSION_WITH_AUTH
+from kvstore.api.auth import audit, passwords, root_reset, tokens
+from kvstore.callers import Account, Scheduler
 from tests.api.auth.helpers import outcome_of, read_audit_log, secured_node
 from tests.state.accounts import DENIED, INVALID_TOKEN, auth_entry
 
@@ -97,58 +96,48 @@ async def test_open_stream_cannot_add_watches_or_renew_leases_with_an_expired_to
             monkeypatch.setattr(tokens, "time", SimpleNamespace(time=lambda: time.time() + 2 * tokens.TOKEN_TTL_S))
 
 
-async def test_auth_waits_for_the_cluster_version():
-    async with secured_node() as node:
-        node.members = replace(node.members, version=CLUSTER_VERSION_WITH_AUTH - 1)
-        assert "upgrade" in await node.outcome("root", "RoleAdd", name="new")
+async def test_flood_of_guesses_lets_others_log_in():
+    checker, stored, scheduler = passwords.PasswordChecker(), passwords.hash_password("right"), Scheduler()
 
+    def connect(host: str) -> Account:
+        return scheduler.open(scheduler.pool("test"), host)
 
-async def test_flood_of_guesses_is_bounded_and_lets_others_log_in():
-    checker, stored = passwords.PasswordChecker(), passwords.hash_password("right")
-
-    async def log_in(password: str, address: str, user: str = "root") -> bool:
-        async with checker.wait_in_queue(address, user):
+    async def log_in(password: str, account: Account, user: str = "root") -> bool:
+        async with checker.wait_in_queue(account, user):
             return await checker.verify(stored, password)
 
-    guesses = [asyncio.create_task(log_in("wrong", "attacker:1")) for _ in range(100)]
+    pipelined = [connect("attacker") for _ in range(20)]
+    waiting = [asyncio.create_task(log_in("wrong", account)) for account in pipelined * 2]
     await asyncio.sleep(0)
-    waiting = [guess for guess in guesses if not guess.done()]
-    assert len(waiting) == passwords.WAITING_PER_CONNECTION_MAX
-    assert isinstance(guesses[-1].exception(), TooManyRequests)
-    assert await log_in("right", "attacker:2")
-    waiting += [asyncio.create_task(log_in("wrong", f"attacker:{port}")) for port in range(3, 100)]
+    assert await log_in("right", connect("attacker"))
+    waiting += [asyncio.create_task(log_in("wrong", connect("attacker"))) for _ in range(100)]
     await asyncio.sleep(0)
-    assert await log_in("right", "other:1")
-    assert await log_in("right", "attacker:100", "app")
+    assert await log_in("right", connect("other"))
+    assert await log_in("right", connect("attacker"), "app")
     assert sum(guess.done() for guess in waiting) <= 6  # each of the three logins waited for two guesses at most
     for guess in waiting:
         guess.cancel()
-    await asyncio.gather(*guesses, *waiting, return_exceptions=True)
+    await asyncio.gather(*waiting, return_exceptions=True)
 
 
-async def test_connection_that_floods_is_paused(monkeypatch):
-    monkeypatch.setattr(passwords, "WAITING_PER_CONNECTION_MAX", 0)
-    async with secured_node() as node:
-        for pause_s in (0.01, 3600):  # the second call shows that the server reads again after the first pause
-            monkeypatch.setattr(TooManyLogins, "THROTTLE_S", pause_s)
-            assert await node.outcome("", "Authenticate") == TooManyRequests().message
-        paused = asyncio.create_task(node.outcome("alice", "Status"))
-        for _ in range(10):  # each HTTP request uses a new connection, which is not paused
-            assert (await node.http("alice", "POST", "/v3/maintenance/status"))[0] == 200
-        assert not paused.done()
-        paused.cancel()
-
-
-def test_flood_of_denials_does_not_suppress_admin_events(tmp_path, monkeypatch):
-    log, limit, now_s = audit.AuditLog(tmp_path / "audit"), audit.EVENTS_PER_MINUTE_MAX["denied"], 0
+@pytest.mark.parametrize(("event", "user"), [("denied", ""), ("denied", "mallory"), ("login_failed", "alice")])
+def test_flood_writes_little_and_suppresses_no_other_records(tmp_path, monkeypatch, event, user):
+    log, now_s = audit.AuditLog(tmp_path / "audit"), 0
     monkeypatch.setattr(audit, "time", SimpleNamespace(monotonic=lambda: now_s))
-    for event in ["denied"] * (limit + 5) + ["admin"]:
-        log.record(event)
-    now_s = 60
-    log.record("denied")
+    request = rpc.MemberAddRequest(peerURLs=["\U0001f600" * 256] * 4)
+    for now_s in range(3600):  # noqa: B007 - the clock reads it
+        log.record(event, request, user=user)
+    log.record("admin")
+    log.record("denied", user="alice")
+    now_s += 3600
+    log.record(event, user=user)
     log.close()
-    rest = read_audit_log(tmp_path / "audit")[limit:]
-    assert [(record["event"], record.get("suppressed")) for record in rest] == [("admin", None), ("denied", 5)]
+
+    assert (tmp_path / "audit").stat().st_size < 300_000
+    assert (tmp_path / "audit").stat().st_mode & 0o077 == 0
+    *flood, admin, denied, last = read_audit_log(tmp_path / "audit")
+    assert (admin["event"], denied["user"], "suppressed" in denied) == ("admin", "alice", False)
+    assert len(flood) + sum(record.get("suppressed", 0) for record in (*flood, last)) == 3600
 
 
 def test_unwritable_audit_log_is_reported(tmp_path, caplog):
@@ -160,6 +149,6 @@ def test_root_password_reset_does_not_follow_a_symlink(tmp_path):
     victim = tmp_path / "victim"
     victim.write_text("intact")
     (tmp_path / "reset-root-password.tmp").symlink_to(victim)
-    recovery.schedule_root_password_reset(tmp_path, "new")
+    root_reset.schedule_root_password_reset(tmp_path, "new")
     assert victim.read_text() == "intact"
     assert (tmp_path / "reset-root-password").read_text().startswith("$argon2")

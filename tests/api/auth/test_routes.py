@@ -19,10 +19,11 @@ from tests.state.helpers import grant, put
 KEY = {"key": b"secret/7"}  # a client with lease 7 also creates this key to wait in the lock or election "secret"
 PUBLIC = {"Auth/Authenticate", "Health/Check", "Health/Watch", "ServerReflection/ServerReflectionInfo"}
 # Request fields by method. "Stream" is kvclient's request stream.
-ANY_USER = {"Status": {}, "MemberList": {}, "LeaseGrant": {"TTL": 60}, "Stream": {"open": {}}}
+ANY_USER = {"Status": {}, "MemberList": {}, "LeaseGrant": {"TTL": 60}, "Stream": {"open": {}}, "RevisionAt": {}}
 PRIVILEGED = {
     **dict.fromkeys(["Range", "RangeStream", "Put", "DeleteRange", "Unlock"], KEY),
     "Txn": {"compare": [KEY]},
+    "StampList": {"changes": [KEY]},
     "Watch": {"create_request": KEY},
     **{name: {"ID": 7} for name in ("LeaseRevoke", "LeaseKeepAlive")},
     "LeaseTimeToLive": {"ID": 7, "keys": True},
@@ -32,7 +33,7 @@ PRIVILEGED = {
     "Alarm": {"action": "DEACTIVATE"},
     "UserAdd": {"name": "new", "options": {"no_password": True}},
     **{name: {} for name in ("Compact", "LeaseLeases", "Defragment", "Downgrade", "Hash", "HashKV", "MoveLeader")},
-    **{name: {} for name in ("Snapshot", "AuthEnable", "AuthDisable", "AuthStatus")},
+    **{name: {} for name in ("Snapshot", "AuthEnable", "AuthDisable", "AuthStatus", "CallerList", "LogRead")},
     **{f"Member{verb}": {} for verb in ("Add", "Remove", "Update", "Promote")},
     **{f"User{verb}": {} for verb in ("Get", "List", "Delete", "ChangePassword", "GrantRole", "RevokeRole")},
     **{f"Role{verb}": {} for verb in ("Add", "Get", "List", "Delete", "GrantPermission", "RevokePermission")},

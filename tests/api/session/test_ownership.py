@@ -1,13 +1,12 @@
 """Only the client that opened a session can resume it, and only in the same cluster.
 
-A *session* deduplicates a kvclient's retried writes. Resuming it on a new stream takes its id, its secret token and the
-cluster id, which is 0xC1 here.
+Resuming a retry session on a new stream takes its id, its secret token and the cluster id, which is 0xC1 here.
 """
 
 import asyncio
 
 import pytest
-from kvproto.command_pb2 import Entry, ExpireSessions, OpenSession
+from kvproto.command_pb2 import Entry, ExpireRetrySessions, OpenRetrySession
 from kvproto.status import Code
 
 from kvstore.api import ApiError, Context
@@ -37,7 +36,7 @@ async def test_forged_resume_is_rejected_without_disturbing_the_owner(forged, co
 
     Sessions 2 and 3 belong to clients. Session 1 stands for one that a node opened for itself, and has no token.
     """
-    replica.apply(Entry(open_session=OpenSession()))
+    replica.apply(Entry(open_session=OpenRetrySession()))
     sessions = SessionService(replica)
     owners = [SessionClient(sessions.stream), SessionClient(sessions.stream)]
     for owner in owners:
@@ -57,11 +56,10 @@ async def test_forged_resume_is_rejected_without_disturbing_the_owner(forged, co
 async def test_token_is_absent_from_backups_and_expires_with_its_session(replica):
     async with session_client(replica) as owner:
         token = (await owner.open()).opened.token
-    async with replica.snapshot() as snapshot:
-        backup = b"".join([chunk async for chunk in snapshot])
+    backup = b"".join([chunk async for chunk in replica.snapshot()])
     assert token not in backup
     assert token.hex().encode() not in backup
-    replica.apply(Entry(expire_sessions=ExpireSessions(unused_since_slot=100)))
+    replica.apply(Entry(expire_sessions=ExpireRetrySessions(unused_since_slot=100)))
     async with session_client(replica, resume=owner.resume_request) as late:
         with pytest.raises(ApiError, match="cannot resume session"):
             await late.open()
@@ -75,7 +73,7 @@ async def test_lagging_node_catches_up_before_it_rejects_a_resume():
     async with session_client(follower, resume=owner.resume_request) as resumed:
         opening = asyncio.create_task(resumed.open())
         await until(lambda: follower.blocked_calls or opening.done())
-        follower.apply(Entry(open_session=OpenSession(token_hash=leader.store.session_token_hash(owner.session))))
+        follower.apply(Entry(open_session=OpenRetrySession(token_hash=leader.store.session_token_hash(owner.session))))
         follower.regain_quorum()
         assert (await opening).opened.session == owner.session
 

@@ -9,7 +9,7 @@ a retry is deduplicated. A *plain* put returns only a revision. Such results are
 from unittest.mock import AsyncMock
 
 import pytest
-from kvproto.command_pb2 import Entry, ExpireSessions, OpenSession, PutBatch
+from kvproto.command_pb2 import Entry, ExpireRetrySessions, OpenRetrySession, PutBatch
 from kvproto.session_pb2 import ClientBatch, Read
 from kvproto.status import Code
 
@@ -17,6 +17,7 @@ from kvstore.api import ApiError, Context, TooManyRequests
 from kvstore.api.session import SessionService
 from kvstore.api.session.responses import UNSENT_READ_BYTES_MAX
 from kvstore.api.session.stream import IN_FLIGHT_REQUESTS_MAX, PUT_BATCH_MAX
+from kvstore.callers.write_window import WriteWindow
 from kvstore.state.limits import REQUEST_BYTES_MAX
 from tests.api.fake_replica import FakeReplica, header
 from tests.api.helpers import stream_of
@@ -62,6 +63,18 @@ async def test_put_batch_results_are_run_length_encoded():
         assert (failure.sequence, failure.error.message) == (5, "etcdserver: key is not provided")
 
 
+async def test_put_batch_is_divided_while_a_light_caller_is_active(monkeypatch):
+    monkeypatch.setattr(WriteWindow, "wants_batches_divided", True)
+    replica, keys, runs = FakeReplica(), [b"k%d" % n for n in range(150)], []
+    async with open_session(replica) as client:
+        client.send(put_batch(client, 1, *keys))
+        while sum(count for *_, count in runs) < len(keys):
+            batch = await client.receive()
+            runs += zip(batch.put_sequences, batch.put_revisions, batch.put_counts, strict=True)
+    assert runs == [(1, 2, 64), (65, 66, 64), (129, 130, 22)]
+    assert [replica.store.get(key)[2] for key in keys] == list(range(2, 152))
+
+
 @pytest.mark.parametrize(("keys", "values"), [(0, 0), (1, 2), (2, 1), (PUT_BATCH_MAX + 1, PUT_BATCH_MAX + 1)])
 async def test_malformed_put_batch_ends_stream(keys, values):
     async with open_session(FakeReplica()) as client:
@@ -70,22 +83,30 @@ async def test_malformed_put_batch_ends_stream(keys, values):
             await client.receive()
 
 
-async def test_put_batch_with_leases_ends_stream():
+async def test_put_batch_with_too_many_leases_ends_stream():
     async with open_session(FakeReplica()) as client:
         client.send(client.entry(1, put_batch=PutBatch(keys=[b"k"], values=[b"v"], leases=[7, 8])))
-        with pytest.raises(ApiError, match="cannot have leases"):
+        with pytest.raises(ApiError, match="1 keys and 2 leases"):
             await client.receive()
 
 
-async def test_oversized_put_batch_rejects_every_put():
+async def test_size_limit_applies_to_each_put_of_a_batch():
     async with open_session(FakeReplica()) as client:
         large = PutBatch(keys=[b"a", b"b"], values=[b"v", bytes(REQUEST_BYTES_MAX)])
         client.send(client.entry(7, put_batch=large))
         responses = await client.receive()
+        assert responses.put_sequences == [7]
         assert [(one.sequence, one.error.message) for one in responses.writes] == [
-            (7, "etcdserver: request is too large"),
-            (8, "etcdserver: request is too large"),
+            (8, "etcdserver: request is too large")
         ]
+
+
+async def test_expired_session_rejects_every_put_of_a_batch(replica):
+    async with open_session(replica) as client:
+        replica.apply(Entry(expire_sessions=ExpireRetrySessions(unused_since_slot=100)))
+        client.send(put_batch(client, 1, b"a", b"b"))
+        responses = await client.receive()
+        assert [(one.sequence, one.error.session_expired) for one in responses.writes] == [(1, True), (2, True)]
 
 
 async def test_other_writes_get_full_responses():
@@ -133,7 +154,7 @@ async def test_invalid_write_is_not_proposed(replica):
 async def test_write_reports_expired_session(replica):
     async with open_session(replica) as client:
         # Slot 100 is still in the future, so every session expires.
-        replica.apply(Entry(expire_sessions=ExpireSessions(unused_since_slot=100)))
+        replica.apply(Entry(expire_sessions=ExpireRetrySessions(unused_since_slot=100)))
         client.send(client.entry(1, put=put(b"a")))
         (response,) = (await client.receive()).writes
         assert (response.sequence, response.error.session_expired) == (1, True)
@@ -228,11 +249,12 @@ async def test_first_batch_must_be_open(batch):
     [
         Entry(session=99, sequence=1, put=put(b"a")),
         Entry(session=1, put=put(b"a")),
-        Entry(session=1, sequence=1, open_session=OpenSession()),
+        Entry(session=1, sequence=1, open_session=OpenRetrySession()),
         Entry(session=1, sequence=1),
         Entry(session=1, sequence=2**64 - 1, put_batch=PutBatch(keys=[b"a", b"b"], values=[b"", b""])),
+        Entry(session=1, sequence=1, increment={"key": b"a"}),
     ],
-    ids=["another session", "no sequence", "not a client's command", "no command", "sequence overflow"],
+    ids=["another session", "no sequence", "not a client's command", "no command", "sequence overflow", "no deltas"],
 )
 async def test_protocol_violation_ends_stream(entry):
     async with session_client(FakeReplica()) as client:

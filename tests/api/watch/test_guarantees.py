@@ -145,6 +145,7 @@ def run_scenario(seed: int, *, compacts: bool) -> list[Watcher]:
         cached_pages_max=rng.choice([0, 1, 8]),
         step_matches_max=rng.choice([1, 10]),
         step_responses_max=rng.choice([1, 10]),
+        overlapping_ranges_max=64 if compacts else rng.choice([0, 1, 64]),  # a polled watch can also miss changes
     )
     log = EventLog(harness)
     store = harness.replica.store

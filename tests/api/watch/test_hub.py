@@ -111,6 +111,7 @@ def test_canceled_watch_id_can_be_reused(harness, client):
     [
         ({"key": b"b", "range_end": b"a"}, "mvcc: watcher range is empty"),
         ({"key": b"b", "range_end": b"b"}, "mvcc: watcher range is empty"),
+        ({"key": b"b", "filters": [0] * 65}, "kvstore: the watch has 65 filters; name each filter only once"),
         ({"key": b"b", "watch_id": 3}, "mvcc: duplicate watch ID provided on the WatchStream"),
         ({"key": b"b", "start_revision": -1}, "etcdserver: mvcc: required revision has been compacted"),
     ],
@@ -382,3 +383,97 @@ def test_compaction_after_inbox_overflow_cancels_affected_watches():
     client.watch(b"a")
     harness.write_and_deliver(put(b"a", b"4"))
     assert client.events(watch_id=2) == ["5 a=4"]
+
+
+def progress_revisions(client, watch_id: int = 0) -> list[int]:
+    responses = [r for r in client.take_responses() if r.watch_id == watch_id and not (r.created or r.canceled)]
+    return [response.header.revision for response in responses if not response.events]
+
+
+def test_compaction_notifies_the_quiet_watches_that_expect_progress(harness):
+    requested, accepting, unaware, busy, future = (harness.client() for _ in range(5))
+    requested.watch(b"quiet", progress_notify=True)
+    accepting.stream.create(WatchCreateRequest(key=b"quiet"), accepts_progress=True)
+    unaware.watch(b"quiet")
+    busy.watch(b"busy", progress_notify=True)
+    future.watch(b"quiet", progress_notify=True, start_revision=100)
+
+    harness.write_and_deliver(put(b"busy"), put(b"busy"), put(b"busy"), compact(3), compact(4))
+
+    assert [progress_revisions(c) for c in (requested, accepting, unaware, busy, future)] == [[4], [4], [], [], []]
+    harness.hub.notify_progress()
+    harness.run_until_idle()
+    assert (progress_revisions(requested), progress_revisions(accepting)) == ([4], [])
+
+
+def test_watch_from_a_future_revision_is_notified_once_that_has_passed(harness, client):
+    client.watch(b"quiet", progress_notify=True, start_revision=5)
+    harness.write_and_deliver(put(b"b"), compact(2), put(b"b"), put(b"b"), put(b"b"), compact(5))
+    assert progress_revisions(client) == [5]
+
+
+@pytest.mark.parametrize("limits", [{}, {"step_matches_max": 1}, {"response_bytes_max": 1}])
+def test_notification_of_a_compaction_follows_the_undelivered_events(limits):
+    harness = HubHarness(**limits)
+    clients = [harness.client(), harness.client()]
+    for client in clients:
+        client.watch(b"a", progress_notify=True)
+    harness.run_until_idle()
+
+    harness.write(put(b"a", b"1"), put(b"a", b"2"), put(b"b"), put(b"b"), put(b"b"), compact(6))
+    harness.run_until_idle()
+
+    for client in clients:
+        _, *responses, progress = client.take_responses()
+        assert [format_event(event) for response in responses for event in response.events] == ["2 a=1", "3 a=2"]
+        assert progress == WatchResponse(header=header(revision=6))
+
+
+@pytest.mark.parametrize(
+    ("changes", "range_end", "is_canceled"),
+    [
+        ([], b"", False),
+        ([], b"b", True),  # a key in the range may have been created and deleted
+        ([put(b"a")], b"", True),
+        ([put(b"b"), put(b"a")], b"", True),
+        ([delete(b"a")], b"", True),
+        ([delete(b"a"), put(b"a")], b"", True),
+    ],
+)
+def test_watch_from_compacted_revision_continues_only_if_it_missed_nothing(harness, changes, range_end, is_canceled):
+    harness.write_and_deliver(put(b"a"), *changes, put(b"b"), put(b"b"))
+    harness.write_and_deliver(compact(harness.revision), put(b"a", b"new"))
+    collect_garbage(harness.replica.store)
+    client = harness.client()
+
+    client.watch(b"a", range_end, start_revision=3)
+    harness.run_until_idle()
+
+    _, response = client.take_responses()
+    assert response.canceled is is_canceled
+    assert [event.kv.value for event in response.events] == ([] if is_canceled else [b"new"])
+
+
+def test_watch_from_before_a_restore_is_canceled(harness, client):
+    harness.write_and_deliver(put(b"a"))
+    harness.replica.store.bump_revision_to(1000)
+
+    client.watch(b"a", start_revision=10)
+    harness.run_until_idle()
+
+    assert client.take_responses()[-1].compact_revision == 1000
+
+
+def test_unchanged_key_is_still_watched_after_the_hub_has_skipped_compacted_changes():
+    harness = HubHarness(inbox_bytes_max=1)
+    harness.write(put(b"a"))
+    client = harness.client()
+    client.watch(b"a")
+    harness.run_until_idle()
+
+    for command in (put(b"b"), put(b"b"), put(b"b"), compact(5), put(b"a", b"new")):
+        harness.write(command)
+    collect_garbage(harness.replica.store)
+    harness.run_until_idle()
+
+    assert client.events() == ["6 a=new"]

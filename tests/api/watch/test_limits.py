@@ -13,6 +13,7 @@ import pytest
 from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
 
+from kvstore.callers import Scheduler
 from tests.api.watch.harness import HubHarness, format_event
 from tests.frontend.helpers import serve
 from tests.state.helpers import collect_garbage, compact, delete, put, txn
@@ -100,12 +101,14 @@ def test_busy_hub_coalesces_events():
     assert sum(responses) < 30  # one response per event would make 100
 
 
-def test_watch_limit():
-    harness = HubHarness(watches_max=2)
+def test_watches_are_refused_once_their_caller_holds_most_of_the_memory():
+    harness, scheduler = HubHarness(), Scheduler(memory_max=1 << 20)
     first, second = harness.client(), harness.client()
-    first.watch(b"a")
-    second.watch(b"a")
-    second.watch(b"a")
+    for client in (first, second):
+        client.stream.account = scheduler.open(scheduler.pool("test"), "host")
+        client.stream.account.log_in("alice")
+        for _ in range(300):
+            client.watch(b"a")
     harness.run_until_idle()
 
     rejection = second.take_responses()[-1]
@@ -236,3 +239,25 @@ def test_compaction_frees_events_and_cached_values():
         [tracemalloc.Filter(True, "*/watch/events.py"), tracemalloc.Filter(True, "*/mvcc/history_table.py")]
     )
     assert sum(trace.size for trace in kept.traces) < 3_000_000  # of the 10 MB written
+
+
+def test_overlapping_ranges_of_one_caller_do_not_delay_another():
+    harness, scheduler = HubHarness(), Scheduler()
+    flood, other = harness.client(), harness.client()
+    for client, user in ((flood, "flood"), (other, "other")):
+        client.stream.account = scheduler.open(scheduler.pool("test"), "host")
+        client.stream.account.log_in(user)
+    for number in range(600):
+        flood.watch(b"a%04d" % (600 - number), b"z")
+    other.watch(b"k", b"l")
+    harness.run_until_idle()
+    flood.take_responses()
+    other.take_responses()
+    for number in range(100):
+        harness.replica.apply(Entry(put=put(b"k%d" % number)))
+
+    for _ in range(15):  # matching 60,000 events would take 60 steps
+        harness.hub.step()
+    assert sum(len(response.events) for response in other.take_responses()) == 100
+    harness.run_until_idle()
+    assert sum(len(response.events) for response in flood.take_responses()) == 600 * 100

@@ -5,7 +5,6 @@ covers the whole stream.
 """
 
 import asyncio
-import itertools
 from collections.abc import AsyncIterator
 
 import pytest
@@ -97,34 +96,8 @@ async def test_create_event_progress_and_cancel():
     await call.close()
 
 
-async def test_fan_out_pauses_during_writes():
-    """Events go out in bounded steps. During writes, each step is followed by a pause as long as its CPU time."""
-    clock_readings, step_cpu_s = itertools.count(), 0.05
-    node = Node(cpu_clock=lambda: next(clock_readings) * step_cpu_s)
-    call = node.call()
-    watches = 4 * WatchLimits().step_responses_max
-    for _ in range(watches):
-        call.create(b"a")
-    for _ in range(watches):
-        assert (await call.receive()).created
-
-    async def write() -> None:
-        while True:
-            node.put(b"b")
-            await asyncio.sleep(0)
-
-    writer = asyncio.create_task(write())
-    node.put(b"a")
-    start = asyncio.get_running_loop().time()
-    for _ in range(watches):
-        assert (await call.receive()).events
-    assert asyncio.get_running_loop().time() - start >= 2 * step_cpu_s
-    writer.cancel()
-    await call.close()
-
-
-async def test_fan_out_does_not_pause_without_further_writes():
-    node = Node(cpu_clock=itertools.count(step=3600).__next__)  # a pause would take an hour
+async def test_fan_out_continues_over_several_steps():
+    node = Node()
     node.put(b"a")
     call, watches = node.call(), 2 * WatchLimits().step_responses_max
     for _ in range(watches):

@@ -12,6 +12,7 @@ from importlib import metadata
 
 import click
 import pytest
+from kvclient import __version__
 from kvclient.cli import main
 from kvclient.cli.common import ExitCode
 from kvproto.command_pb2 import Entry, PublishMember
@@ -214,17 +215,17 @@ def test_txn_json_and_table(cli):
 def test_status_is_a_table(cli, server):
     put_keys(cli, "a")
     heading, row = table_cells(cli.ok("status"))
-    assert heading == ["endpoint", "id", "leader", "ballot", "decided", "applied", "size", "version"]
+    assert heading == ["endpoint", "id", "leader", "ballot", "decided", "applied", "size", "version", "release"]
     assert row[:6] == [server.endpoint, "1", "1", "7", "1", "1"]
     assert row[6].endswith(" KiB")
-    assert row[7] == "3.6.0"
+    assert row[7:] == ["3.6.0", __version__]
 
 
 def test_status_plain_and_json(cli, server):
     plain = cli.ok("-o", "plain", "status").decode()
     assert plain.count("\n") == 1
-    endpoint, member_id, leader, ballot, decided, applied, size, version = plain.rstrip("\n").split("\t")
-    assert (endpoint, member_id, leader, version) == (server.endpoint, "1", "1", "3.6.0")
+    endpoint, member_id, leader, ballot, decided, applied, size, version, release = plain.rstrip("\n").split("\t")
+    assert (endpoint, member_id, leader, version, release) == (server.endpoint, "1", "1", "3.6.0", __version__)
     assert (ballot, decided, applied) == ("7", "0", "0")
     assert int(size) > 0
     (document,) = json.loads(cli.ok("-o", "json", "status"))
@@ -237,6 +238,7 @@ def test_status_plain_and_json(cli, server):
         "applied": 0,
         "size": int(size),
         "version": "3.6.0",
+        "release": __version__,
         "revision": 1,
         "learner": False,
     }
@@ -250,9 +252,9 @@ def test_status_without_a_leader(cli, server):
 def test_members(cli, server):
     member = PublishMember(node_id=1, name="one", client_urls=["http://127.0.0.1:2379"])
     server.loop.call(lambda: server.replica.apply(Entry(publish_member=member)))
-    row = ["1", "one", "leader", "yes", "0", "http://127.0.0.1:2380", "http://127.0.0.1:2379"]
+    row = ["1", "one", "leader", "yes", "0", "http://127.0.0.1:2380", "http://127.0.0.1:2379", "-"]
     assert table_cells(cli.ok("member", "list")) == [
-        ["id", "name", "role", "reachable", "lag", "peers", "clients"],
+        ["id", "name", "role", "reachable", "lag", "peers", "clients", "release"],
         row,
     ]
     assert cli.ok("-o", "plain", "member", "list").decode() == "\t".join(row) + "\n"
@@ -267,6 +269,7 @@ def test_members(cli, server):
                 "role": "leader",
                 "isReachable": True,
                 "lagSlots": 0,
+                "release": None,
             }
         ]
     }

@@ -199,6 +199,16 @@ def test_export_import_round_trip(cli, client, tmp_path):
     ]
 
 
+@pytest.mark.parametrize("exists", [False, True])
+def test_exported_file_is_private(cli, tmp_path, exists):
+    file = tmp_path / "keys.jsonl"
+    if exists:
+        file.touch()
+        file.chmod(0o644)
+    cli.ok("export", "", str(file))
+    assert file.stat().st_mode & 0o777 == 0o600
+
+
 def test_export_warns_when_prefix_matches_nothing(cli, client):
     client.put("a", "1")
     result = cli("export", "everything.jsonl")

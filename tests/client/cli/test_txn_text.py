@@ -15,7 +15,7 @@ def parse(text: bytes):
 def test_three_blocks():
     text = b'value("k") = "v"\nmod("k") > 3\n\nput k v\n\nget k\ndel k\n'
     assert parse(text) == (
-        [Compare.value("k") == "v", Compare.mod("k") > 3],
+        [Compare.value("k") == b"v", Compare.mod("k") > 3],
         [Put("k", "v")],
         [Get("k"), Delete("k")],
     )
@@ -40,11 +40,11 @@ def test_comments_and_whitespace_are_ignored():
 @pytest.mark.parametrize(
     ("line", "comparison"),
     [
-        (b"value(k) = v", Compare.value("k") == "v"),
-        (b"value(k)!=v", Compare.value("k") != "v"),
-        (b"value ( k ) < 'a b'", Compare.value("k") < "a b"),
-        (b'value("k)") > "("', Compare.value("k)") > "("),
-        (b'value(k) = ""', Compare.value("k") == ""),
+        (b"value(k) = v", Compare.value("k") == b"v"),
+        (b"value(k)!=v", Compare.value("k") != b"v"),
+        (b"value ( k ) < 'a b'", Compare.value("k") < b"a b"),
+        (b'value("k)") > "("', Compare.value("k)") > b"("),
+        (b'value(k) = ""', Compare.value("k") == b""),
         (b"version(k) = 1", Compare.version("k") == 1),
         (b"create(k) != 2", Compare.create("k") != 2),
         (b'mod(k) < "3"', Compare.mod("k") < 3),

@@ -1,8 +1,4 @@
-"""A fake server and clock for the client's `SessionEngine`, and builders for calls and session messages.
-
-The session stream is kvstore's RPC for batched calls. Its session, unlike etcd's lease-based one, lets servers
-recognize a retried write by its sequence number.
-"""
+"""A fake server and clock for the client's `SessionEngine`, and builders for calls and session messages."""
 
 from dataclasses import dataclass, field
 from random import Random

@@ -1,8 +1,4 @@
-"""Scripted session servers on loopback ports. Servers that share a `FakeStore` behave like the nodes of one cluster.
-
-The session stream is kvstore's RPC for batched calls. Its session, unlike etcd's lease-based one, lets servers
-recognize a retried write by its sequence number.
-"""
+"""Scripted session servers on loopback ports. Servers that share a `FakeStore` behave like the nodes of one cluster."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator

@@ -3,8 +3,7 @@
 A batch from a lost stream may still arrive, in any order relative to its retries. Every write must be applied at most
 once: exactly once if it returned a result, and never if it raised anything other than `UnknownOutcome`.
 
-The session stream is kvstore's RPC for batched calls. Its session, unlike etcd's lease-based one, lets servers
-recognize a retried write by its sequence number. `acknowledged_below` is the lowest sequence number whose response the
+`acknowledged_below` is the lowest sequence number whose response the
 client still awaits. The session engine is the client's side of this protocol, without any I/O.
 """
 

@@ -25,7 +25,7 @@ from kvclient import (
     NoLeader,
     Put,
     PutResult,
-    SessionExpired,
+    RetrySessionExpired,
     Unavailable,
     UnknownOutcome,
 )
@@ -227,7 +227,7 @@ def test_possibly_applied_write_fails_when_session_expires(connect):
 
     with stream_server(store, first_batch_handlers=[apply_expire_and_abort]) as server:
         client = connect(server.endpoint, timeout=WAIT_S)
-        with pytest.raises(SessionExpired):
+        with pytest.raises(RetrySessionExpired):
             client.put("a", "1")
         client.put("a", "2")
         assert (store.applied_writes, server.requested_sessions) == (2, [0, 1, 0])

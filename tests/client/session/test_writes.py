@@ -77,7 +77,7 @@ def test_abandoning_expired_write_spares_reused_sequence(driver):
     driver.reject(sequence=2, error=unavailable())
     driver.lose_stream()
     driver.open_stream(session=8)
-    assert type(in_doubt.future.outcome) is errors.SessionExpired
+    assert type(in_doubt.future.outcome) is errors.RetrySessionExpired
     driver.engine.abandon(in_doubt)
     assert [(e.session, e.sequence, e.put.key) for e in driver.take_batch().entries] == [(8, 1, b"b")]
     driver.lose_stream()
@@ -94,7 +94,7 @@ def test_in_doubt_write_fails_with_session_expired(driver):
     driver.open_stream(session=7)
     driver.take_batch()
     driver.reject(sequence=1, error=SESSION_EXPIRED)
-    assert type(call.future.outcome) is errors.SessionExpired
+    assert type(call.future.outcome) is errors.RetrySessionExpired
     assert isinstance(call.future.outcome, errors.UnknownOutcome)
     assert driver.disconnect_reason() is DisconnectReason.REPLACE_SESSION
 
@@ -106,7 +106,7 @@ def test_drain_before_session_replacement_times_out(driver):
     driver.advance_clock(DRAIN_TIMEOUT_S)
     assert driver.disconnect_reason() is DisconnectReason.REPLACE_SESSION
     driver.close_stream()
-    assert type(second.future.outcome) is errors.SessionExpired
+    assert type(second.future.outcome) is errors.RetrySessionExpired
     driver.open_stream(session=8)
     assert driver.take_sequences() == [1]
 
@@ -117,7 +117,7 @@ def test_different_session_id_expires_the_old_session(driver):
     driver.lose_stream()
     driver.submit(queued_call)
     driver.open_stream(session=8)
-    assert type(sent.future.outcome) is errors.SessionExpired
+    assert type(sent.future.outcome) is errors.RetrySessionExpired
     assert [(e.session, e.sequence) for e in driver.take_batch().entries] == [(8, 1)]
 
 

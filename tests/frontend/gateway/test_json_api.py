@@ -1,26 +1,21 @@
-"""The JSON gateway: encoding, streams, HTTP/1.1 framing and memory limits.
-
-The server has two memory limits. At the limit of `request_buffer_quota`, it refuses further request bytes. At the limit
-of `buffers`, which also counts unsent responses, it closes the connections that buffer the most.
-"""
+"""The JSON gateway: encoding, streams, HTTP/1.1 framing and memory limits."""
 
 import asyncio
 import base64
 import http.client
 import json
 import subprocess
-import threading
 
 import pytest
-from kvproto.etcd.rpc_pb2 import RangeResponse
+from kvproto.etcd.rpc_pb2 import RangeResponse, RequestOp, TxnRequest
 from kvproto.status import Code
 
 from kvstore.api import ApiError
-from kvstore.frontend import admission
+from kvstore.callers import UNMETERED, Holding, Scheduler
 from kvstore.frontend.gateway import connection as gateway
 from kvstore.frontend.gateway import json_codec
 from kvstore.frontend.gateway.connection import PREFIXES, ROUTES
-from kvstore.net.http2 import limits
+from kvstore.state.resumable import finish
 from tests.api.fake_replica import CLUSTER_ID, FakeReplica, etcd_methods
 from tests.frontend.helpers import exchange, fake_method, http_request, serve
 from tests.state.helpers import put
@@ -180,14 +175,14 @@ async def test_pipelined_requests():
 @pytest.mark.slow
 async def test_large_request_does_not_block_event_loop():
     async with serve() as server:
-        body = '{"success": [' + "{}," * 100_000 + "{}]}"
+        body = '{"success": [' + "{}," * 90_000 + "{}]}"
         large = asyncio.ensure_future(http_request(server, "POST", "/v3/kv/txn", body))
-        await until(lambda: server.frontend._dispatcher.request_buffer_quota.bytes > 200_000)
+        await until(lambda: server.frontend.scheduler.held_bytes > 200_000)
         for _ in range(3):
             assert (await http_request(server, "GET", "/version"))[0] == 200
         assert not large.done()
         assert (await large)[0] == 400
-        await until(lambda: server.frontend._dispatcher.request_buffer_quota.bytes == 0)
+        await until(lambda: server.frontend.scheduler.held_bytes == 0)
 
 
 async def test_unread_response_blocks_pipelined_requests():
@@ -205,35 +200,20 @@ async def test_unread_response_blocks_pipelined_requests():
         writer.transport.abort()
 
 
-async def test_incomplete_bodies_share_a_memory_limit(monkeypatch):
-    monkeypatch.setattr(limits, "BUFFERED_BYTES_MAX", 3000)  # the limit of `request_buffer_quota`
-    async with serve() as server:
-        incomplete = b"POST /v3/kv/put HTTP/1.1\r\nHost: a\r\nContent-Length: 9999\r\n\r\n" + bytes(2000)
-        _, writer = await asyncio.open_connection("127.0.0.1", server.port)
-        writer.write(incomplete)
-        await until(lambda: server.frontend._dispatcher.request_buffer_quota.bytes == len(incomplete))
-        # A second such request exceeds the limit, so its connection is closed without a response.
-        assert await exchange(server, incomplete) == b""
-        assert (await http_request(server, "GET", "/version"))[0] == 200
-        writer.close()
-        await until(lambda: server.frontend._dispatcher.request_buffer_quota.bytes == 0)
-
-
-async def test_incomplete_requests_evict_largest_connection(monkeypatch):
-    monkeypatch.setattr(admission, "BUFFERED_BYTES_MAX", 5000)  # the limit of `buffers`
-    head = b"POST /v3/kv/put HTTP/1.1\r\nHost: a\r\nContent-Length: 9999\r\n\r\n"
-    async with serve() as server:
-        buffers = server.frontend._dispatcher.buffers
+async def test_incomplete_requests_evict_largest_connection():
+    head = b"POST /v3/kv/put HTTP/1.1\r\nHost: a\r\nContent-Length: 3999999\r\n\r\n"
+    scheduler = Scheduler(memory_max=4_000_000)
+    async with serve(scheduler=scheduler) as server:
         first_reader, first = await asyncio.open_connection("127.0.0.1", server.port)
-        first.write(head + bytes(3000))
-        await until(lambda: buffers.bytes > 3000)
+        first.write(head + bytes(3_000_000))
+        await until(lambda: scheduler.held_bytes > 3_000_000)
         _, second = await asyncio.open_connection("127.0.0.1", server.port)
-        second.write(head + bytes(2000))
-        assert await first_reader.read() == b""
+        second.write(head + bytes(1_200_000))
+        assert b"raise --max-client-memory-bytes" in await first_reader.read()
         assert (await http_request(server, "POST", "/v3/kv/put", {"key": "YQ==", "value": "a" * 2000}))[0] == 200
         first.close()
         second.close()
-        await until(lambda: buffers.bytes == 0)
+        await until(lambda: scheduler.held_bytes == 0)
 
 
 @pytest.mark.parametrize(
@@ -278,9 +258,8 @@ async def test_unterminated_head_is_rejected_at_limit():
 
 
 @pytest.mark.slow
-async def test_disconnect_releases_quota():
-    """Only one request may be in flight, so the second put succeeds only if the abandoned one no longer counts."""
-    async with serve(in_flight_max=1) as server:
+async def test_disconnect_ends_the_call():
+    async with serve() as server:
         server.replica.lose_quorum()
         _, writer = await asyncio.open_connection("127.0.0.1", server.port)
         writer.write(raw_post(b"/v3/kv/put", {"key": b64(b"a")}))
@@ -302,22 +281,12 @@ async def test_curl_large_body():
         assert json.loads(result.stdout)["header"]["revision"] == "2"
 
 
-async def test_reads_are_rejected_while_json_conversion_queue_is_full(monkeypatch):
-    started, release = threading.Event(), threading.Event()
-    encode = json_codec.encode_message
-
-    def blocked_encode(message) -> bytes:
-        started.set()
-        release.wait(10)
-        return encode(message)
-
-    monkeypatch.setattr(json_codec, "encode_message", blocked_encode)
-    monkeypatch.setattr(json_codec, "_QUEUED_BYTES_MAX", 50_000)
-    async with serve() as server:
-        await server.call("KV/Put", put(b"a", bytes(100_000)))
-        request = (server, "POST", "/v3/kv/range", {"key": b64(b"a")})
-        first = asyncio.create_task(http_request(*request))
-        await until(started.is_set)
-        assert (await http_request(*request))[0] == 429
-        release.set()
-        assert (await first)[0] == (await http_request(*request))[0] == 200
+def test_large_messages_are_converted_in_steps_to_the_same_result():
+    puts = [RequestOp(request_put=put(b"%d" % number, bytes(100), prev_kv=True)) for number in range(100)]
+    request = TxnRequest(compare=[{"key": b"a", "version": 0}], success=[{"request_txn": {"failure": puts}}, *puts])
+    holding, method = Holding(UNMETERED), etcd_methods(FakeReplica())["/etcdserverpb.KV/Txn"]
+    text = json_codec.encode_message(request)
+    assert b"".join(finish(json_codec.encode_in_steps(request, holding))) == text
+    assert finish(json_codec.decode_in_steps(text, method, holding)) == [request]
+    assert len(list(json_codec.encode_in_steps(request, holding))) > 200
+    assert len(list(json_codec.decode_in_steps(text, method, holding))) > 200

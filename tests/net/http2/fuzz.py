@@ -2,7 +2,7 @@
 
 from kvproto.status import Code
 
-from kvstore.net.http2 import BufferQuota, CallStarted, MessageReceived, ServerConnection, UnaryCallReceived
+from kvstore.net.http2 import CallStarted, MessageReceived, ServerConnection, UnaryCallReceived
 from kvstore.net.http2.frames import (
     CONTINUATION,
     DATA,
@@ -36,14 +36,13 @@ SEED_INPUTS = (
 
 def fuzz_connection(data: bytes) -> None:
     """Feed `data` to a connection. Its first byte selects the chunk size and how calls are responded to."""
-    quota = BufferQuota()
-    connection = ServerConnection(message_bytes_max=MESSAGE_BYTES_MAX, quota=quota)
+    connection = ServerConnection(message_bytes_max=MESSAGE_BYTES_MAX)
     chunk_size = (data[0] if data else 0) + 1
     sent = PREFACE + frame(SETTINGS, 0, 0) + data[1:]
     output = b""
     started: set[int] = set()
     for start in range(0, len(sent), chunk_size):
-        for event in connection.receive(sent[start : start + chunk_size], now=start / 1000):
+        for event in connection.receive(sent[start : start + chunk_size]):
             match event:  # the arbitrary moduli vary the response sizes and whether a call fails
                 case UnaryCallReceived(stream_id, _, body):
                     connection.calls.respond(stream_id, body * (chunk_size % 5))
@@ -58,7 +57,7 @@ def fuzz_connection(data: bytes) -> None:
         output += connection.take_output()
     connection.close()
     output += connection.take_output()
-    assert quota.bytes == 0, f"leaked {quota.bytes} bytes of quota"
+    assert connection.calls.buffered_bytes == 0
     assert connection.unsent_response_bytes == 0
     _check_frames(output)
 

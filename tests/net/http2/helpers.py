@@ -7,7 +7,7 @@ from h2.connection import H2Connection
 from h2.events import DataReceived, Event, ResponseReceived, StreamEnded, StreamReset, TrailersReceived
 from hpack import Encoder
 
-from kvstore.net.http2 import BufferQuota, CallStarted, HalfClosed, MessageReceived, ServerConnection, UnaryCallReceived
+from kvstore.net.http2 import CallStarted, HalfClosed, MessageReceived, ServerConnection, UnaryCallReceived
 from kvstore.net.http2.frames import END_HEADERS, HEADERS, PREFACE, SETTINGS, frame
 
 MESSAGE_BYTES_MAX = 100_000
@@ -23,13 +23,13 @@ REQUEST_HEADERS = (
 
 
 def new_connection() -> ServerConnection:
-    return ServerConnection(message_bytes_max=MESSAGE_BYTES_MAX, quota=BufferQuota())
+    return ServerConnection(message_bytes_max=MESSAGE_BYTES_MAX)
 
 
 def established_connection() -> ServerConnection:
     """Return a connection that has completed the preface and SETTINGS exchange."""
     connection = new_connection()
-    assert connection.receive(PREFACE + frame(SETTINGS, 0, 0), now=0.0) == []
+    assert connection.receive(PREFACE + frame(SETTINGS, 0, 0)) == []
     connection.take_output()
     return connection
 
@@ -84,7 +84,6 @@ class ClientServerPair:
         self.trailers: dict[int, dict[str, str]] = {}
         self.ended: list[int] = []
         self.reset: dict[int, int] = {}
-        self.now = 0.0
 
     def call(self, *messages: bytes, headers: Iterable[tuple[str, str]] = REQUEST_HEADERS, end: bool = True) -> int:
         stream_id = self.client.get_next_available_stream_id()
@@ -103,7 +102,7 @@ class ClientServerPair:
         while True:
             to_server = self.client.data_to_send()
             for start in range(0, len(to_server), chunk_size):
-                self.events += self.server.receive(to_server[start : start + chunk_size], self.now)
+                self.events += self.server.receive(to_server[start : start + chunk_size])
             to_client = self.server.take_output()
             for event in self.client.receive_data(to_client) if to_client else []:
                 self.record_client_event(event, acknowledge_data=acknowledge_data)

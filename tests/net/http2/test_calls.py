@@ -85,9 +85,8 @@ def test_timeout_and_metadata_are_parsed():
     assert parsed[0].timeout_s == 0.25  # 259 ms, rounded down to two significant digits
     assert parsed[0].metadata == (
         ("hasleader", "true"),
-        ("some-bin", b"\x00\x01\xff"),
-        ("some-bin", b"\x00"),
-        ("some-bin", b"\x02"),
+        ("some-bin", "AAH/"),
+        ("some-bin", "AA,Ag"),
         ("x", "y"),
     )
     assert parsed[1].timeout_s == math.inf
@@ -153,7 +152,7 @@ def test_data_in_flight_after_early_end_is_ignored():
     pair.server.calls.end(call, Code.OK)
     response = pair.server.take_output()
     pair.client.send_data(call, grpc_message(b"b"), end_stream=True)
-    assert pair.server.receive(pair.client.data_to_send(), now=0.0) == []
+    assert pair.server.receive(pair.client.data_to_send()) == []
     pair.client.receive_data(response)
     again = pair.call(b"c")
     pair.exchange()
@@ -188,28 +187,37 @@ def test_large_message_spans_frames(encoding):
         wire = wire[window:]
     pair.exchange()
     # A `UnaryCallReceived` stands for the three events `CallStarted`, `MessageReceived` and `HalfClosed`.
-    assert expand_unary_calls(pair.events)[1:] == [MessageReceived(call, data), HalfClosed(call)]
+    assert expand_unary_calls(pair.events)[1:] == [
+        MessageReceived(call, packed if encoding == "gzip" else data),
+        HalfClosed(call),
+    ]
+    if encoding == "gzip":  # the connection leaves inflating to the application
+        assert expand_unary_calls(pair.events)[1].message.inflate("gzip", bytes_max=MESSAGE_BYTES_MAX) == data
 
 
 @pytest.mark.parametrize(
-    ("compressed_flag", "data", "status"),
+    ("encoding", "data", "status"),
     [
-        (0, b"x" * (MESSAGE_BYTES_MAX + 1), Code.RESOURCE_EXHAUSTED),
-        (1, gzip.compress(bytes(50 * MESSAGE_BYTES_MAX)), Code.RESOURCE_EXHAUSTED),
-        (1, b"no gzip", Code.INTERNAL),
-        (1, gzip.compress(b"cut off")[:-9], Code.INTERNAL),
+        ("gzip", gzip.compress(bytes(50 * MESSAGE_BYTES_MAX)), Code.RESOURCE_EXHAUSTED),
+        ("gzip", b"no gzip", Code.INTERNAL),
+        ("gzip", gzip.compress(b"cut off")[:-9], Code.INTERNAL),
+        ("brotli", b"", Code.UNIMPLEMENTED),
     ],
-    ids=["too large", "compression bomb", "not gzip", "truncated gzip"],
+    ids=["compression bomb", "not gzip", "truncated gzip", "unknown encoding"],
 )
-def test_invalid_message_fails_only_its_call(compressed_flag, data, status):
+def test_invalid_compressed_message_is_rejected(encoding, data, status):
+    with pytest.raises(stream.CallRejected) as raised:
+        stream.Compressed(data).inflate(encoding, bytes_max=MESSAGE_BYTES_MAX)
+    assert raised.value.status is status
+
+
+def test_oversized_message_fails_only_its_call():
     pair = ClientServerPair()
-    bad = pair.call(headers=(*REQUEST_HEADERS, ("grpc-encoding", "gzip")), end=False)
-    pair.client.send_data(
-        bad, (bytes([compressed_flag]) + len(data).to_bytes(4, "big") + data)[:10_000], end_stream=False
-    )
+    bad = pair.call(end=False)
+    pair.client.send_data(bad, grpc_message(bytes(MESSAGE_BYTES_MAX + 1))[:10_000], end_stream=False)
     good = pair.call(b"good")
     pair.exchange()
-    assert pair.headers[bad]["grpc-status"] == str(status.value)
+    assert pair.headers[bad]["grpc-status"] == str(Code.RESOURCE_EXHAUSTED.value)
     assert pair.events == [UnaryCallReceived(good, PUT_HEADERS, b"good")]
 
 
@@ -221,7 +229,7 @@ def test_small_response_overtakes_blocked_large_one():
     pair.server.calls.respond(long, response)
     pair.exchange(acknowledge_data=False)
     assert len(pair.data[long]) == WINDOW_DEFAULT
-    assert pair.server.unsent_response_bytes == len(response) + MESSAGE_PREFIX_BYTES - WINDOW_DEFAULT
+    assert pair.server.unsent_response_bytes == len(response) + MESSAGE_PREFIX_BYTES  # the sent part is not freed yet
 
     pair.server.calls.respond(short, b"waits for the connection's window")
     pair.client.acknowledge_received_data(WINDOW_DEFAULT, long)
@@ -282,7 +290,7 @@ def test_receive_window_is_replenished_only_by_consume():
 def test_messages_are_reassembled_from_any_chunks(sent: list[bytes], sizes: list[int], data: st.DataObject) -> None:
     raw = b"".join(map(grpc_message, sent))
     raw = raw[: data.draw(st.integers(0, len(raw)))]
-    reader = MessageReader("identity", bytes_max=100)
+    reader = MessageReader(bytes_max=100)
     received: list[bytes] = []
     offset = 0
     with pytest.MonkeyPatch.context() as patch:

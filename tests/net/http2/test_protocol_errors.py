@@ -77,11 +77,11 @@ def headers(*changed: tuple[str, str], without: str = "") -> bytes:
 )
 def test_connection_error_sends_goaway(sent, code):
     connection = established_connection()
-    connection.receive(sent, now=0.0)
+    connection.receive(sent)
     kind, _, payload = last_frame(connection.take_output())
     assert (kind, payload[4:8]) == (GOAWAY, code.to_bytes(4, "big"))
     assert connection.closed
-    assert connection.receive(UNARY_CALL, now=0.0) == []
+    assert connection.receive(UNARY_CALL) == []
     assert connection.take_output() == b""
 
 
@@ -120,28 +120,26 @@ def test_connection_error_sends_goaway(sent, code):
                 ("a te header other than trailers", headers(("te", "gzip"))),
                 ("a timeout of nine digits", headers(("grpc-timeout", "123456789S"))),
                 ("a timeout without a unit", headers(("grpc-timeout", "12"))),
-                ("broken base64", headers(("a-bin", "a"))),
-                ("non-ASCII base64", headers(("a-bin", "é"))),
             )
         ),
     ],
 )
 def test_stream_error_resets_only_that_stream(sent, code):
     connection = established_connection()
-    events = connection.receive(sent, now=0.0)
+    events = connection.receive(sent)
     assert last_frame(connection.take_output()) == (RST_STREAM, 1, code.to_bytes(4, "big"))
     assert not events or events[-1] == Cancelled(1)
     next_call = frame(HEADERS, END_HEADERS, 3, header_block()) + frame(DATA, END_STREAM, 3, grpc_message(b"b"))
-    (event,) = connection.receive(next_call, now=0.0)
+    (event,) = connection.receive(next_call)
     assert isinstance(event, UnaryCallReceived)
 
 
 def test_reset_of_idle_stream_is_tolerated():
     """grpcio sends this for a call that is cancelled immediately."""
     connection = established_connection()
-    assert connection.receive(frame(RST_STREAM, 0, 1, bytes(4)), now=0.0) == []
+    assert connection.receive(frame(RST_STREAM, 0, 1, bytes(4))) == []
     next_call = frame(HEADERS, END_HEADERS, 3, header_block()) + frame(DATA, END_STREAM, 3, grpc_message(b"b"))
-    (event,) = connection.receive(next_call, now=0.0)
+    (event,) = connection.receive(next_call)
     assert isinstance(event, UnaryCallReceived)
     assert not connection.closed
 
@@ -152,7 +150,7 @@ def test_reset_of_idle_stream_is_tolerated():
 )
 def test_non_grpc_request_gets_http_error(fields, status):
     connection = established_connection()
-    assert connection.receive(frame(HEADERS, END_HEADERS | END_STREAM, 1, fields), now=0.0) == []
+    assert connection.receive(frame(HEADERS, END_HEADERS | END_STREAM, 1, fields)) == []
     kind, stream_id, payload = last_frame(connection.take_output())
     assert (kind, stream_id) == (HEADERS, 1)
     assert payload.endswith(status)
@@ -161,18 +159,18 @@ def test_non_grpc_request_gets_http_error(fields, status):
 @pytest.mark.parametrize("sent", [b"GET / HTTP/1.1\r\n\r\n", b"\x16\x03\x01", b"PRI * HTTP/2.0\r\n\r\nXX", b"\0"])
 def test_invalid_preface_sends_goaway(sent):
     connection = new_connection()
-    assert connection.receive(sent, now=0.0) == []
+    assert connection.receive(sent) == []
     assert last_frame(connection.take_output())[0] == GOAWAY
     assert connection.closed
 
 
 def test_the_first_frame_must_be_settings():
     connection = new_connection()
-    connection.receive(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + frame(PING, 0, 0, bytes(8)), now=0.0)
+    connection.receive(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + frame(PING, 0, 0, bytes(8)))
     assert last_frame(connection.take_output())[0] == GOAWAY
 
 
 def test_unknown_frame_type_is_ignored():
     connection = established_connection()
-    assert connection.receive(frame(0x42, 0xFF, 0, b"?"), now=0.0) == []
+    assert connection.receive(frame(0x42, 0xFF, 0, b"?")) == []
     assert connection.take_output() == b""

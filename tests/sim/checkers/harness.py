@@ -22,7 +22,6 @@ def make_promise(ballot: Ballot, *accepted: AcceptedEntry, next_page_start: Slot
 
     A long promise is split into several messages. `next_page_start` is the slot at which the next one would continue.
     """
-    # `decided_end` is the sender's first undecided slot, and `first_slot` is where its log starts.
     return Promise(ballot, SLOT_0, accepted, next_page_start=next_page_start, decided_end=SLOT_0, first_slot=SLOT_0)
 
 

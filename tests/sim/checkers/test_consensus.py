@@ -1,9 +1,7 @@
 """The simulator's checkers detect violations in scripted Paxos events.
 
 A failure message starts with the name of the violated invariant. `LOW_BALLOT` is node 1's and `HIGH_BALLOT` is node
-2's. A value is *chosen* once a quorum has accepted it, even if no node knows that yet. `decided_end` and
-`applied_end` are the first slots that a node has not yet decided and applied, respectively.
-`decided_end_before_paxos_output` is a node's `decided_end` before the batch of Paxos output that reports a read as
+2's. `decided_end_before_paxos_output` is a node's `decided_end` before the batch of Paxos output that reports a read as
 confirmed. The checker uses that slot to look up the voters whose replies count.
 """
 

@@ -26,7 +26,7 @@ def _nondeterministic_hash(patch: pytest.MonkeyPatch) -> None:
 
 
 def _commit_without_applied_end(patch: pytest.MonkeyPatch) -> None:
-    """Commit the responses cached for client retries, but not `applied_end`, the first unapplied slot.
+    """Commit the responses cached for client retries, but not `applied_end`.
 
     Committing keys instead would not test the checker, because the store detects that by itself.
     """

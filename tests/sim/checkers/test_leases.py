@@ -1,30 +1,30 @@
 """The lease and lock checkers detect violations in scripted events. Times are in seconds."""
 
 import pytest
-from kvproto.command_pb2 import Entry, ExpireLeases
+from kvproto.command_pb2 import Entry, Origin, UpdateLeases
 from kvproto.etcd.lock_pb2 import LockResponse
 from kvproto.etcd.rpc_pb2 import LeaseGrantResponse, LeaseRevokeRequest, LeaseRevokeResponse
 
+from kvstore.paxos.types import Payload
 from kvstore.sim.checkers.invariants import CheckFailed, InvariantTracker
-from kvstore.sim.checkers.leases import LeaseChecker, LockChecker
+from kvstore.sim.checkers.leases import ClockReadings, LeaseChecker, LockChecker
 from kvstore.sim.linearizability.model import Model, Put
 from kvstore.state.results import LeasesExpired
 
 LEASE_ID, LEASE_TTL_S = 7, 2
-NODE_1, NODE_2 = 1, 2
 
 
 class LeaseHarness:
-    """Drives a `LeaseChecker`. Node 1's clock reads `now`; node 2's runs twice as fast."""
+    """Drives a `LeaseChecker`. All clocks read `now`."""
 
     def __init__(self) -> None:
         self.now = 0.0
-        self.checker = LeaseChecker(InvariantTracker(), lambda: {NODE_1: self.now, NODE_2: 2 * self.now})
+        self.checker = LeaseChecker(InvariantTracker(), lambda: ClockReadings(self.now, self.now))
         self._calls = 0
 
     def grant(self, lease_id: int = LEASE_ID) -> None:
         self.request(lease_id)
-        self.checker.on_apply(NODE_1, Entry(), LeaseGrantResponse(ID=lease_id, TTL=LEASE_TTL_S))
+        self.checker.on_apply(Entry(), LeaseGrantResponse(ID=lease_id, TTL=LEASE_TTL_S))
         self.checker.on_granted_or_renewed(self._calls)
 
     def request(self, lease_id: int = LEASE_ID) -> int:
@@ -33,8 +33,14 @@ class LeaseHarness:
         self.checker.on_request(self._calls, lease_id)
         return self._calls
 
-    def expire(self, lease_id: int = LEASE_ID, *, by: int = NODE_1) -> None:
-        self.checker.on_apply(by, Entry(expire_leases=ExpireLeases()), LeasesExpired((lease_id,)))
+    def expire(self, lease_id: int = LEASE_ID) -> None:
+        self.checker.on_apply(Entry(), LeasesExpired((lease_id,)))
+
+    def tick_until(self, end: float, *, ballot_round: int = 0) -> None:
+        """Report a batch every quarter of a second."""
+        while self.now < end:
+            self.now += 0.25
+            self.checker.on_batch(Origin(round=ballot_round))
 
 
 @pytest.fixture
@@ -50,10 +56,27 @@ def test_checker_detects_early_expiry(harness: LeaseHarness) -> None:
         harness.expire()
 
 
-def test_checker_uses_clock_of_expiring_leader(harness: LeaseHarness) -> None:
-    harness.now = 1.0
-    harness.expire(by=NODE_2)
-    assert not harness.checker.active, "no lease should remain"
+def test_checker_detects_late_expiry(harness: LeaseHarness) -> None:
+    harness.tick_until(3)
+    harness.checker.on_apply(Entry(update_leases=UpdateLeases(renew=[LEASE_ID])), LeasesExpired(()))
+    harness.now += 10.25  # with the next quarter of a second, half a second and 10 s without a quorum
+    harness.tick_until(3 + LEASE_TTL_S + 2 + 10 + 1, ballot_round=1)
+    with pytest.raises(CheckFailed, match=r"outlived its TTL by 2\.25"):
+        harness.tick_until(harness.now + 0.25, ballot_round=1)
+
+
+def test_checker_excuses_the_wait_for_a_quorum_but_not_a_late_proposal(harness: LeaseHarness) -> None:
+    def batch(*, proposed_after_s: float, decided_after_s: float) -> None:
+        harness.now += proposed_after_s
+        harness.checker.on_proposed(value := Payload(str(harness.now).encode()))
+        harness.now += decided_after_s
+        harness.checker.on_batch(Origin(), value)
+
+    harness.tick_until(LEASE_TTL_S + 1.75)
+    for _ in range(10):
+        batch(proposed_after_s=0, decided_after_s=2)
+    with pytest.raises(CheckFailed, match=r"outlived its TTL by 2\.25"):
+        batch(proposed_after_s=2, decided_after_s=0)
 
 
 def test_checker_measures_ttl_from_renewal_request(harness: LeaseHarness) -> None:
@@ -83,7 +106,7 @@ def test_checker_detects_active_lease_reported_missing(harness: LeaseHarness) ->
 
 def test_checker_treats_regranted_id_as_new_lease(harness: LeaseHarness) -> None:
     renewal = harness.request()
-    harness.checker.on_apply(NODE_1, Entry(lease_revoke=LeaseRevokeRequest(ID=LEASE_ID)), LeaseRevokeResponse())
+    harness.checker.on_apply(Entry(lease_revoke=LeaseRevokeRequest(ID=LEASE_ID)), LeaseRevokeResponse())
     harness.grant()
     harness.checker.on_not_found(renewal)
     harness.now = 2.0

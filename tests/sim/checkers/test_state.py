@@ -1,8 +1,5 @@
 """The simulator's checks of sessions and reads.
 
-A session is unrelated to etcd's lease-based one: it numbers a client's writes with a *sequence*, and the store caches
-their responses, so that a retry is not applied twice.
-
 `SessionModel.apply(slot, entry, result)` returns an error message if a replica should not have produced `result`, and
 None otherwise. `must_know_outcome` returns whether it would be a violation for a node to answer a request with
 "outcome unknown". A `world` is a whole simulated cluster.
@@ -13,7 +10,7 @@ from random import Random
 from typing import Any
 
 import pytest
-from kvproto.command_pb2 import CommandBatch, Entry, ExpireSessions, OpenSession
+from kvproto.command_pb2 import CommandBatch, Entry, ExpireRetrySessions, OpenRetrySession
 from kvproto.etcd.rpc_pb2 import DeleteRangeResponse, PutRequest, PutResponse
 
 from kvstore.paxos.types import ReadId, Slot
@@ -23,17 +20,17 @@ from kvstore.sim.checkers.sessions import SessionModel
 from kvstore.sim.checkers.state import StateChecker
 from kvstore.sim.engine.state_file import StateFile
 from kvstore.sim.linearizability.model import Put, Range
-from kvstore.state.database.tables import RESPONSES, SESSIONS
-from kvstore.state.errors import ResponseEvicted, SessionExpired
+from kvstore.state.database.tables import RESPONSES, RETRY_SESSIONS
+from kvstore.state.errors import ResponseEvicted, RetrySessionExpired
 from kvstore.state.limits import StateLimits
-from kvstore.state.results import Rejection, Result, SessionOpened, SessionsExpired
+from kvstore.state.results import Rejection, Result, RetrySessionOpened, RetrySessionsExpired
 from tests.sim.checkers.harness import NODE_1, NODE_2, NODES, CheckerHarness
 from tests.sim.helpers import read, send, start_world, wait, wait_for_election, write
 
 LIMITS = StateLimits(sessions_max=2, responses_per_session_max=2, response_bytes_per_session_max=100)
-OPEN_SESSION = Entry(open_session=OpenSession())
+OPEN_SESSION = Entry(open_session=OpenRetrySession())
 RESPONSE = PutResponse()
-EXPIRED = Rejection.from_error(SessionExpired(1))
+EXPIRED = Rejection.from_error(RetrySessionExpired(1))
 EVICTED = Rejection.from_error(ResponseEvicted(session=1, sequence=1, evicted_through=1))
 LARGE_RESPONSE = DeleteRangeResponse()
 LARGE_RESPONSE.prev_kvs.add(value=bytes(60))  # Two of these exceed the size limit.
@@ -48,7 +45,7 @@ def request(session: int, sequence: int, *, acknowledged_below: int = 0) -> Entr
 def model() -> SessionModel:
     """A model in which session 1 is open."""
     model = SessionModel(LIMITS)
-    assert model.apply(0, OPEN_SESSION, SessionOpened(session=1)) is None
+    assert model.apply(0, OPEN_SESSION, RetrySessionOpened(session=1)) is None
     return model
 
 
@@ -94,9 +91,9 @@ def test_responses_are_evicted_at_size_limit(model: SessionModel) -> None:
 
 
 def test_least_recently_used_session_is_evicted(model: SessionModel) -> None:
-    assert model.apply(1, OPEN_SESSION, SessionOpened(session=2)) is None
+    assert model.apply(1, OPEN_SESSION, RetrySessionOpened(session=2)) is None
     assert model.apply(2, request(session=1, sequence=1), RESPONSE) is None
-    assert model.apply(3, OPEN_SESSION, SessionOpened(session=3)) is None
+    assert model.apply(3, OPEN_SESSION, RetrySessionOpened(session=3)) is None
     assert model.apply(4, request(session=2, sequence=1), EXPIRED) is None
     assert model.apply(4, request(session=1, sequence=2), RESPONSE) is None
     assert model.apply(4, request(session=2, sequence=1), RESPONSE) is not None, (
@@ -105,22 +102,22 @@ def test_least_recently_used_session_is_evicted(model: SessionModel) -> None:
 
 
 def test_only_idle_sessions_expire(model: SessionModel) -> None:
-    assert model.apply(1, OPEN_SESSION, SessionOpened(session=2)) is None
-    expire = Entry(expire_sessions=ExpireSessions(unused_since_slot=1))
-    assert model.apply(2, expire, SessionsExpired(1)) is None, "one session is idle"
+    assert model.apply(1, OPEN_SESSION, RetrySessionOpened(session=2)) is None
+    expire = Entry(expire_sessions=ExpireRetrySessions(unused_since_slot=1))
+    assert model.apply(2, expire, RetrySessionsExpired(1)) is None, "one session is idle"
     assert model.apply(3, request(session=1, sequence=1), EXPIRED) is None
     assert model.apply(3, request(session=2, sequence=1), RESPONSE) is None
-    assert model.apply(4, expire, SessionsExpired(1)) is not None, "no idle session is left"
+    assert model.apply(4, expire, RetrySessionsExpired(1)) is not None, "no idle session is left"
 
 
-@pytest.mark.parametrize("result", [SessionOpened(session=1), EXPIRED])
+@pytest.mark.parametrize("result", [RetrySessionOpened(session=1), EXPIRED])
 def test_new_session_needs_unused_id(model: SessionModel, result: Result) -> None:
     assert model.apply(1, OPEN_SESSION, result) is not None
 
 
 def apply_first_request(checker: StateChecker) -> None:
     batch = CommandBatch(entries=[OPEN_SESSION, request(session=1, sequence=1)])
-    checker._check_responses(NODE_1, Slot(0), batch, [SessionOpened(session=1), RESPONSE])
+    checker._check_responses(NODE_1, Slot(0), batch, [RetrySessionOpened(session=1), RESPONSE])
 
 
 def test_checker_detects_premature_eviction(checker: StateChecker) -> None:
@@ -158,10 +155,10 @@ def test_checker_detects_session_tables_over_limit(checker: StateChecker) -> Non
     file.read_progress(StateLimits())  # called only because it creates the tables
     assert not file.exceeded_limits(LIMITS)
     # Only the leading key columns matter: the id of a session, and the (session, sequence) of a response.
-    SESSIONS.write(file.connection, [(id_, 0, 3, 0, b"") for id_ in (1, 2)])
+    RETRY_SESSIONS.write(file.connection, [(id_, 0, 3, 0, b"") for id_ in (1, 2)])
     RESPONSES.write(file.connection, [(*key, "put", 1, 0, b"") for key in ((1, 1), (1, 2), (2, 1))])
     assert not file.exceeded_limits(LIMITS)
-    SESSIONS.write(file.connection, [(3, 0, 3, 0, b"")])
+    RETRY_SESSIONS.write(file.connection, [(3, 0, 3, 0, b"")])
     RESPONSES.write(file.connection, [(*key, "put", 1, 0, b"") for key in ((1, 3), (4, 1))])
     found = file.exceeded_limits(LIMITS)
     assert found == ["sessions: 3", "responses per session: 3", "orphaned responses: 1"]

@@ -13,12 +13,13 @@ from tests.sim.cli.helpers import kv_sim
 
 PAGE = (Path(__file__).resolve().parents[3] / "docs/learn-paxos.md").read_text(encoding="utf-8")
 # Both pair the arguments of a `kv-sim` command with what the page shows below it: a Mermaid diagram or printed output.
-DIAGRAMS = dict(re.findall(r"\$ kv-sim (.*\.mmd)\n```\n\n```mermaid\n([^`]+)", PAGE))
+DIAGRAMS = dict(re.findall(r"\$ kv-sim (.*\.mmd)\n```\n\n<!--.*-->\n```mermaid\n([^`]+)", PAGE))
 TRANSCRIPTS = re.findall(r"\$ kv-sim (.*)\n([^`$]+)", PAGE)
 
 
 def test_page_covers_every_scenario() -> None:
     assert set(re.findall(r"--scenario (\S+)", " ".join([*DIAGRAMS, *dict(TRANSCRIPTS)]))) == set(SCENARIOS)
+    assert sorted(re.findall(r"<!-- step-through: (\S+) -->", PAGE)) == sorted(SCENARIOS)
     assert PAGE.count("```mermaid") == len(DIAGRAMS)
 
 

@@ -73,6 +73,6 @@ def test_help_has_examples(subcommand: str) -> None:
 def test_violation_is_reported_with_replay_command(monkeypatch: pytest.MonkeyPatch) -> None:
     break_value_selection(monkeypatch)  # new leaders propose no-ops instead of the values reported in promises
     output = kv_sim("--scenario leader-crash", exit_code=1)
-    assert "Value selection violated" in output
+    assert "violates Value selection" in output
     assert kv_sim(output.rpartition("To reproduce: kv-sim ")[2], exit_code=1) == output
     assert json.loads(kv_sim("--scenario leader-crash -o json", exit_code=1))["invariant"] == "Value selection"

@@ -70,6 +70,13 @@ def test_highest_ballot_value_is_adopted(seed: int) -> None:
 
 
 @each_seed
+def test_single_value_is_chosen_once_by_the_two_phases_alone(seed: int) -> None:
+    result = run_scenario("single-value", seed).result
+    assert [(row.slot, row.value, row.ballot) for row in result.log] == [(0, "put x=blue", "1.3")]
+    assert set(result.messages) == {"Prepare", "Promise", "Accept", "Accepted", "Nack"}
+
+
+@each_seed
 def test_gap_is_filled_with_noop(seed: int) -> None:
     assert list_commands(run_to_convergence("gap", seed)) == ["no-op", "put y=2"]
 

@@ -1,8 +1,6 @@
 """The network, disks, clocks and processes of a simulated cluster (`World`) behave like their real counterparts.
 
-A node's *log* is its Paxos acceptor log, and its *state* is the SQLite database to which it applies that log.
-`applied_end` is the first slot that it has not applied, and `sqlite_committed_end` is the first slot whose effects it
-has not committed to SQLite.
+`sqlite_committed_end` is the first slot whose effects a node has not committed to SQLite.
 """
 
 import pytest

@@ -11,7 +11,7 @@ import math
 
 import pytest
 
-from kvstore.sim.linearizability import Anomaly, Command, Delete, Failed, History, Put, Range, Response, check
+from kvstore.sim.linearizability import Anomaly, Command, Delete, Failed, History, Put, Range, Response
 from tests.sim.linearizability.exhaustive_search import find_linearization
 from tests.sim.linearizability.histories import (
     KEY,
@@ -25,6 +25,7 @@ from tests.sim.linearizability.histories import (
     stored,
     unknown_write,
 )
+from tests.sim.linearizability.without_logs import Inconclusive, check
 
 FIRST_PUT = put(VALUE, during=(0, 1), revision=2)
 FIRST_VERSION = stored(VALUE, created=2, modified=2, version=1)
@@ -311,7 +312,7 @@ def test_both_checkers_reject(name):
     verdict = check(History(operations))
 
     assert not verdict.ok
-    assert verdict.inconclusive is None
+    assert not isinstance(verdict, Inconclusive)
     first = verdict.violations[0]
     assert first.anomaly is anomaly, str(verdict)
     assert first.operations

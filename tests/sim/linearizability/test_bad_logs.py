@@ -7,7 +7,7 @@ header; an empty store is at revision 1. Writes with the same `session` and `seq
 
 import pytest
 
-from kvstore.sim.linearizability import Anomaly, Command, CompareAndSwap, EndLease, History, NoKeyChange, Put, check
+from kvstore.sim.linearizability import Anomaly, Command, CompareAndSwap, EndLease, History, NoKeyChange, Put
 from tests.sim.linearizability.histories import (
     KEY,
     OTHER_VALUE,
@@ -19,6 +19,7 @@ from tests.sim.linearizability.histories import (
     stored,
     unknown_write,
 )
+from tests.sim.linearizability.without_logs import check
 
 PUT, OTHER_PUT = Put(KEY, VALUE), Put(b"x", OTHER_VALUE)
 NO_OP = Command(NoKeyChange(b""))

@@ -16,9 +16,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvstore.sim.linearizability import Anomaly, Delete, History, KeyValue, Put, Range, check
+from kvstore.sim.linearizability import Anomaly, Delete, History, KeyValue, Put, Range
 from tests.sim.linearizability.exhaustive_search import find_linearization
 from tests.sim.linearizability.histories import get, make_history, mutate_history, put, unknown_write
+from tests.sim.linearizability.without_logs import Inconclusive, check
 
 PARAMETERS = st.fixed_dictionaries(
     {
@@ -55,7 +56,7 @@ def test_checkers_agree_on_mutated_history(seed, parameters, mutations):
 
     verdict = check(history)
 
-    assert verdict.inconclusive is None
+    assert not isinstance(verdict, Inconclusive)
     assert verdict.ok == (find_linearization(history) is not None), verdict
     if not verdict.ok:
         assert not check(history, execution.logs).ok
@@ -108,7 +109,7 @@ def test_single_stale_read_is_found():
     operations[index] = replace(read, outcome=stale_response)
 
     for verdict in (check(History(operations)), check(History(operations), execution.logs)):
-        assert verdict.inconclusive is None
+        assert not isinstance(verdict, Inconclusive)
         assert read.invoked_at in [op.invoked_at for violation in verdict.violations for op in violation.operations]
 
 
@@ -157,8 +158,6 @@ def test_step_limit_gives_inconclusive_verdict():
     verdict = check(History(operations))
 
     assert not verdict.ok
-    assert verdict.violations == ()
-    assert verdict.inconclusive is not None
-    # `inconclusive` holds the violation that the checker suspected but could not prove.
-    assert verdict.inconclusive.anomaly is Anomaly.WRONG_RESPONSE
+    assert isinstance(verdict, Inconclusive)
+    assert verdict.violations[0].anomaly is Anomaly.WRONG_RESPONSE
     assert "inconclusive" in str(verdict)

@@ -4,8 +4,9 @@ from dataclasses import replace
 
 import pytest
 
-from kvstore.sim.linearizability import Delete, Operation, Put, Recorder, Response, Unknown, check
+from kvstore.sim.linearizability import Delete, Operation, Put, Recorder, Response, Unknown
 from tests.sim.linearizability.histories import KEY, VALUE, put
+from tests.sim.linearizability.without_logs import check
 
 
 @pytest.mark.parametrize(

@@ -5,14 +5,14 @@ from contextlib import closing
 from random import Random
 
 import pytest
-from kvproto.command_pb2 import OpenSession, PublishMember
+from kvproto.command_pb2 import OpenRetrySession, PublishMember
 from kvproto.etcd.rpc_pb2 import AlarmRequest
 
-from kvstore.integrity import check_pages
+from kvstore.recovery.integrity import check_pages
 from kvstore.state import Store, open_state
 from kvstore.state.database.connection import PAGE_BYTES
-from kvstore.state.database.verification import find_page_error
 from kvstore.state.errors import StateCorrupt
+from kvstore.system.sqlite import find_page_error
 from tests.state.helpers import (
     collect_garbage,
     compact,
@@ -34,7 +34,9 @@ def fill(store: Store) -> Store:
     run(store, PublishMember(node_id=1, name="one", client_urls=["http://a"], peer_urls=["http://b"]))
     run(store, AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=1, alarm="NOSPACE"))
     run(store, AlarmRequest(action=AlarmRequest.DEACTIVATE, memberID=1, alarm="NOSPACE"))
-    run(store, OpenSession())  # A client numbers its writes within a session, so that the store can recognize retries.
+    run(
+        store, OpenRetrySession()
+    )  # A client numbers its writes within a session, so that the store can recognize retries.
     run(store, grant(7))
     run(store, grant(8))
     for number in range(1, 140):
@@ -85,12 +87,12 @@ def test_empty_state_passes(store):
         ("DELETE FROM revisions WHERE id = 40", "gap in row ids"),
         ("UPDATE revisions SET key = x'00' WHERE id = 3", "mismatch in row 3"),
         ("DELETE FROM leases", "missing lease"),
-        # `sessions` and `answers` cache responses for retries, and `progress` is one row of counters.
-        ("DELETE FROM sessions", "has no session"),
+        # `retry_sessions` and `responses` cache responses for retries, and `progress` is one row of counters.
+        ("DELETE FROM retry_sessions", "has no session"),
         ("DELETE FROM progress", "progress has 0 rows"),
         # Each row has a checksum, so it does not matter which column is changed.
-        ("UPDATE sessions SET floor = floor + 1", "mismatch in table sessions"),
-        ("UPDATE answers SET weight = 0", "mismatch in table answers"),
+        ("UPDATE retry_sessions SET evicted_through = 7", "mismatch in table retry_sessions"),
+        ("UPDATE responses SET logical_size = 0", "mismatch in table responses"),
         ("UPDATE leases SET ttl_s = ttl_s + 1", "mismatch in table leases"),
         ("UPDATE members SET name = CAST(name AS BLOB)", "mismatch in table members"),
         ("UPDATE configurations SET from_slot = 1", "mismatch in table configurations"),
@@ -138,7 +140,7 @@ def test_random_bit_flip_is_detected_or_harmless():
 def test_file_header_bit_flip_is_detected_or_harmless(tmp_path, offset: int):
     """The offsets are fields of SQLite's header, such as its magic string, page size, versions and text encoding."""
     state = tmp_path / "state.db"
-    fill(Store(open_state(state))).try_checkpoint_and_close()  # moves all data from the WAL into the file
+    fill(Store(open_state(state))).close()  # moves all data from the WAL into the file
     intact = state.read_bytes()
     for bit in range(8):
         state.write_bytes(intact[:offset] + bytes([intact[offset] ^ 1 << bit]) + intact[offset + 1 :])
@@ -160,7 +162,7 @@ def test_corrupt_list_of_free_pages_is_detected(tmp_path, damage: str):
     run(store, compact(store.revision))
     collect_garbage(store)
     (leases_page,) = connection.execute("SELECT rootpage FROM sqlite_master WHERE name = 'leases'").fetchone()
-    store.try_checkpoint_and_close()
+    store.close()
     check_pages(state)
 
     content = bytearray(state.read_bytes())

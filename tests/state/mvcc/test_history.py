@@ -165,10 +165,11 @@ def test_kv_hash_blocks_gc_but_not_writes():
     for replica in (store, reference):
         apply_batches(replica, *(batch(entry(put(b"%d" % n))) for n in range(1500)))
     scan = store.hash_kv_in_steps(store.begin_hash_kv(0))
-    next(scan)
-    apply_batches(store, *(batch(entry(delete(b"%d" % n))) for n in range(1500)), batch(entry(compact(3001))))
-    assert store.collect_garbage(rows_max=5000)
-    assert finish(scan) == kv_hash(reference)
+    with store.pin(store.compacted_revision):
+        next(scan)
+        apply_batches(store, *(batch(entry(delete(b"%d" % n))) for n in range(1500)), batch(entry(compact(3001))))
+        assert store.collect_garbage(rows_max=5000)
+        assert finish(scan) == kv_hash(reference)
 
 
 def test_vacuum_shrinks_file_in_steps_and_keeps_a_reserve(tmp_path):

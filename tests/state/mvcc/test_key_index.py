@@ -17,6 +17,7 @@ from kvproto.etcd.rpc_pb2 import KeyValue
 from kvstore.state import Lease, Store, open_state
 from kvstore.state.errors import ReadInterruptedBySnapshot, StateCorrupt, StateFull
 from kvstore.state.mvcc.encoding import encode_record, value_of
+from kvstore.state.mvcc.key_index import KeyIndexLoader
 from kvstore.state.resumable import finish
 from tests.state.helpers import (
     batch,
@@ -123,7 +124,7 @@ def test_memory_estimate_is_close_and_falls_after_compaction():
 @pytest.mark.parametrize(("count", "key_bytes"), [(3, 10_000), (100, 10)])
 def test_deleting_and_compacting_at_that_revision_frees_the_quota(store, count, key_bytes):
     def fits() -> bool:
-        return store.is_within_quotas(database_bytes=None, index_bytes=5000)
+        return store.index_size_in_use_bytes() <= 5000
 
     puts = [put(n.to_bytes(key_bytes)) for n in range(count)]
     run_in_one_slot(store, *puts, delete(*ALL_KEYS))
@@ -147,7 +148,10 @@ def test_index_loaded_in_the_background_is_the_same():
         store, grant(7), put(b"a", lease=7), delete(b"key/0001", b"key/0002"), put(b"key/00015"), compact(33)
     )
     collect_garbage(store)
-    loaded = Store(store._connection, in_background=True)
+    loaded, loader = Store(store._connection), KeyIndexLoader(in_background=True)
+    for keys, headers in store._rows.all_keys_and_headers():
+        loader.add(keys, headers)
+    loaded.load_database(store._connection, loader.finish())
     assert loaded.key_index == store.key_index
     for revision in range(33, store.revision + 1):
         request = get(*ALL_KEYS, revision=revision, limit=12)
@@ -158,7 +162,7 @@ def test_read_that_needs_only_the_index_ends_when_a_snapshot_is_installed():
     store = store_with_keys(10)
     read = store.range_in_steps(get(*ALL_KEYS, keys_only=True))
     next(read)
-    assert store.try_checkpoint_and_close()
+    store.close()
     store.load_database(sqlite3.connect(":memory:"))
     with pytest.raises(ReadInterruptedBySnapshot):
         finish(read)
@@ -226,7 +230,7 @@ def test_nothing_is_committed_after_a_read_finds_the_disk_full(tmp_path, read):
     connection = open_state(tmp_path / "state.db")
     store = Store(connection)
     run_in_one_slot(store, grant(7), put(b"a"), put(b"b"))
-    sqlite_committed_end = store.applied_end  # the first slot that has not been applied
+    sqlite_committed_end = store.applied_end
     connection.execute("PRAGMA max_page_count = 1")  # stays at the current size
     commands = (revoke(7), put(b"a", bytes(100_000)), *(grant(2**62 + n) for n in range(1000)))
     store.begin_applying()

@@ -2,11 +2,16 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ .Release.Name }}
-  labels: {{- include "kvstore.labels" . | nindent 4 }}
+  labels: {{ merge (include "kvstore.labels" . | fromYaml) .Values.service.labels | toJson }}
+  annotations: {{ toJson .Values.service.annotations }}
 spec:
+  type: {{ .Values.service.type }}
+  {{- with .Values.service.extraSpec }}
+  {{- toYaml . | nindent 2 }}
+  {{- end }}
   selector: {{- include "kvstore.nodeLabels" . | nindent 4 }}
   ports:
-    - { name: client, port: 2379 }
+    - { name: client, port: 2379{{ with .Values.service.nodePort }}, nodePort: {{ . }}{{ end }} }
 ---
 apiVersion: v1
 kind: Service

@@ -27,11 +27,12 @@ spec:
     matchLabels: {{- include "kvstore.nodeLabels" . | nindent 6 }}
   template:
     metadata:
-      labels: {{- include "kvstore.nodeLabels" . | nindent 8 }}
+      labels: {{ merge (include "kvstore.nodeLabels" . | fromYaml) .Values.podLabels | toJson }}
       annotations: {{ toJson .Values.podAnnotations }}
     spec:
       {{- include "kvstore.pod" . | nindent 6 }}
       priorityClassName: {{ .Values.priorityClassName | quote }}
+      topologySpreadConstraints: {{ toJson .Values.topologySpreadConstraints }}
       affinity:
         podAntiAffinity:
           {{- $selector := dict "matchLabels" (include "kvstore.nodeLabels" . | fromYaml) }}
@@ -93,11 +94,15 @@ spec:
             {{- if .Values.tls.enabled }}
             {{- include "kvstore.rootEnv" . | nindent 12 }}
             {{- end }}
+            {{- range .Values.extraEnv }}
+            - {{ toJson . }}
+            {{- end }}
+          envFrom: {{ toJson .Values.extraEnvFrom }}
           ports:
             - { name: client, containerPort: 2379 }
             - { name: peer, containerPort: 2380 }
             - { name: metrics, containerPort: 2381 }
-          startupProbe: # allows 30 minutes for loading or migrating a large database
+          startupProbe: # allows 30 minutes for loading a large database
             httpGet: { path: /livez, port: metrics }
             periodSeconds: 2
             timeoutSeconds: 5
@@ -120,6 +125,9 @@ spec:
             - { name: node-tls, mountPath: /etc/kvstore/node, readOnly: true }
             - { name: root-tls, mountPath: /etc/kvstore/root, readOnly: true }
             {{- end }}
+            {{- range .Values.extraVolumeMounts }}
+            - {{ toJson . }}
+            {{- end }}
       volumes:
         - { name: tmp, emptyDir: {} }
         {{- if .Values.tls.enabled }}
@@ -131,6 +139,9 @@ spec:
         {{- end }}
         {{- if .Values.restoreFrom }}
         {{- include "kvstore.backupVolume" . | nindent 8 }}
+        {{- end }}
+        {{- range .Values.extraVolumes }}
+        - {{ toJson . }}
         {{- end }}
   volumeClaimTemplates:
     - apiVersion: v1

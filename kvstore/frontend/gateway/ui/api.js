@@ -44,6 +44,13 @@ export async function range(keyRange, options, signal) {
   return { pairs: (response.kvs ?? []).map(decodePair), count: Number(response.count ?? 0), more: response.more };
 }
 
+/** Return the time and the author of a pair's last change, as far as they are known. */
+export async function stampOf({ key, mod_revision }, signal) {
+  const request = { changes: [{ key: btoa(key), revision: mod_revision }], serializable: true };
+  const [{ time_ms, author }] = (await call("history/stamps", request, signal)).stamps;
+  return [time_ms && new Date(Number(time_ms)).toISOString(), author].filter(Boolean);
+}
+
 /** Yield the events of each watch response. Throws `TooLarge` if they exceed `bytesPerSecondMax`. */
 export async function* watch(ranges, bytesPerSecondMax, signal) {
   const response = await post("watch", ranges.map(keyRange => ({ create_request: encodeRange(keyRange) })), signal);

@@ -24,8 +24,11 @@ export function renderCluster(status, members) {
 
   // Unlike Maintenance.Alarm, Maintenance.Status lists the alarms even when the cluster has no quorum.
   const alarms = (status.errors ?? []).map(text => /(?:memberID:(\d+) )?alarm:(\w+)/.exec(text)).filter(Boolean);
-  render("alarms", alarms.map(([, id, type]) =>
-    banner("bad", `${type} alarm${id ? ` on ${findName(id)}` : ""}`, ALARM_ADVICE[type])));
+  const reasons = (status.errors ?? []).map(text => /stepped aside: (.*)/.exec(text)).filter(Boolean);
+  render("alarms",
+    reasons.map(([, reason]) => banner("warning", "This node has stepped aside",
+      `Reason: ${reason}. The other members are serving, and this node returns by itself once that is over.`)),
+    alarms.map(([, id, type]) => banner("bad", `${type} alarm${id ? ` on ${findName(id)}` : ""}`, ALARM_ADVICE[type])));
 
   const quota = status.dbSizeQuota > 0 ? `quota ${formatSize(status.dbSizeQuota)}` : "no quota";
   render("facts",
@@ -34,7 +37,7 @@ export function renderCluster(status, members) {
     fact("Data size", formatSize(status.dbSizeInUse ?? 0), quota),
     fact("Alarms", alarms.length || "None", "for disk space or corruption"));
   render("members", table(
-    ["Name", "ID", "Role", "Status", "Lag behind leader", "Client URL", "Peer URL"],
+    ["Name", "ID", "Role", "Status", "Lag behind leader", "Release", "Client URL", "Peer URL"],
     members.map(member => memberRow(member, member.ID === status.header.member_id, hasLeader))));
 }
 
@@ -72,13 +75,16 @@ function memberRow(member, isThisNode, hasLeader) {
     member.ID,
     isLeader ? badge("accent", "leader") : badge("neutral", role),
     statusBadge(member, hasLeader),
-    hasLeader && !isLeader ? plural(member.details.lag_slots, "entry", "entries") : "–",
+    hasLeader && !isLeader && member.details.lag_slots !== undefined
+      ? plural(member.details.lag_slots, "entry", "entries") : "–",
+    member.details?.release ?? "–",
     element("a", { href: /^https?:\/\//.test(url) && `${url}/ui/` }, element("code", {}, url)),
     element("code", {}, member.peerURLs?.[0] ?? "–"),
   ];
 }
 
 function statusBadge({ name, details = {} }, hasLeader) {
+  if (details.impairment) return badge("warning", details.impairment);
   if (details.is_reachable) return badge("good", "responding");
   if (!name && !details.is_connected) return badge("neutral", "not started");
   if (hasLeader) return badge("bad", "not responding");

@@ -4,7 +4,7 @@
 // The size of each response is bounded, however many keys exist.
 // Keys that share a prefix up to the next "/" are shown as one folder.
 
-import { TooLarge, intersect, poll, prefixEnd, range, sleep, watch } from "./api.js";
+import { TooLarge, intersect, poll, prefixEnd, range, sleep, stampOf, watch } from "./api.js";
 import {
   badge, byId, code, element, errorNote, escapeBytes, formatInteger, formatSize, hex, link, muted, note, render, table,
   toByteArray,
@@ -121,7 +121,7 @@ async function describeHistory(view, signal) {
       return [parts, note("Older versions have been compacted.")];
     }
     if (!pair) return [parts, note("The key does not exist.")];
-    parts.push(describeVersion(pair));
+    parts.push(describeVersion(pair, await stampOf(pair, signal)));
     if (pair.version === "1") return [parts, note(`Created at revision ${pair.create_revision}.`)];
     bytes += pair.value.length;
     revision = revisionBefore(pair);
@@ -131,7 +131,7 @@ async function describeHistory(view, signal) {
 
 const revisionBefore = pair => String(BigInt(pair.mod_revision) - 1n);
 
-function describeVersion({ value, version, mod_revision, lease }) {
+function describeVersion({ value, version, mod_revision, lease }, stamp) {
   // `render` reuses an element, with its old click handler, if its attributes are unchanged. The revision in the label
   // prevents it from reusing the button of another version.
   const button = element("button", { "aria-label": `Download revision ${mod_revision}` }, "Download");
@@ -143,6 +143,7 @@ function describeVersion({ value, version, mod_revision, lease }) {
   const details = `revision ${mod_revision} · ${formatSize(value.length)}${lease ? ` · lease ${hex(lease)}` : ""}`;
   return element("div", { class: "version" },
     element("div", { class: "row" }, element("b", {}, `Version ${version}`), muted(details), button),
+    stamp.length > 0 && note(stamp.join(" · ")),
     element("pre", { tabindex: 0 }, escapeBytes(value, { bytesMax: PREVIEW_BYTES, multiline: true })),
     value.length > PREVIEW_BYTES && note(`Only the first ${formatSize(PREVIEW_BYTES)} are shown.`));
 }

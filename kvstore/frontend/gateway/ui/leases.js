@@ -57,7 +57,11 @@ async function refresh(view, readable, oversized, signal) {
 
 /** Find leases by scanning keys, or with LeaseLeases if there is no prefix and the user may read every key. */
 async function findLeases({ prefix, from }, readable, signal) {
-  if (!prefix && covers(readable, "\0", END)) return { found: (await call("lease/leases", {}, signal)).leases ?? [] };
+  if (!prefix && covers(readable, "\0", END)) {
+    // The server orders them by expiry, so each renewal would move a lease to another row or page.
+    const { leases = [] } = await call("lease/leases", {}, signal);
+    return { found: leases.sort((a, b) => (BigInt(a.ID) < BigInt(b.ID) ? -1 : 1)) };
+  }
   const pairs = [];
   for (const keyRange of intersect(readable, from ?? prefix, prefixEnd(prefix))) {
     const limit = SCANNED_KEYS_MAX + 1 - pairs.length;

@@ -1,0 +1,50 @@
+"""A real S3 server on loopback, for benchmarks and tests."""
+
+import subprocess
+import sys
+from pathlib import Path
+from typing import Final
+
+from benchmarks import BenchmarkError
+from kvstore.devcluster import processes
+from kvstore.net.ports import HOST, PORTS_PER_NODE, free_base_port
+
+_SERVICES: Final = ("s3", "master", "volume", "filer")
+_PROBE: Final = "import s3fs; s = s3fs.S3FileSystem(); s.mkdirs('test', exist_ok=True); s.pipe('test/probe', b'x')"
+
+
+class ObjectStore:
+    """SeaweedFS with one bucket, `url`. Clients need the variables in `environment`."""
+
+    url = "s3://test"
+
+    def __init__(self, directory: Path) -> None:
+        self._base_port = free_base_port(nodes=len(_SERVICES))  # reserved while this object lives
+        port = int(self._base_port)
+        self.environment = {
+            "AWS_ACCESS_KEY_ID": "test",
+            "AWS_SECRET_ACCESS_KEY": "test",
+            "AWS_ENDPOINT_URL": f"http://{HOST}:{port}",
+            "no_proxy": HOST,
+        }
+        directory.mkdir(exist_ok=True)
+        self._log = directory / "weed.log"
+        self._command = ["weed", "server", f"-dir={directory}", f"-ip={HOST}", "-s3", "-s3.port.iceberg=0"]
+        self._command += ["-master.telemetry=false", "-master.volumeSizeLimitMB=512", "-volume.max=100"]
+        self._command += ["-volume.minFreeSpace=0"]
+        for service in _SERVICES:
+            self._command += [f"-{service}.port={port}", f"-{service}.port.grpc={port + 1}"]
+            port += PORTS_PER_NODE
+        self._processes: list[processes.Process] = []
+
+    def start(self) -> None:
+        """Start the server, and wait until it accepts writes. With existing data, it refuses them for 15 s."""
+        self._processes = [server := processes.spawn(self._command, log=self._log, environment=self.environment)]
+        probe = ["env", *map("=".join, self.environment.items()), sys.executable, "-c", _PROBE]
+        while subprocess.run(probe, capture_output=True, check=False).returncode:
+            if not processes.is_alive(server):
+                raise BenchmarkError(f"weed exited; its log ends:\n{processes.output_tail(server)}")
+
+    def kill(self) -> None:
+        """Kill the server with SIGKILL."""
+        processes.stop(self._processes, timeout_s=0)

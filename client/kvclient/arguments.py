@@ -1,0 +1,47 @@
+"""The forms that durations and leases may take as arguments."""
+
+import math
+from datetime import timedelta
+from typing import Protocol, TypeAlias, overload
+
+__all__ = ["Duration", "LeaseRef"]
+
+
+class _HasLeaseId(Protocol):
+    @property
+    def lease_id(self) -> int: ...
+
+
+Duration: TypeAlias = float | timedelta
+"""A number of seconds or a `timedelta`. A TTL is rounded up to whole seconds."""
+
+LeaseRef: TypeAlias = int | _HasLeaseId
+"""A lease id, or an object that has one: a `Lease`, a held `Lock`, or the result of `leases.grant`."""
+
+
+@overload
+def to_seconds(duration: Duration) -> float: ...
+@overload
+def to_seconds(duration: None) -> None: ...
+def to_seconds(duration: Duration | None) -> float | None:
+    """Convert a duration to seconds, and pass None through."""
+    if isinstance(duration, timedelta):
+        return duration.total_seconds()
+    if isinstance(duration, str | bytes):
+        raise TypeError(f"a duration must be a number of seconds or a timedelta, not {duration!r}")
+    return duration
+
+
+def to_ttl_s(ttl: Duration | None) -> int:
+    """Round a TTL up, so that nothing expires early. None becomes 0. Raise ValueError if it is negative or infinite."""
+    if not 0 <= (seconds := to_seconds(ttl) or 0) < math.inf:
+        raise ValueError(f"ttl must be a finite, non-negative duration, got {ttl!r}")
+    return math.ceil(seconds)
+
+
+def to_lease_id(lease: LeaseRef | None) -> int:
+    """Return the id of a lease, or 0 for None."""
+    lease_id = getattr(lease, "lease_id", lease)
+    if not isinstance(lease_id, int | None):
+        raise TypeError(f"lease must be a lease or its id, not {lease!r}")
+    return lease_id or 0

@@ -1,0 +1,58 @@
+"""`kv-client callers`: who uses each node's time and memory, and who is being slowed."""
+
+import time
+from dataclasses import asdict
+from typing import Any
+
+import click
+
+from kvclient.cli import render
+from kvclient.cli.common import ExitCode, Settings, print_error
+from kvclient.results import EndpointCallers
+
+
+@click.command()
+@click.option("--sort", type=click.Choice(["time", "memory"]), default="time", show_default=True, help="Order of rows.")
+@click.option(
+    "--seconds", type=click.FloatRange(0.01, 3600), default=1.0, show_default=True, help="How long to measure."
+)
+@click.pass_context
+def callers(ctx: click.Context, *, sort: str, seconds: float) -> None:
+    """Show which callers use the most time and memory on each endpoint, and which are being slowed.
+
+    A caller is a user, or a host while authentication is disabled. All who have not logged in on a port count as one
+    anonymous caller. "time" is a caller's share of the node's time during the measurement, and "waiting" the share
+    during which it waited for its turn. "cut off" counts its connections that were closed to free memory.
+
+    Needs the root role. Exits with 3 if an endpoint fails.
+
+    \b
+    Examples:
+      kv-client --endpoints 10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379 callers
+      kv-client -o json callers --sort memory
+    """
+    settings: Settings = ctx.obj
+    maintenance = settings.connect().maintenance
+    before, started_at = maintenance.callers(), time.monotonic()
+    time.sleep(seconds)
+    after = maintenance.callers()
+    elapsed_s = time.monotonic() - started_at
+    reports = [_report(old, new, elapsed_s, sort) for old, new in zip(before, after, strict=True)]
+    render.print_callers(reports, settings.output)
+    if errors := [report["error"] for report in reports if "error" in report]:
+        for error in errors:
+            print_error(error)
+        ctx.exit(ExitCode.FAILED)
+
+
+def _report(before: EndpointCallers, after: EndpointCallers, elapsed_s: float, sort: str) -> dict[str, Any]:
+    if (error := after.error or before.error) is not None:
+        return {"endpoint": after.endpoint, "error": str(error)}
+    earlier, rows = {(usage.kind, usage.name): usage for usage in before.callers}, []
+    for usage in after.callers:
+        row, old = asdict(usage), earlier.get((usage.kind, usage.name))
+        for share, total in (("time_share", "used_s"), ("wait_share", "waited_s")):
+            row[share] = max(0.0, row[total] - getattr(old, total, 0)) / elapsed_s
+        rows.append(row)
+    rows.sort(key=lambda row: (row["time_share" if sort == "time" else "held_bytes"], row["used_s"]), reverse=True)
+    return {"endpoint": after.endpoint, "memory_max_bytes": after.memory_max_bytes, "callers": rows}

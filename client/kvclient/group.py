@@ -1,0 +1,290 @@
+"""Groups, for service discovery and barriers. Each member is the key `NAME/<id>`, attached to the member's lease."""
+
+import asyncio
+import secrets
+import threading
+from collections.abc import Generator
+from contextlib import suppress
+from typing import Any, Generic, Self
+
+from kvclient import _calls
+from kvclient._bridge import Runner
+from kvclient._connection import ConnectionManager
+from kvclient.arguments import Duration, to_seconds
+from kvclient.concurrency import reserved_range
+from kvclient.errors import ClientClosed, Code, Compacted, DeadlineExceeded, FailedPrecondition
+from kvclient.keys import Text, to_printable
+from kvclient.lease import AsyncLeaseHolder, LeaseHolder
+from kvclient.results import KeyValue, V
+from kvclient.values import Codec, decode_value, encode_value
+from kvclient.watch import AsyncWatch, WatchCursor
+
+__all__ = ["AsyncGroup", "AsyncGroupMember", "AsyncGroupWatch", "Group", "GroupMember", "GroupWatch"]
+
+
+class AsyncGroup(Generic[V]):
+    """The asyncio version of `Group`, returned by `AsyncClient.group`."""
+
+    def __init__(
+        self,
+        connections: ConnectionManager,
+        name: Text,
+        *,
+        ttl_s: Duration,
+        wait_s: Duration | None,
+        timeout_s: float,
+        namespace: bytes,
+        values: Codec[V],
+    ) -> None:
+        self._connections = connections
+        self._range = reserved_range(name, namespace)
+        self._ttl_s = ttl_s
+        self._wait_s = to_seconds(wait_s)
+        self._timeout_s = timeout_s
+        self._values = values
+        # The members that have joined through this object and have yet to `wait_for`, with their thread or task.
+        self._arrivals: dict[AsyncGroupMember, object] = {}
+
+    def join(self, data: V | str = "", *, member_id: str | None = None) -> "AsyncGroupMember":
+        """Create a member, which joins when awaited or entered with `async with`. See `Group.join`."""
+        if member_id and "/" in member_id:
+            raise ValueError(f"the member id {member_id!r} contains '/', which separates the names of nested groups")
+        return AsyncGroupMember(self, member_id or secrets.token_hex(8), encode_value(self._values, data))
+
+    async def members(self) -> dict[str, V]:
+        """Return each member's data by its id. See `Group.members`."""
+        return (await self._read(revision=0))[0]
+
+    def watch(self) -> "AsyncGroupWatch[V]":
+        """Return an async iterator over the members, now and after each change. See `Group.watch`."""
+        return AsyncGroupWatch(self, revision=0)
+
+    async def wait_for(self, count: int, *, timeout: Duration | None = None) -> dict[str, V]:
+        """Wait until the group has at least `count` members, and return them. See `Group.wait_for`."""
+        return await self._wait_for(count, to_seconds(timeout), caller=asyncio.current_task())
+
+    async def _wait_for(self, count: int, timeout_s: float | None, *, caller: object) -> dict[str, V]:
+        timeout_s = self._wait_s if timeout_s is None else timeout_s
+        arrival = next((member for member, owner in self._arrivals.items() if owner == caller), None)
+        watch = AsyncGroupWatch(self, revision=0 if arrival is None else arrival._revision)
+        try:
+            members = await anext(watch)
+            try:
+                async with asyncio.timeout(timeout_s):
+                    while len(members) < count:
+                        members = await anext(watch)
+            except TimeoutError:
+                message = f"{to_printable(self._range.key)} has {len(members)} of {count} members after {timeout_s} s"
+                endpoint = self._connections.context.endpoints[0]
+                raise DeadlineExceeded(code=Code.DEADLINE_EXCEEDED, message=message, endpoint=endpoint) from None
+        finally:
+            await watch.close()
+        if arrival is not None:
+            self._arrivals.pop(arrival, None)
+        return members
+
+    async def _read(self, *, revision: int) -> tuple[dict[str, V], int]:
+        result = await self._connections.run(_calls.range_(self._range, revision=revision), self._timeout_s)
+        by_arrival = sorted((kv for kv in result if not self._is_nested(kv.key)), key=lambda kv: kv.create_revision)
+        return {self._id_of(kv.key): self._data_of(kv) for kv in by_arrival}, revision or result.revision
+
+    def _is_nested(self, key: bytes) -> bool:
+        """Return whether a key belongs to a longer name, such as the group `NAME/web`."""
+        return b"/" in key.removeprefix(self._range.key)
+
+    def _id_of(self, key: bytes) -> str:
+        return key.removeprefix(self._range.key).decode(errors="backslashreplace")
+
+    def _data_of(self, kv: KeyValue) -> V:
+        if not kv.lease:
+            message = (
+                f"the key {to_printable(kv.key)} is not a member, but all keys under {to_printable(self._range.key)} "
+                "are reserved for this group; choose a name that is not a prefix of other keys"
+            )
+            endpoint = self._connections.context.endpoints[0]
+            raise FailedPrecondition(code=Code.FAILED_PRECONDITION, message=message, endpoint=endpoint)
+        return decode_value(self._values, kv.key, kv.value)
+
+
+class AsyncGroupMember(AsyncLeaseHolder):
+    """The asyncio version of `GroupMember`. If its lease is lost, `async with` is cancelled and raises `LeaseLost`."""
+
+    def __init__(self, group: AsyncGroup[Any], member_id: str, data: bytes) -> None:
+        super().__init__(group._connections, ttl_s=group._ttl_s, timeout_s=group._timeout_s)
+        self._group = group
+        self._member_id = member_id
+        self._data = data
+        self._revision = 0
+
+    @property
+    def member_id(self) -> str:
+        """The id under which the group lists this member."""
+        return self._member_id
+
+    def __await__(self) -> Generator[Any, None, Self]:
+        yield from self.acquire().__await__()
+        return self
+
+    async def acquire(self) -> bool:
+        """Join the group, unless this is a member already. See `GroupMember.acquire`."""
+        await self._join(asyncio.current_task())
+        return True
+
+    async def _join(self, caller: object) -> None:
+        if self.is_held:
+            return
+        try:
+            lease_id = (await self._start_lease(self._timeout_s)).lease_id
+            call = _calls.put(self._group._range.key + self._member_id.encode(), self._data, lease_id)
+            self._revision = (await self._connections.run_unary(call, self._timeout_s, is_idempotent=True)).revision
+        except BaseException as error:
+            self._require_keep_alive().limit_revocation_wait(type(error))
+            await self._release()
+            raise
+        self._group._arrivals[self] = caller
+
+    async def _release(self) -> None:
+        self._group._arrivals.pop(self, None)
+        await super()._release()
+
+
+class AsyncGroupWatch(Generic[V]):
+    """The asyncio version of `GroupWatch`."""
+
+    def __init__(self, group: AsyncGroup[V], *, revision: int) -> None:
+        self._group = group
+        self._first_revision = revision
+        self._members: dict[str, V] = {}
+        self._watch: AsyncWatch | None = None
+        self._is_closed = False
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> dict[str, V]:
+        while not self._is_closed:
+            try:
+                await self._advance()
+            except Compacted:
+                self._watch, self._first_revision = None, 0
+            else:
+                if not self._is_closed:
+                    return dict(self._members)
+        raise StopAsyncIteration
+
+    async def _advance(self) -> None:
+        group = self._group
+        if self._watch is None:
+            self._members, revision = await group._read(revision=self._first_revision)
+            cursor = WatchCursor(group._range, start_revision=revision + 1, prev_kv=False)
+            self._watch = AsyncWatch(group._connections, cursor, timeout_s=group._timeout_s)
+            return
+        while (event := await self._watch.next()) is not None and group._is_nested(event.key):
+            pass
+        if event is None:
+            self._is_closed = True
+        elif event.kv is None:
+            self._members.pop(group._id_of(event.key), None)
+        else:
+            self._members[group._id_of(event.key)] = group._data_of(event.kv)
+
+    async def close(self) -> None:
+        """End the iteration, waking any task that is waiting for a change."""
+        self._is_closed = True
+        if self._watch is not None:
+            await self._watch.close()
+
+
+class Group(Generic[V]):
+    """A set of live members, each with some data such as its address. Returned by `Client.group`.
+
+    Example:
+        ```python
+        workers = client.group("workers")
+        with workers.join("10.0.0.7:8080"):
+            addresses = workers.wait_for(3).values()
+        ```
+    """
+
+    def __init__(self, inner: AsyncGroup[V], run: Runner) -> None:
+        self._inner = inner
+        self._run = run
+
+    def join(self, data: V | str = "", *, member_id: str | None = None) -> "GroupMember":
+        """Join the group now. The member leaves when it is released, its `with` block ends or its lease expires.
+
+        Args:
+            data: What the other members see, in the client's `values` format.
+            member_id: An id without `/`; random by default. A member with the same id is replaced, so that a restarted
+                process need not wait for its old lease to expire.
+        """
+        member = GroupMember(self._inner.join(data, member_id=member_id), self._run)
+        member.acquire()
+        return member
+
+    def members(self) -> dict[str, V]:
+        """Return each member's data by its id, in the order of joining.
+
+        Raises:
+            FailedPrecondition: If an ordinary key lies directly under the group's name.
+        """
+        return self._run(self._inner.members())
+
+    def watch(self) -> "GroupWatch[V]":
+        """Return an iterator over the result of `members`, now and after each change."""
+        return GroupWatch(self._inner.watch(), self._run)
+
+    def wait_for(self, count: int, *, timeout: Duration | None = None) -> dict[str, V]:
+        """Wait until the group has at least `count` members, and return them.
+
+        After a thread has joined through this object, its first wait looks at every moment since the join. A barrier
+        thus opens for all who were there together, even if some have left before the others look.
+
+        Args:
+            count: The number of members to wait for.
+            timeout: Maximum time to wait. None means the group's `timeout` if it was given one, and otherwise no limit.
+
+        Raises:
+            DeadlineExceeded: If there are still too few members after `timeout`.
+        """
+        return self._run(self._inner._wait_for(count, to_seconds(timeout), caller=threading.get_ident()))
+
+
+class GroupMember(LeaseHolder):
+    """A membership, returned by `Group.join`. Leaving its `with` block raises `LeaseLost` if it ended early."""
+
+    _inner: AsyncGroupMember
+
+    @property
+    def member_id(self) -> str:
+        """The id under which the group lists this member."""
+        return self._inner.member_id
+
+    def acquire(self) -> bool:
+        """Join the group again after leaving it or losing the lease. Does nothing while this is a member."""
+        self._run(self._inner._join(threading.get_ident()))
+        return True
+
+
+class GroupWatch(Generic[V]):
+    """An iterator over a group's members, returned by `Group.watch`. It runs until closed or garbage collected."""
+
+    def __init__(self, inner: AsyncGroupWatch[V], run: Runner) -> None:
+        self._inner = inner
+        self._run = run
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> dict[str, V]:
+        if (members := self._run(self._next())) is None:
+            raise StopIteration
+        return members
+
+    def close(self) -> None:
+        """End the iteration, waking any thread that is waiting for a change."""
+        with suppress(ClientClosed):
+            self._run(self._inner.close())
+
+    async def _next(self) -> dict[str, V] | None:
+        return await anext(self._inner, None)

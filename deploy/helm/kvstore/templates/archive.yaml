@@ -1,0 +1,69 @@
+{{- if (.Values.archive).url }}
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: {{ .Release.Name }}-archive
+  labels: {{- include "kvstore.labels" . | nindent 4 }}
+spec:
+  strategy: { type: Recreate } # a second archiver would be refused
+  selector:
+    matchLabels:
+      {{- include "kvstore.labels" . | nindent 6 }}
+      app.kubernetes.io/component: archive
+  template:
+    metadata:
+      labels:
+        {{- include "kvstore.labels" . | nindent 8 }}
+        app.kubernetes.io/component: archive
+    spec:
+      {{- include "kvstore.pod" . | nindent 6 }}
+      containers:
+        - name: archive
+          {{- include "kvstore.container" . | nindent 10 }}
+          command: [kv-admin, archive]
+          args:
+            - "{{ include "kvstore.clientHost" . }}:2379"
+            - {{ quote .Values.archive.url }}
+            - --keep-hours={{ .Values.archive.keepHours }}
+            - --metrics-port=2382
+          ports:
+            - { name: metrics, containerPort: 2382 }
+          {{- with .Values.archive.secret }}
+          envFrom:
+            - secretRef: { name: {{ quote . }} }
+          {{- end }}
+          {{- if .Values.tls.enabled }}
+          env: {{- include "kvstore.rootEnv" . | nindent 12 }}
+          {{- end }}
+          resources:
+            requests: { cpu: 100m, memory: 256Mi }
+          volumeMounts:
+            - { name: scratch, mountPath: /tmp } # holds a base during its upload
+            {{- if .Values.tls.enabled }}
+            - { name: root-tls, mountPath: /etc/kvstore/root, readOnly: true }
+            {{- end }}
+      volumes:
+        - { name: scratch, emptyDir: {} }
+        {{- if .Values.tls.enabled }}
+        {{- include "kvstore.rootVolume" . | nindent 8 }}
+        {{- end }}
+{{- if .Values.serviceMonitor.enabled }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: PodMonitor
+metadata:
+  name: {{ .Release.Name }}-archive
+  labels: {{ merge (include "kvstore.labels" . | fromYaml) .Values.serviceMonitor.labels | toJson }}
+spec:
+  selector:
+    matchLabels:
+      {{- include "kvstore.labels" . | nindent 6 }}
+      app.kubernetes.io/component: archive
+  podMetricsEndpoints:
+    - port: metrics
+      interval: {{ .Values.serviceMonitor.interval }}
+      relabelings:
+        # The other alerts take every target whose job contains "kvstore" for a node.
+        - { targetLabel: job, replacement: kv-archive }
+{{- end }}
+{{- end }}

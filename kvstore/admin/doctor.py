@@ -1,0 +1,142 @@
+"""`kv-admin doctor`: checks a running cluster through the status, member list and metrics of its nodes.
+
+None of these contain keys, values or secrets. The metrics about callers name users and hosts, and are dropped.
+"""
+
+import time
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from http.client import HTTPException
+from ssl import SSLContext
+from typing import Final, NamedTuple
+from urllib.request import HTTPSHandler, ProxyHandler, build_opener
+
+from kvclient import EndpointStatus, Member
+from prometheus_client.parser import text_string_to_metric_families
+from prometheus_client.samples import Sample
+
+_SYNC_MEAN_MAX_S: Final = 0.05
+_QUOTA_FRACTION_MAX: Final = 0.8
+_EXPIRY_MIN_S: Final = 30 * 86400
+_CLOCK_OFFSET_MAX_S: Final = 1.0
+
+
+class Finding(NamedTuple):
+    """A problem, and what to do about it."""
+
+    problem: str
+    remedy: str
+
+
+@dataclass(slots=True)
+class NodeReport:
+    """What one endpoint answered. `clock_offset_s` is the least difference from this machine's clock."""
+
+    endpoint: str
+    member_id: int = 0
+    leader: int = 0
+    error: str = ""
+    release: str = ""
+    clock_offset_s: float = 0.0
+    samples: list[Sample] = field(default_factory=list)
+
+    def value(self, name: str) -> float:
+        """Return the sum of a metric's samples."""
+        return sum(sample.value for sample in self.samples if sample.name == name)
+
+
+def examine(status: EndpointStatus, tls: SSLContext | None, *, timeout_s: float) -> NodeReport:
+    """Add a node's metrics to its status. A failure is recorded in the report."""
+    report = NodeReport(status.endpoint, status.member_id, status.leader, release=status.release)
+    if status.error is not None:
+        report.error = status.error.message or status.error.code.phrase
+        return report
+    opener, sent_at = build_opener(ProxyHandler({}), HTTPSHandler(context=tls)), time.time()
+    try:
+        with opener.open(f"{'https' if tls else 'http'}://{status.endpoint}/metrics", timeout=timeout_s) as response:
+            families = list(text_string_to_metric_families(response.read().decode()))
+    except (OSError, HTTPException, ValueError) as error:
+        report.error = f"cannot read /metrics: {error}"
+        return report
+    report.samples = [sample for family in families if "caller" not in family.name for sample in family.samples]
+    if node_time := report.value("kvstore_time_seconds"):
+        report.clock_offset_s = node_time - min(max(node_time, sent_at), time.time())
+    return report
+
+
+def diagnose(nodes: Sequence[NodeReport], members: Sequence[Member]) -> Iterator[Finding]:
+    """Yield the problems of the cluster, then those of each node."""
+    voters = [member for member in members if member.role in ("leader", "voter")]
+    if voters and sum(voter.is_reachable is not False for voter in voters) <= len(voters) // 2 + 1:
+        yield Finding("the cluster cannot survive the loss of another voter", "keep at least three voters running")
+    for member in members:
+        if member.is_reachable is False:
+            yield Finding(f"node {member.member_id} does not answer the leader", "start it, or replace it")
+        elif not any(_is_endpoint_of(member, node) for node in nodes):
+            yield Finding(f"node {member.member_id} was not checked", "add its client address to ENDPOINTS")
+    releases = {member.member_id: member.release for member in members if member.release}
+    releases |= {node.member_id: node.release for node in nodes if node.release}
+    if len(set(releases.values())) > 1:
+        yield Finding(f"the release differs: {_list_by_node(releases)}", "finish the upgrade")
+    settings: dict[str, dict[int, str]] = defaultdict(dict)
+    for node in nodes:
+        for sample in node.samples:
+            if sample.name == "kvstore_setting_info":
+                settings[sample.labels["flag"]][node.member_id] = sample.labels["value"]
+    for flag, values in settings.items():
+        if len(set(values.values())) > 1:
+            yield Finding(f"{flag} differs: {_list_by_node(values)}", "restart the nodes in turn with the same value")
+    if optional := {node: mode for node, mode in settings["--peer-tls-mode"].items() if mode in ("allow", "prefer")}:
+        yield Finding(
+            f"peers are not authenticated: --peer-tls-mode is {_list_by_node(optional)}",
+            "move all nodes to prefer, and then to require",
+        )
+    for node in nodes:
+        yield from (Finding(f"{node.endpoint}: {problem}", remedy) for problem, remedy in _diagnose_node(node))
+
+
+def _is_endpoint_of(member: Member, node: NodeReport) -> bool:
+    """Compare the ids, or the addresses if the endpoint did not tell its id."""
+    if node.member_id:
+        return node.member_id == member.member_id
+    return any(url.endswith(f"//{node.endpoint}") for url in member.client_urls)
+
+
+def _list_by_node(values: Mapping[int, str]) -> str:
+    return ", ".join(f"{value} on node {member_id}" for member_id, value in sorted(values.items()))
+
+
+def _diagnose_node(node: NodeReport) -> Iterator[tuple[str, str]]:
+    if node.error:
+        yield node.error, "check that the node runs, its address, and the TLS and user options"
+        return
+    if not node.leader:
+        yield "it has no leader", "start a majority of the voters, and check the peer ports"
+    if abs(node.clock_offset_s) > _CLOCK_OFFSET_MAX_S:
+        yield f"its clock is {node.clock_offset_s:+.1f} s from this machine's", "run NTP on both"
+    syncs = node.value("etcd_disk_wal_fsync_duration_seconds_count")
+    if syncs and (mean_s := node.value("etcd_disk_wal_fsync_duration_seconds_sum") / syncs) > _SYNC_MEAN_MAX_S:
+        yield f"a log sync takes {mean_s * 1000:.0f} ms on average", "give the data directory an SSD of its own"
+    for name, used, quota, flag in (
+        (
+            "database",
+            "etcd_mvcc_db_total_size_in_use_in_bytes",
+            "etcd_server_quota_backend_bytes",
+            "--quota-backend-bytes",
+        ),
+        ("key index", "kvstore_index_size_bytes", "kvstore_index_quota_bytes", "--quota-index-bytes"),
+    ):
+        if node.value(used) > _QUOTA_FRACTION_MAX * node.value(quota):
+            problem = f"the {name} is at {node.value(used) / node.value(quota):.0%} of its quota"
+            yield problem, f"delete keys and compact, or raise {flag}"
+    free_bytes = node.value("kvstore_disk_free_bytes")
+    if free_bytes < 2 * node.value("kvstore_disk_free_min_bytes") + node.value("etcd_mvcc_db_total_size_in_bytes"):
+        yield f"only {free_bytes / 2**20:.0f} MiB of disk space are free", "free space, or enlarge the volume"
+    for sample in node.samples:
+        labels, left_s = sample.labels, sample.value - time.time()
+        if sample.name == "kvstore_alarm_active" and sample.value:
+            yield f"the {labels['alarm']} alarm is active", "remove the cause that the node's log names, then disarm it"
+        elif sample.name == "kvstore_tls_certificate_expiry_timestamp_seconds" and left_s < _EXPIRY_MIN_S:
+            name = f"the {labels['certificate']} certificate of the {labels['port']} port"
+            yield f"{name} has {max(0, left_s) / 86400:.0f} days left", "replace the file; the node reloads it"

@@ -1,0 +1,47 @@
+"""Keeps a data directory usable by the node's account when an operator changes it as root."""
+
+import os
+import stat
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+
+@contextmanager
+def keeping_owner(directory: Path) -> Iterator[None]:
+    """Give whatever root creates in `directory` to its owner, even if the block fails.
+
+    A directory that does not exist yet goes to the owner of its nearest existing ancestor.
+    """
+    top = directory.resolve()
+    while not top.parent.exists():
+        top = top.parent
+    owner = (top if top.exists() else top.parent).stat()
+    if os.geteuid() != 0 or owner.st_uid == 0:
+        yield
+        return
+    existing = {os.fstat(fd).st_ino for fd in _open_files_of_root(top)}
+    try:
+        yield
+    finally:
+        for fd in _open_files_of_root(top):
+            if os.fstat(fd).st_ino not in existing:
+                os.fchown(fd, owner.st_uid, owner.st_gid)
+
+
+def _open_files_of_root(top: Path) -> Iterator[int]:
+    """Yield a descriptor of each directory and file that root owns, but not of links, which the owner could plant."""
+    if not top.exists():
+        return
+    for _, _, names, directory_fd in os.fwalk(top):
+        if os.fstat(directory_fd).st_uid == 0:
+            yield directory_fd
+        for name in names:
+            with suppress(OSError):  # a symbolic link or a socket
+                fd = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=directory_fd)
+                try:
+                    status = os.fstat(fd)
+                    if status.st_uid == 0 and stat.S_ISREG(status.st_mode) and status.st_nlink == 1:
+                        yield fd
+                finally:
+                    os.close(fd)

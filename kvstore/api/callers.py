@@ -1,0 +1,62 @@
+"""Reports of the time and memory that callers cost this node: an RPC that lists all, and metrics of the heaviest."""
+
+import heapq
+from collections.abc import Iterator
+from typing import Final
+
+from kvproto.callers_pb2 import CallerListRequest, CallerListResponse
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+from prometheus_client.registry import Collector
+
+from kvstore.api.method import Context
+from kvstore.callers import CallerUsage, Scheduler
+
+CALLER_LIST_PATH: Final = "/kvstore.callers.v1.Callers/CallerList"
+TOP_CALLERS: Final = 10
+
+_METRICS: Final = (
+    (CounterMetricFamily, "kvstore_caller_time_seconds", "used_s", "Event loop time used by a caller."),
+    (CounterMetricFamily, "kvstore_caller_wait_seconds", "waited_s", "Time that a caller has waited for its turn."),
+    (CounterMetricFamily, "kvstore_caller_cut_offs", "cut_offs", "A caller's connections closed to free memory."),
+    (GaugeMetricFamily, "kvstore_caller_memory_bytes", "held_bytes", "Memory that a caller makes the node hold."),
+    (GaugeMetricFamily, "kvstore_caller_slowed", "is_slowed", "Whether a caller has had to wait recently."),
+)
+
+
+async def list_callers(_request: CallerListRequest, context: Context) -> CallerListResponse:
+    """List this node's callers. It needs no leader, so that it works on a node that is in trouble."""
+    scheduler = context.account.scheduler
+    callers = [usage._asdict() for usage in scheduler.callers()]
+    return CallerListResponse(callers=callers, memory_max_bytes=scheduler.memory_max)
+
+
+class CallerMetrics(Collector):
+    """Exports the `TOP_CALLERS` by memory, and those by time and by waiting since the previous scrape.
+
+    The number of series is thus bounded, however many users and hosts there are.
+    """
+
+    def __init__(self, scheduler: Scheduler) -> None:
+        self._scheduler = scheduler
+        self._previous: dict[tuple[str, str], CallerUsage] = {}
+
+    def collect(self) -> Iterator[Metric]:
+        """Yield the current values."""
+        scheduler, previous = self._scheduler, self._previous
+        current = self._previous = {(usage.name, usage.kind): usage for usage in scheduler.callers()}
+
+        def top(field: str, *, is_total: bool) -> list[tuple[str, str]]:
+            def rank(labels: tuple[str, str]) -> tuple[float, float]:
+                value = getattr(current[labels], field)
+                return value - (getattr(previous.get(labels), field, 0) if is_total else 0), value
+
+            return heapq.nlargest(TOP_CALLERS, current, key=rank)
+
+        shown = {*top("held_bytes", is_total=False), *top("used_s", is_total=True), *top("waited_s", is_total=True)}
+        for family, name, field, description in _METRICS:
+            metric = family(name, description, labels=("caller", "kind"))
+            for labels in sorted(shown):
+                metric.add_metric(labels, float(getattr(current[labels], field)))
+            yield metric
+        yield GaugeMetricFamily("kvstore_client_memory_bytes", "Memory held by all callers.", scheduler.held_bytes)
+        yield GaugeMetricFamily("kvstore_client_memory_max_bytes", "The limit on that memory.", scheduler.memory_max)

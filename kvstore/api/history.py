@@ -1,0 +1,51 @@
+"""The service that tells the times and authors of changes (see `kvstore.state.stamps`)."""
+
+from typing import Final
+
+from kvproto.history_pb2 import RevisionAtRequest, RevisionAtResponse, StampListRequest, StampListResponse
+from kvproto.status import Code
+
+from kvstore.api.base import Service
+from kvstore.api.errors import ApiError
+from kvstore.api.method import Context
+from kvstore.api.pacing import run_in_slices
+from kvstore.state.errors import RequestRejected
+
+_CHANGES_MAX: Final = 1000
+
+
+class HistoryService(Service):
+    """Handlers of `kvstore.history.v1.History`."""
+
+    async def stamp_list(self, request: StampListRequest, context: Context) -> StampListResponse:
+        """Return the stamps of changes of keys that the caller may read."""
+        if len(request.changes) > _CHANGES_MAX:
+            message = f"asked for {len(request.changes)} stamps; ask for at most {_CHANGES_MAX} at a time"
+            raise ApiError(Code.INVALID_ARGUMENT, message)
+        await self._check_leader_and_cluster_id(context)
+        if not request.serializable:
+            await self.wait_for_read_index(context)
+        store, changes = self._backend.store, [(change.key, change.revision) for change in request.changes]
+        try:
+            stamps = await run_in_slices(store.stamps_in_steps(context.credential, changes), context.account)
+        except RequestRejected as error:
+            raise ApiError.from_rejection(error) from None
+        response = StampListResponse(header={"revision": store.revision}, stamps=[stamp._asdict() for stamp in stamps])
+        return self._fill_header(response)
+
+    async def revision_at(self, request: RevisionAtRequest, context: Context) -> RevisionAtResponse:
+        """Return the revision that was current at a time, and the span for which that is known."""
+        await self._check_leader_and_cluster_id(context)
+        await self.wait_for_read_index(context)
+        store, now_ms = self._backend.store, self._backend.time_ms()
+        time_ms = min(request.time_ms + now_ms * request.is_relative, 2**63 - 1)
+        now_ms = max(now_ms, store.time_ms)  # the leader's clock may be a little ahead
+        response = RevisionAtResponse(
+            header={"revision": store.revision},
+            revision=store.revision_at(time_ms) if time_ms <= now_ms else None,
+            time_ms=time_ms,
+            oldest_revision=max(store.compacted_revision, 1),
+            oldest_time_ms=store.oldest_time_ms(),
+            now_ms=now_ms,
+        )
+        return self._fill_header(response)

@@ -1,0 +1,366 @@
+"""What every local cluster has in common: its ports, the settings of its nodes, membership changes and partitions.
+
+A subclass decides how a node runs: as a process (`LocalCluster`) or on an event loop (`InProcessCluster`).
+"""
+
+import shutil
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import AbstractContextManager, nullcontext, suppress
+from itertools import combinations
+from pathlib import Path
+from typing import Any, Final, Self
+
+from kvclient import Client, KvError, NotFound
+
+from kvstore.devcluster.processes import wait_until
+from kvstore.net.partitions import NODES_MAX, Partitions
+from kvstore.net.ports import HOST, PORTS_PER_NODE, is_free
+from kvstore.net.tls import CertsDirectory
+from kvstore.net.tls.authority import ensure_certificates
+
+TIMEOUT_S: Final = 60.0  # starting or stopping takes a second or two, but far longer on a busy machine
+_CALL_TIMEOUT_S: Final = 30.0
+
+
+class ClusterError(Exception):
+    """A cluster operation failed. The message is meant for the user, and may end with a node's last log lines."""
+
+
+class Cluster(ABC):
+    """From 1 to 9 nodes on the loopback interface. All failures raise `ClusterError`.
+
+    As a context manager, it starts the nodes, waits until all have a leader, and stops them on exit.
+
+    Attributes:
+        data_dir: The parent of the nodes' data directories, which are named after their ids.
+    """
+
+    def __init__(self, data_dir: Path, *, nodes: int, base_port: int, secure: bool) -> None:
+        if not 1 <= nodes <= NODES_MAX:
+            raise ClusterError(f"a local cluster has from 1 to {NODES_MAX} nodes, not {nodes}")
+        last_port = base_port + PORTS_PER_NODE * (nodes - 1) + 1
+        if base_port < 1 or last_port > 65535:
+            raise ClusterError(f"ports {base_port} to {last_port} are not all between 1 and 65535")
+        self.data_dir = data_dir.absolute()
+        self._base_port = base_port  # if it came from `free_base_port`, this reference keeps the ports reserved
+        self._is_secure = secure
+        self._needs_auth_setup = False
+        self._partitions: Partitions | None = None
+        peers = ",".join(f"{i}={self._address(i, offset=1)}" for i in range(1, nodes + 1))
+        # The settings by which each node finds its peers.
+        self._membership: dict[int, dict[str, Any]] = {i: {"peers": peers} for i in range(1, nodes + 1)}
+
+    @property
+    def node_ids(self) -> tuple[int, ...]:
+        """The ids of all nodes, in ascending order."""
+        return tuple(sorted(self._membership))
+
+    @property
+    def endpoints(self) -> list[str]:
+        """Every node's client address, in the order of their ids."""
+        return [self.endpoint(i) for i in self.node_ids]
+
+    @property
+    def certs(self) -> CertsDirectory | None:
+        """The certificate files of a secured cluster, or None."""
+        return CertsDirectory(self.data_dir / "certs") if self._is_secure else None
+
+    @property
+    def client_options(self) -> dict[str, Any]:
+        """The keyword arguments with which a `Client` connects as root. Empty unless the cluster is secured."""
+        if self.certs is None:
+            return {}
+        root = self.certs.client("root")
+        return {"ca_cert": str(self.certs.ca.cert), "cert": str(root.cert), "key": str(root.key)}
+
+    def endpoint(self, node_id: int) -> str:
+        """Return a node's client address as `HOST:PORT`."""
+        return self._address(self._known(node_id))
+
+    def peer_address(self, node_id: int) -> str:
+        """Return the address at which other nodes reach a node, as `HOST:PORT`."""
+        return self._address(self._known(node_id), offset=1)
+
+    def node_dir(self, node_id: int) -> Path:
+        """Return a node's data directory."""
+        return self.data_dir / str(self._known(node_id))
+
+    # Lifecycle
+
+    @abstractmethod
+    def start(self) -> None:
+        """Start all nodes."""
+
+    @abstractmethod
+    def stop(self) -> object:
+        """Stop all nodes."""
+
+    @abstractmethod
+    def is_alive(self, node_id: int) -> bool:
+        """Return whether a node is running or paused."""
+
+    def __enter__(self) -> Self:
+        self.start()
+        try:
+            self.wait_serving()
+        except BaseException:
+            self.stop()
+            raise
+        return self
+
+    def __exit__(self, *_exc_info: object) -> None:
+        self.stop()
+
+    def kill(self, node_id: int) -> None:
+        """Crash a node as SIGKILL does. It stays down until `restart`."""
+        with self._changing():
+            self._stop_node(self._require_alive(node_id), gracefully=False)
+
+    def restart(self, node_id: int, *, environment: Mapping[str, str] | None = None) -> None:
+        """Start a node, first stopping it gracefully if it is running. `environment` applies to this start only."""
+        with self._changing():
+            self._stop_node(self._known(node_id), gracefully=True)
+            self._check_ports_free(node_id)
+            self._start_node(node_id, environment or {})
+        self._on_started(node_id, is_joining=False)
+
+    # Membership
+
+    def add(self, *, learner: bool = False) -> int:
+        """Start a node that joins as a voter or as a learner, and return its id."""
+        with self._changing():
+            node_id = next_node_id(self.node_ids)
+            self._start_joiner(node_id, {"learner": learner}, {})
+        self._on_started(node_id, is_joining=True)
+        return node_id
+
+    def replace(self, node_id: int, *, environment: Mapping[str, str] | None = None) -> None:
+        """Crash a node, delete its data and start a replacement. The other running nodes must be a quorum."""
+        with self._changing():
+            self._check_replaceable(self._known(node_id))
+            self._stop_node(node_id, gracefully=False)
+            shutil.rmtree(self.node_dir(node_id), ignore_errors=True)
+            self._start_joiner(node_id, {"replace": True}, environment or {})
+        self._on_started(node_id, is_joining=True)
+
+    def remove(self, node_id: int) -> None:
+        """Remove a running or dead node from the cluster, and delete its data. The last voter cannot be removed."""
+        # Ask the other nodes first, because this one exits when it is removed.
+        node_ids = [*(i for i in self.node_ids if i != node_id), node_id]
+        try:
+            with self._connect(node_ids) as client, suppress(NotFound):
+                client.membership.remove(node_id)
+        except KvError as error:
+            raise ClusterError(f"cannot remove node {node_id}: {error}") from error
+        with self._changing():
+            self._stop_node(node_id, gracefully=True)
+            shutil.rmtree(self.node_dir(node_id), ignore_errors=True)
+            del self._membership[node_id]
+
+    # Partitions
+
+    def partition(self, *groups: int | Iterable[int], one_way: bool = False) -> None:
+        """Silently drop peer messages between groups of nodes, until `heal`. Repeated calls accumulate.
+
+        Args:
+            *groups: Two or more disjoint groups, each a node id or a collection of ids. For example,
+                `partition(1, {2, 3})` isolates node 1. A node in no group keeps its links.
+            one_way: Drop only the messages from each group to the groups listed after it.
+        """
+        sets = [set(map(self._known, [group] if isinstance(group, int) else group)) for group in groups]
+        if len(sets) < 2:
+            raise ClusterError("a partition needs at least two groups of nodes")
+        for one, other in combinations(sets, 2):
+            if one & other:
+                raise ClusterError(f"node {min(one & other)} is in two groups")
+        links = [(a, b) for one, other in combinations(sets, 2) for a in one for b in other]
+        self._running_partitions().block(links if one_way else links + [(b, a) for a, b in links])
+
+    def heal(self) -> None:
+        """Remove all partitions."""
+        self._running_partitions().heal()
+
+    # Waiting. These methods fail early if a node exits.
+
+    def leader(self, *, timeout_s: float = TIMEOUT_S) -> int:
+        """Wait for a leader that a majority follows and can reach, and return its id."""
+        found: list[int] = []
+
+        def has_leader() -> bool:
+            self._check_nodes()
+            found[:] = [i for i in self.node_ids if self.is_alive(i) and self._leads_majority(i)]
+            return len(found) == 1
+
+        if not wait_until(has_leader, timeout_s=timeout_s):
+            raise ClusterError(f"no node leads a majority after {timeout_s:g} s")
+        return found[0]
+
+    def wait_ready(self, *node_ids: int, timeout_s: float = TIMEOUT_S) -> None:
+        """Wait until the given nodes (default: all) accept client requests, even without a leader."""
+        self._wait(node_ids, self._is_ready, "is not ready", timeout_s)
+
+    def wait_serving(self, *node_ids: int, timeout_s: float = TIMEOUT_S) -> None:
+        """Wait until the given nodes (default: all) are ready and have a leader.
+
+        The first call after `start` also enables authentication in a secured cluster.
+        """
+        self._wait(node_ids, lambda i: self._is_ready(i) and self._has_leader(i), "is not serving", timeout_s)
+        if self._needs_auth_setup:
+            self._enable_auth()
+            self._needs_auth_setup = False
+
+    def wait_joined(self, node_id: int, *, timeout_s: float = TIMEOUT_S) -> None:
+        """Wait until a new node has caught up and, unless it is a learner, votes."""
+
+        def is_member(i: int) -> bool:
+            return self._is_ready(i) and has_joined(i, self.endpoint(i), **self.client_options)
+
+        self._wait([node_id], is_member, "has not joined", timeout_s)
+
+    # What a subclass provides
+
+    @abstractmethod
+    def _start_node(self, node_id: int, environment: Mapping[str, str]) -> None:
+        """Start a node with `_settings`, without waiting for it."""
+
+    @abstractmethod
+    def _stop_node(self, node_id: int, *, gracefully: bool) -> None:
+        """Stop a node if it is running, and wait until it has released its files and ports."""
+
+    @abstractmethod
+    def _is_ready(self, node_id: int) -> bool: ...
+
+    @abstractmethod
+    def _has_leader(self, node_id: int) -> bool: ...
+
+    @abstractmethod
+    def _leads_majority(self, node_id: int) -> bool: ...
+
+    def _changing(self) -> AbstractContextManager[None]:
+        """Surround each change to the nodes."""
+        self._running_partitions()
+        return nullcontext()
+
+    def _on_started(self, node_id: int, *, is_joining: bool) -> None:  # noqa: B027
+        """Act after `restart`, `add` or `replace`."""
+
+    def _check_nodes(self) -> None:  # noqa: B027
+        """Raise if there is a reason not to go on waiting."""
+
+    def _describe(self, node_id: int, problem: str | None) -> str:
+        """Explain why a wait has failed. `problem` is None if the node has exited."""
+        return f"node {node_id} {problem or 'is dead: restart it first'}"
+
+    # Helpers
+
+    def _start_nodes(self) -> None:
+        for node_id in self.node_ids:
+            self._check_ports_free(node_id)
+        if self.certs is not None:
+            ensure_certificates(self.certs.path, nodes=self.node_ids)
+            self._needs_auth_setup = True
+        self._partitions = Partitions(self.data_dir / "partitions")
+        self._partitions.heal()
+        for node_id in self.node_ids:
+            self._start_node(node_id, {})
+
+    def _start_joiner(self, node_id: int, settings: dict[str, Any], environment: Mapping[str, str]) -> None:
+        self._check_ports_free(node_id)
+        if self.certs is not None:
+            ensure_certificates(self.certs.path, nodes=[node_id])
+        others = ",".join(self.endpoint(i) for i in self.node_ids if i != node_id)
+        self._membership[node_id] = {"listen_peer": self._address(node_id, offset=1), "join": others, **settings}
+        self._start_node(node_id, environment)
+
+    def _settings(self, node_id: int) -> dict[str, Any]:
+        tls = {"certs_dir": str(self.certs.path)} if self.certs else {}
+        return {"id": node_id, **self._membership[node_id], **tls, "data_dir": str(self.node_dir(node_id))}
+
+    def _address(self, node_id: int, *, offset: int = 0) -> str:
+        return f"{HOST}:{self._base_port + PORTS_PER_NODE * (node_id - 1) + offset}"
+
+    def _known(self, node_id: int) -> int:
+        if node_id not in self._membership:
+            known = ", ".join(map(str, self.node_ids))
+            raise ClusterError(f"there is no node {node_id}: this cluster has nodes {known}")
+        return node_id
+
+    def _require_alive(self, node_id: int) -> int:
+        if not self.is_alive(node_id):
+            raise ClusterError(f"node {node_id} is already dead: restart it first")
+        return node_id
+
+    def _running_partitions(self) -> Partitions:
+        if self._partitions is None:
+            raise ClusterError("the cluster is not running")
+        return self._partitions
+
+    def _check_ports_free(self, node_id: int) -> None:
+        """Fail if a port is in use, because a server listening there would answer in the node's place."""
+        for address in (self._address(node_id), self._address(node_id, offset=1)):
+            if not is_free(address):
+                raise ClusterError(f"node {node_id} cannot use {address}: another process listens there")
+
+    def _wait(self, node_ids: Iterable[int], condition: Callable[[int], bool], problem: str, timeout_s: float) -> None:
+        def is_done() -> bool:
+            is_alive = self.is_alive(node_id)
+            self._check_nodes()
+            if not is_alive:
+                raise ClusterError(self._describe(node_id, None))
+            return condition(node_id)
+
+        for node_id in node_ids or self.node_ids:
+            if not wait_until(is_done, timeout_s=timeout_s):
+                raise ClusterError(self._describe(node_id, f"{problem} after {timeout_s:g} s"))
+
+    def _connect(self, node_ids: Iterable[int]) -> Client:
+        # Use unary RPCs, because a pipelined client makes an extra write to open its retry session.
+        return Client(map(self.endpoint, node_ids), timeout=_CALL_TIMEOUT_S, pipelined=False, **self.client_options)
+
+    def _enable_auth(self) -> None:
+        """Enable authentication, with a user root that has a certificate and no password. Idempotent."""
+        for attempts_left in reversed(range(3)):  # a leader change can leave the outcome of a step unknown
+            try:
+                with self._connect(self.node_ids) as client:
+                    if "root" not in client.auth.users():
+                        client.auth.add_user("root", password=None)
+                    if "root" not in client.auth.roles():
+                        client.auth.add_role("root")
+                    client.auth.grant_role("root", "root")
+                    client.auth.enable()
+                    return
+            except KvError as error:
+                if not attempts_left:
+                    raise ClusterError(f"cannot enable authentication: {error}") from error
+
+    def _check_replaceable(self, node_id: int) -> None:
+        others = {i for i in self.node_ids if i != node_id and self.is_alive(i)}
+        if not others:
+            raise ClusterError(f"cannot replace node {node_id}: no other node is running")
+        try:
+            with self._connect(sorted(others)) as client:
+                voters = {m.member_id for m in client.members(serializable=True) if m.role in ("leader", "voter")}
+        except KvError as error:
+            raise ClusterError(f"cannot replace node {node_id}: {error}") from error
+        if (remaining := len(voters & others)) <= len(voters) // 2:
+            raise ClusterError(
+                f"cannot replace node {node_id}: that leaves {remaining} of {len(voters)} voters running, "
+                "which is no quorum; restart or add a node first"
+            )
+
+
+def next_node_id(node_ids: Iterable[int]) -> int:
+    """Return the id after the highest one. Ids determine ports, so after `NODES_MAX` the lowest free one is reused."""
+    taken = set(node_ids)
+    free = [i for i in range(1, NODES_MAX + 1) if i not in taken]
+    if not free:
+        raise ClusterError(f"a local cluster has at most {NODES_MAX} nodes: remove one first")
+    return next((i for i in free if i > max(taken)), free[0])
+
+
+def has_joined(node_id: int, endpoint: str, **client_options: Any) -> bool:
+    """Return whether the node is now a voter (or learner, if added as one) and has published its client address."""
+    with Client(endpoint, timeout=2, pipelined=False, **client_options) as client, suppress(KvError):
+        return any(m.member_id == node_id and m.role != "joining" and m.client_urls for m in client.members())
+    return False

@@ -1,0 +1,83 @@
+"""Opens a data directory like a file: runs a node for it in a child process, and returns a client of that node."""
+
+import os
+from collections.abc import Generator
+from contextlib import ExitStack
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
+
+from kvstore.embedded.node import EmbeddedNode, OpenError
+
+if TYPE_CHECKING:
+    from kvclient import AsyncClient, Client, Codec
+    from kvclient.results import V
+else:
+    V = TypeVar("V")
+
+__all__ = ["OpenError", "PendingClient", "open", "open_async"]
+
+_CLIENT_OPTIONS: Final = ("timeout", "pipelined", "user", "password", "values")
+
+
+def open(path: str | os.PathLike[str], *, values: "Codec[V] | None" = None, **settings: Any) -> "Client[V]":  # noqa: A001
+    """Open the store in a directory, creating it if necessary.
+
+    All processes that open one directory share one node. Any of them restarts the node if it dies, and it stops once
+    the last of them has closed its client or ended. A forked child can keep using the client.
+
+    The call returns once the node serves, or has to wait for other nodes of its cluster.
+
+    Args:
+        path: A data directory, as for `kv-server --data-dir`.
+        values: The format of values, as for `Client`.
+        **settings: The flags of `kv-server`, with underscores: `id=1, peers={1: "db1:2380", 2: "db2:2380"}`. If the
+            node is already running, each must match its setting. `timeout`, `pipelined`, `user` and `password` go to
+            the client instead.
+
+    Raises:
+        OpenError: If the directory is locked by `kv-server`, holds other files or cannot be written, or if a setting
+            is invalid or conflicts with the directory or the running node.
+    """
+    return cast("Client[V]", _open(path, settings | {"values": values}, is_async=False))
+
+
+def open_async(
+    path: str | os.PathLike[str], *, values: "Codec[V] | None" = None, **settings: Any
+) -> "PendingClient[V]":
+    """Open a store for asyncio, with the arguments and errors of `open`. The event loop keeps running meanwhile.
+
+    Write `async with kvstore.open_async(path) as kv`, or `kv = await kvstore.open_async(path)`.
+    """
+    return PendingClient(path, settings | {"values": values})
+
+
+class PendingClient(Generic[V]):
+    """The result of `open_async`, which yields an `AsyncClient` to `await` or `async with`."""
+
+    def __init__(self, path: str | os.PathLike[str], settings: dict[str, Any]) -> None:
+        self._path = path
+        self._settings = settings
+
+    def __await__(self) -> Generator[Any, None, "AsyncClient[V]"]:
+        return self.__aenter__().__await__()
+
+    async def __aenter__(self) -> "AsyncClient[V]":
+        import asyncio  # noqa: PLC0415  # slow to import, and `open` should start its node first
+
+        # After a cancellation the thread still finishes. Its client is then collected, which releases the node.
+        self._client = cast("AsyncClient[V]", await asyncio.to_thread(_open, self._path, self._settings, is_async=True))
+        return self._client
+
+    async def __aexit__(self, *_exc_info: object) -> None:
+        await self._client.close()
+
+
+def _open(path: str | os.PathLike[str], settings: dict[str, Any], *, is_async: bool) -> "Client | AsyncClient":
+    options: dict[str, Any] = {name: settings.pop(name) for name in _CLIENT_OPTIONS if name in settings}
+    with ExitStack() as on_failure:
+        node = on_failure.enter_context(EmbeddedNode(path, settings))
+        from kvstore.embedded import clients  # noqa: PLC0415  # loads while the node starts
+
+        client = (clients.EmbeddedAsyncClient if is_async else clients.EmbeddedClient)(node, options)
+        node.wait_started()
+        on_failure.pop_all()
+    return client

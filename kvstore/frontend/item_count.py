@@ -1,0 +1,64 @@
+"""Counts the items of an encoded request, so that one with too many can be refused before it is parsed.
+
+Protobuf's parser cannot be paused, and turns an item of two bytes into an object of 150. Here it only splits each level
+of a request into byte strings, which is several times cheaper, and the next level is split only if the count allows.
+"""
+
+from typing import Any, Final
+
+from google.protobuf.descriptor_pb2 import FieldDescriptorProto, FileDescriptorProto
+from google.protobuf.descriptor_pool import DescriptorPool
+from google.protobuf.message_factory import GetMessageClass
+
+_FIELD_NUMBER_MAX: Final = 63
+_SPLIT_ITEMS: Final = 64  # a split costs about as much as parsing this many items
+_DEPTH_MAX: Final = 40  # more than the deepest valid transaction needs
+
+
+def _make_splitter() -> Any:
+    """Return a message class in which every field `fN`, with the number N, is a list of byte strings."""
+    file = FileDescriptorProto(name="splitter.proto", syntax="proto3")
+    fields = file.message_type.add(name="Splitter").field
+    for number in range(1, _FIELD_NUMBER_MAX + 1):
+        fields.add(
+            name=f"f{number}",
+            number=number,
+            type=FieldDescriptorProto.TYPE_BYTES,
+            label=FieldDescriptorProto.LABEL_REPEATED,
+        )
+    pool = DescriptorPool()
+    pool.Add(file)
+    return GetMessageClass(pool.FindMessageTypeByName("Splitter"))
+
+
+_Splitter: Final = _make_splitter()
+
+
+def is_repeated(field: Any) -> bool:
+    """Return whether a protobuf field is repeated. Protobuf 5 has only `label`, and protobuf 7 only `is_repeated`."""
+    return bool(field.is_repeated if hasattr(field, "is_repeated") else field.label == field.LABEL_REPEATED)
+
+
+def has_more_items(descriptor: Any, data: bytes, items_max: int) -> bool:
+    """Return whether the lists of messages in `data`, at all levels, have more than about `items_max` items in total.
+
+    Raises:
+        DecodeError: If `data` is malformed.
+    """
+    if len(data) <= 2 * items_max:
+        return False
+    items, pending = 0, [(descriptor, data, 1, 0)]
+    while pending:
+        descriptor, data, parents, depth = pending.pop()
+        parts = _Splitter.FromString(data)
+        for field in descriptor.fields:
+            if field.message_type is None or not (values := getattr(parts, f"f{field.number}")):
+                continue
+            # A singular field can also occur any number of times, and each may become a new object.
+            items += _SPLIT_ITEMS + max(0, len(values) - (0 if is_repeated(field) else parents))
+            if items > items_max or depth == _DEPTH_MAX:
+                return True
+            if any(child.message_type for child in field.message_type.fields):
+                # Concatenated messages parse as one that has the items of all.
+                pending.append((field.message_type, b"".join(values), len(values), depth + 1))
+    return False

@@ -1,0 +1,31 @@
+"""Simulated network partitions for local clusters."""
+
+import mmap
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Final
+
+NODES_MAX: Final = 9
+_SIDE: Final = NODES_MAX + 1
+
+
+class Partitions:
+    """The blocked links, one byte each, in a file that every node maps: a change takes effect everywhere at once."""
+
+    def __init__(self, path: Path) -> None:
+        with path.open("a+b") as file:
+            file.truncate(_SIDE * _SIDE)
+            self._is_blocked = mmap.mmap(file.fileno(), 0)
+
+    def can_send(self, sender: int, receiver: int) -> bool:
+        """Return whether messages on this link are delivered."""
+        return max(sender, receiver) > NODES_MAX or not self._is_blocked[sender * _SIDE + receiver]
+
+    def block(self, links: Iterable[tuple[int, int]]) -> None:
+        """Block each (sender, receiver) link."""
+        for sender, receiver in links:
+            self._is_blocked[sender * _SIDE + receiver] = 1
+
+    def heal(self) -> None:
+        """Unblock all links."""
+        self._is_blocked[:] = bytes(_SIDE * _SIDE)

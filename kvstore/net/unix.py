@@ -1,0 +1,37 @@
+"""Listening on Unix sockets, whose files outlive a crashed server."""
+
+import socket
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Final
+
+SCHEME: Final = "unix://"
+
+
+def bind(path: str) -> socket.socket:
+    """Bind a socket to `path`, replacing a socket file on which nobody listens. Raise `OSError` for any other file."""
+    if Path(path).is_socket():
+        with socket.socket(socket.AF_UNIX) as probe, suppress(BlockingIOError):
+            probe.setblocking(False)
+            try:
+                probe.connect(path)
+            except ConnectionRefusedError:
+                Path(path).unlink()
+    with ExitStack() as cleanup:
+        bound = cleanup.enter_context(socket.socket(socket.AF_UNIX))
+        bound.bind(path)
+        cleanup.pop_all()
+    return bound
+
+
+def close(listening: socket.socket) -> None:
+    """Close a listening socket of any family, and delete its file if it has one."""
+    if listening.family == socket.AF_UNIX:
+        with suppress(OSError):
+            Path(listening.getsockname()).unlink()
+    listening.close()
+
+
+def host_and_port(address: object) -> tuple[str, int]:
+    """Return the first two parts of an IP socket's address, or ("local", 0) for a Unix socket's."""
+    return (address[0], address[1]) if isinstance(address, tuple) else ("local", 0)

@@ -1,0 +1,146 @@
+"""Detection of on-disk corruption: verification after an unclean shutdown, and a periodic background scrub.
+
+A corrupt SQLite page can hide rows without any read failing. Missing key revisions are noticed at start-up, when the
+in-memory key index is loaded. The server verifies the other tables before serving from them, unless a clean shutdown
+left a marker with the file's current size and mtime.
+
+The marker does not rule out bit rot. The scrub finds that by re-reading both databases, at about 2% of one core.
+Nothing is repaired here: a node with a corrupt state still votes, but serves no clients until the state is rebuilt.
+A node with a corrupt log stops voting, since it may have forgotten earlier votes.
+"""
+
+import asyncio
+import logging
+import sqlite3
+import time
+from collections.abc import Callable
+from contextlib import closing
+from pathlib import Path
+from typing import Any, Final, TypeVar
+
+from kvstore.paxos.types import Slot
+from kvstore.state.database.verification import Verification
+from kvstore.state.errors import StateCorrupt, StateFailed
+from kvstore.storage import SqliteAcceptorLog
+from kvstore.storage.directory import open_state_read_only
+from kvstore.system.sqlite import find_page_error
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+_SHUTDOWN_MARKER: Final = "state-clean-shutdown"
+_ROWS_PER_STEP: Final = 5000  # amortizes opening the database and switching threads
+_SCRUB_ROWS_PER_STEP: Final = 500  # small, because a step competes with client requests for the GIL
+_LOG_READ_BYTES: Final = 64 << 10
+_LOG_READ_PAUSE_S: Final = 0.1
+_SCRUB_CPU_SHARE: Final = 0.0125  # for the state's rows; checking its pages and the log costs extra
+_SCRUB_INTERVAL_S: Final = 600.0
+_OPEN_RETRY_S: Final = 5.0
+
+
+def mark_clean_shutdown(state_db: Path) -> None:
+    """Write the clean-shutdown marker, provided that all connections to the database `state_db` are closed."""
+    if state_db.exists() and not state_db.with_name(f"{state_db.name}-wal").exists():
+        state_db.with_name(_SHUTDOWN_MARKER).write_bytes(_fingerprint(state_db))
+
+
+def consume_shutdown_marker(state_db: Path) -> bool:
+    """Delete the shutdown marker, and return whether verification can be skipped. Call before opening `state_db`."""
+    marker = state_db.with_name(_SHUTDOWN_MARKER)
+    fingerprint = marker.read_bytes() if marker.exists() else None
+    marker.unlink(missing_ok=True)
+    return not state_db.exists() or fingerprint == _fingerprint(state_db)
+
+
+def _fingerprint(state_db: Path) -> bytes:
+    status = state_db.stat()
+    return b"%d bytes, changed at %d\n" % (status.st_size, status.st_mtime_ns)
+
+
+async def verify_state(
+    state_db: Path, *, cpu_share: float = 1.0, rows_per_step: int = _ROWS_PER_STEP, with_history: bool = True
+) -> None:
+    """Check a state database's pages, row checksums and cross-table references, in a worker thread.
+
+    Args:
+        state_db: The database file. The node may keep writing to it during the check.
+        cpu_share: Fraction of one core to spend on the rows.
+        rows_per_step: Number of rows to check in one read transaction.
+        with_history: Whether to check the key revisions and SQLite's page structure too. Pass False if they were
+            just checked while the database was opened.
+
+    Raises:
+        StateCorrupt: If the database is corrupt.
+    """
+    if with_history:
+        await _run_check(check_pages, state_db)
+    verification, is_done = Verification(with_history=with_history), False
+    while not is_done:
+        is_done, elapsed_s = await _run_check(_verify_step, state_db, verification, rows_per_step)
+        await asyncio.sleep(elapsed_s * (1 / cpu_share - 1))
+
+
+async def scrub(log: SqliteAcceptorLog) -> None:
+    """Verify the log and the state database next to it periodically, until cancelled.
+
+    Raises:
+        StateCorrupt: If the state database is corrupt.
+        StorageError: If the log is corrupt or unreadable.
+    """
+    while True:
+        await verify_state(log.directory.state, cpu_share=_SCRUB_CPU_SHARE, rows_per_step=_SCRUB_ROWS_PER_STEP)
+        await _verify_log(log)
+        await asyncio.sleep(_SCRUB_INTERVAL_S)
+
+
+async def _verify_log(log: SqliteAcceptorLog) -> None:
+    start, end = log.slot_range
+    while (start := max(start, log.slot_range[0])) < end:  # the log may be truncated meanwhile
+        # Reading verifies each record's checksum. The values are not used, so undecided slots may be read too.
+        entries = log.read_decided(start, end, bytes_max=_LOG_READ_BYTES)
+        start = Slot(entries[-1].slot + 1 if entries else start + 1)
+        await asyncio.sleep(_LOG_READ_PAUSE_S)
+
+
+class _OpenFailed(StateFailed):
+    """The database exists but cannot be opened, usually for lack of file descriptors. This is not corruption."""
+
+
+async def _run_check(check: Callable[..., T], *arguments: Any) -> tuple[T, float]:
+    """Run `check` in a thread, retrying until the database opens. Return the last attempt's result and duration."""
+    while True:
+        start_time = time.monotonic()
+        try:
+            return await asyncio.to_thread(check, *arguments), time.monotonic() - start_time
+        except _OpenFailed as error:
+            logger.warning("cannot open state.db for verification; too many open files?", extra={"reason": error})
+            await asyncio.sleep(_OPEN_RETRY_S)
+
+
+def _open(state_db: Path) -> sqlite3.Connection:
+    try:
+        return open_state_read_only(state_db)
+    except OSError as error:  # opening may import a module, which also needs a file descriptor
+        raise _OpenFailed(error.strerror) from error
+    except (sqlite3.DatabaseError, UnicodeDecodeError) as error:
+        # The low byte of an extended SQLite result code is the primary code.
+        if getattr(error, "sqlite_errorcode", 0) & 0xFF == sqlite3.SQLITE_CANTOPEN and state_db.exists():
+            raise _OpenFailed(str(error)) from error
+        raise StateCorrupt(error) from error
+
+
+def _verify_step(state_db: Path, verification: Verification, rows_max: int) -> bool:
+    with closing(_open(state_db)) as connection:
+        return verification.step(connection, rows_max=rows_max)
+
+
+def check_pages(state_db: Path) -> None:
+    """Run SQLite's structural check, and raise `StateCorrupt` if it fails. Blocks, but lets other threads run."""
+    try:
+        with closing(_open(state_db)) as connection:
+            page_error = find_page_error(connection)
+    except (sqlite3.DatabaseError, UnicodeDecodeError) as error:
+        raise StateCorrupt(error) from error
+    if page_error is not None:
+        raise StateCorrupt(page_error)

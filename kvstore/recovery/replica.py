@@ -1,0 +1,385 @@
+"""Start-up and crash recovery: from what is on disk to a replica that may vote and serve.
+
+`open_log` and `open_store` open the two databases of a data directory, replacing one that is corrupt.
+`recover_replica` reconciles the two and builds the replica. It needs no files, clock or network of its own, so the
+server, the simulator and the tests all run the same recovery.
+
+To *reset* a log is to replace it with an empty one.
+"""
+
+import logging
+import sqlite3
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, suppress
+from dataclasses import replace
+from pathlib import Path
+from random import Random
+from typing import Final
+
+from kvstore.paxos.core import Paxos
+from kvstore.paxos.durability import AcceptedValue, EffectiveConfiguration, RecoveredState
+from kvstore.paxos.types import AcceptorId, Configuration, NodeId, PaxosConfig, Slot
+from kvstore.recovery.integrity import check_pages
+from kvstore.replica.cluster_clock import ClusterClock
+from kvstore.replica.config import ReplicaConfig
+from kvstore.replica.replica import Replica
+from kvstore.state import Store, open_state
+from kvstore.state.database.tables import MEMBERS
+from kvstore.state.errors import StateCorrupt, StateFailed, StateFormatError
+from kvstore.storage import SqliteAcceptorLog
+from kvstore.storage.directory import DataDirectory, open_state_read_only, sync_directory, translate_os_errors
+from kvstore.storage.errors import (
+    DirectoryUnusable,
+    LogRollbackDetected,
+    StorageError,
+    UnfinishedReset,
+    UnrecoverableLog,
+)
+from kvstore.storage.log import AcceptorLog
+from kvstore.storage.meta import LogMetadata
+from kvstore.storage.opening import reset_log, try_read_meta
+from kvstore.storage.records import decode_value, encode_value
+from kvstore.storage.types import RecoveredLog
+from kvstore.system.sqlite import SNAPSHOT_MAGIC
+from kvstore.system.timing import StageTimers
+
+logger = logging.getLogger(__name__)
+
+_LOG_READ_BYTES: Final = 1 << 20
+# Marker files that make the next start replace a database.
+_CORRUPT_STATE_MARKER: Final = "state-corrupt"
+_LOG_ROLLBACK_MARKER: Final = "log-rolled-back"
+
+
+class HistoryDiverged(Exception):
+    """The node's timeline is not the cluster's. It must neither vote nor serve, and its files must be kept."""
+
+
+class SnapshotNeeded(Exception):
+    """The node cannot start until it has installed a peer's snapshot of all slots below `min_applied_end`."""
+
+    def __init__(self, reason: str, *, min_applied_end: Slot) -> None:
+        super().__init__(reason)
+        self.min_applied_end = min_applied_end
+
+
+def open_log(directory: Path, *, node_id: NodeId, has_peers: bool, read_lease_ms: int | None) -> SqliteAcceptorLog:
+    """Open the acceptor log, resetting it if it is corrupt or was rolled back.
+
+    A node with a reset log must join the cluster again as a new acceptor, because it has forgotten its promises and
+    votes.
+
+    Args:
+        directory: The data directory.
+        node_id: The node that must own the log.
+        has_peers: Whether the command line names other nodes. This matters only if the log's member list is unreadable.
+        read_lease_ms: How long a leader may serve reads without contacting a quorum. It must match the cluster's
+            setting; None skips that check.
+
+    Returns:
+        The verified log, or an empty one after a reset.
+
+    Raises:
+        UnrecoverableLog: If the log needs a reset, but the peers lack a quorum or the node's identity is lost too.
+        StorageError: If the directory is unusable, or belongs to another node or cluster.
+        DirectoryUnusable: If `kv-admin force-new-cluster` was interrupted.
+    """
+    with translate_os_errors(directory):
+        # `kv-admin force-new-cluster` prepares its result at this path before moving it into place.
+        if DataDirectory(directory).staged_new_cluster.exists():
+            raise DirectoryUnusable(directory, reason="kv-admin force-new-cluster has not finished; run it again")
+    marker = directory / _LOG_ROLLBACK_MARKER
+    try:
+        with translate_os_errors(marker):
+            if marker.exists():
+                raise LogRollbackDetected(marker.read_text(errors="replace"))
+        return SqliteAcceptorLog.open(directory, node_id=node_id, read_lease_ms=read_lease_ms)
+    except StorageError as error:
+        if not error.is_corruption:
+            raise
+        _check_replaceable(directory, error, has_peers=has_peers)
+        if not reset_log(directory, node_id=node_id):
+            reason, remedy = "the node's identity is lost too", "use --join and --replace with an empty directory"
+            raise UnrecoverableLog(error, reason=reason, remedy=remedy) from error
+        with translate_os_errors(marker):
+            marker.unlink(missing_ok=True)
+        logger.error(
+            "reset the acceptor log; this node will join the cluster again as its own replacement",
+            extra={"reason": error, "old_file": "acceptor.db.damaged"},
+        )
+    return SqliteAcceptorLog.open(directory, node_id=node_id, read_lease_ms=read_lease_ms)
+
+
+def reset_log_if_removed(directory: Path, *, node_id: NodeId) -> None:
+    """Reset the log of a node that knows of its own removal, so that it can join again as a new acceptor.
+
+    The state is kept, and so is the cluster id: the node can neither join another cluster nor bootstrap one.
+    """
+    data = DataDirectory(directory)
+    meta = _try_read_log_metadata(data)
+    is_removed = meta and meta.cluster_info and meta.cluster_info.configuration.acceptor_id_of(node_id) is None
+    if is_removed and reset_log(directory, node_id=node_id):
+        logger.warning("this node was removed from the cluster; joining it again with a new acceptor log")
+
+
+def _try_read_log_metadata(data: DataDirectory) -> LogMetadata | None:
+    # If there is no WAL file, SQLite's immutable mode avoids creating one.
+    return try_read_meta(data.acceptor_db, immutable=not data.acceptor_db_wal.exists())
+
+
+def _check_replaceable(directory: Path, error: StorageError, *, has_peers: bool) -> None:
+    """Raise `UnrecoverableLog` if the other members could never admit a replacement for this node."""
+    data = DataDirectory(directory)
+    meta = _try_read_log_metadata(data)
+    if meta is not None and meta.cluster_info is not None:
+        configuration = meta.cluster_info.configuration
+        has_peers = len(configuration.storage_ids) > 1
+        # Count learners that await promotion as voters: this node may not know that they were promoted.
+        voters = len(configuration.voters + configuration.promoting)
+        is_needed_for_quorum = (
+            configuration.acceptor_id_of(meta.identity.node_id) in configuration.voters and voters - 1 <= voters // 2
+        )
+        if has_peers and is_needed_for_quorum:
+            reason, remedy = "there is no quorum without it", "run kv-admin force-new-cluster on another node"
+            raise UnrecoverableLog(error, reason=reason, remedy=remedy) from error
+    elif not has_peers:  # a cluster that grew from one node may still have no peers on its command line
+        has_peers = _state_has_peers(data.state)
+    if not has_peers and not isinstance(error, UnfinishedReset):  # a reset that has begun cannot be taken back
+        reason, remedy = "there is no peer to recover from", "restore a backup: kv-admin restore"
+        raise UnrecoverableLog(error, reason=reason, remedy=remedy) from error
+
+
+def _state_has_peers(state_db: Path) -> bool:
+    with suppress(sqlite3.Error, StateCorrupt), closing(open_state_read_only(state_db)) as connection:
+        return len(list(MEMBERS.read(connection, "ORDER BY node_id"))) > 1
+    return False
+
+
+def mark_log_rolled_back(directory: Path, reason: str) -> None:
+    """Durably mark the acceptor log as an outdated copy, so that the next start resets it."""
+    with translate_os_errors(directory / _LOG_ROLLBACK_MARKER):
+        (directory / _LOG_ROLLBACK_MARKER).write_text(reason)
+        sync_directory(directory)
+
+
+def mark_diverged(directory: Path, finding: str) -> HistoryDiverged:
+    """Durably mark a data directory as being on another timeline, and return the error that its next start raises."""
+    reason = (
+        f"{finding}; this node serves nothing and keeps its files, which may hold acknowledged writes that the others "
+        f"lack; stop it, save those with `kv-admin recover {directory} FILE --accept-data-loss`, then run "
+        f"`kv-admin rebuild --log {directory}`"
+    )
+    marker = DataDirectory(directory).diverged_marker
+    with translate_os_errors(marker):
+        marker.write_text(reason)
+        sync_directory(directory)
+    return HistoryDiverged(reason)
+
+
+def check_not_diverged(directory: DataDirectory) -> None:
+    """Raise `HistoryDiverged` if `mark_diverged` was called for this data directory."""
+    marker = directory.diverged_marker
+    with translate_os_errors(marker):
+        if marker.exists():
+            raise HistoryDiverged(marker.read_text(errors="replace") or f"this node's history has diverged: {marker}")
+
+
+def mark_state_corrupt(directory: Path) -> None:
+    """Durably mark the state database as corrupt, so that the next start rebuilds it."""
+    with translate_os_errors(directory / _CORRUPT_STATE_MARKER):
+        (directory / _CORRUPT_STATE_MARKER).touch(mode=0o600)
+        sync_directory(directory)
+
+
+def is_state_marked_corrupt(directory: Path) -> bool:
+    """Return whether the state in a data directory was found corrupt and has not been rebuilt since."""
+    return (directory / _CORRUPT_STATE_MARKER).exists()
+
+
+def open_store(
+    log: SqliteAcceptorLog, timers: StageTimers | None = None, *, after_crash: bool = False
+) -> tuple[sqlite3.Connection, Store]:
+    """Open the state database. If it is corrupt, replace it with an empty one for the log or a snapshot to fill.
+
+    Args:
+        log: The open acceptor log in the same data directory.
+        timers: Measure the store's SQLite commits.
+        after_crash: Check the file's pages in a second thread while the key index loads.
+
+    Raises:
+        StateFailed: If the database is corrupt, the log is truncated and there is no peer to rebuild from.
+        StateFormatError: If the file is a backup.
+        DirectoryUnusable: If the corrupt file cannot be moved aside.
+    """
+    state_db = log.directory.state
+    marker = state_db.with_name(_CORRUPT_STATE_MARKER)
+    first_slot, _ = log.slot_range
+    try:
+        if not marker.exists():
+            return _load_store(state_db, timers, after_crash=after_crash)
+        corruption = StateCorrupt("it was quarantined before this start")  # that is, `mark_state_corrupt` was called
+    except StateCorrupt as error:
+        with translate_os_errors(state_db), state_db.open("rb") as file:
+            if file.read(len(SNAPSHOT_MAGIC)) == SNAPSHOT_MAGIC:
+                raise StateFormatError(f"{state_db} is a backup; move it away and run kv-admin restore") from error
+        corruption = error
+    has_peers = log.cluster_info is None or len(log.cluster_info.configuration.storage_ids) > 1
+    if first_slot > 0 and not has_peers:
+        raise StateFailed(f"{corruption}; no peer has a copy, so restore a backup: kv-admin restore") from corruption
+    old_file = state_db.with_name(f"{state_db.name}.damaged")
+    logger.error("rebuilding state.db", extra={"reason": corruption, "old_file": old_file.name})
+    with translate_os_errors(state_db):
+        if state_db.exists():
+            state_db.rename(old_file)
+        for suffix in ("-wal", "-shm"):
+            state_db.with_name(state_db.name + suffix).unlink(missing_ok=True)
+        marker.unlink(missing_ok=True)
+        sync_directory(state_db.parent)
+    return _load_store(state_db, timers)
+
+
+def _load_store(
+    state_db: Path, timers: StageTimers | None, *, after_crash: bool = False
+) -> tuple[sqlite3.Connection, Store]:
+    with ExitStack() as on_failure:
+        connection = open_state(state_db)
+        on_failure.callback(connection.close)
+        with ThreadPoolExecutor(1) as thread:
+            check = thread.submit(check_pages, state_db) if after_crash else None
+            store = Store(connection, timers=timers)
+        if check is not None:
+            check.result()
+        store.configurations()  # recovery needs these rows: find corruption while the state can still be replaced
+        on_failure.pop_all()
+    return connection, store
+
+
+def recover_replica(
+    log: AcceptorLog,
+    store: Store,
+    *,
+    paxos_config: PaxosConfig,
+    replica_config: ReplicaConfig,
+    rng: Random,
+    now: float,
+    clock: ClusterClock | None = None,
+    make_paxos: Callable[..., Paxos] = Paxos,
+) -> Replica:
+    """Build a replica from its acceptor log and its state.
+
+    Args:
+        log: The open log of a bootstrapped cluster. It is truncated if it lacks slots that the state has applied.
+        store: The open state machine.
+        paxos_config: Consensus settings. The acceptor id and `reconfig_delay_slots` (how many slots later a decided
+            configuration takes effect) are taken from the log.
+        replica_config: Replica settings. The acceptor id and incarnation (start count) are taken from the log.
+        rng: Source of election jitter.
+        now: Monotonic time in seconds.
+        clock: See `Replica`.
+        make_paxos: Called like `Paxos`; the simulator passes an instrumented subclass.
+
+    Raises:
+        SnapshotNeeded: If slots are missing between the state and the log, or the node has joined and has no state
+            yet. Install a snapshot and call again.
+    """
+    identity, cluster = log.identity, log.cluster_info
+    assert cluster is not None, "the cluster is not bootstrapped"
+    recovered = _reconcile(log, store)
+    if not store.configurations():
+        if not cluster.is_initial_member(identity):  # only the initial members may start from an empty state
+            raise SnapshotNeeded("state.db is empty", min_applied_end=Slot(store.applied_end + 1))
+        first = EffectiveConfiguration(Slot(0), cluster.initial_configuration)
+        store.begin_applying()  # opens the SQLite transaction
+        store.set_configurations(_encode_configurations([first]))
+        store.commit_to_sqlite()
+    durable = RecoveredState(
+        configurations=load_configurations(store),
+        promised=recovered.promised,
+        accepted=_mark_decided(recovered.accepted, cluster.configuration, log.acceptor_id),
+        first_slot=recovered.first_slot,
+        decided_end=Slot(store.applied_end),
+    )
+    return Replica(
+        replace(replica_config, acceptor_id=log.acceptor_id, incarnation=identity.incarnation),
+        make_paxos(
+            replace(paxos_config, acceptor_id=log.acceptor_id, reconfig_delay_slots=cluster.reconfig_delay_slots),
+            durable,
+            rng=rng,
+            now=now,
+        ),
+        store,
+        configurations=durable.configurations,
+        latest_configuration=cluster.configuration,
+        encode_configurations=_encode_configurations,
+        log_bytes=log.stats().bytes_on_disk,
+        clock=clock,
+    )
+
+
+def load_configurations(store: Store) -> tuple[EffectiveConfiguration, ...]:
+    """Return the membership configurations recorded in the state, in slot order."""
+    configurations = []
+    for from_slot, encoded in store.configurations():
+        configuration = decode_value(encoded)
+        assert isinstance(configuration, Configuration), f"invalid configuration at slot {from_slot}: {configuration}"
+        configurations.append(EffectiveConfiguration(Slot(from_slot), configuration))
+    return tuple(configurations)
+
+
+def _reconcile(log: AcceptorLog, store: Store) -> RecoveredLog:
+    """Truncate the log so that it holds the decided value of every applied slot that it covers.
+
+    Returns:
+        The log's promise and first slot, and its votes in the slots that are not applied yet.
+
+    Raises:
+        SnapshotNeeded: If slots are missing between the state and the log.
+    """
+    applied_end = Slot(store.applied_end)
+    recovered = log.recover(from_slot=applied_end)
+    if recovered.first_slot > applied_end:
+        gap = f"state.db has applied index {applied_end}, but the log is truncated up to index {recovered.first_slot}"
+        raise SnapshotNeeded(gap, min_applied_end=recovered.first_slot)
+    # Drop the slots that a peer's snapshot covered. The values that this node accepted there may differ from the
+    # decided ones, so passing them on to a peer could make two nodes apply different values in one slot.
+    first_slot = max(recovered.first_slot, store.installed_snapshot_end)
+    if _has_gap(log, Slot(first_slot), applied_end):  # a restored backup, or a replaced log
+        store.checkpoint()  # sync the state before dropping log records, which could not be replayed afterwards
+        first_slot = max(first_slot, store.durable_end)  # the synced state covers all slots below `durable_end`
+    if first_slot == recovered.first_slot:
+        return recovered
+    log.truncate(first_slot=Slot(first_slot))
+    return log.recover(from_slot=applied_end)
+
+
+def _has_gap(log: AcceptorLog, start: Slot, end: Slot) -> bool:
+    """Return whether a slot in [start, end) has no record. Peers cannot catch up from a log with a gap."""
+    while start < end:
+        page = log.read_decided(start, end, bytes_max=_LOG_READ_BYTES)
+        if not page:
+            return True
+        start = Slot(page[-1].slot + 1)
+    return False
+
+
+def _mark_decided(
+    accepted: dict[Slot, AcceptedValue], latest: Configuration, acceptor_id: AcceptorId
+) -> dict[Slot, AcceptedValue]:
+    """Mark the slots before the configuration `latest` as decided, if `latest` makes this node the only voter.
+
+    A node that is rebuilding its state cannot run Paxos for those slots again, because their other voters have left.
+    The values in its log are the decided ones, because the node proposed `latest` itself, and did so only after it had
+    durably decided all earlier slots.
+
+    Returns:
+        `accepted`, with `learned` (known to be decided) set for those slots.
+    """
+    if latest.voters != (acceptor_id,) or latest.leaving:  # `leaving`: former voters still being removed
+        return accepted
+    end = min((slot for slot, stored in accepted.items() if stored.value == latest), default=0)
+    return {slot: replace(stored, learned=True) if slot < end else stored for slot, stored in accepted.items()}
+
+
+def _encode_configurations(configurations: Sequence[EffectiveConfiguration]) -> list[tuple[int, bytes]]:
+    return [(entry.from_slot, encode_value(entry.configuration)) for entry in configurations]

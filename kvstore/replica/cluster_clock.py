@@ -1,0 +1,57 @@
+"""The wall-clock time that a leader writes into its batches, for `kvstore.state.stamps`.
+
+It is a time that a majority of the voters' clocks have reached. A minority with wrong clocks, even if the leader is
+among them, therefore moves it by a second at most. Nodes learn each other's clocks from their handshakes, which are
+refreshed each second.
+"""
+
+from collections.abc import Callable
+from typing import Final
+
+from kvproto.command_pb2 import Origin
+
+from kvstore.paxos.types import AcceptorId, Configuration
+
+_TOLERANCE_MS: Final = 1000  # within this, a node prefers its own clock, whose reading no network has delayed
+_RESET_MS: Final = 60_000  # a smaller lead of the stamps is waited out
+_PLAUSIBLE_FROM_MS: Final = 1_767_225_600_000  # 2026: an earlier reading is from a clock that was never set
+
+
+class ClusterClock:
+    """Combines a node's wall clock with those of its peers. Both arguments return seconds."""
+
+    def __init__(self, *, wall: Callable[[], float], monotonic: Callable[[], float]) -> None:
+        self._wall = wall
+        self._monotonic = monotonic
+        self._offsets_ms: dict[AcceptorId, int] = {}  # from the monotonic clock, so that setting ours moves no other
+
+    def local_ms(self) -> int:
+        """Return the Unix time on this node's own clock."""
+        return max(0, int(self._wall() * 1000))
+
+    def on_peer_reading(self, peer: AcceptorId, time_ms: int) -> None:
+        """Record a peer's `local_ms`."""
+        self._offsets_ms[peer] = time_ms - int(self._monotonic() * 1000)
+
+    def now_ms(self, configuration: Configuration) -> int:
+        """Return the cluster's Unix time, or the local one while fewer than a majority of the clocks are known."""
+        return self._read(configuration)[0]
+
+    def stamp(self, origin: Origin, configuration: Configuration, *, latest_ms: int) -> None:
+        """Write the time into a batch. Order a reset if the state's time, `latest_ms`, is far ahead of a majority."""
+        origin.time_ms, upper_ms = self._read(configuration)
+        if upper_ms is not None and _PLAUSIBLE_FROM_MS <= upper_ms < latest_ms - _RESET_MS:
+            origin.time_ms, origin.resets_time = upper_ms, True
+
+    def _read(self, configuration: Configuration) -> tuple[int, int | None]:
+        """Return the cluster's time and, if known, one that neither this clock nor those of a majority have passed."""
+        local_ms, monotonic_ms, offsets = self.local_ms(), int(self._monotonic() * 1000), self._offsets_ms
+        readings = [offsets[voter] + monotonic_ms for voter in configuration.voters if voter in offsets]
+        readings.append(local_ms)
+        if len(readings) < (majority := configuration.quorum_size):
+            return local_ms, None
+        readings.sort()
+        reached_ms = readings[-majority]
+        time_ms = local_ms if abs(local_ms - reached_ms) <= _TOLERANCE_MS else max(0, reached_ms)
+        # The local clock must agree to a reset, because after a pause the peers' readings are stale.
+        return time_ms, max(local_ms, readings[majority - 1])

@@ -1,0 +1,111 @@
+"""What keeps this node from doing its job, and what the cluster does about it.
+
+An impaired node *steps aside* while the healthy voters form a quorum without it: it gives up leadership and sends
+clients elsewhere, but votes for as long as it can. If they do not, the node is needed and carries on. If it is also
+short of disk space, the leader raises NOSPACE, so that the remaining space is kept for deletes and compaction.
+"""
+
+from collections.abc import Callable
+from math import inf
+from typing import Final, NamedTuple
+
+from kvproto.command_pb2 import DiskAlarm, Entry
+
+from kvstore.paxos.core import Paxos
+from kvstore.paxos.effects import ClusterProgress
+from kvstore.paxos.types import Impairment, node_id_of
+from kvstore.state.store import Store
+
+_OUT_OF_DISK: Final = (Impairment.LOW_DISK_SPACE, Impairment.NO_ROOM_FOR_SNAPSHOT)
+_SLOW_WRITES_MIN: Final = 3  # in a row; one stall is no reason to distrust a disk
+# Durations in election timeouts.
+_SLOW_WRITE_TIMEOUTS: Final = 0.25
+_SLOW_WRITES_TOTAL_TIMEOUTS: Final = 2
+_SLOW_DISK_TIMEOUTS: Final = 10  # how long a disk counts as slow after such a series of writes
+
+
+class HealthStatus(NamedTuple):
+    """A node's impairments, described with their values in `reason`. The default is a healthy node."""
+
+    impairments: tuple[Impairment, ...] = ()
+    reason: str = ""
+    has_stepped_aside: bool = False
+
+    @property
+    def turns_clients_away(self) -> bool:
+        """Whether clients would wait in vain here. A node that is only low on space still answers them promptly."""
+        return self.has_stepped_aside and self.impairments != (Impairment.LOW_DISK_SPACE,)
+
+
+class Health:
+    """Collects this node's impairments in `status`. On the leader, it also uses `submit` to raise or end NOSPACE."""
+
+    def __init__(self, paxos: Paxos, store: Store, *, submit: Callable[[Entry], None]) -> None:
+        self._paxos = paxos
+        self._store = store
+        self._submit = submit
+        self._timeout_s = paxos.config.election_timeout_s
+        self.status = HealthStatus()
+        self._reasons: dict[Impairment, str] = {}
+        self._slow_writes, self._slow_writes_s = 0, 0.0
+        self._slow_disk_until = -inf
+        self._check_at = -inf
+        self._submitted: list[int] = []
+        self._resubmit_at = -inf
+
+    def set_impairment(self, impairment: Impairment, reason: str | None) -> None:
+        """Report an impairment, or with None its end. `reason` is public, so it must not name keys or paths."""
+        if reason is None:
+            self._reasons.pop(impairment, None)
+        else:
+            self._reasons[impairment] = reason
+        self._paxos.set_impairment(min(self._reasons, default=Impairment.NONE))
+
+    def on_log_write(self, duration_s: float, now: float) -> None:
+        """Record how long a log write took. The node's loop waits for each one, so a slow leader delays everybody."""
+        if duration_s < _SLOW_WRITE_TIMEOUTS * self._timeout_s:
+            self._slow_writes, self._slow_writes_s = 0, 0.0
+            return
+        self._slow_writes += 1
+        self._slow_writes_s += duration_s
+        if (
+            self._slow_writes >= _SLOW_WRITES_MIN
+            and self._slow_writes_s >= _SLOW_WRITES_TOTAL_TIMEOUTS * self._timeout_s
+        ):
+            self._slow_disk_until = now + _SLOW_DISK_TIMEOUTS * self._timeout_s
+            mean_ms = 1000 * self._slow_writes_s / self._slow_writes
+            self.set_impairment(Impairment.SLOW_DISK, f"the disk is slow: log writes take {mean_ms:.0f} ms each")
+
+    def run_due(self, now: float) -> None:
+        """Update `status` and the alarm. Heartbeats and election timers wake the node often enough for this."""
+        paxos = self._paxos
+        if now < self._check_at:
+            return
+        self._check_at = now + paxos.config.heartbeat_s / 2
+        if now >= self._slow_disk_until:
+            self.set_impairment(Impairment.SLOW_DISK, None)
+        reasons = dict(sorted(self._reasons.items()))
+        if paxos.made_no_progress:
+            reasons[Impairment.NO_PROGRESS] = "as leader, it got nothing decided although a quorum answered heartbeats"
+        has_stepped_aside = bool(reasons) and paxos.has_healthy_quorum and not paxos.is_leader
+        self.status = HealthStatus(tuple(reasons), "; ".join(reasons.values()), has_stepped_aside)
+        if (progress := paxos.progress()) is not None:
+            self._update_alarm(progress, now)
+
+    def _update_alarm(self, progress: ClusterProgress, now: float) -> None:
+        configuration, reports = self._paxos.configurations()[0].configuration, progress.reports
+        live = [voter for voter in configuration.voters if not progress.is_silent(voter, now)]
+        out_of_disk = [voter for voter in live if voter in reports and reports[voter].impairment in _OUT_OF_DISK]
+        # A new leader has yet to hear from some voters. It acts only if their state makes no difference.
+        with_room = [voter for voter in live if voter not in out_of_disk]
+        if sum(voter in reports for voter in with_room) >= configuration.quorum_size:
+            member_ids: list[int] = []
+        elif out_of_disk and len(with_room) < configuration.quorum_size:
+            member_ids = sorted(map(node_id_of, out_of_disk))
+        else:
+            return
+        if member_ids != self._store.members_out_of_disk() and (
+            member_ids != self._submitted or now >= self._resubmit_at
+        ):
+            self._submitted, self._resubmit_at = member_ids, now + self._timeout_s
+            self._submit(Entry(disk_alarm=DiskAlarm(member_ids=member_ids)))

@@ -1,0 +1,72 @@
+"""Numbering, timeouts and retries of a node's requests to the leader."""
+
+from collections.abc import Callable
+from math import inf
+from typing import Generic, TypeVar
+
+from kvstore.replica.config import ReplicaConfig
+
+Content = TypeVar("Content")
+
+
+class LeaderRequests(Generic[Content]):
+    """The unanswered messages of one kind: forwarded writes, read indexes, lease renewals or membership changes.
+
+    To retry a message is to forget it and pass its content to `requeue`. The owner then sends what its clients still
+    wait for in a new message, together with whatever has arrived since.
+
+    Attributes:
+        next_message_id: Ids increase, even across restarts, so a reply to an earlier process matches no new message.
+        unanswered: Each message's send time and content, by id, oldest first. Do not modify it.
+    """
+
+    def __init__(self, config: ReplicaConfig, *, requeue: Callable[[Content], None]) -> None:
+        self.next_message_id = (config.incarnation << 32) + 1
+        self._requeue = requeue
+        self.unanswered: dict[int, tuple[float, Content]] = {}
+
+    def track(self, content: Content, now: float) -> int:
+        """Start the timeout of a message that is about to be sent, and return its id."""
+        message_id = self.next_message_id
+        self.next_message_id += 1
+        self.unanswered[message_id] = now, content
+        return message_id
+
+    def get(self, message_id: int) -> Content | None:
+        """Return a message's content, or None if it was answered or retried."""
+        sent = self.unanswered.get(message_id)
+        return None if sent is None else sent[1]
+
+    def pop(self, message_id: int) -> Content | None:
+        """Like `get`, but also forget the message."""
+        sent = self.unanswered.pop(message_id, None)
+        return None if sent is None else sent[1]
+
+    def pop_all(self) -> list[Content]:
+        """Forget all messages, and return their contents, oldest first."""
+        sent, self.unanswered = self.unanswered, {}
+        return [content for _, content in sent.values()]
+
+    def forget_oldest_while(self, is_done: Callable[[Content], bool]) -> None:
+        """Forget the oldest messages for as long as nobody waits for their content."""
+        while self.unanswered and is_done(next(iter(self.unanswered.values()))[1]):
+            del self.unanswered[next(iter(self.unanswered))]
+
+    def retry(self, message_id: int) -> None:
+        """Retry a message, unless it was already answered or retried."""
+        if (content := self.pop(message_id)) is not None:
+            self._requeue(content)
+
+    def retry_all(self) -> None:
+        """Retry all messages, as is needed after a leader change."""
+        for content in self.pop_all():
+            self._requeue(content)
+
+    def retry_overdue(self, now: float, timeout_s: float) -> None:
+        """Retry the messages that were sent at least `timeout_s` ago."""
+        while self.next_retry_at(timeout_s) <= now:
+            self.retry(next(iter(self.unanswered)))
+
+    def next_retry_at(self, timeout_s: float) -> float:
+        """Return when the oldest message times out."""
+        return next(iter(self.unanswered.values()))[0] + timeout_s if self.unanswered else inf

@@ -1,0 +1,75 @@
+"""The leader's half of the storage quotas.
+
+Replicas collect garbage at their own pace, so their databases differ in size and cannot each check a quota when they
+apply a command. Instead, the leader measures its own database and writes the remaining room into each batch.
+`kvstore.state.alarms` charges the commands to that room, with the same result on every replica.
+"""
+
+from collections.abc import Iterable
+from math import inf
+from typing import Final
+
+from kvproto.command_pb2 import CommandBatch
+from kvproto.etcd.rpc_pb2 import NOSPACE, TxnRequest
+
+from kvstore.paxos.types import node_id_of
+from kvstore.replica.config import ReplicaConfig
+from kvstore.state.alarms import added_bytes
+from kvstore.state.store import Store
+
+# With this much room, batches carry no limit and the database is measured only now and then, which saves time.
+_AMPLE_ROOM_BYTES: Final = 256 << 20
+_MEASURE_INTERVAL_S: Final = 0.1
+
+
+class Quota:
+    """Limits the size of the database and the memory of the key index."""
+
+    def __init__(self, config: ReplicaConfig, store: Store) -> None:
+        self._config = config
+        self._store = store
+        self._ample_until = -inf
+
+    def limit(self, batch: CommandBatch, *, unapplied: Iterable[CommandBatch], now: float) -> None:
+        """Set `batch.quota_room` if a quota is near. The `unapplied` batches, proposed earlier, take room first."""
+        config, store = self._config, self._store
+        if any(alarm.alarm == NOSPACE for alarm in store.alarms()):
+            _reject_without_logging_values(batch)
+            return
+        if config.index_quota_bytes is not None and store.index_size_in_use_bytes() > config.index_quota_bytes:
+            room_bytes = 0
+        elif config.quota_bytes is None or now < self._ample_until:
+            return
+        else:
+            room_bytes = config.quota_bytes - store.size_in_use_bytes()
+            if room_bytes >= _AMPLE_ROOM_BYTES:
+                self._ample_until = now + _MEASURE_INTERVAL_S
+                return
+            room_bytes -= sum(added_bytes(entry, store.key_index) for each in unapplied for entry in each.entries)
+        batch.quota_room.member_id = node_id_of(config.acceptor_id)
+        batch.quota_room.size_bytes = max(0, room_bytes)
+
+
+def _reject_without_logging_values(batch: CommandBatch) -> None:
+    """Keep clients that retry during NOSPACE from filling the logs, which would leave no room for deletes.
+
+    The writes must still be applied, because a retry may have a cached response. A room of 0 makes sure that the others
+    are rejected even if the alarm ends first.
+    """
+    batch.quota_room.SetInParent()
+    for entry in batch.entries:
+        match entry.WhichOneof("command"):
+            case "put":
+                entry.put.value = b""
+            case "put_batch":
+                entry.put_batch.values[:] = [b""] * len(entry.put_batch.keys)
+            case "txn":
+                _clear_values(entry.txn)
+
+
+def _clear_values(txn: TxnRequest) -> None:
+    for operation in (*txn.success, *txn.failure):
+        if operation.HasField("request_put"):
+            operation.request_put.value = b""
+        elif operation.HasField("request_txn"):
+            _clear_values(operation.request_txn)

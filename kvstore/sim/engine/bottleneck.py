@@ -1,0 +1,68 @@
+"""A part of the simulated network with limited bandwidth and a queue, such as a node's uplink."""
+
+from collections import deque
+from collections.abc import Callable, Hashable
+from dataclasses import dataclass
+from functools import partial
+from math import inf
+from typing import Final
+
+from kvstore.sim.engine.scheduler import Scheduler
+
+_SEGMENT_S: Final = 0.01  # messages are cut into segments that take this long
+
+
+@dataclass(slots=True)
+class _Transfer:
+    remaining_bytes: float
+    on_progress: Callable[[], None]
+    on_done: Callable[[], None]
+
+
+class Bottleneck:
+    """Carries `bytes_per_s`, in order of arrival, from a queue that holds `queue_s` seconds of data.
+
+    When the queue is full, data waits at its sender, and the connections take turns to refill the queue. This is what
+    TCP converges to. Its retransmissions are not simulated.
+
+    Attributes:
+        carried_bytes: The size of all messages so far, including those that still wait.
+    """
+
+    def __init__(self, scheduler: Scheduler, *, bytes_per_s: float, queue_s: float) -> None:
+        self._scheduler = scheduler
+        self._bytes_per_s = bytes_per_s
+        self._queue_s = queue_s
+        self._empty_at = 0.0
+        self._waiting: dict[Hashable, deque[_Transfer]] = {}  # by connection, in the order of their turns
+        self.carried_bytes = 0
+
+    def send(
+        self, connection: Hashable, size_bytes: int, *, on_progress: Callable[[], None], on_done: Callable[[], None]
+    ) -> None:
+        """Queue a message. `on_done` is called when its last segment has passed, and `on_progress` for the others."""
+        self.carried_bytes += size_bytes
+        self._waiting.setdefault(connection, deque()).append(_Transfer(size_bytes, on_progress, on_done))
+        self._refill()
+
+    def lift(self) -> None:
+        """Remove the limit. Waiting data follows as soon as the queue has drained."""
+        self._bytes_per_s = inf
+
+    def _refill(self) -> None:
+        now = self._scheduler.now
+        while self._waiting and self._empty_at <= now + self._queue_s:
+            connection = next(iter(self._waiting))
+            transfers = self._waiting.pop(connection)
+            transfer = transfers[0]
+            size_bytes = min(transfer.remaining_bytes, self._bytes_per_s * _SEGMENT_S)
+            transfer.remaining_bytes -= size_bytes
+            callback = transfer.on_progress if transfer.remaining_bytes else transfers.popleft().on_done
+            if transfers:
+                self._waiting[connection] = transfers
+            self._empty_at = max(self._empty_at, now) + size_bytes / self._bytes_per_s
+            self._scheduler.at(self._empty_at, partial(self._on_segment_passed, callback))
+
+    def _on_segment_passed(self, callback: Callable[[], None]) -> None:
+        callback()
+        self._refill()

@@ -1,0 +1,194 @@
+"""The threads, calls and files that the production code for joining and for snapshots runs on in the simulator.
+
+That code is asynchronous. Each run of a node has its own event loop, so a crash can interrupt it at every `await`.
+"""
+
+import asyncio
+import atexit
+import sqlite3
+from collections.abc import AsyncGenerator, Callable, Coroutine
+from contextlib import aclosing, suppress
+from contextvars import Context
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final, TypeVar
+
+from kvstore.api.errors import SnapshotFailed
+from kvstore.sim.engine.events import MachineId
+from kvstore.sim.engine.network import Network
+from kvstore.sim.engine.scheduler import Clock, Scheduler, SimulatedEventLoop
+from kvstore.sim.engine.state_file import StateFile, open_in_memory
+from kvstore.state import Store
+from kvstore.state.mvcc.key_index import KeyIndex
+from kvstore.storage.space import DiskSpace
+from kvstore.transport.snapshots import ChunkHandler, SnapshotTransferError
+
+T = TypeVar("T")
+
+RPC_TIMEOUT_IN_ELECTION_TIMEOUTS: Final = 5
+"""The time limit of a call to a peer, and of each chunk of a snapshot."""
+
+_THREAD_S: Final = 0.0005
+_CHUNK_BYTES_MIN: Final = 1024  # a frame's header travels with its payload
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class JoinOptions:
+    """A node's `--join`, `--learner` and `--replace` flags, which it keeps across restarts."""
+
+    seeds: tuple[MachineId, ...] = ()  # the machines named by --join
+    is_learner: bool = False
+    replace: bool = False  # whether to take the place of an existing member with the same node id
+
+
+class BackgroundTasks(SimulatedEventLoop):
+    """An event loop that runs whenever a callback is ready, unless `is_paused` says that its process is suspended."""
+
+    def __init__(self, scheduler: Scheduler, clock: Clock, *, is_paused: Callable[[], bool]) -> None:
+        super().__init__(scheduler, clock, self._on_timer)
+        self._is_paused = is_paused
+        self._tasks: dict[asyncio.Task[Any], None] = {}
+        self._has_ended = False
+
+    def spawn(self, work: Coroutine[Any, Any, T], then: Callable[[T], None] = lambda _result: None) -> None:
+        """Start a task, and pass its result to `then`. An exception in it fails the simulation."""
+        self.create_task(work).add_done_callback(lambda task: None if task.cancelled() else then(task.result()))
+
+    def wake(self) -> None:
+        """Run the callbacks that are ready."""
+        if not (self._has_ended or self._is_paused()):
+            self.run_ready()
+
+    def end(self) -> None:
+        """Cancel all tasks, and ignore everything that happens later."""
+        self._has_ended = True
+        while self._tasks:
+            for task in list(self._tasks):
+                task.cancel()
+            self.run_ready()
+
+    def create_task(self, coroutine: Coroutine[Any, Any, Any], **options: Any) -> "asyncio.Task[Any]":
+        """Create a task that `end` cancels."""
+        task = super().create_task(coroutine, **options)
+        if not self._tasks:
+            atexit.register(self.end)  # so that the tasks of an abandoned world are not left to the garbage collector
+        self._tasks[task] = None
+        task.add_done_callback(self._forget)
+        return task
+
+    def _forget(self, task: "asyncio.Task[Any]") -> None:
+        del self._tasks[task]
+        if not self._tasks:
+            atexit.unregister(self.end)
+
+    def call_soon(self, callback: Callable[..., object], *args: object, context: Context | None = None) -> Any:
+        """Run `callback` without advancing the time."""
+        if not self._ready:
+            self._scheduler.after(0.0, self.wake)
+        return super().call_soon(callback, *args, context=context)
+
+    def _on_timer(self, make_ready: Callable[[float], None]) -> None:
+        make_ready(self.time())
+        self.wake()
+
+
+async def run_in_simulated_thread(function: Callable[[], T]) -> T:
+    """Call `function` a little later, so that the node's loop can run in between."""
+    await asyncio.sleep(_THREAD_S)
+    return function()
+
+
+async def wait_for_callback(start: Callable[[Callable[..., None]], None], *, timeout_s: float) -> Any:
+    """Pass a callback to `start`. Return the argument of its first call, or None if it has none or comes too late."""
+    result: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
+    start(lambda value=None: None if result.done() else result.set_result(value))
+    with suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            return await result
+    return None
+
+
+class SnapshotConnection:
+    """Carries one snapshot. `send` runs in the sender's event loop, and `receive` in the receiver's."""
+
+    def __init__(self, network: Network, *, sender: MachineId, receiver: MachineId, timeout_s: float) -> None:
+        self._send_message = partial(network.send_rpc_message, sender, receiver)
+        self._timeout_s = timeout_s
+        # Chunks, each with the function that acknowledges it, and finally the reason why no more follow.
+        self._arrived: asyncio.Queue[tuple[bytes, Callable[[bool], None]] | str] = asyncio.Queue()
+
+    async def send(self, snapshot: AsyncGenerator[bytes, None]) -> None:
+        """Send each chunk once the receiver has consumed the previous one."""
+        pending, reason = b"", "the connection was reset"
+        try:
+            async with aclosing(snapshot):
+                async for piece in snapshot:
+                    pending += piece
+                    if len(pending) >= _CHUNK_BYTES_MIN:
+                        if not await self._send_chunk(pending):
+                            return
+                        pending = b""
+            await self._send_chunk(pending)
+        except SnapshotFailed as error:
+            reason = error.message
+        finally:
+            self.close(reason)
+
+    async def _send_chunk(self, chunk: bytes) -> bool:
+        def send(acknowledge: Callable[..., None]) -> None:
+            deliver = partial(self._arrived.put_nowait, (chunk, acknowledge))
+            self._send_message(deliver=deliver, fail=acknowledge, size_bytes=len(chunk))
+
+        return bool(await wait_for_callback(send, timeout_s=self._timeout_s))
+
+    def close(self, reason: str) -> None:
+        """End the stream. The receiver tells from the data whether it is complete."""
+        self._arrived.put_nowait(reason)
+
+    async def receive(self, on_chunk: ChunkHandler) -> None:
+        """Pass the chunks to `on_chunk`, and raise `SnapshotTransferError` when no more follow."""
+        while True:
+            try:
+                async with asyncio.timeout(self._timeout_s):
+                    item = await self._arrived.get()
+            except TimeoutError:
+                item = "timed out"
+            if isinstance(item, str):
+                raise SnapshotTransferError(item)
+            (chunk, acknowledge), is_consumed = item, False
+            try:
+                await on_chunk(chunk)
+                is_consumed = True
+            finally:
+                acknowledge(is_consumed)
+
+
+class SimulatedSnapshotFiles:
+    """Implements `kvstore.snapshot.install.SnapshotFiles` in memory."""
+
+    def __init__(self, state_file: StateFile, space: DiskSpace) -> None:
+        self._space = space
+        self._state_file = state_file
+        self._incoming: sqlite3.Connection | None = None
+
+    def available_bytes(self) -> int:
+        """Return the free space on the simulated disk."""
+        return self._space.available_bytes
+
+    def create(self) -> sqlite3.Connection:
+        """Create an empty database to download into."""
+        self._incoming = open_in_memory(None)
+        return self._incoming
+
+    def discard(self) -> None:
+        """Delete the download, if there is one."""
+        if self._incoming is not None:
+            self._incoming.close()
+            self._incoming = None
+
+    def install(self, store: Store, index: KeyIndex) -> None:
+        """Switch `store` to the download."""
+        assert self._incoming is not None, "nothing was downloaded"
+        store.close()
+        self._state_file.replace(self._incoming.serialize())
+        store.load_database(self._state_file.connection, index)

@@ -1,0 +1,363 @@
+"""The snapshot format: a state database as a stream, which is produced and consumed a few megabytes at a time.
+
+The stream is `SNAPSHOT_MAGIC` followed by frames. Each frame has a kind, a length and a CRC-32:
+
+    summary   JSON: the fields of `Summary`
+    tables    an SQLite database with every table except the history
+    history   an SQLite database with the next rows of the history table; any number of these, in the order of the rows
+    end       empty
+
+Only the `tables` frame must be read at one instant. History rows never change and new ones get higher ids, so each
+`history` frame is read in a short transaction of its own, and the WAL is checkpointed as usual however slow the
+receiver is. It is enough that garbage collection deletes no row in the meantime.
+
+A frame is an SQLite database because `INSERT ... SELECT` then copies its rows at both ends, without Python objects and
+without the GIL.
+"""
+
+import enum
+import json
+import re
+import sqlite3
+import struct
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
+from typing import Final, NamedTuple
+from zlib import crc32
+
+from kvstore.state import Store
+from kvstore.state.database.schema import create_or_validate, read_progress
+from kvstore.state.database.verification import Verification
+from kvstore.state.errors import StateCorrupt, translate_open_error
+from kvstore.state.limits import StateLimits
+from kvstore.state.mvcc.history_table import check_row_count, check_rows, expected_row_count
+from kvstore.state.mvcc.key_index import KeyIndex, KeyIndexLoader
+from kvstore.system.sqlite import SNAPSHOT_MAGIC
+
+FRAME_ROWS_MAX: Final = 8192
+
+_FRAME_HEADER: Final = struct.Struct(">cQI")  # kind, length and CRC-32 of the payload
+_HISTORY_FRAME_BYTES: Final = 2 << 20  # of keys and values; a single row may exceed it
+_HISTORY: Final = "revisions"
+_VERIFIED_ROWS_PER_STEP: Final = 10_000
+
+
+class InvalidSnapshot(Exception):
+    """The received data is damaged, incomplete or not a snapshot."""
+
+
+class FrameKind(bytes, enum.Enum):
+    """The first byte of a frame."""
+
+    SUMMARY = b"S"
+    TABLES = b"T"
+    HISTORY = b"H"
+    END = b"E"
+
+
+class Frame(NamedTuple):
+    """One part of a snapshot."""
+
+    kind: FrameKind
+    payload: bytes = b""
+
+    def header(self) -> bytes:
+        """Return the bytes that precede the payload in the stream."""
+        prefix = SNAPSHOT_MAGIC if self.kind is FrameKind.SUMMARY else b""
+        return prefix + _FRAME_HEADER.pack(self.kind.value, len(self.payload), crc32(self.payload))
+
+
+class Summary(NamedTuple):
+    """What a receiver needs to know before it accepts the rest."""
+
+    applied_end: int
+    revision: int
+    keys: int
+    size_bytes: int  # of the sender's database, without free pages
+    history_version: str  # two snapshots with the same version agree on all rows that the older one has
+    first_row: int  # 0, unless the stream resumes an earlier one and omits the rows that have arrived
+
+    @classmethod
+    def decode(cls, payload: bytes) -> "Summary":
+        """Parse a summary frame, or raise `InvalidSnapshot`."""
+        try:
+            return cls(**json.loads(payload))
+        except (ValueError, TypeError) as error:
+            raise InvalidSnapshot(f"invalid summary: {error}") from error
+
+
+class SnapshotReader:
+    """Reads a snapshot of `store`, which must be between two slots, and verifies everything that it returns.
+
+    The caller must discard the snapshot if `store.history_version` changes before the end.
+
+    Args:
+        store: The state. Only the constructor uses it, so `read` may run in another thread.
+        connect: Opens a connection to the committed state, which any thread may use.
+        history_version: For the summary.
+        first_row: The id from which on to read the history.
+        frame_rows_max: Limit on the rows in a history frame.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        connect: Callable[[], sqlite3.Connection],
+        *,
+        history_version: str = "",
+        first_row: int = 0,
+        frame_rows_max: int = FRAME_ROWS_MAX,
+    ) -> None:
+        assert not store.is_slot_partly_applied, "only whole slots can be committed"
+        store.commit_to_sqlite()
+        self.summary = Summary(
+            applied_end=store.applied_end,
+            revision=store.revision,
+            keys=store.key_index.key_count,
+            size_bytes=store.size_in_use_bytes(),
+            history_version=history_version,
+            first_row=first_row,
+        )
+        self._connect = connect
+        self._frame_rows_max = frame_rows_max
+        with _translated_errors():
+            self._frames = self._read_frames(self._begin())
+
+    def read(self) -> Frame:
+        """Return the next frame. Read at least two, which ends the transaction that the constructor began.
+
+        Raises:
+            StateCorrupt: If the state is corrupt.
+            StateUnusable: If it cannot be read for another reason.
+        """
+        with _translated_errors():
+            return next(self._frames)
+
+    def _begin(self) -> sqlite3.Connection:
+        """Start a read transaction, with an empty database attached as `frame`."""
+        source = self._connect()
+        try:
+            (page_bytes,) = source.execute("PRAGMA page_size").fetchone()
+            source.execute("ATTACH ':memory:' AS frame")
+            source.execute(f"PRAGMA frame.page_size = {page_bytes}")
+            source.execute("BEGIN")
+            source.execute("SELECT count(*) FROM main.sqlite_master").fetchone()  # the first read fixes what it sees
+        except BaseException:
+            source.close()
+            raise
+        return source
+
+    def _read_frames(self, source: sqlite3.Connection) -> Iterator[Frame]:
+        with closing(source):
+            yield Frame(FrameKind.SUMMARY, json.dumps(self.summary._asdict()).encode())
+            payload = _copy_tables(source)
+        with closing(_open_frame(payload)) as frame:
+            verification = Verification(with_history=False)
+            while not verification.step(frame, rows_max=_VERIFIED_ROWS_PER_STEP):
+                pass
+            row_id_end = read_progress(frame).next_row_id
+            history = _HistoryCheck(frame, row_id_end)
+        yield Frame(FrameKind.TABLES, payload)
+        start, rows_max = max(self.summary.first_row, 1), self._frame_rows_max
+        while start < row_id_end:
+            with closing(self._begin()) as connection:
+                payload, start, rows = _copy_history(connection, start, row_id_end, rows_max)
+            rows_max = min(2 * rows + 1, self._frame_rows_max)
+            with closing(_open_frame(payload)) as frame:
+                history.add(frame)
+            yield Frame(FrameKind.HISTORY, payload)
+        if not self.summary.first_row:  # otherwise only the receiver has seen all rows
+            history.finish()
+        yield Frame(FrameKind.END)
+
+
+def _copy_tables(source: sqlite3.Connection) -> bytes:
+    """Copy the schema and all rows except the history. Its newest row is included, to check the counters against."""
+    schema = source.execute("SELECT type, name, sql FROM main.sqlite_master WHERE sql NOT NULL ORDER BY rowid")
+    for kind, name, sql in schema.fetchall():
+        _create_in_frame(source, sql)
+        if kind == "table":
+            newest = " ORDER BY id DESC LIMIT 1" if name == _HISTORY else ""
+            source.execute(f"INSERT INTO frame.{name} SELECT * FROM main.{name}{newest}")  # noqa: S608
+    source.execute("COMMIT")
+    return source.serialize(name="frame")
+
+
+def _copy_history(source: sqlite3.Connection, start: int, end: int, rows_max: int) -> tuple[bytes, int, int]:
+    """Copy the first rows in [`start`, `end`). Return the frame's payload, the next `start` and the number of rows."""
+    rows = f"FROM main.{_HISTORY} WHERE id >= ? AND id < ? ORDER BY id LIMIT ?"
+    while True:
+        count, last, size_bytes = source.execute(  # `length` does not read a value
+            f"SELECT count(*), max(id), total(size) FROM (SELECT id, length(key) + length(record) AS size {rows})",  # noqa: S608
+            (start, end, rows_max),
+        ).fetchone()
+        if size_bytes <= _HISTORY_FRAME_BYTES or count == 1:
+            break
+        rows_max = max(int(0.9 * count * _HISTORY_FRAME_BYTES / size_bytes), 1)
+    if not count or last < start:
+        raise StateCorrupt(f"rows {start} to {end - 1} are missing")
+    (sql,) = source.execute("SELECT sql FROM main.sqlite_master WHERE name = ?", (_HISTORY,)).fetchone()
+    _create_in_frame(source, sql)
+    source.execute(f"INSERT OR FAIL INTO frame.{_HISTORY} SELECT * {rows}", (start, end, count))
+    source.execute("COMMIT")
+    return source.serialize(name="frame"), last + 1, count
+
+
+def _create_in_frame(source: sqlite3.Connection, sql: str) -> None:
+    source.execute(re.sub(r"^CREATE (\w+) ", r"CREATE \1 frame.", sql))
+
+
+def _open_frame(payload: bytes) -> sqlite3.Connection:
+    connection = sqlite3.connect(":memory:", isolation_level=None)
+    connection.deserialize(payload)
+    return connection
+
+
+@contextmanager
+def _translated_errors() -> Iterator[None]:
+    try:
+        yield
+    except sqlite3.IntegrityError as error:  # the copy of a row violates a constraint that the row once satisfied
+        raise StateCorrupt(error) from error
+    except (sqlite3.Error, UnicodeDecodeError) as error:
+        raise translate_open_error(error) from error
+
+
+class _HistoryCheck:
+    """Verifies history frames against the `tables` frame. Its methods raise `StateCorrupt`."""
+
+    def __init__(self, tables: sqlite3.Connection, row_id_end: int) -> None:
+        self._missing_rows = expected_row_count(tables, next_row_id=row_id_end)
+        self._leases = {lease for (lease,) in tables.execute("SELECT id FROM leases")}
+        self._rows_without_lease: set[int] = set()  # each names a lease that is gone, so a later row must replace it
+
+    def add(self, frame: sqlite3.Connection) -> None:
+        rows = f"FROM {_HISTORY} t"
+        check_rows(frame, rows, {})
+        self._missing_rows -= frame.execute(f"SELECT count(*) {rows}").fetchone()[0]
+        leased = frame.execute(f"SELECT id, lease {rows} WHERE lease != 0")
+        self._rows_without_lease.update(row for row, lease in leased if lease not in self._leases)
+        if self._rows_without_lease:
+            self._rows_without_lease.difference_update(row for (row,) in frame.execute(f"SELECT previous {rows}"))
+
+    def finish(self) -> None:
+        if self._missing_rows:
+            raise StateCorrupt(f"{self._missing_rows} rows are missing from {_HISTORY}")
+        if self._rows_without_lease:
+            raise StateCorrupt(f"key is attached to a missing lease ({_HISTORY} {min(self._rows_without_lease)})")
+
+
+class FrameDecoder:
+    """Splits a stream into frames. Anything after the end frame, such as the padding of a backup, is ignored."""
+
+    def __init__(self) -> None:
+        self.has_ended = False
+        self._buffer = bytearray()
+        self._prefix = SNAPSHOT_MAGIC  # what precedes the next frame
+
+    def feed(self, data: bytes) -> Iterator[Frame]:
+        """Yield the frames that `data` completes, or raise `InvalidSnapshot`."""
+        buffer = self._buffer
+        buffer += data
+        while not self.has_ended and len(buffer) >= (start := len(self._prefix) + _FRAME_HEADER.size):
+            kind, length, checksum = _FRAME_HEADER.unpack_from(buffer, len(self._prefix))
+            is_first, is_summary = bool(self._prefix), kind == FrameKind.SUMMARY
+            if not buffer.startswith(self._prefix) or kind not in list(FrameKind) or is_first != is_summary:
+                raise InvalidSnapshot("it is not a kvstore snapshot" if is_first else f"unexpected frame {kind!r}")
+            if len(buffer) < start + length:
+                return
+            payload = bytes(memoryview(buffer)[start : start + length])
+            del buffer[: start + length]
+            if crc32(payload) != checksum:
+                raise InvalidSnapshot(f"checksum mismatch in a frame of {length} bytes")
+            self._prefix, self.has_ended = b"", kind == FrameKind.END
+            yield Frame(FrameKind(kind), payload)
+
+
+class SnapshotWriter:
+    """Builds a state database and its key index from frames. After an exception, both must be discarded.
+
+    Args:
+        connection: An empty database.
+        limits: The limits that the sender must have too.
+        in_background: See `KeyIndexLoader`.
+        with_index: If False, `index` ends up empty, and the checks that need it are left to opening a `Store`.
+
+    Attributes:
+        next_row: The row id at which an interrupted stream can be resumed.
+        index: The key index, once the end frame has been written.
+    """
+
+    def __init__(
+        self,
+        connection: sqlite3.Connection,
+        limits: StateLimits,
+        *,
+        in_background: bool = False,
+        with_index: bool = True,
+    ) -> None:
+        self.connection = connection
+        self.next_row = 0
+        self.index: KeyIndex | None = None
+        self._limits = limits
+        self._loader = KeyIndexLoader(in_background=in_background)
+        self._with_index = with_index
+        self._row_count = 0
+        create_or_validate(connection, limits)
+        connection.execute("ATTACH ':memory:' AS frame")
+
+    def write(self, frame: Frame) -> None:
+        """Store a frame.
+
+        Raises:
+            StateUnusable: If the snapshot is inconsistent or has another format, or the database cannot be written.
+        """
+        with _translated_errors():
+            match frame.kind:
+                case FrameKind.TABLES:
+                    self._write_tables(frame.payload)
+                case FrameKind.HISTORY:
+                    self._write_history(frame.payload)
+                case FrameKind.END:
+                    self._finish()
+                case FrameKind.SUMMARY:
+                    pass
+
+    def _write_tables(self, payload: bytes) -> None:
+        with closing(_open_frame(payload)) as frame:
+            create_or_validate(frame, self._limits)
+        connection = self.connection
+        connection.deserialize(payload, name="frame")
+        connection.execute("BEGIN")
+        tables = connection.execute("SELECT name FROM main.sqlite_master WHERE type = 'table'").fetchall()
+        for name in (name for (name,) in tables if name != _HISTORY):
+            connection.execute(f"DELETE FROM main.{name}")  # noqa: S608 - a resumed stream brings newer rows
+            connection.execute(f"INSERT INTO main.{name} SELECT * FROM frame.{name}")  # noqa: S608
+        connection.execute("COMMIT")
+
+    def _write_history(self, payload: bytes) -> None:
+        connection = self.connection
+        connection.deserialize(payload, name="frame")
+        connection.execute(f"INSERT OR FAIL INTO main.{_HISTORY} SELECT * FROM frame.{_HISTORY}")  # noqa: S608
+        # The sender has verified the rows, and the decoder the frame.
+        first, last = connection.execute(f"SELECT min(id), max(id) FROM frame.{_HISTORY}").fetchone()  # noqa: S608
+        if first is None or first < self.next_row:
+            raise StateCorrupt(f"a frame starts at row {first}, but row {self.next_row} or a later one is next")
+        rows = connection.execute(f"SELECT key, header FROM frame.{_HISTORY} ORDER BY id").fetchall()  # noqa: S608
+        try:
+            if self._with_index:
+                self._loader.add(*zip(*rows, strict=True))
+        except TypeError as error:
+            raise StateCorrupt(f"a row from {first} to {last} has a column of the wrong type") from error
+        self._row_count += len(rows)
+        self.next_row = last + 1
+
+    def _finish(self) -> None:
+        connection = self.connection
+        connection.execute("DETACH frame")
+        row_id_end = read_progress(connection).next_row_id
+        check_row_count(connection, count=self._row_count, last=max(self.next_row - 1, 0), next_row_id=row_id_end)
+        index = self._loader.finish()
+        if not {lease for (lease,) in connection.execute("SELECT id FROM leases")}.issuperset(index.lease_ids()):
+            raise StateCorrupt("a key is attached to a missing lease")
+        self.index = index

@@ -1,0 +1,55 @@
+"""Put batches: log entries that hold several puts, so that most of the cost of an entry is paid only once.
+
+A put batch is equivalent to one entry per put, with consecutive sequence numbers. The API merges the puts that arrive
+together, and kvclient sends its own already merged. The replica never regroups them.
+"""
+
+from collections.abc import Iterable, Iterator, Sequence
+
+from kvproto.command_pb2 import Entry
+from kvproto.etcd.rpc_pb2 import PutRequest, PutResponse
+
+from kvstore.state.results import CommandResult, PutBatchResult, Result
+
+
+def merge_puts(puts: Sequence[PutRequest]) -> Entry | None:
+    """Return one entry for `puts`, or None if there is only one or any needs its key's previous state."""
+    if len(puts) == 1 or any(put.prev_kv or put.ignore_value or put.ignore_lease for put in puts):
+        return None
+    entry = Entry()
+    entry.put_batch.keys.extend([put.key for put in puts])
+    entry.put_batch.values.extend([put.value for put in puts])
+    if any(leases := [put.lease for put in puts]):
+        entry.put_batch.leases.extend(leases)
+    return entry
+
+
+def count_requests(entry: Entry) -> int:
+    """Return the number of client requests in an entry."""
+    return len(entry.put_batch.keys) if entry.HasField("put_batch") else 1
+
+
+def split_entry(entry: Entry) -> Iterator[Entry]:
+    """Yield one entry per request."""
+    if not entry.HasField("put_batch"):
+        yield entry
+        return
+    puts = entry.put_batch
+    for index, (key, value) in enumerate(zip(puts.keys, puts.values, strict=True)):
+        yield Entry(
+            session=entry.session,
+            sequence=min(entry.sequence + index, 2**64 - 1),  # must fit the field; applying rejects it anyway
+            acknowledged_below=0 if index else entry.acknowledged_below,
+            credential=entry.credential,
+            put=PutRequest(key=key, value=value, lease=puts.leases[index] if puts.leases else 0),
+        )
+
+
+def split_result(result: Result, requests: int) -> Iterable[CommandResult]:
+    """Return one result per request of an entry. A rejection of the whole entry applies to each."""
+    if not isinstance(result, PutBatchResult):
+        return [result] * requests
+    return [
+        result.rejections.get(index) or PutResponse(header={"revision": revision})
+        for index, revision in enumerate(result.revisions)
+    ]

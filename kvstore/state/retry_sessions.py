@@ -1,0 +1,322 @@
+"""Client sessions and their response cache, which ensure that a retried write is applied only once.
+
+A client opens a *retry session* and gives its writes *sequence* numbers, starting at 1. A repeated (session, sequence)
+gets the cached response. Requests can travel through different nodes and arrive out of order. See section 6.3 of
+Ongaro's Raft dissertation.
+
+A session caches only the responses above the sequence number `evicted_through`. That number rises when the client
+acknowledges responses and when the cache exceeds its count or size limit. A request at or below it is rejected, and its
+client cannot tell whether it was applied. A request above it without a cached response is new.
+
+Sessions are evicted in LRU order at `StateLimits.sessions_max`, and expired by a command from the leader. These
+decisions are made after each command and never depend on encoded sizes, so replicas agree however they group slots into
+SQLite transactions. Only the deletion of rows waits for `flush`. The limits count a response's *logical size*: its keys
+and values plus a fixed amount per item.
+
+The response to a put without `prev_kv` is just a revision. Such responses are packed into one column of the session's
+row, because a row each would cost more than the put itself.
+"""
+
+import sqlite3
+from bisect import bisect_left, insort
+from dataclasses import dataclass, field
+from itertools import takewhile
+
+from kvproto.etcd.rpc_pb2 import (
+    PutResponse,
+    TxnResponse,
+)
+
+from kvstore.state.cost_budget import CostBudget
+from kvstore.state.database.tables import META, RESPONSES, RETRY_SESSIONS, delete_meta_value, read_meta_value
+from kvstore.state.errors import ResponseEvicted, RetrySessionExpired, SequenceInvalid, StateCorrupt
+from kvstore.state.limits import (
+    ITEM_OVERHEAD_BYTES,
+    RESPONSE_BYTES_MAX,
+    RESPONSE_CACHE_BYTES_MAX,
+    SMALL_COMMAND_BYTES,
+    StateLimits,
+)
+from kvstore.state.response_cache import (
+    MESSAGE_KINDS,
+    PutRevisions,
+    decode_result,
+    encode_result,
+    logical_size,
+)
+from kvstore.state.results import (
+    CommandResult,
+    EncodedTxnResponse,
+    RetrySessionOpened,
+    RetrySessionsExpired,
+)
+from kvstore.state.state_hash import StateHash
+
+SESSION_TOKEN_ROW_PREFIX = "session_token_hash/"  # noqa: S105 - a key prefix, not a secret
+"""Prefix of the `meta` rows that hold token hashes, one per session. A client needs the token to resume its session."""
+
+_INTEGER_MAX = 2**63 - 1
+_UNFLUSHED_BYTES_MAX = 8 << 20
+
+_BY_SEQUENCE = "WHERE session = ? AND sequence = ?"
+_EVICT_RESPONSES = f"DELETE FROM {RESPONSES.name} WHERE session = ? AND sequence <= ?"  # noqa: S608 - constants
+_DROP_RESPONSES = f"DELETE FROM {RESPONSES.name} WHERE session = ?"  # noqa: S608 - constants
+_DROP_SESSION = "DELETE FROM retry_sessions WHERE id = ?"
+
+
+@dataclass(slots=True)
+class _Session:
+    id: int
+    last_slot: int  # the slot in which the session was last used
+    highest_sequence: int = 0
+    evicted_through: int = 0
+    puts: PutRevisions = field(default_factory=PutRevisions)
+    sizes: list[tuple[int, int]] = field(default_factory=list)  # sorted (sequence, logical size), for sizes above 0
+    cached_bytes: int = 0  # sum of the sizes
+
+
+class RetrySessions:
+    """The session table. `last_id` is the id of the most recently opened session."""
+
+    def __init__(
+        self,
+        connection: sqlite3.Connection,
+        state_hash: StateHash,
+        limits: StateLimits,
+        budget: CostBudget,
+        *,
+        last_id: int,
+    ) -> None:
+        self.last_id = last_id
+        self._connection = connection
+        self._hash = state_hash
+        self._limits = limits
+        self._budget = budget
+        self._unflushed_bytes = 0
+        # Ordered by last_slot, so the least recently used session comes first.
+        self._sessions: dict[int, _Session] = {
+            id_: _Session(id_, last_slot, highest, evicted_through, PutRevisions.unpack(puts))
+            for id_, last_slot, highest, evicted_through, puts in RETRY_SESSIONS.read(
+                connection, "ORDER BY last_slot, id"
+            )
+        }
+        for id_, sequence, _, _, size, _ in RESPONSES.read(
+            connection, "WHERE logical_size > 0 ORDER BY session, sequence"
+        ):
+            session = self._sessions.get(id_)
+            if session is None:
+                raise StateCorrupt(f"cached responses refer to missing session {id_}")
+            session.sizes.append((sequence, size))
+            session.cached_bytes += size
+        self._changed: dict[int, _Session] = {}
+        self._dropped: list[int] = []
+        # Results are encoded immediately, because the API later fills their headers with node-specific values.
+        # This maps (session, sequence) to the other columns of the `RESPONSES` table: (kind, number, size, body).
+        # `kind` names the result's type, and `number` is an integer field of the result, usually its revision.
+        self._unflushed: dict[tuple[int, int], tuple[str, int, int, bytes]] = {}
+
+    def open(self, slot: int, token_hash: bytes) -> RetrySessionOpened:
+        """Open a session with a fresh id, evicting the least recently used one if the table is full."""
+        if len(self._sessions) >= self._limits.sessions_max:
+            self._drop(self._least_recently_used())
+        self.last_id += 1
+        session = _Session(self.last_id, slot)
+        self._sessions[session.id] = self._changed[session.id] = session
+        self._hash.add_event("session opened", session.id, token_hash)
+        if token_hash:
+            META.write(self._connection, [(f"{SESSION_TOKEN_ROW_PREFIX}{session.id}", token_hash.hex())])
+        return RetrySessionOpened(session.id)
+
+    def token_hash(self, session_id: int) -> bytes:
+        """Return the hash of the session's token, or empty bytes if no client may resume the session."""
+        return bytes.fromhex(read_meta_value(self._connection, f"{SESSION_TOKEN_ROW_PREFIX}{session_id}"))
+
+    def has_unused_since(self, slot: int) -> bool:
+        """Return whether any session was last used before `slot`."""
+        oldest = next(iter(self._sessions.values()), None)
+        return oldest is not None and oldest.last_slot < slot
+
+    def __contains__(self, session_id: int) -> bool:
+        return session_id in self._sessions
+
+    def expire(self, unused_since_slot: int) -> RetrySessionsExpired:
+        """Drop the sessions that were last used before `unused_since_slot`."""
+        unused = takewhile(lambda session: session.last_slot < unused_since_slot, self._sessions.values())
+        expired = sorted(unused, key=lambda session: session.id)
+        for session in expired:
+            self._drop(session)
+        return RetrySessionsExpired(len(expired))
+
+    def lookup(self, session_id: int, sequence: int, slot: int, acknowledged_below: int) -> CommandResult | None:
+        """Look up a request, and mark its session as used.
+
+        Args:
+            session_id: The request's session.
+            sequence: The request's number within the session.
+            slot: The slot being applied.
+            acknowledged_below: The client acknowledges all responses below this sequence number.
+
+        Returns:
+            The cached result, or None if the request is new.
+
+        Raises:
+            RetrySessionExpired: If the session is unknown.
+            SequenceInvalid: If `sequence` is out of range.
+            ResponseEvicted: If the response is no longer available.
+        """
+        session = self._sessions.get(session_id)
+        if session is None:
+            raise RetrySessionExpired(session_id)
+        if not 1 <= sequence <= _INTEGER_MAX:
+            raise SequenceInvalid(session=session_id, sequence=sequence)
+        self._touch(session, sequence, slot, acknowledged_below)
+        if sequence > session.highest_sequence:
+            return None
+        if sequence <= session.evicted_through:
+            raise ResponseEvicted(session=session_id, sequence=sequence, evicted_through=session.evicted_through)
+        if (revision := session.puts.get(sequence)) is not None:
+            response = PutResponse()
+            response.header.revision = revision
+            return response
+        index = bisect_left(session.sizes, (sequence,))
+        if index < len(session.sizes) and session.sizes[index][0] == sequence:
+            # The budget limits the response bytes of one slot. Only new commands are measured in advance, so a cached
+            # response is counted here. This raises `ResponseDropped` if the slot's retries fetch too many bytes.
+            self._budget.count_cached_response(session.sizes[index][1])
+        if (columns := self._unflushed.get((session_id, sequence))) is not None:
+            kind, number, _, body = columns
+            return decode_result(kind, number, body)
+        for _, _, kind, number, _, body in RESPONSES.read(self._connection, _BY_SEQUENCE, session_id, sequence):
+            return decode_result(kind, number, body)
+        return None
+
+    def mark_used_if_no_retries(
+        self, session_id: int, sequence: int, count: int, slot: int, acknowledged_below: int
+    ) -> bool:
+        """Return whether `count` consecutive puts are certainly new. If so, update the session as `lookup` does."""
+        session = self._sessions.get(session_id)
+        if session is None or sequence <= session.highest_sequence or sequence + count - 1 > _INTEGER_MAX:
+            return False
+        self._touch(session, sequence, slot, acknowledged_below)
+        return True
+
+    def record(self, session_id: int, sequence: int, result: CommandResult | EncodedTxnResponse) -> None:
+        """Cache the result of a request that `lookup` found to be new."""
+        session = self._sessions.get(session_id)
+        if session is None:
+            return  # the request opened another session, which evicted this one
+        size = 0
+        if type(result) is PutResponse and not result.HasField("prev_kv"):
+            session.puts.add(sequence, result.header.revision)
+        elif isinstance(result, EncodedTxnResponse):
+            # This is the already serialized response of a transaction that ran only puts; `puts` is their number.
+            size = result.puts * ITEM_OVERHEAD_BYTES
+            self._unflushed[session_id, sequence] = (MESSAGE_KINDS[TxnResponse], result.revision, size, result.encoded)
+        else:
+            size = logical_size(result)
+            kind, number, body = encode_result(result)
+            self._unflushed[session_id, sequence] = (kind, number, size, body)
+        if size:
+            insort(session.sizes, (sequence, size))
+            session.cached_bytes += size
+        self._on_responses_cached(session, sequence, 1)
+        if size:
+            # Only a response above `SMALL_COMMAND_BYTES` triggers a check of the cache limit across all sessions.
+            if size > SMALL_COMMAND_BYTES:
+                self._evict_large_responses()
+            self._unflushed_bytes += size
+            if self._unflushed_bytes > _UNFLUSHED_BYTES_MAX:
+                self.flush()
+
+    def _evict_large_responses(self) -> None:
+        """Keep the large responses of the most recently used sessions, up to `RESPONSE_CACHE_BYTES_MAX` in total."""
+        large = [session for session in self._sessions.values() if session.cached_bytes > SMALL_COMMAND_BYTES]
+        total = 0
+        for session in sorted(large, key=lambda session: (session.last_slot, session.id), reverse=True):
+            # A response above `RESPONSE_BYTES_MAX` may have been replaced by an error, whose logical size is exactly
+            # that limit. Capping the size here leads to the same evictions whether or not it was replaced.
+            total += min(session.cached_bytes, RESPONSE_BYTES_MAX)
+            if total > RESPONSE_CACHE_BYTES_MAX:
+                session.evicted_through = max(session.evicted_through, session.sizes[-1][0])
+                self._evict_responses(session)
+                self._changed[session.id] = session
+
+    def record_puts(self, session_id: int, sequence: int, revisions: range) -> None:
+        """Cache the revisions of the puts that `mark_used_if_no_retries` admitted."""
+        session = self._sessions[session_id]
+        session.puts.add(sequence, revisions.start, len(revisions))
+        self._on_responses_cached(session, sequence, len(revisions))
+
+    def _touch(self, session: _Session, sequence: int, slot: int, acknowledged_below: int) -> None:
+        self._changed[session.id] = session
+        if session.last_slot != slot:
+            session.last_slot = slot
+            self._sessions[session.id] = self._sessions.pop(session.id)
+        if acknowledged_below > session.evicted_through + 1:  # an eviction cannot be undone
+            session.evicted_through = max(session.evicted_through, min(acknowledged_below, sequence) - 1)
+        # Subtract evicted responses at once, so that `cached_bytes` is the same as on a replica that has restarted and
+        # recomputed the sum from the remaining rows.
+        while session.sizes and session.sizes[0][0] <= session.evicted_through:
+            session.cached_bytes -= session.sizes.pop(0)[1]
+
+    def _on_responses_cached(self, session: _Session, sequence: int, count: int) -> None:
+        self._hash.add_cached_responses(session.id, sequence, count)
+        newest = sequence + count - 1
+        if newest > session.highest_sequence:
+            session.highest_sequence = newest
+            session.evicted_through = max(session.evicted_through, newest - self._limits.responses_per_session_max)
+        if session.sizes:
+            self._evict_responses(session)
+
+    def _evict_responses(self, session: _Session) -> None:
+        """Evict the oldest responses until the cache fits its size limit or holds only the newest response."""
+        sizes, bytes_max = session.sizes, self._limits.response_bytes_per_session_max
+        while sizes and (
+            sizes[0][0] <= session.evicted_through
+            or (session.cached_bytes > bytes_max and sizes[0][0] < session.highest_sequence)
+        ):
+            sequence, size = sizes.pop(0)
+            session.cached_bytes -= size
+            session.evicted_through = max(session.evicted_through, sequence)
+
+    def _least_recently_used(self) -> _Session:
+        """Choose by (last_slot, id), because the order of use within a slot does not survive a restart."""
+        oldest = next(iter(self._sessions.values())).last_slot
+        candidates = takewhile(lambda session: session.last_slot == oldest, self._sessions.values())
+        return min(candidates, key=lambda session: session.id)
+
+    def _drop(self, session: _Session) -> None:
+        del self._sessions[session.id]
+        self._changed.pop(session.id, None)
+        self._dropped.append(session.id)
+        delete_meta_value(self._connection, f"{SESSION_TOKEN_ROW_PREFIX}{session.id}")
+        self._hash.add_event("session dropped", session.id)
+
+    def flush(self) -> None:
+        """Write the changes to SQLite, and delete the evicted responses there."""
+        if not self._changed and not self._dropped:
+            return
+        execute, executemany = self._connection.execute, self._connection.executemany
+        for session_id in self._dropped:
+            execute(_DROP_RESPONSES, (session_id,))
+            execute(_DROP_SESSION, (session_id,))
+        changed = sorted(self._changed.items())
+        for _, s in changed:
+            s.puts.discard_through(s.evicted_through)
+        RETRY_SESSIONS.write(
+            self._connection,
+            [(id_, s.last_slot, s.highest_sequence, s.evicted_through, s.puts.pack()) for id_, s in changed],
+        )
+        executemany(_EVICT_RESPONSES, [(id_, s.evicted_through) for id_, s in changed if s.evicted_through])
+        RESPONSES.write(
+            self._connection,
+            [
+                (session_id, sequence, *columns)
+                for (session_id, sequence), columns in self._unflushed.items()
+                if (session := self._sessions.get(session_id)) is not None and sequence > session.evicted_through
+            ],
+        )
+        self._changed.clear()
+        self._dropped.clear()
+        self._unflushed.clear()
+        self._unflushed_bytes = 0

@@ -1,0 +1,139 @@
+"""Stamps: when each change of a key was made, and by whom.
+
+The time comes from the log: the leader writes it into each batch (see `kvstore.replica.cluster_clock`). It never
+decreases with the revision, so the revision for a time is found by bisection. Nothing but stamps depends on it.
+
+If most clocks were once far ahead, that rule alone would stop the time for years. A leader that finds so orders a
+*reset*. Rows never change, so the reset is recorded separately, and caps the times of all earlier rows on reading.
+"""
+
+import sqlite3
+from bisect import bisect_left
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from kvproto.command_pb2 import Origin
+
+from kvstore.state.database.tables import AUTHORS, TIME_RESETS
+from kvstore.state.errors import StateCorrupt
+from kvstore.state.mvcc.history_table import ROW_HEADER, RowHeader, make_header
+from kvstore.state.mvcc.keyspace import Keyspace
+from kvstore.state.resumable import Resumable
+from kvstore.state.state_hash import StateHash
+
+# An author is a user's id or one of these.
+NO_AUTHOR: Final = 0
+LEASE_EXPIRY: Final = -1
+IMPORT: Final = -2
+RESTORE: Final = -3
+CAUSES: Final = {NO_AUTHOR: "", LEASE_EXPIRY: "(lease expiry)", IMPORT: "(import)", RESTORE: "(restore)"}
+
+_TIME_MAX_MS: Final = 253_402_300_799_000  # the end of the year 9999, beyond which dates cannot be formatted
+
+
+class Stamp(NamedTuple):
+    """A change's Unix time, or 0 if it is unknown, and its author, who is "" without authentication."""
+
+    time_ms: int = 0
+    author: str = ""
+
+
+class Stamps:
+    """Stamps the rows that are appended, and looks stamps up. `time_ms` is the time of the latest batch."""
+
+    def __init__(self, connection: sqlite3.Connection, state_hash: StateHash, keyspace: Keyspace, time_ms: int) -> None:
+        self._connection = connection
+        self._hash = state_hash
+        self._keyspace = keyspace
+        self._resets = list(TIME_RESETS.read(connection, "ORDER BY revision"))  # their times increase too
+        self.time_ms = time_ms
+        self._author = NO_AUTHOR
+
+    def begin_batch(self, origin: Origin) -> None:
+        """Take the time from a batch, before its commands are applied."""
+        time_ms = min(origin.time_ms, _TIME_MAX_MS)
+        if origin.resets_time and time_ms < self.time_ms:
+            self._reset(time_ms)
+        self.time_ms, self._author = max(self.time_ms, time_ms), NO_AUTHOR
+        self._hash.add_event("time", self.time_ms)
+        self._keyspace.rows.set_stamp(self.time_ms, NO_AUTHOR)
+
+    def set_author(self, author: int) -> None:
+        """Attribute the following changes of this batch to `author`."""
+        if author != self._author:
+            self._author = author
+            self._hash.add_event("author", author)
+            self._keyspace.rows.set_stamp(self.time_ms, author)
+
+    def _reset(self, time_ms: int) -> None:
+        self.time_ms, revision = time_ms, self._keyspace.revision
+        self._resets = [reset for reset in self._resets if reset[1] < time_ms]
+        self._connection.execute("DELETE FROM time_resets WHERE time_ms >= ?", (time_ms,))
+        if not self._resets or self._resets[-1][0] < revision:
+            self._resets.append((revision, time_ms))
+            TIME_RESETS.write(self._connection, self._resets[-1:])
+
+    def _capped(self, revision: int, time_ms: int) -> int:
+        index = bisect_left(self._resets, (revision,))
+        return min(time_ms, self._resets[index][1]) if index < len(self._resets) else time_ms
+
+    def _read(self, row: int) -> tuple[int, int, int]:
+        """Return a row's revision, time and author."""
+        time_ms, author = self._keyspace.rows.stamp(row)
+        revision = self._header(row).revision
+        return revision, self._capped(revision, time_ms), author
+
+    def _header(self, row: int) -> RowHeader:
+        return make_header(ROW_HEADER.unpack(self._keyspace.rows.headers([row])[0]))
+
+    def _name(self, author: int) -> str:
+        for _, name in AUTHORS.read(self._connection, "WHERE id = ?", author):
+            return str(name)
+        raise StateCorrupt(f"author {author} is missing")
+
+    def _first_readable_row(self) -> int:
+        """Return the id from which on no row is garbage."""
+        keyspace = self._keyspace
+        start = keyspace.first_row_id_after(keyspace.compacted_revision - 1)
+        # If the rows just before the compacted revision have been collected, `start` is the first id of that gap.
+        page = keyspace.rows.page(start, keyspace.rows.next_row_id, rows_max=1, bytes_max=0)
+        return page[0][1].row if page else start
+
+    def oldest_time_ms(self) -> int:
+        """Return the time of the compacted revision, or 0 if the history is complete."""
+        return self._read(self._first_readable_row())[1] if self._keyspace.compacted_revision > 1 else 0
+
+    def revision_at(self, time_ms: int) -> int | None:
+        """Return the newest revision made at or before a time, or None if it has been compacted."""
+        keyspace = self._keyspace
+        rows = range(self._first_readable_row(), keyspace.first_row_id_after(keyspace.revision))
+        if count := bisect_left(rows, True, key=lambda row: self._read(row)[1] > time_ms):
+            return self._read(rows[count - 1])[0]
+        return 1 if keyspace.compacted_revision <= 1 else None
+
+    def find(self, changes: Sequence[tuple[bytes, int]]) -> Resumable[list[Stamp]]:
+        """Return the stamp of each (key, revision), or an empty one unless the history has such a change."""
+        keyspace = self._keyspace
+        compacted, first_row = keyspace.compacted_revision, self._first_readable_row()
+        found: dict[tuple[bytes, int], Stamp] = {}
+        last_key, header = None, None
+        with keyspace.pin(compacted):
+            for key, revision in sorted(set(changes), reverse=True):  # so that each key's rows are walked only once
+                if key != last_key:
+                    packed = keyspace.index.get(key)
+                    last_key, header = key, make_header(ROW_HEADER.unpack(packed)) if packed else None
+                while header is not None and header.revision > revision:
+                    skipped = self._header(header.skip_link) if header.skip_link >= first_row else None
+                    if skipped is not None and skipped.revision >= revision:
+                        header = skipped
+                    elif header.revision <= compacted or (header.version == 1 and header.previous < first_row):
+                        header = None  # any earlier row is garbage
+                    else:
+                        header = self._header(header.previous)
+                    yield 2
+                # A tombstone from before the compaction may or may not have been collected.
+                if header is not None and header.revision == revision and (header.version or revision >= compacted):
+                    _, time_ms, author = self._read(header.row)
+                    found[key, revision] = Stamp(time_ms, self._name(author))
+                yield 4
+        return [found.get(change, Stamp()) for change in changes]

@@ -1,0 +1,151 @@
+"""Disk space: when a node counts as low on it, when it gives up its reserve, and when it can start.
+
+A node goes through up to three stages as its disk fills:
+
+1. Below the configured minimum it is *low* on space. It reports that as an impairment, and keeps replicating.
+2. When the disk is full, it deletes a preallocated *reserve* file. If the cluster needs this node, that is the room in
+   which it applies deletes and compaction.
+3. When a write fails nevertheless, it closes its databases as a crash would, and waits for room to recover in.
+"""
+
+import logging
+import os
+from math import inf
+from pathlib import Path
+from typing import Final, NamedTuple, Protocol
+
+from kvstore.system import platform
+
+logger = logging.getLogger(__name__)
+
+_MIB: Final = 1 << 20
+_RESERVE_BYTES_MIN: Final = 4 * _MIB
+_RESERVE_BYTES_MAX: Final = 16 * _MIB  # enough to checkpoint the WALs of both databases
+_FULL_BYTES: Final = _MIB
+_START_BYTES: Final = 2 * _MIB
+_INODES_MIN: Final = 16  # a first start creates about a dozen files
+_HYSTERESIS: Final = 1.125  # a node is no longer low at this multiple of the minimum
+_RETRY_S_MAX: Final = 60.0
+
+
+class Usage(NamedTuple):
+    """What a volume has left. `reserve_bytes` is the size of the reserve file, which `free_bytes` does not include."""
+
+    free_bytes: int
+    free_inodes: float
+    reserve_bytes: int
+
+
+class Volume(Protocol):
+    """The file system of a data directory."""
+
+    def usage(self) -> Usage:
+        """Measure the volume."""
+
+    def set_reserve(self, size_bytes: int) -> None:
+        """Allocate the reserve file if possible, or delete it if `size_bytes` is 0."""
+
+
+class DirectoryVolume:
+    """The `Volume` that holds `directory`, or that will hold it once it is created."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory_and_parents = (directory.absolute(), *directory.absolute().parents)
+        self._reserve = directory / "reserve"
+
+    def usage(self) -> Usage:
+        """Measure what an unprivileged process may use."""
+        status = os.statvfs(next(filter(os.path.exists, self._directory_and_parents)))
+        try:
+            reserve_bytes = self._reserve.stat().st_size
+        except OSError:
+            reserve_bytes = 0
+        # File systems that create inodes on demand report a total of 0.
+        return Usage(status.f_bavail * status.f_frsize, status.f_favail if status.f_files else inf, reserve_bytes)
+
+    def set_reserve(self, size_bytes: int) -> None:
+        """See `Volume.set_reserve`."""
+        try:
+            self._reserve.unlink(missing_ok=True)
+            if size_bytes:
+                with open(os.open(self._reserve, os.O_CREAT | os.O_WRONLY, 0o600), "wb") as file:
+                    platform.allocate(file.fileno(), size_bytes)
+            else:
+                logger.warning("the disk is full; deleted the reserve file", extra={"path": self._reserve})
+        except OSError as error:
+            logger.warning("cannot change the reserve file", extra={"path": self._reserve, "reason": error.strerror})
+
+
+class DiskSpace:
+    """Decides what a node does about the space on `volume`. One object serves all starts of a process."""
+
+    def __init__(self, volume: Volume, *, free_min_bytes: int) -> None:
+        self._volume = volume
+        self._free_min_bytes = free_min_bytes
+        self._reserve_bytes = min(max(free_min_bytes // 2, _RESERVE_BYTES_MIN), _RESERVE_BYTES_MAX)
+        self._is_low = self._was_full = False
+        self._failed_at = -inf
+        self._retry_s = 0.0
+        self._start_bytes = _START_BYTES  # the free space that allows a start at once
+        self._retry_bytes: float = inf  # the free space that allows one `_retry_s` after a failure
+
+    @property
+    def available_bytes(self) -> int:
+        """The free space, including the reserve."""
+        usage = self._volume.usage()
+        return usage.free_bytes + usage.reserve_bytes
+
+    def check(self) -> str | None:
+        """Return why a running node is low on space, if it is, and allocate or release the reserve. Call this often."""
+        usage = self._volume.usage()
+        available_bytes = usage.free_bytes + usage.reserve_bytes
+        needed_bytes = self._free_min_bytes * (_HYSTERESIS if self._is_low else 1)
+        self._is_low = available_bytes < needed_bytes
+        is_full = usage.free_bytes < _FULL_BYTES
+        if is_full and self._was_full:  # at first, the program that fills the disk might take the reserve too
+            self.release_reserve()
+        self._was_full = is_full
+        if self._is_low:
+            return (
+                f"low disk space: {available_bytes / _MIB:.1f} MiB free, {needed_bytes / _MIB:.0f} MiB needed "
+                "(--disk-free-min-mib)"
+            )
+        if usage.free_inodes < _INODES_MIN:
+            return f"low disk space: {usage.free_inodes} inodes free, {_INODES_MIN} needed"
+        # The file itself must not take one of the needed inodes.
+        if not usage.reserve_bytes and usage.free_bytes >= 2 * self._reserve_bytes and usage.free_inodes > _INODES_MIN:
+            self._volume.set_reserve(self._reserve_bytes)
+        return None
+
+    def release_reserve(self) -> bool:
+        """Delete the reserve file, and return whether there was one."""
+        if reserve_bytes := self._volume.usage().reserve_bytes:
+            self._volume.set_reserve(0)
+        return reserve_bytes > 0
+
+    def on_write_failed(self, now: float) -> None:
+        """Record that the node has closed its databases because a write found the disk full.
+
+        Closing frees some space, and recovery repeats the write, so starting again on the same free space could loop.
+        The node therefore waits for more. Only if it has just released the reserve, or the disk does not look full, it
+        also tries again after a pause, which doubles with each failure.
+        """
+        is_repeated = now - self._failed_at < 2 * _RETRY_S_MAX
+        self._retry_s = min(max(2 * self._retry_s, 1.0), _RETRY_S_MAX) if is_repeated else 0.0
+        self._failed_at = now
+        self._retry_bytes = _START_BYTES if self.release_reserve() else max(self._free_min_bytes, _RESERVE_BYTES_MAX)
+        self._start_bytes = self._volume.usage().free_bytes + _START_BYTES
+
+    def reason_not_to_start(self, now: float) -> str | None:
+        """Return why the node cannot open its databases yet, if it cannot."""
+        if self._volume.usage().free_bytes < _START_BYTES:
+            self.release_reserve()
+        usage = self._volume.usage()
+        may_retry = now >= self._failed_at + self._retry_s
+        needed_bytes = min(self._start_bytes, self._retry_bytes if may_retry else inf)
+        if usage.free_bytes < needed_bytes:
+            return f"the disk is full: {usage.free_bytes / _MIB:.1f} MiB free, {needed_bytes / _MIB:.1f} MiB needed"
+        if usage.free_inodes < _INODES_MIN:
+            return f"the disk is full: {usage.free_inodes} inodes free, {_INODES_MIN} needed"
+        self._start_bytes = _START_BYTES
+        return None

@@ -1,0 +1,46 @@
+"""Ties a node's lifetime to the processes that use it.
+
+Each *owner* holds a shared lock on a directory. The kernel releases it however the owner ends, and a forked child
+shares it. The node waits for the exclusive lock, and keeps that until it has exited, so a new owner either arrives in
+time to keep the node, or waits until it can start another.
+"""
+
+import fcntl
+import os
+import signal
+import threading
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+
+def hold_directory(path: Path, *, blocking: bool = True) -> int:
+    """Become an owner until the returned descriptor is closed. Raise `BlockingIOError` instead of blocking if asked."""
+    fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        fcntl.flock(fd, fcntl.LOCK_SH | (0 if blocking else fcntl.LOCK_NB))
+    except BaseException:
+        os.close(fd)
+        raise
+    return fd
+
+
+def has_owners(path: Path) -> bool:
+    """Return whether any process owns the directory."""
+    with ExitStack() as stack:
+        stack.callback(os.close, fd := os.open(path, os.O_RDONLY | os.O_DIRECTORY))
+        for operation in (fcntl.LOCK_EX, fcntl.LOCK_SH):
+            with suppress(BlockingIOError):
+                fcntl.flock(fd, operation | fcntl.LOCK_NB)
+                return operation == fcntl.LOCK_SH
+    return False  # a node holds the exclusive lock, and is stopping
+
+
+def terminate_without_owners(path: Path) -> None:
+    """Send SIGTERM to this process once the directory has no owner."""
+    fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+
+    def wait() -> None:
+        fcntl.flock(fd, fcntl.LOCK_EX)
+        os.kill(os.getpid(), signal.SIGTERM)
+
+    threading.Thread(target=wait, name="owners", daemon=True).start()

@@ -1,0 +1,113 @@
+"""System calls that differ between Linux and macOS.
+
+Linux is the tested platform. The macOS branches follow Apple's manual pages and headers, and have been run only on
+Linux with the Linux-only calls removed (tests/system/test_platform.py).
+"""
+
+import fcntl
+import os
+import resource
+import socket
+import sqlite3
+import time
+from contextlib import suppress
+from typing import Final
+
+# From macOS's <netinet/tcp.h>; Python has no names for them. Both take seconds.
+_MACOS_PERSIST_TIMEOUT: Final = 0x40
+_MACOS_TCP_RXT_CONNDROPTIME: Final = 0x80
+_MACOS_OPEN_MAX: Final = 10_240
+
+# The clock that keeps counting while the machine is suspended is CLOCK_BOOTTIME on Linux and CLOCK_MONOTONIC on macOS.
+_CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+
+
+def fsync(fd: int) -> None:
+    """Make a file or directory survive a power loss.
+
+    On macOS, fsync(2) leaves the data in the drive's volatile cache, and only `F_FULLFSYNC` flushes it.
+
+    Raises:
+        OSError: If the flush fails or the file system does not support it. There is no fallback to a weaker flush.
+    """
+    if hasattr(fcntl, "F_FULLFSYNC"):
+        fcntl.fcntl(fd, fcntl.F_FULLFSYNC)
+    else:
+        os.fsync(fd)
+
+
+def fdatasync(fd: int) -> None:
+    """Flush like `fsync`, but skip timestamps where the system can."""
+    if hasattr(os, "fdatasync") and not hasattr(fcntl, "F_FULLFSYNC"):
+        os.fdatasync(fd)
+    else:
+        fsync(fd)
+
+
+def enable_full_fsync(connection: sqlite3.Connection) -> None:
+    """Make SQLite use `F_FULLFSYNC` for commits and checkpoints. This has no effect on Linux."""
+    connection.execute("PRAGMA fullfsync = ON")
+    connection.execute("PRAGMA checkpoint_fullfsync = ON")
+
+
+def allocate(fd: int, size_bytes: int) -> None:
+    """Reserve disk space by extending a file with zeros to at least `size_bytes`.
+
+    Existing contents are kept. The file must have no other writer during the call.
+
+    Raises:
+        OSError: If the disk is full.
+    """
+    if hasattr(os, "posix_fallocate"):
+        os.posix_fallocate(fd, 0, size_bytes)
+        return
+    offset = os.fstat(fd).st_size
+    while offset < size_bytes:
+        offset += os.pwrite(fd, bytes(min(size_bytes - offset, 1 << 20)), offset)
+
+
+def monotonic_clock() -> float:
+    """Return monotonic seconds, including any that the machine spent suspended.
+
+    `time.monotonic` stops during suspend, so a leader would wake up and serve reads under an expired leader lease.
+    """
+    return time.clock_gettime(_CLOCK)
+
+
+def notify_systemd_ready() -> None:
+    """Report that start-up has finished, if systemd runs this process with `Type=notify`. See sd_notify(3).
+
+    Raises:
+        OSError: If systemd's socket does not take the message within a second.
+    """
+    if address := os.environ.get("NOTIFY_SOCKET"):
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
+            sock.settimeout(1)
+            # A leading "@" denotes an abstract socket, whose real name starts with a NUL byte.
+            sock.sendto(b"READY=1", "\0" + address[1:] if address.startswith("@") else address)
+        del os.environ["NOTIFY_SOCKET"]  # later calls do nothing
+
+
+def raise_open_file_limit() -> int:
+    """Raise the limit on open files as far as the system allows, and return it."""
+    soft, hard = (1 << 20 if n == resource.RLIM_INFINITY else n for n in resource.getrlimit(resource.RLIMIT_NOFILE))
+    for limit in (hard, _MACOS_OPEN_MAX):  # macOS reports no hard limit, but refuses a large soft one
+        if soft < limit <= hard:
+            with suppress(ValueError, OSError):
+                resource.setrlimit(resource.RLIMIT_NOFILE, (limit, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
+                return limit
+    return soft
+
+
+def set_tcp_timeout(sock: socket.socket, timeout_s: int) -> None:
+    """Make the kernel drop a connection whose other end is unreachable, or stops reading, for `timeout_s` seconds."""
+    idle = getattr(socket, "TCP_KEEPIDLE" if hasattr(socket, "TCP_KEEPIDLE") else "TCP_KEEPALIVE")
+    options = {idle: max(1, timeout_s // 2), socket.TCP_KEEPINTVL: max(1, timeout_s // 6), socket.TCP_KEEPCNT: 3}
+    if hasattr(socket, "TCP_USER_TIMEOUT"):
+        options[socket.TCP_USER_TIMEOUT] = timeout_s * 1000
+    else:
+        options[_MACOS_TCP_RXT_CONNDROPTIME] = options[_MACOS_PERSIST_TIMEOUT] = timeout_s
+    with suppress(OSError):  # macOS rejects options on a connection that has already been reset
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        for option, value in options.items():
+            sock.setsockopt(socket.IPPROTO_TCP, option, value)

@@ -1,0 +1,48 @@
+"""What the acceptor log and the state database have in common as SQLite files."""
+
+import sqlite3
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import Final
+
+APPLICATION_ID: Final = int.from_bytes(b"kvst", "big")
+"""Marks kvstore's databases in their SQLite header."""
+
+SNAPSHOT_MAGIC: Final = b"kvstore snapshot"
+"""Starts a snapshot or a backup, where a database has its SQLite header."""
+
+
+def is_from_development_build(database: Path) -> bool:
+    """Return whether the file is one of kvstore's databases from before they had an `APPLICATION_ID`.
+
+    This writes, creates and locks nothing. A missing or unreadable file gives False, and so does a flipped bit.
+    """
+    with (
+        suppress(sqlite3.Error, UnicodeDecodeError),
+        closing(sqlite3.connect(f"{database.absolute().as_uri()}?mode=ro&immutable=1", uri=True)) as connection,
+    ):
+        has_meta = connection.execute("SELECT 1 FROM sqlite_master WHERE name = 'meta'").fetchone()
+        return bool(has_meta) and connection.execute("PRAGMA application_id").fetchone() == (0,)
+    return False
+
+
+def find_page_error(connection: sqlite3.Connection, *, with_indexes: bool = False) -> str | None:
+    """Run SQLite's check of the file's structure. This blocks until the whole file is checked.
+
+    Args:
+        connection: The database.
+        with_indexes: Also compare indexes with their tables, which takes longer.
+
+    Returns:
+        The first error as one line, or None if there is none.
+
+    Raises:
+        sqlite3.Error: If the file is unreadable.
+    """
+    # SQLite 3.40 skips the list of free pages if the first object that it checks is a view, as it can be here. A
+    # wrong entry there lets a later write overwrite a page in use. Checking `sqlite_master` always includes that list.
+    for pragma in ("integrity_check(1)" if with_indexes else "quick_check(1)", "quick_check(sqlite_master)"):
+        result = str(connection.execute(f"PRAGMA {pragma}").fetchone()[0])
+        if result != "ok":
+            return " ".join(result.splitlines()[:2])  # a heading, then one line per error
+    return None

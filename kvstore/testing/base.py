@@ -1,0 +1,97 @@
+"""Clusters for tests, with free ports, short timeouts, and methods that wait for their effect."""
+
+import os
+import secrets
+import shutil
+import tempfile
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+from kvstore.devcluster.base import TIMEOUT_S, Cluster, ClusterError
+from kvstore.devcluster.cluster import LocalCluster
+from kvstore.net.partitions import NODES_MAX
+from kvstore.net.ports import free_base_port
+from kvstore.system.owners import hold_directory
+
+
+class NodeFailed(ClusterError):
+    """A node has ended with a fatal error."""
+
+
+class TestCluster(Cluster):
+    """A cluster of production nodes whose `start`, `restart`, `add` and `replace` return once the nodes serve.
+
+    If a node ends with a fatal error, the methods that wait and `stop` raise `NodeFailed`.
+
+    Args:
+        data_dir: A missing or empty directory, which keeps its data from `stop` to the next `start`. By default, a
+            temporary directory that `stop` removes.
+        nodes: Number of nodes, from 1 to 9.
+        secure: Use mutual TLS, and enable authentication with the user "root". See `client_options`.
+        **settings: Settings of `kv-server`. `heartbeat_ms` is 20 and `election_timeout_ms` 200, for fast failover.
+    """
+
+    __test__ = False  # for pytest, which would collect the class because of its name
+
+    def __init__(self, data_dir: Path | None = None, *, nodes: int = 3, secure: bool = False, **settings: Any) -> None:
+        self._is_temporary, self._is_new = data_dir is None, True
+        data_dir = data_dir or Path(tempfile.gettempdir(), f"kv-cluster-{secrets.token_hex(8)}")
+        super().__init__(data_dir, nodes=nodes, base_port=free_base_port(nodes=NODES_MAX), secure=secure)
+        self._common_settings = {"heartbeat_ms": 20, "election_timeout_ms": 200} | settings
+        self._cleanup: ExitStack | None = None
+
+    def start(self) -> None:
+        """Start all nodes, and wait until each serves clients and has a leader."""
+        if self._cleanup is not None:
+            raise ClusterError("the cluster is already running")
+        if self._is_new and self.data_dir.exists() and any(self.data_dir.iterdir()):
+            raise ClusterError(f"{self.data_dir} is not empty: a new cluster needs a directory of its own")
+        with ExitStack() as cleanup:
+            self.data_dir.mkdir(mode=0o700, parents=True, exist_ok=not self._is_temporary)
+            if self._is_temporary:
+                cleanup.callback(shutil.rmtree, self.data_dir, ignore_errors=True)
+            self._launch(cleanup)
+            self.wait_serving(*self.node_ids)
+            self._cleanup, self._is_new = cleanup.pop_all(), False
+
+    def stop(self) -> None:
+        """Crash all nodes, which loses no acknowledged write and skips pointless leadership transfers. Idempotent."""
+        cleanup, self._cleanup = self._cleanup, None
+        if cleanup is not None:
+            with cleanup:
+                self._check_nodes()
+
+    def wait_serving(self, *node_ids: int, timeout_s: float = TIMEOUT_S) -> None:
+        """Wait until the given nodes (default: all that are running) have a leader."""
+        super().wait_serving(*node_ids or filter(self.is_alive, self.node_ids), timeout_s=timeout_s)
+
+    def _launch(self, cleanup: ExitStack) -> None:
+        """Start the nodes, and register how to stop them."""
+        raise NotImplementedError
+
+    def _settings(self, node_id: int) -> dict[str, Any]:
+        return super()._settings(node_id) | self._common_settings
+
+    def _on_started(self, node_id: int, *, is_joining: bool) -> None:
+        (self.wait_joined if is_joining else self.wait_ready)(node_id)
+
+
+class ProcessCluster(TestCluster, LocalCluster):  # type: ignore[misc]  # `stop` has no timeout here
+    """A `TestCluster` with one `kv-server` process per node, unaffected by what a test patches, freezes or blocks.
+
+    The nodes end with this process, even if it is killed.
+    """
+
+    def _launch(self, cleanup: ExitStack) -> None:
+        cleanup.callback(os.close, hold_directory(self.data_dir))
+        cleanup.callback(LocalCluster.stop, self, timeout_s=0)
+        LocalCluster.start(self)
+
+    def _settings(self, node_id: int) -> dict[str, Any]:
+        return super()._settings(node_id) | {"owners_dir": str(self.data_dir)}
+
+    def _check_nodes(self) -> None:
+        for node_id in self.node_ids:
+            if not self.is_alive(node_id) and (self.exit_code(node_id) or 0) > 0:
+                raise NodeFailed(self._describe(node_id, None))

@@ -1,0 +1,108 @@
+"""Detection of a leader whose host has vanished, having lost its power or its network. Free of I/O.
+
+Such a host closes no connections, and its missing heartbeats look like those of a busy process, which deserves the
+whole election timeout. But a busy process's kernel still acknowledges TCP segments. So once a heartbeat is overdue, a
+follower sends *probes*, which are empty frames, and watches its own kernel's counters for any segment in return.
+
+The verdict only starts a pre-vote early, as a closed connection does. It deposes nobody unless a quorum shares it.
+"""
+
+import socket
+import struct
+import sys
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+from kvstore.paxos.types import AcceptorId
+
+_UNANSWERED_PROBES: Final = 5  # all of them are lost once in ten million times if 2 % are lost in each direction
+_POLLS_PER_ELECTION_TIMEOUT: Final = 40
+_POLL_INTERVAL_MIN_S: Final = 0.025  # the probes together must outlast a delayed acknowledgement (40 ms on Linux)
+_TCP_INFO: Final = struct.Struct("68xII60xII")  # Linux's tcpi_rtt, tcpi_rttvar, tcpi_segs_out and tcpi_segs_in
+
+
+class Traffic(NamedTuple):
+    """The state of a connection. Only changes of the two counters matter, not their values.
+
+    Attributes:
+        sent: Changes when a segment leaves this host.
+        received: Changes when anything arrives from the other host.
+        answer_timeout_s: How long an acknowledgement may take, judging by recent round trips.
+    """
+
+    sent: int
+    received: int
+    answer_timeout_s: float
+
+
+def read_traffic(sock: socket.socket) -> Traffic | None:
+    """Return the kernel's view of a TCP connection, or None if the socket is closed or the system does not tell."""
+    if sys.platform != "linux":
+        return None
+    try:
+        info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+        round_trip_us, variation_us, sent, received = _TCP_INFO.unpack(info)
+    except (OSError, struct.error):
+        return None
+    if not received:  # a real count includes the handshake, but sandboxes such as gVisor leave the field empty
+        return None
+    # TCP's own timeout (RFC 6298) allows one round trip. A queue that a new transfer is filling doubles with each.
+    return Traffic(sent, received, (3 * round_trip_us + 4 * variation_us) / 1e6)
+
+
+class HostMonitor:
+    """Watches the leader's host. Call `poll` every `interval_s`.
+
+    Time is counted in polls, so that a pause of this process is not blamed on the leader.
+
+    Args:
+        heartbeat_s: The configured heartbeat interval.
+        election_timeout_s: The configured election timeout. A longer one makes the monitor more patient.
+        traffic: Returns the state of the consensus connection to a peer, or None if it is unknown.
+        send_probe: Writes a few bytes to that connection.
+        on_vanished: Called once for each silence that the probes do not end.
+    """
+
+    def __init__(
+        self,
+        *,
+        heartbeat_s: float,
+        election_timeout_s: float,
+        traffic: Callable[[AcceptorId], Traffic | None],
+        send_probe: Callable[[AcceptorId], None],
+        on_vanished: Callable[[AcceptorId], None],
+    ) -> None:
+        self.interval_s = max(_POLL_INTERVAL_MIN_S, election_timeout_s / _POLLS_PER_ELECTION_TIMEOUT)
+        self._heartbeat_s = heartbeat_s
+        self._traffic = traffic
+        self._send_probe = send_probe
+        self._on_vanished = on_vanished
+        self._last_heard: tuple[AcceptorId, int] | None = None  # the leader, and its `Traffic.received`
+        self._sent: int | None = None  # `Traffic.sent` before the latest probe of this silence
+        self._silent_polls = self._unanswered = 0
+        self._has_reported = False
+
+    def poll(self, leader: AcceptorId | None) -> None:
+        """Check on the presumed leader, and probe it if its heartbeat is overdue."""
+        if leader is None or (traffic := self._traffic(leader)) is None:
+            self._last_heard = None
+            return
+        if self._last_heard != (leader, traffic.received):
+            self._last_heard = (leader, traffic.received)
+            self._silent_polls = self._unanswered = 0
+            self._sent, self._has_reported = None, False
+            return
+        self._silent_polls += 1
+        overdue_s = self._silent_polls * self.interval_s - self._heartbeat_s
+        if overdue_s < 0 or self._has_reported:
+            return
+        # A probe counts only if it left this host. TCP holds it back while it recovers from a loss, and while the
+        # leader's receive buffer is full because its process is not reading.
+        if self._sent not in (None, traffic.sent):
+            self._unanswered += 1
+        self._sent = traffic.sent
+        if self._unanswered >= _UNANSWERED_PROBES and overdue_s >= traffic.answer_timeout_s:
+            self._has_reported = True
+            self._on_vanished(leader)
+        else:
+            self._send_probe(leader)

@@ -1,0 +1,124 @@
+"""`kv-admin doctor` names each problem, and keeps data out of its bundle."""
+
+import json
+import re
+
+import pytest
+from click.testing import CliRunner
+from prometheus_client.samples import Sample
+
+from kvstore import __version__
+from kvstore.admin.doctor import NodeReport, diagnose
+from kvstore.cli.admin import cli
+from tests.e2e.clusters import connect, read_output, retry, run_cluster
+from tests.waiting import block_until
+
+SYNC = "etcd_disk_wal_fsync_duration_seconds"
+
+
+@pytest.mark.parametrize(
+    ("metrics", "problem"),
+    [
+        ({f"{SYNC}_count": 10, f"{SYNC}_sum": 2}, "takes 200 ms"),
+        ({"kvstore_index_size_bytes": 9, "kvstore_index_quota_bytes": 10}, "at 90% of its quota"),
+        ({"etcd_mvcc_db_total_size_in_bytes": 1}, "0 MiB of disk space"),
+        ({"kvstore_alarm_active": 1}, "NOSPACE alarm"),
+        ({"kvstore_tls_certificate_expiry_timestamp_seconds": 1}, "0 days left"),
+    ],
+)
+def test_problem_is_found(metrics, problem):
+    healthy = NodeReport("a:1", leader=1)
+    labels = {"alarm": "NOSPACE", "certificate": "ca", "port": "peer"}
+    other = NodeReport("b:1", leader=1, samples=[Sample(name, labels, value) for name, value in metrics.items()])
+    assert not list(diagnose([healthy], []))
+    assert problem in str(list(diagnose([healthy, other], [])))
+
+
+@pytest.mark.parametrize(("mode", "count"), [("off", 0), ("allow", 1), ("prefer", 1), ("require", 0)])
+def test_unfinished_move_to_peer_tls_is_found(mode, count):
+    setting = Sample("kvstore_setting_info", {"flag": "--peer-tls-mode", "value": mode}, 1)
+    findings = diagnose([NodeReport("a:1", member_id=1, leader=1, samples=[setting])], [])
+    assert str(list(findings)).count("peers are not authenticated") == count
+
+
+def test_wrong_address_is_not_taken_for_quorum_loss():
+    result = CliRunner().invoke(cli, ["doctor", "127.0.0.1:1", "--timeout=0.1"], catch_exceptions=False)
+    assert result.exit_code == 1
+    assert "check that the node runs, its address" in result.output
+    assert "quorum" not in result.output
+
+
+@pytest.mark.slow
+@pytest.mark.kv_cluster(nodes=1, secure=True)
+def test_single_secured_node(kv_cluster, kv_client, tmp_path):
+    kv_client.put("private-key", "private-value")
+    options, bundle = kv_cluster.client_options, tmp_path / "bundle.json"
+    flags = [f"--cacert={options['ca_cert']}", f"--cert={options['cert']}", f"--key={options['key']}"]
+    result = CliRunner().invoke(cli, ["doctor", *kv_cluster.endpoints, *flags, f"--bundle={bundle}", "--timeout=60"])
+    assert result.exit_code == 1
+    assert "cannot survive the loss of another voter" in result.output
+    assert "clock" not in result.output
+    assert "kvstore_build_info" in bundle.read_text()
+    assert '"require"' in bundle.read_text()  # the value of --peer-tls-mode
+    assert "private-" not in bundle.read_text()
+    assert '"root"' not in bundle.read_text()
+
+
+@pytest.mark.slow
+def test_upgraded_node_with_other_settings_and_clock_that_then_stops(tmp_path):
+    site = tmp_path / "site"
+    (site / "paxos_kvstore-9.8.7.dist-info").mkdir(parents=True)
+    (site / "paxos_kvstore-9.8.7.dist-info/METADATA").write_text("Name: paxos-kvstore\nVersion: 9.8.7\n")
+    (site / "sitecustomize.py").write_text("import time\ntime.time = lambda real=time.time: real() - 1000\n")
+    environment = {
+        "PYTHONPATH": str(site),
+        "KV_HEARTBEAT_MS": "150",
+        "KV_ELECTION_TIMEOUT_MS": "2000",
+        "KV_AUTO_COMPACTION_MODE": "revision",
+        "KV_AUTO_COMPACTION_RETENTION": "500",
+        "KV_MAX_REQUEST_BYTES": "4096",
+        "KV_QUOTA_BACKEND_BYTES": "0",
+    }
+    with run_cluster(tmp_path / "cluster") as cluster, connect(cluster, 1) as client:
+        endpoints, bundle = [cluster.endpoint(node_id) for node_id in (1, 2, 3)], tmp_path / "bundle.json"
+
+        def releases():
+            return [member.release for member in retry(client.members)]
+
+        def unchecked(*endpoints):
+            return re.findall("node . was not checked", doctor(*endpoints))
+
+        def doctor(*arguments):
+            return CliRunner().invoke(cli, ["doctor", *arguments, "--timeout=60"], catch_exceptions=False).output
+
+        block_until(lambda: releases() == [__version__] * 3)
+        assert not re.search("differs|clock|not checked", doctor(*endpoints))
+
+        cluster.restart(3, environment=environment)
+        cluster.wait_serving()
+        block_until(lambda: releases() == [__version__, __version__, "9.8.7"])
+        assert re.findall(r"starting .*release=(\S+)", read_output(cluster, 3)) == [__version__, "9.8.7"]
+        output = doctor(*endpoints, f"--bundle={bundle}")
+        assert dict(re.findall(r"(\S+) differs: .* on node 1, .* on node 2, (\S+) on node 3", output)) == {
+            "release": "9.8.7",
+            "--heartbeat-ms": "150",
+            "--election-timeout-ms": "2000",
+            "--auto-compaction-mode": "revision",
+            "--auto-compaction-retention": "500",
+            "--max-request-bytes": "4096",
+            "--quota-backend-bytes": "0",
+        }
+        assert re.findall(r"(\S+): its clock is -\d{3,4}\.\d s", output) == [endpoints[2]]
+        assert [node["release"] for node in json.loads(bundle.read_text())["nodes"]] == [__version__] * 2 + ["9.8.7"]
+        block_until(lambda: unchecked(endpoints[0]) == ["node 2 was not checked", "node 3 was not checked"])
+
+        block_until(lambda: all(member.client_urls for member in retry(client.members)))
+        cluster.kill(3)
+        assert not unchecked(*endpoints)  # even before the leader has noticed
+        block_until(lambda: releases() == [__version__, __version__, ""])
+        block_until(lambda: "node 3 does not answer the leader" in doctor(*endpoints))
+        block_until(lambda: "cannot survive the loss of another voter" in doctor(*endpoints))
+        output = doctor(*endpoints)
+        assert re.findall(r"(\S+): cannot connect.*\n  remedy: check that the node runs", output) == [endpoints[2]]
+        assert output.count(endpoints[2]) == 1
+        assert "differs" not in output

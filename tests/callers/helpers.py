@@ -1,0 +1,25 @@
+"""A scheduler with a clock that advances only when a test says that work took time."""
+
+from kvstore.callers import Account, Scheduler
+
+
+class Node:
+    def __init__(self, *, memory_max: int = 700 << 20, **options) -> None:
+        """`memory_max` is what callers may hold, without the gauge's headroom."""
+        self.now = 0.0
+        self.scheduler = Scheduler(clock=lambda: self.now, memory_max=memory_max * 8 // 7, **options)
+        self.scheduler.gauge.usable_bytes = memory_max
+        self.scheduler.measure_memory()
+        self.cut_off: dict[Account, str] = {}
+
+    def connect(self, user: str | None = None, *, host: str = "host", port: str = "client port") -> Account:
+        """Open a connection, which stays anonymous if `user` is None."""
+        account = self.scheduler.open(
+            self.scheduler.pool(port), host, lambda reason: self.cut_off.setdefault(account, reason)
+        )
+        if user is not None:
+            account.log_in(user)
+        return account
+
+    def usage(self, name: str):
+        return next(caller for caller in self.scheduler.callers() if caller.name == name)

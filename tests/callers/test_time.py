@@ -1,0 +1,203 @@
+"""Callers take turns by the time that their slices took."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+import pytest
+
+from kvstore.callers import Account
+from kvstore.callers.accounts import LONG_ROUND_S, SHORT_ROUND_S
+from tests.callers.helpers import Node
+
+
+@asynccontextmanager
+async def flooding(node: Node, accounts: list[Account], *, slice_s: float = 0.001) -> AsyncIterator[None]:
+    async def work() -> None:
+        while True:
+            node.now += slice_s
+            await asyncio.sleep(0)
+
+    tasks = [account.spawn(work()) for account in accounts]
+    try:
+        yield
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.wait(tasks)
+
+
+async def run_for(node: Node, seconds: float) -> None:
+    end = node.now + seconds
+    while node.now < end:  # noqa: ASYNC110 - the floods advance the clock
+        await asyncio.sleep(0)
+
+
+async def wait_for_slice(node: Node, account: Account) -> float:
+    """Return how long a short slice had to wait."""
+
+    async def work() -> float:
+        node.now += 0.00001
+        return node.now
+
+    started_at = node.now
+    return await account.spawn(work()) - started_at
+
+
+async def test_callers_get_equal_time_whatever_their_connections_and_slices():
+    node = Node()
+    many, long = [node.connect("many") for _ in range(50)], [node.connect("long")]
+    anonymous = [node.connect(host=f"host {number}") for number in range(50)]
+    async with flooding(node, many, slice_s=0.0002), flooding(node, long, slice_s=0.02), flooding(node, anonymous):
+        await run_for(node, 3)
+    for name in ("many", "long", "client port"):
+        assert node.usage(name).used_s == pytest.approx(1, rel=0.1)
+        assert node.usage(name).is_slowed
+        assert node.usage(name).waited_s > 1
+
+
+async def test_lone_caller_gets_long_rounds_and_others_run_between_them():
+    node = Node()
+    async with flooding(node, [node.connect("flood") for _ in range(100)]):
+        await run_for(node, 0.2)
+        longest_pass_s = 0.0
+        for _ in range(200):
+            before = node.now
+            await asyncio.sleep(0)
+            longest_pass_s = max(longest_pass_s, node.now - before)
+    assert SHORT_ROUND_S < longest_pass_s <= LONG_ROUND_S
+
+
+@pytest.mark.parametrize(
+    ("flooder", "bystander"), [("flood", "other"), (None, "other"), (None, None), ("", "")], ids=str
+)
+async def test_bystander_on_the_same_host_does_not_queue_behind_a_flood(flooder, bystander):
+    node = Node()
+    account, flood = node.connect(bystander), [node.connect(flooder) for _ in range(4)]
+    async with flooding(node, flood * 100):
+        waits = []
+        for _ in range(20):
+            await run_for(node, 0.05)
+            waits.append(await wait_for_slice(node, account))
+        assert node.scheduler.round_s == SHORT_ROUND_S
+    assert max(waits[5:]) < 2 * SHORT_ROUND_S
+    assert max(waits) < 2 * LONG_ROUND_S
+
+
+async def test_caller_rests_after_a_slice_that_could_not_be_divided():
+    node = Node()
+    light, hops = node.connect("light"), []
+
+    async def request() -> None:
+        await asyncio.sleep(0)
+        started_at = node.now
+        for _ in range(30):
+            await asyncio.sleep(0)
+        hops.append(node.now - started_at)
+
+    async with flooding(node, [node.connect("heavy") for _ in range(3)], slice_s=0.06):
+        for _ in range(6):
+            await run_for(node, 0.01)
+            await light.spawn(request())
+    assert min(hops[3:]) == 0  # without the rest, each step of the request waits for one more of those slices
+
+
+async def test_bystander_that_waited_for_a_long_slice_is_not_reported_as_slowed():
+    node = Node()
+    light = node.connect("light")
+    async with flooding(node, [node.connect("heavy") for _ in range(3)], slice_s=0.06):
+        for _ in range(6):
+            await run_for(node, 0.01)
+            await wait_for_slice(node, light)
+    light.caller.note_wait(node.now - 0.06, node.now)
+    assert (node.usage("heavy").is_slowed, node.usage("light").is_slowed) == (True, False)
+
+
+async def test_heaviest_caller_yields_to_a_slow_write_that_a_light_caller_waits_behind():
+    is_applying = False
+    node = Node(is_applying=lambda: is_applying)
+    light, heavy = node.connect("light"), node.connect("heavy")
+    async with flooding(node, [heavy]):
+        for _ in range(4):
+            await run_for(node, 0.05)
+            await wait_for_slice(node, light)
+        assert not heavy.caller.is_resting
+        is_applying, deadline = True, node.now + 2 * LONG_ROUND_S
+        while not heavy.caller.is_resting:
+            assert node.now < deadline
+            await asyncio.sleep(0)
+
+
+async def test_time_used_alone_is_not_held_against_a_caller():
+    node = Node()
+    async with flooding(node, [node.connect("first")], slice_s=0.01):
+        await run_for(node, 10)
+        async with flooding(node, [node.connect("second")], slice_s=0.01):
+            await run_for(node, 1)
+    assert node.usage("second").used_s == pytest.approx(0.5, abs=0.05)
+
+
+async def test_new_connections_do_not_starve_an_older_one():
+    node = Node()
+    older, tasks = node.connect(), []
+
+    async def handshake() -> None:
+        node.now += 0.001
+
+    async def two_handshakes() -> None:
+        await handshake()
+        await asyncio.sleep(0)
+        await handshake()
+
+    async with flooding(node, [node.connect("user")]):
+        task = older.spawn(two_handshakes())
+        while not task.done():
+            assert len(tasks) < 5000
+            tasks.append((account := node.connect()).spawn(handshake()))
+            tasks[-1].add_done_callback(lambda _, account=account: account.close())
+            await asyncio.sleep(0)
+        await asyncio.gather(*tasks)
+
+
+async def test_waiting_task_can_be_cancelled_time_out_and_change_its_caller():
+    node = Node()
+    account = node.connect()
+
+    async def time_out() -> str:
+        try:
+            async with asyncio.timeout(0):
+                await asyncio.Event().wait()
+        except TimeoutError:
+            return "timed out"
+        return "woken"
+
+    async with flooding(node, [node.connect("flood")]):
+        await run_for(node, 0.1)
+        cancelled, moved = account.spawn(time_out()), account.spawn(time_out())
+        await asyncio.sleep(0)
+        cancelled.cancel()
+        account.log_in("alice")
+        assert await moved == "timed out"
+        await asyncio.wait([cancelled])
+    assert cancelled.cancelled()
+    assert node.scheduler.held_bytes == 0
+
+
+async def test_peer_neither_waits_nor_is_charged():
+    node = Node()
+    peer = node.connect(port="peer port")
+    peer.exempt()
+    async with flooding(node, [node.connect("flood")]):
+        while not node.scheduler.is_contended:  # noqa: ASYNC110 - the flood ends a round within a few passes
+            await asyncio.sleep(0)
+        assert peer.try_run(peer.hold, 1 << 40)
+        assert not node.connect("user").try_run(lambda: None)
+    assert node.usage("peer port").used_s == node.usage("peer port").held_bytes == 0
+
+
+def test_callers_without_connections_are_forgotten():
+    node = Node()
+    for number in range(2000):
+        node.connect("", host=f"host {number}").close()
+    assert len(node.scheduler.callers()) < 300
+    assert len(node.scheduler.pool("client port").children) < 300

@@ -1,0 +1,266 @@
+"""The obvious spelling does the right thing: truth values, durations, leases, codecs and lock names."""
+
+import importlib.metadata
+import subprocess
+import sys
+from datetime import timedelta
+from secrets import token_hex
+
+import kvclient
+import pytest
+from kvclient import (
+    JSON,
+    TEXT,
+    Client,
+    Codec,
+    Compare,
+    DeadlineExceeded,
+    FailedPrecondition,
+    Get,
+    NotAcquired,
+    Put,
+    QueueEmpty,
+    UndecodableValue,
+)
+
+import kvstore
+from kvstore.testing.cluster import InProcessCluster
+from tests.client.clients import BlockingProxy
+from tests.client.servers import shared_loop
+from tests.docs.pages import ROOT
+from tests.waiting import WAIT_S
+
+MINUTE = timedelta(minutes=1)
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with InProcessCluster(nodes=1) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def kv(cluster, connect):
+    """A fresh namespace of a blocking or an asyncio client."""
+    return connect(cluster.endpoints, timeout=timedelta(seconds=WAIT_S)).namespace(token_hex(4) + "/")
+
+
+def granted_ttl(kv, key) -> int:
+    return kv.leases.time_to_live(kv.get(key).lease).granted_ttl_s
+
+
+def test_results_are_true_only_if_something_matched(kv):
+    assert not kv.get_prefix("k")
+    assert not kv.delete("k1")
+    assert not kv.txn().when(Compare.exists("k1")).otherwise(Put("k1", ""), Put("k2", "")).commit()
+    assert kv.txn().when(Compare.exists("k1")).commit()
+    assert (len(kv.get_prefix("k")), len(kv.get_prefix("k", limit=1))) == (2, 1)
+    assert kv.get_prefix("k")[-1].key == b"k2"
+    assert kv.get_prefix("k", count_only=True)
+    assert [key in kv.get_prefix("k") for key in ("k1", b"k2", kv.get("k1"), "k3")] == [True, True, True, False]
+    assert kv.delete_prefix("k")
+
+
+@pytest.mark.parametrize("ttl", [0, 60])
+def test_data_under_a_lock_name_is_an_error(kv, ttl):
+    kv.put("orders/17", "new", ttl=ttl)
+    election = kv.election("orders")
+    for operation in (
+        kv.lock("orders").acquire,
+        election.campaign("me").acquire,
+        election.leader,
+        lambda: next(election.observe()),
+    ):
+        with pytest.raises(FailedPrecondition, match="orders/17 is not a contender"):
+            operation()
+    assert [entry.key for entry in kv.get_prefix("")] == [b"orders/17"]
+
+
+def test_nested_lock_is_waited_for_but_does_not_lead(kv):
+    with kv.lock("a/b"):
+        assert not kv.lock("a").acquire(blocking=False)
+        with pytest.raises(FailedPrecondition, match="a/b/"):
+            kv.election("a").leader()
+
+
+def test_timeout_limits_the_wait_for_a_lock(kv):
+    brief = timedelta(milliseconds=200)
+    with kv.lock("b"):
+        for lock in (kv.lock("b", timeout=brief), kv.lock("b", wait=brief), kv.election("b", timeout=0.2).campaign("")):
+            with pytest.raises(NotAcquired), lock:
+                pytest.fail("the lock has two holders")
+        assert not kv.lock("b").acquire(timeout=brief)
+
+
+@pytest.mark.parametrize(("ttl", "seconds"), [(60.0, 60), (60.2, 61), (MINUTE, 60)])
+def test_ttl_is_rounded_up_to_seconds(kv, ttl, seconds):
+    kv.put("put", "", ttl=ttl)
+    kv.compare_and_swap("swap", None, "", ttl=ttl)
+    kv.update("update", lambda _: "", ttl=ttl)
+    kv.txn().then(Put("txn", "", ttl=ttl)).commit()
+    kv.put("granted", "", lease=kv.leases.grant(ttl))
+    with kv.lease(ttl) as lease, kv.lock("lock", ttl=ttl) as lock:
+        kv.put("lease", "", lease=lease)
+        assert kv.txn().when(Compare.lease("lease") == lease).then(Put("locked", "", lease=lock)).commit()
+        assert [granted_ttl(kv, entry.key) for entry in kv.get_prefix("")] == [seconds] * 8
+
+
+def test_transaction_keeps_only_the_leases_that_it_uses(kv):
+    before = set(kv.leases.all())
+    kv.txn().then(Put("a", "", ttl=60), Put("b", "", ttl=60)).otherwise(Put("c", "", ttl=90)).commit()
+    assert set(kv.leases.all()) - before == {kv.get("a").lease} == {kv.get("b").lease}
+    kv.leases.revoke(kv.leases.time_to_live(kv.get("a").lease))
+    assert not kv.get_prefix("")
+
+
+def test_none_and_timedelta_are_accepted(cluster, connect, kv):
+    connect(cluster.endpoints, timeout=None, refresh_members=MINUTE).put("k", "", lease=None, ttl=None, timeout=MINUTE)
+    instant = timedelta(milliseconds=1)
+    with kv.watch("k", timeout=MINUTE) as watch, kv.lease() as lease, kv.mirror("", check_interval=MINUTE) as mirror:
+        assert watch.next(timeout=instant) is None
+        assert not lease.wait_until_lost(timeout=instant)
+        assert mirror.wait_for(kv.put("k", "").revision, timeout=MINUTE)
+
+
+@pytest.mark.parametrize(
+    ("options", "error"),
+    [
+        ({"ttl": -1}, ValueError),
+        ({"ttl": "1m"}, TypeError),
+        ({"timeout": "1s"}, TypeError),
+        ({"lease": "a"}, TypeError),
+    ],
+)
+def test_invalid_argument_is_named(kv, options, error):
+    with pytest.raises(error, match="must be a"):
+        kv.put("k", "", **options)
+
+
+def test_get_many_keeps_the_order_and_one_revision(kv, monkeypatch):
+    for key in ("0", "299"):
+        kv.put(key, "old")
+    consume = kvclient._calls.MultiGet.consume
+    with Client(kv.endpoints, timeout=WAIT_S) as writer:
+
+        def consume_then_write(reads, result):
+            consume(reads, result)
+            writer.put(kv.prefix + b"299", "new")
+
+        monkeypatch.setattr(kvclient._calls.MultiGet, "consume", consume_then_write)
+        found = kv.get_many(map(str, range(300)))
+    assert [entry and (entry.key, entry.value) for entry in found] == [(b"0", b"old"), *[None] * 298, (b"299", b"old")]
+    assert kv.get_many([]) == []
+    with pytest.raises(TypeError, match="single key"):
+        kv.get_many("key")
+
+
+@pytest.mark.parametrize(
+    ("codec", "old", "new", "stored"),
+    [
+        (TEXT, "", "né", "né".encode()),
+        (JSON, "text", {"b": [1], "a": None}, b'{"a":null,"b":[1]}'),
+        (Codec(lambda number: b"%x" % number, lambda raw: int(raw, 16)), 0, 255, b"ff"),
+    ],
+)
+def test_codec_applies_to_every_operation(kv, codec, old, new, stored):
+    typed = kv.namespace("", values=codec).namespace("typed/")
+    with typed.watch("k", prev_kv=True) as watch:
+        typed.put("k", old)
+        assert typed.compare_and_swap("k", old, new)
+        assert next(watch).value == old
+        assert ((event := next(watch)).prev_kv.value, event.value) == (old, new)
+    assert kv.get("typed/k").value == stored
+    txn = typed.txn().when(Compare.value("k") == new).then(Put("k", old), Get("k")).commit()
+    assert txn.results[1][0].value == old
+    assert typed.update("k", lambda value: new if value == old else None) == new
+    for entries in ([typed.get("k")], typed.get_many(["k"]), typed.get_prefix(""), typed.scan("")):
+        assert [entry.value for entry in entries] == [new]
+    assert [entry.key for entry in (*typed.get_prefix("", keys_only=True), *typed.scan("", keys_only=True))] == [
+        b"k"
+    ] * 2
+    with typed.mirror("") as mirror:
+        assert mirror.get("k") == new
+
+
+def test_undecodable_value_names_its_key_and_spares_the_others(kv):
+    typed = kv.namespace("", values=JSON)
+    with typed.watch("", prefix=True) as watch:
+        kv.put("bad", "{")
+        typed.put("good", 1)
+        for operation in (lambda: typed.get("bad"), lambda: typed.update("bad", str), lambda: next(watch)):
+            with pytest.raises(UndecodableValue, match="value of bad"):
+                operation()
+        assert next(watch).value == 1
+    with pytest.raises(UndecodableValue, match="committed at revision"):
+        typed.txn().then(Put("good", 1), Get("bad")).commit()
+    with pytest.raises(TypeError, match=r"kvclient\.JSON"):
+        kv.namespace("", values="json")
+
+
+def test_version():
+    assert kvclient.__version__ == kvstore.__version__ == importlib.metadata.version("paxos-kvstore")
+
+
+@pytest.mark.slow
+def test_type_checker_knows_the_type_of_values(tmp_path):
+    (tmp_path / "application.py").write_text("""
+from typing import assert_type
+import kvclient, kvstore
+
+def takes_client(client: kvclient.Client) -> None:
+    assert_type(client.get_prefix("")[0].value, bytes)
+    client.txn().then(kvclient.Put("a", "text"), kvclient.Put("b", b"bytes")).commit()
+    takes_client(client.namespace("a/"))
+    text = client.namespace("a/", values=kvclient.TEXT)
+    assert_type(next(text.watch("k")).value, str | None)
+    text.put("k", b"")  # type: ignore[arg-type]  # strict mode reports a needless ignore
+
+takes_client(kvstore.open("data"))
+assert_type(kvstore.open("data", values=kvclient.TEXT).mirror("")["k"], str)
+""")
+    command = [sys.executable, "-m", "mypy", tmp_path / "application.py"]
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stdout
+
+
+def test_uncommitted_transaction_has_no_truth_value():
+    with Client("127.0.0.1:1") as client, pytest.raises(TypeError, match="commit"):
+        bool(client.txn().when(Compare.exists("k")))
+
+
+def test_lock_needs_a_ttl(kv):
+    with pytest.raises(ValueError, match="ttl must be at least 1 second, got None"):
+        kv.lock("l", ttl=None)
+
+
+def take_job(queue, **options) -> None:
+    if isinstance(queue, BlockingProxy):
+        shared_loop().run(queue._client.get(**options).acquire())
+    else:
+        queue.get(**options)
+
+
+def test_timeout_of_a_queue_or_group_limits_its_waits(kv):
+    with pytest.raises((QueueEmpty, DeadlineExceeded)):  # the latter if a request is slow
+        take_job(kv.queue("q", timeout=0.3))
+    with pytest.raises(DeadlineExceeded):
+        kv.group("g", timeout=0.3).wait_for(1)
+
+
+@pytest.mark.parametrize("key", ["q/jobs/report", "q/jobs/17", "q/jobs/jobs/0000000000000000017"])
+def test_data_among_the_jobs_of_a_queue_is_an_error(kv, key):
+    kv.put(key, "")
+    with pytest.raises(FailedPrecondition, match=f"{key} is not a job"):
+        take_job(kv.queue("q"), timeout=0)
+
+
+@pytest.mark.parametrize("ttl", [0, 60])
+def test_compare_and_swap_matches_json_that_another_program_wrote(kv, ttl):
+    documents = kv.namespace("", values=JSON)
+    kv.put("k", '{"b": 1, "a": 2}')
+    kv.put("text", "not JSON")
+    assert not documents.compare_and_swap("k", {"a": 2, "b": True}, 0, ttl=ttl)
+    assert not documents.compare_and_swap("text", 1, 0, ttl=ttl)
+    assert not documents.compare_and_swap("missing", 1, 0, ttl=ttl)
+    assert documents.compare_and_swap("k", documents.get("k").value, 3, ttl=ttl)
+    assert documents.get("k").value == 3

@@ -1,0 +1,106 @@
+"""`incr`: applied by kvstore's state machine, and by compare-and-swap on etcd."""
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import Mock
+
+import pytest
+from kvclient import AsyncClient, Client, FailedPrecondition, InvalidArgument, OutOfRange
+
+from kvstore.state import apply
+from kvstore.testing.cluster import InProcessCluster
+from tests.waiting import WAIT_S, block_until
+
+INT64_MAX = 2**63 - 1
+
+
+@pytest.fixture
+def node():
+    with InProcessCluster(nodes=1) as cluster:
+        yield cluster.endpoints[0]
+
+
+def test_counter_is_decimal_text_and_keeps_its_lease(client) -> None:
+    assert [client.incr("n"), client.incr("n", -6), client.incr("n", by=0)] == [1, -5, -5]
+    assert client.get("n").value == b"-5"
+    lease_id = client.leases.grant(600).lease_id
+    client.put("app/n", "41", lease=lease_id)
+    assert client.namespace("app/").incr("n") == 42
+    assert client.get("app/n").lease == lease_id
+
+
+def test_errors_change_nothing(client) -> None:
+    for value in ("", "ten", "1.5", " 1", "1\n", "+1", "1_0", "\u0661", str(INT64_MAX + 1), "1" * 5000):
+        client.put("n", value)
+        with pytest.raises(FailedPrecondition, match="the value of n is not a 64-bit decimal integer"):
+            client.incr("n", -1)
+        assert client.get("n").value == value.encode()
+    for value, by in ((INT64_MAX, 1), (-INT64_MAX, -2)):
+        client.put("n", str(value))
+        with pytest.raises(OutOfRange, match=f"n is {value}, and adding {by} would overflow"):
+            client.incr("n", by)
+        assert client.incr("n", 0) == value
+    for by, kind in ((1.0, TypeError), ("1", TypeError), (2**63, ValueError)):
+        with pytest.raises(kind):
+            client.incr("n", by)
+    with pytest.raises(InvalidArgument):
+        client.incr("")
+
+
+async def test_concurrent_increments_share_a_write_but_not_their_outcome(node, monkeypatch) -> None:
+    execute = Mock(wraps=apply.execute_increment)
+    monkeypatch.setattr(apply, "execute_increment", execute)
+    async with AsyncClient(node) as client:
+        await client.put("n", str(INT64_MAX - 2))
+        calls = [asyncio.ensure_future(client.incr("n", by)) for by in (1, 5, -100, 1)]
+        await asyncio.sleep(0)
+        first, overflowed, _, last = await asyncio.gather(*calls, return_exceptions=True)
+        assert (first, type(overflowed), last) == (INT64_MAX - 1, OutOfRange, INT64_MAX - 100)
+        assert execute.call_count == 1
+        assert (await client.get("n")).version == 4
+        assert await asyncio.gather(*(client.incr("m") for _ in range(1200))) == list(range(1, 1201))
+
+
+async def test_increment_cancelled_before_it_is_sent_is_not_applied(node) -> None:
+    async with AsyncClient(node) as client:
+        calls = [asyncio.ensure_future(client.incr("n", by)) for by in (1, 10, 100)]
+        await asyncio.sleep(0)  # they are queued, and wait for the connection
+        calls[1].cancel()
+        assert (await calls[0], await calls[2]) == (1, 101)
+
+
+@pytest.mark.slow
+def test_each_increment_is_applied_once_while_leaders_crash() -> None:
+    with InProcessCluster(nodes=3) as cluster, Client(cluster.endpoints, timeout=WAIT_S) as client:
+        values, is_done = [], False
+
+        def count() -> None:
+            while not is_done:
+                values.append(client.incr("n"))
+
+        def wait_for_progress() -> None:
+            goal = len(values) + 100
+            block_until(lambda: len(values) > goal)
+
+        with ThreadPoolExecutor(8) as pool:
+            workers = [pool.submit(count) for _ in range(8)]
+            try:
+                for _ in range(2):
+                    wait_for_progress()
+                    leader = cluster.leader()
+                    cluster.kill(leader)
+                    wait_for_progress()
+                    cluster.restart(leader)
+            finally:
+                is_done = True
+        for worker in workers:
+            worker.result()
+        assert sorted(values) == list(range(1, len(values) + 1))
+        assert client.get("n").value == b"%d" % len(values)
+
+
+def test_shell_command(cli) -> None:
+    assert cli.ok("incr", "n") == b"1\n"
+    assert cli.ok("-o", "json", "incr", "--by", "-5", "n") == b'{"value": -4}\n'
+    cli.ok("put", "n", "ten")
+    assert cli("incr", "n").code == 3

@@ -1,0 +1,85 @@
+"""Groups against kvstore and etcd."""
+
+import asyncio
+import sys
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from kvclient import JSON, AsyncClient, Client, DeadlineExceeded, FailedPrecondition
+
+from tests.waiting import WAIT_S
+
+
+def test_members_are_listed_and_watched(endpoint) -> None:
+    with Client(endpoint) as client:
+        group = client.namespace("app/", values=JSON).group("web")
+        changes = group.watch()
+        assert next(changes) == group.members() == {}
+        with group.join({"port": 1}, member_id="z"):
+            other = group.join([2])
+            assert list(group.members().items()) == [("z", {"port": 1}), (other.member_id, [2])]
+            client.leases.revoke(other.lease_id)
+        assert [len(next(changes)) for _ in range(4)] == [1, 2, 1, 0]
+        changes.close()
+        assert list(changes) == []
+        client.put("app/web/data", "1")
+        with pytest.raises(FailedPrecondition, match="app/web/data"):
+            group.members()
+
+
+def test_nested_group_is_separate(endpoint) -> None:
+    with Client(endpoint) as client:
+        outer, inner = client.group("svc"), client.group("svc/web")
+        changes = outer.watch()
+        assert next(changes) == {}
+        with inner.join(member_id="a"), outer.join(member_id="web"):
+            assert next(changes) == outer.members() == {"web": b""}
+            assert inner.members() == {"a": b""}
+        changes.close()
+        with pytest.raises(ValueError, match="'web/a' contains '/'"):
+            outer.join(member_id="web/a")
+
+
+def test_restarted_member_replaces_its_old_self(endpoint) -> None:
+    with Client(endpoint) as client:
+        group = client.group("web")
+        old = group.join("old", member_id="a")
+        with group.join("new", member_id="a"):
+            old.release()
+            assert group.members() == {"a": b"new"}
+
+
+def test_barrier_opens_for_a_member_that_looks_late(endpoint) -> None:
+    with Client(endpoint) as client, ThreadPoolExecutor(2) as pool:
+        group = client.group("start")
+
+        def pass_barrier() -> int:
+            with group.join():
+                return len(group.wait_for(3, timeout=WAIT_S))
+
+        with group.join():
+            assert list(pool.map(lambda _: pass_barrier(), range(2))) == [3, 3]
+            assert len(group.wait_for(3, timeout=WAIT_S)) == 3
+            with pytest.raises(DeadlineExceeded, match="1 of 3 members"):
+                group.wait_for(3, timeout=0.05)
+
+
+async def test_asyncio_group(endpoint) -> None:
+    async with AsyncClient(endpoint) as client:
+        group = client.group("web")
+        waiting = asyncio.create_task(group.wait_for(2))
+        first = await group.join("a", member_id="a")
+        await client.maintenance.compact((await client.put("other", "")).revision)
+        async with group.join("b", member_id="b"):
+            assert await waiting == await group.wait_for(2) == {"a": b"a", "b": b"b"}
+        await first.release()
+        assert await group.members() == {}
+
+
+def test_shell_commands(cli) -> None:
+    script = "import os; raise SystemExit(7 if os.environ['KV_MEMBER_ID'] == 'a' else 0)"
+    assert cli("group", "join", "--id", "a", "--barrier", "1", "web", "x", "--", sys.executable, "-c", script).code == 7
+    assert cli("group", "join", "--id", "a/b", "web", "x").code == 2
+    assert cli("group", "wait", "web", "1", "--wait", "0").code == 1
+    with Client(cli.environment["KV_ENDPOINTS"]) as client, client.group("web").join("data", member_id="b"):
+        assert cli.ok("group", "list", "web") == cli.ok("group", "wait", "web", "1") == b"b\tdata\n"

@@ -1,0 +1,51 @@
+"""Followers tell a host that has left the network from one whose process is stopped."""
+
+import signal
+from pathlib import Path
+
+import pytest
+
+from tests.deploy.hosts import NEEDS_NAMESPACES, Host, private_network
+from tests.waiting import block_until
+
+pytestmark = [*NEEDS_NAMESPACES, pytest.mark.slow]
+
+VERDICT = "the leader's host does not answer"
+
+
+def find_leader(among: list[Host]) -> Host:
+    def leads(host: Host) -> bool:
+        return "\netcd_server_is_leader 1" in host.http_get(2379, "/metrics")
+
+    def is_settled() -> bool:
+        leaders[:] = filter(leads, among)
+        return len(leaders) == 1 and all(host.http_get(2379, "/readyz").startswith("200") for host in among)
+
+    leaders: list[Host] = []
+    block_until(is_settled)
+    return leaders[0]
+
+
+def test_only_the_unplugged_leader_is_reported(tmp_path: Path) -> None:
+    with private_network(tmp_path) as network:
+        hosts = []
+        for number in range(3):
+            (data := tmp_path / f"data{number}").mkdir()
+            hosts.append(network.add_host(user="0:0", mounts={"/data": data}))
+        peers = ",".join(f"{number}={host.address}:2380" for number, host in enumerate(hosts, 1))
+        for number, host in enumerate(hosts, 1):
+            flags = f"--id {number} --peers {peers} --data-dir /data/node --listen-client {host.address}:2379"
+            # The long timeout leaves a loaded machine seconds, not a fraction of one, for the verdict.
+            host.start(["kv-server", *flags.split(), "--insecure", "--election-timeout-ms", "3000"])
+
+        stopped = find_leader(hosts)
+        stopped.process.send_signal(signal.SIGSTOP)
+        find_leader([host for host in hosts if host is not stopped])
+        stopped.process.send_signal(signal.SIGCONT)
+        unplugged = find_leader(hosts)
+        assert not any(VERDICT in host.log.read_text() for host in hosts)
+
+        unplugged.unplug()
+        others = [host for host in hosts if host is not unplugged]
+        find_leader(others)
+        assert any(VERDICT in host.log.read_text() for host in others)

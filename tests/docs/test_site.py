@@ -1,0 +1,66 @@
+"""The built site in Chromium, with every host but its own unreachable."""
+
+import re
+import subprocess
+import sys
+import threading
+from functools import partial
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+
+import pytest
+from playwright.sync_api import expect
+
+from kvstore.sim.cli.scenarios import SCENARIOS
+from tests.browser import chromium, page_failing_on_errors
+from tests.docs.pages import ROOT
+
+pytestmark = [pytest.mark.slow, pytest.mark.needs("chromium")]
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory):
+    pytest.importorskip("mkdocs", reason="run `make docs` first")
+    directory = tmp_path_factory.mktemp("site")
+    config = ROOT / "docs/config/mkdocs.yml"
+    subprocess.run([sys.executable, "-m", "mkdocs", "build", "-q", "-f", config, "-d", directory], check=True)
+    return directory
+
+
+@pytest.fixture
+def url(site):
+    with ThreadingHTTPServer(("127.0.0.1", 0), partial(SimpleHTTPRequestHandler, directory=site)) as server:
+        threading.Thread(target=server.serve_forever).start()
+        yield f"http://127.0.0.1:{server.server_port}/"
+        server.shutdown()
+
+
+def test_no_page_refers_to_a_remote_resource_or_shows_diagram_source(site):
+    remote = r"""(?:\bsrc=|\burl\(|@import |<link [^>]*href=)["']?(?:https?:)?//"""
+    for path in [*site.rglob("*.html"), *site.rglob("*.css"), *site.rglob("*.svg")]:
+        assert not re.findall(rf'{remote}|class="mermaid"|sequenceDiagram|flowchart [A-Z]', path.read_text("utf-8")), (
+            path
+        )
+
+
+def test_diagrams_and_search_work_offline(url):
+    failed = []
+    with chromium() as browser, page_failing_on_errors(browser) as page:
+        page.route(
+            lambda address: not address.startswith(url), lambda route: (failed.append(route.request.url), route.abort())
+        )
+        page.on("response", lambda response: response.ok or failed.append(response.url))
+        page.goto(f"{url}learn-paxos.html")
+        expect(page.locator("iframe")).to_have_count(len(SCENARIOS))
+        page.locator("iframe").first.scroll_into_view_if_needed()
+        diagram = page.locator("iframe").first.content_frame
+        diagram.get_by_role("button", name="Next").click()
+        expect(diagram.locator("#event")).to_contain_text("Step 1 of")
+        diagram.locator("#step").press("End")
+        expect(diagram.locator(".log").nth(1)).to_contain_text("put x=blue")
+
+        for name in ("architecture", "protocol"):
+            page.goto(f"{url}internals/{name}.html")
+            assert min(page.locator("article img").evaluate_all("images => images.map(i => i.naturalWidth)")) > 0
+        page.get_by_role("textbox", name="Search").press_sequentially("ballot")
+        expect(page.locator(".md-search-result__item").first).to_be_visible()
+    assert not failed

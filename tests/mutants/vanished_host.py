@@ -1,0 +1,49 @@
+"""Deliberate bugs in the detection of a vanished host."""
+
+from typing import Final
+
+from kvstore.paxos.follower import Follower
+from kvstore.replica.replica import Replica
+from kvstore.transport.host_monitor import HostMonitor
+from tests.mutants.mutant import Edit, Mutant
+
+_SCENARIOS: Final = "tests/sim/test_vanished_host.py"
+_PAUSES: Final = f"{_SCENARIOS}::test_leader_that_keeps_pausing_is_not_suspected"
+
+MUTANTS: Final = (
+    Mutant(
+        "waits for the election timeout after a host has vanished",
+        Edit(HostMonitor.poll, "self._on_vanished(leader)", "pass"),
+        test=f"{_SCENARIOS}::test_waiting_requests_finish_soon",
+    ),
+    Mutant(
+        "leaves a pre-vote rejected after losing the leader too",
+        Edit(Follower.on_leader_disconnected, "self.on_pre_vote(sender, PreVote(pre_vote_id), now)", "pass"),
+        test="tests/paxos/test_election.py::test_first_follower_to_lose_the_leader_wins_once_the_second_does",
+    ),
+    Mutant(
+        "takes a paused process for a vanished host",
+        Edit(HostMonitor.poll, "self._silent_polls = self._unanswered = 0", "self._silent_polls = 0"),
+        test=_PAUSES,
+    ),
+    Mutant(
+        "takes one lost probe for a vanished host",
+        Edit(HostMonitor.poll, ">= _UNANSWERED_PROBES", ">= 1"),
+        test=_PAUSES,
+    ),
+    Mutant(
+        "takes a long round trip for a vanished host",
+        Edit(HostMonitor.poll, " and overdue_s >= traffic.answer_timeout_s", ""),
+        test=_PAUSES,
+    ),
+    Mutant(
+        "takes probes that TCP holds back for a vanished host",
+        Edit(HostMonitor.poll, "self._sent not in (None, traffic.sent)", "self._sent is not None"),
+        test="tests/transport/test_host_monitor.py::test_probes_that_tcp_holds_back_do_not_count",
+    ),
+    Mutant(
+        "stops forwarding to a leader that it mistook for a vanished host",
+        Edit(Replica.host_vanished, "self._paxos.on_link_lost(", "self.link_lost("),
+        test=f"{_SCENARIOS}::test_one_follower_cannot_depose_the_leader",
+    ),
+)

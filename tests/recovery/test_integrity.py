@@ -1,0 +1,75 @@
+"""Corruption checks of the key-value database (the *state*), and the marker that skips them after a clean shutdown."""
+
+import asyncio
+import os
+import resource
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from kvstore.recovery import integrity
+from kvstore.recovery.integrity import consume_shutdown_marker, mark_clean_shutdown, verify_state
+from kvstore.state import Store, open_state
+from kvstore.state.errors import StateCorrupt
+from tests.storage.helpers import open_sqlite_acceptor_log
+from tests.waiting import until
+
+
+async def test_descriptor_exhaustion_is_not_corruption(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(integrity, "_OPEN_RETRY_S", 0.01)
+    state_db = tmp_path / "state.db"
+    Store(open_state(state_db)).close()
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    await asyncio.to_thread(int)  # triggers lazy imports while files can still be opened
+    resource.setrlimit(resource.RLIMIT_NOFILE, (3, hard))  # only stdin, stdout and stderr
+    try:
+        task = asyncio.create_task(verify_state(state_db))
+        await until(lambda: "cannot open state.db" in caplog.text)
+        assert not task.done()
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+    await task
+
+
+def test_failed_attempts_do_not_count_as_cpu_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The background check (scrub) limits its CPU share by sleeping for a multiple of the time that a check took."""
+    now = 0.0
+    durations = iter((5.0, 2.0))
+
+    def check() -> str:
+        nonlocal now
+        now += (elapsed_s := next(durations))
+        if elapsed_s == 5.0:
+            raise integrity._OpenFailed("too many open files")
+        return "result"
+
+    monkeypatch.setattr(integrity, "_OPEN_RETRY_S", 0)
+    monkeypatch.setattr(integrity, "time", SimpleNamespace(monotonic=lambda: now))
+    assert asyncio.run(integrity._run_check(check)) == ("result", 2.0)  # the duration of the successful attempt
+
+
+def test_shutdown_marker_is_valid_once_and_only_for_unchanged_file(tmp_path: Path) -> None:
+    """`consume_shutdown_marker` returns whether verification can be skipped."""
+    state_db = tmp_path / "state.db"
+    assert consume_shutdown_marker(state_db), "a missing database needs no verification"
+    state_db.write_bytes(b"one")
+    mark_clean_shutdown(state_db)
+    assert consume_shutdown_marker(state_db)
+    assert not consume_shutdown_marker(state_db)
+    mark_clean_shutdown(state_db)
+    os.utime(state_db, ns=(0, 0))
+    assert not consume_shutdown_marker(state_db)
+    marker = state_db.with_name("state-closed")
+    marker.write_bytes(b"\xff is not UTF-8")
+    assert not consume_shutdown_marker(state_db)
+
+
+def test_missing_database_is_corruption(tmp_path: Path) -> None:
+    """The background check (scrub) expects `state.db` in the directory of the acceptor log."""
+    acceptor_log = open_sqlite_acceptor_log(tmp_path / "data")
+    with pytest.raises(StateCorrupt, match="unable to open"):
+        asyncio.run(integrity.scrub(acceptor_log))
+    acceptor_log.close()

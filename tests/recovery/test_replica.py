@@ -1,0 +1,208 @@
+"""Start-up recovery: replacing corrupt databases, and reconciling the acceptor log with the state.
+
+Deleting the `high-water` file, which records the log's end, makes the log count as corrupt.
+"""
+
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from kvstore.configuration.changes import Join, PromoteMember, next_configuration
+from kvstore.paxos.types import NodeId, PaxosConfig, Slot
+from kvstore.recovery.replica import (
+    SnapshotNeeded,
+    mark_log_rolled_back,
+    mark_state_corrupt,
+    open_log,
+    open_store,
+    recover_replica,
+)
+from kvstore.replica.config import ReplicaConfig
+from kvstore.replica.replica import Replica
+from kvstore.state import Store
+from kvstore.state.database.connection import PAGE_BYTES
+from kvstore.state.database.schema import mark_as_installed_snapshot
+from kvstore.state.errors import StateFailed
+from kvstore.storage import SqliteAcceptorLog
+from kvstore.storage.errors import UnrecoverableLog
+from kvstore.storage.types import ClusterInfo
+from tests.storage.helpers import accept, open_sqlite_acceptor_log, write
+
+GARBAGE = b"this is no database" * 100
+
+
+@pytest.fixture
+def log(tmp_path: Path) -> Iterator[SqliteAcceptorLog]:
+    with closing(open_sqlite_acceptor_log(tmp_path)) as log:
+        yield log
+
+
+def opened_store(log: SqliteAcceptorLog, *, after_crash: bool = False) -> "closing[Store]":
+    _connection, store = open_store(log, after_crash=after_crash)
+    return closing(store)
+
+
+def store_initial_members(log: SqliteAcceptorLog, cluster_size: int) -> None:
+    peers = {NodeId(node_id): f"127.0.0.1:{node_id}" for node_id in range(1, cluster_size + 1)}
+    storage_ids = dict.fromkeys(peers, log.identity.storage_id)
+    log.store_cluster_info(
+        ClusterInfo(cluster_id=b"cluster1", storage_ids=storage_ids, peers=peers, reconfig_delay_slots=64)
+    )
+
+
+def recover(log: SqliteAcceptorLog, store: Store) -> Replica:
+    store_initial_members(log, cluster_size=2)
+    return recover_replica(
+        log,
+        store,
+        paxos_config=PaxosConfig(acceptor_id=log.acceptor_id),
+        replica_config=ReplicaConfig(acceptor_id=log.acceptor_id, incarnation=1),
+        rng=Random(0),
+        now=0.0,
+    )
+
+
+def apply_no_ops(store: Store, count: int) -> None:
+    store.begin_applying()
+    for slot in range(count):
+        store.apply(slot, None)
+    store.commit_to_sqlite()
+
+
+def test_invalid_state_is_rebuilt(log: SqliteAcceptorLog) -> None:
+    log.directory.state.write_bytes(GARBAGE)
+    connection, store = open_store(log)
+    assert store.applied_end == 0
+    assert (log.directory.path / "state.db.damaged").read_bytes() == GARBAGE
+    connection.close()
+
+
+def test_corrupt_page_header_is_found_after_a_crash(log: SqliteAcceptorLog) -> None:
+    """The damage affects no row, so only SQLite's structural check can notice."""
+    with opened_store(log) as store:
+        apply_no_ops(store, count=1)
+    with opened_store(log, after_crash=True) as store:
+        assert store.applied_end == 1
+    with log.directory.state.open("r+b") as file:
+        file.seek(2 * PAGE_BYTES + 7)  # the count of fragmented bytes in the first table's page
+        file.write(b"\1")
+    with opened_store(log, after_crash=True) as store:
+        assert store.applied_end == 0
+
+
+def test_state_marked_corrupt_is_not_reused(log: SqliteAcceptorLog) -> None:
+    connection, store = open_store(log)
+    apply_no_ops(store, count=1)
+    connection.close()
+    mark_state_corrupt(log.directory.path)
+    for _ in range(2):  # the second start opens the rebuilt database
+        connection, store = open_store(log)
+        assert store.applied_end == 0
+        connection.close()
+
+
+def test_rolled_back_log_is_reset_once(tmp_path: Path) -> None:
+    """A log is rolled back if it is an outdated copy, which lacks records that a peer knows it once had."""
+    open_sqlite_acceptor_log(tmp_path).close()
+    mark_log_rolled_back(tmp_path, "node 2 saw a higher sequence")
+    storage_ids = []
+    for _ in range(2):
+        log = open_log(tmp_path, node_id=NodeId(1), has_peers=True, read_lease_ms=0)
+        assert log.replaced_log is not None  # the new log keeps a description of the one that it replaced
+        storage_ids.append(log.identity.storage_id)
+        log.close()
+    assert storage_ids[0] == storage_ids[1]
+
+
+@pytest.mark.parametrize(("cluster_size", "remedy"), [(1, "restore a backup"), (2, "force-new-cluster")])
+def test_log_is_kept_if_the_others_cannot_admit_a_replacement(tmp_path: Path, cluster_size: int, remedy: str) -> None:
+    with closing(open_sqlite_acceptor_log(tmp_path)) as log:
+        store_initial_members(log, cluster_size)
+    (tmp_path / "high-water").unlink()
+    with pytest.raises(UnrecoverableLog, match=remedy):
+        open_log(tmp_path, node_id=NodeId(1), has_peers=True, read_lease_ms=0)
+
+
+def test_initial_member_of_a_grown_cluster_knows_that_it_has_peers(tmp_path: Path) -> None:
+    with closing(open_sqlite_acceptor_log(tmp_path)) as log:
+        store_initial_members(log, cluster_size=1)
+        grown = log.cluster_info.configuration
+        for node_id in (2, 3):
+            join = Join(node_id, address=f"node{node_id}:1", storage_id=bytes([node_id]) * 16)
+            grown = next_configuration(grown, join)
+            grown = next_configuration(grown, PromoteMember(node_id))
+        log.store_configuration(grown)
+        log.store_configuration(log.cluster_info.initial_configuration)  # ignored, because it is older
+        log.truncate(first_slot=Slot(1))
+        log.directory.state.write_bytes(GARBAGE)
+    with closing(open_sqlite_acceptor_log(tmp_path)) as log, opened_store(log):
+        assert log.cluster_info.configuration == grown
+    (tmp_path / "high-water").unlink()
+    # `has_peers` only says whether the command line names other nodes. The stored member list takes precedence.
+    with closing(open_log(tmp_path, node_id=NodeId(1), has_peers=False, read_lease_ms=0)) as log:
+        assert "node3:1" in log.replaced_log.addresses
+
+
+def test_only_copy_of_state_is_preserved(log: SqliteAcceptorLog) -> None:
+    store_initial_members(log, cluster_size=1)
+    log.append(write(accept(slot=0, round_=1, data=b"zero"), accept(slot=1, round_=1, data=b"one")))
+    log.truncate(first_slot=Slot(1))
+    log.directory.state.write_bytes(GARBAGE)
+    with pytest.raises(StateFailed, match="restore a backup"):
+        open_store(log)
+    assert log.directory.state.read_bytes() == GARBAGE
+
+
+def test_log_is_truncated_after_crash_during_snapshot_install(log: SqliteAcceptorLog) -> None:
+    """The snapshot covers slot 1. The value accepted there was never decided, so peers must not get it as decided."""
+    log.append(write(accept(slot=1, round_=1, data=b"never decided"), accept(slot=4, round_=2, data=b"accepted later")))
+    connection, store = open_store(log)
+    apply_no_ops(store, count=3)
+    mark_as_installed_snapshot(connection)  # as if these slots had come from a peer's snapshot
+    recover(log, store)
+    assert log.slot_range == (3, 5)  # the end is exclusive
+    assert log.read_decided(Slot(1), Slot(3), bytes_max=1000) == ()
+    assert list(log.recover(from_slot=Slot(3)).accepted) == [4]
+    connection.close()
+
+
+@pytest.mark.parametrize(("slots", "first_slot"), [((0,), 3), ((0, 2, 3), 3), ((0, 1, 2), 0)])
+def test_log_is_truncated_if_it_lacks_an_applied_slot(
+    log: SqliteAcceptorLog, slots: tuple[int, ...], first_slot: int
+) -> None:
+    with opened_store(log) as store:
+        log.append(write(*(accept(slot=slot, round_=1, data=b"value") for slot in slots)))
+        apply_no_ops(store, count=3)
+        status = recover(log, store).status()
+        assert (status.first_slot, status.decided_end) == (first_slot, 3)
+
+
+def test_state_behind_the_log_needs_a_snapshot_which_then_truncates_the_log(log: SqliteAcceptorLog) -> None:
+    log.append(
+        write(
+            accept(slot=0, round_=1, data=b"zero"),
+            accept(slot=1, round_=1, data=b"never decided"),
+            accept(slot=4, round_=2, data=b"accepted later"),
+        )
+    )
+    log.truncate(first_slot=Slot(1))
+    connection, store = open_store(log)
+    with closing(store):
+        with pytest.raises(SnapshotNeeded):
+            recover(log, store)
+        apply_no_ops(store, count=3)
+        mark_as_installed_snapshot(connection)  # as if these slots had come from a peer's snapshot
+        assert recover(log, store).status().first_slot == 3
+
+
+def test_state_with_a_corrupt_membership_row_is_rebuilt(log: SqliteAcceptorLog) -> None:
+    connection, store = open_store(log)
+    recover(log, store)
+    # `from_slot` is the slot at which a member list takes effect, which is 0 for the initial one.
+    connection.execute("UPDATE configurations SET from_slot = 1")
+    store.close()
+    with opened_store(log) as store:
+        assert recover(log, store).configurations()[0].from_slot == 0

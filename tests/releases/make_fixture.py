@@ -1,0 +1,77 @@
+"""Saves a data directory, a backup and an archive of the installed release: `python -m tests.releases.make_fixture`.
+
+Run it once for each minor release, and never replace the file of one that is out.
+"""
+
+import tarfile
+import tempfile
+from pathlib import Path
+
+from kvclient import Client, Delete, Put
+
+from kvstore.system.release import RELEASE
+from tests.e2e.clusters import kv_admin
+from tests.e2e.nodes import Node, unstarted_nodes
+from tests.waiting import WAIT_S
+
+PASSWORD = "not-a-secret"
+LEASE_ID = 7
+LEASE_TTL_S = 9_000_000_000  # the maximum
+LARGE_VALUE = bytes(range(256)) * 400
+
+
+def start(node: Node) -> None:
+    """Start a cluster of one node that keeps all history, however old."""
+    node.start(
+        "--listen-peer", node.peer_address, "--listen-client", node.client_address, "--auto-compaction-retention=0"
+    )
+    node.wait_voting()
+
+
+def _write(node: Node, directory: Path) -> None:
+    """Write revisions 2 to 9. The archive's base has revision 3, and its segments have the rest."""
+    endpoint, login = node.client_address, f"--user=root:{PASSWORD}"
+    with Client(endpoint, timeout=WAIT_S) as client:
+        client.put("app/color", "red")
+        client.put("app/color", "green")
+        client.maintenance.compact(3)
+        client.auth.add_role("app")
+        client.auth.grant_permission("app", "readwrite", "app/", prefix=True)
+        for user, role in (("root", "root"), ("ada", "app")):
+            client.auth.add_user(user, PASSWORD)
+            client.auth.grant_role(user, role)
+        client.auth.enable()
+    kv_admin("archive", endpoint, directory / "archive", "--once", login)
+    with Client(endpoint, user="ada", password=PASSWORD, timeout=WAIT_S) as client:
+        client.put("app/color", "blue")
+        client.put("app/leased", "held", lease=client.leases.grant(LEASE_TTL_S, lease_id=LEASE_ID))
+        client.txn().then(Put(b"app/\xff", LARGE_VALUE), Put("app/deleted", "soon")).commit()
+        client.incr("app/count", 41)
+        client.txn().then(Delete("app/deleted")).commit()
+        client.incr("app/count")
+        kv_admin("archive", endpoint, directory / "archive", "--once", login)
+        kv_admin("backup", endpoint, directory / "backup.db", login)
+        assert node.process is not None
+        node.process.terminate()  # while the client's session is open
+        node.wait_exit(status=0)
+
+
+def _without_owner(member: tarfile.TarInfo) -> tarfile.TarInfo:
+    member.uid, member.gid, member.uname, member.gname = 0, 0, "", ""
+    return member
+
+
+def main() -> None:
+    """Write `MAJOR.MINOR.tar.xz` beside this file."""
+    target = Path(__file__).with_name(f"{RELEASE.rpartition('.')[0]}.tar.xz")
+    with tempfile.TemporaryDirectory() as name, unstarted_nodes(directory := Path(name), count=1) as nodes:
+        start(nodes[1])
+        _write(nodes[1], directory)
+        with tarfile.open(target, "x:xz") as tar:
+            tar.add(nodes[1].directory, "data", filter=_without_owner)
+            for each in ("backup.db", "archive"):
+                tar.add(directory / each, each, filter=_without_owner)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,35 @@
+"""The time that a leader writes into its batches."""
+
+from types import SimpleNamespace
+
+import pytest
+from kvproto.command_pb2 import Origin
+
+from kvstore.replica.cluster_clock import ClusterClock
+
+NOW_S = 2_000_000_000
+YEAR_S = 365 * 86_400
+
+
+@pytest.mark.parametrize(
+    ("voters", "errors_s", "latest_s", "expected_s", "resets_time"),
+    [
+        pytest.param(3, [0, -1, -1], 0, 0, False, id="own clock within the tolerance"),
+        pytest.param(3, [YEAR_S, 0], 0, 0, False, id="leader ahead, one peer unknown"),
+        pytest.param(3, [-YEAR_S, 0], 0, -YEAR_S, False, id="leader behind, one peer unknown"),
+        pytest.param(3, [0, -YEAR_S, -YEAR_S], 0, -YEAR_S, False, id="stale readings"),
+        pytest.param(3, [0], YEAR_S, 0, False, id="no majority known"),
+        pytest.param(3, [0, 0, YEAR_S], YEAR_S, 0, True, id="majority corrected"),
+        pytest.param(1, [0], YEAR_S, 0, True, id="lone node corrected"),
+        pytest.param(1, [0], 30, 0, False, id="small correction"),
+        pytest.param(1, [-NOW_S + 5], 0, -NOW_S + 5, False, id="clock never set"),
+    ],
+)
+def test_stamp(voters: int, errors_s: list[int], latest_s: int, expected_s: int, *, resets_time: bool) -> None:
+    """`errors_s` starts with the leader's clock. All times are relative to the true one."""
+    clock, origin = ClusterClock(wall=lambda: NOW_S + errors_s[0], monotonic=lambda: 17.0), Origin()
+    for peer, error_s in enumerate(errors_s[1:], 2):
+        clock.on_peer_reading(peer, (NOW_S + error_s) * 1000)
+    configuration = SimpleNamespace(voters=range(1, voters + 1), quorum_size=voters // 2 + 1)
+    clock.stamp(origin, configuration, latest_ms=(NOW_S + latest_s) * 1000)
+    assert (origin.time_ms / 1000 - NOW_S, origin.resets_time) == (expected_s, resets_time)

@@ -1,0 +1,107 @@
+"""The storage quotas are checked before a write, with the same result on every replica."""
+
+import pytest
+from kvproto.command_pb2 import Entry, PutBatch
+from kvproto.etcd.rpc_pb2 import (
+    NOSPACE,
+    AlarmMember,
+    AlarmRequest,
+    CompactionRequest,
+    DeleteRangeRequest,
+    LeaseGrantRequest,
+    PutRequest,
+    RequestOp,
+    TxnRequest,
+)
+from kvproto.status import Code
+
+from kvstore.state.results import PutBatchResult, Rejection
+from tests.replica.cluster import Cluster, put
+
+NO_SPACE = Rejection(Code.RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded")
+QUOTA_BYTES = 2_000_000
+LARGE = "x" * 1_400_000
+LARGE_PUT = RequestOp(request_put=PutRequest(key=b"b", value=LARGE.encode()))
+
+
+@pytest.mark.parametrize(
+    "second",
+    [
+        put("b", LARGE),
+        Entry(put=PutRequest(key=b"a", ignore_value=True)),
+        Entry(txn=TxnRequest(success=[LARGE_PUT])),
+        Entry(txn=TxnRequest(success=[RequestOp(request_txn=TxnRequest(success=[LARGE_PUT]))])),
+    ],
+    ids=["put", "ignore_value", "txn", "nested txn"],
+)
+def test_write_that_would_exceed_the_quota_is_rejected(second: Entry) -> None:
+    cluster = Cluster(quota_bytes=QUOTA_BYTES)
+    leader, follower, _ = cluster.elect()
+    assert cluster.write(follower, put("a", LARGE)) != NO_SPACE
+    revision = follower.store.revision
+    assert cluster.write(follower, second) == NO_SPACE
+    assert cluster.write(leader, Entry(lease_grant=LeaseGrantRequest(ID=1, TTL=60))) == NO_SPACE
+    cluster.run_until(cluster.converged)
+    for member in cluster.up:
+        assert member.store.revision == revision
+        assert member.store.alarms() == [AlarmMember(memberID=leader.node_id, alarm=NOSPACE)]
+
+
+def test_batches_in_flight_count_toward_the_quota() -> None:
+    cluster = Cluster(quota_bytes=QUOTA_BYTES)
+    leader, _, _ = cluster.elect_and_put_via_each_member()
+    for key in "abc":
+        leader.replica.write(put(key, LARGE))
+    cluster.run(1.0)
+    for member in cluster.up:
+        assert [member.value(key) is not None for key in "abc"] == [True, False, False]
+
+
+def test_puts_of_one_slot_are_admitted_until_the_room_is_used() -> None:
+    cluster = Cluster(quota_bytes=800_000)
+    leader, _, _ = cluster.elect()
+    keys = [b"%d" % number for number in range(9)]
+    result = cluster.write(leader, Entry(put_batch=PutBatch(keys=keys, values=[bytes(100_000)] * len(keys))))
+    assert isinstance(result, PutBatchResult)
+    admitted = min(result.rejections)
+    assert admitted >= 4
+    assert result.rejections == dict.fromkeys(range(admitted, len(keys)), NO_SPACE)
+    assert leader.store.size_in_use_bytes() <= 800_000
+
+
+def test_lease_grant_is_rejected_at_the_quota() -> None:
+    cluster = Cluster(quota_bytes=1)
+    leader, _, _ = cluster.elect()
+    assert cluster.write(leader, Entry(lease_grant=LeaseGrantRequest(ID=1, TTL=60))) == NO_SPACE
+
+
+# The first quota limits the size of the database, and the second the memory of the key index.
+@pytest.mark.parametrize("quota", [{"quota_bytes": 400_000}, {"index_quota_bytes": 6000}])
+def test_nospace_alarm_blocks_writes_until_disarmed(quota: dict[str, int]) -> None:
+    cluster = Cluster(**quota)
+    members = cluster.elect_and_put_via_each_member()
+    count = 0
+    while cluster.write(members[1], put(f"k{count}", 10_000 * "x")) != NO_SPACE:
+        count += 1
+        cluster.run(0.05)
+        assert count < 100
+    assert count >= 20
+    assert AlarmMember(memberID=cluster.leader().node_id, alarm=NOSPACE) in members[0].store.alarms()
+
+    cluster.write(members[2], Entry(delete_range=DeleteRangeRequest(key=b"k", range_end=b"l")))
+    cluster.write(members[2], Entry(compaction=CompactionRequest(revision=members[2].store.revision)))
+    cluster.run(1.0)  # lets garbage collection finish
+    assert cluster.write(members[0], put("k", "x")) == NO_SPACE
+    cluster.write(members[0], Entry(alarm=AlarmRequest(action=AlarmRequest.DEACTIVATE)))
+    assert cluster.write(members[0], put("k", "x")) != NO_SPACE
+    cluster.run(1.0)
+    assert [member.store.alarms() for member in members] == [[], [], []]
+
+
+def test_put_that_lost_its_value_is_rejected_even_if_the_alarm_ends_first() -> None:
+    cluster = Cluster()
+    leader, _, _ = cluster.elect()
+    cluster.write(leader, Entry(alarm=AlarmRequest(action=AlarmRequest.ACTIVATE, alarm=NOSPACE)))
+    leader.replica.write(Entry(alarm=AlarmRequest(action=AlarmRequest.DEACTIVATE)))
+    assert cluster.write(leader, put("k", "value")) == NO_SPACE  # shares a slot with the deactivation
+    assert (leader.value("k"), leader.store.alarms()) == (None, [])

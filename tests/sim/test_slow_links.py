@@ -1,0 +1,174 @@
+"""Progress on links with little bandwidth and a long queue: little is sent twice, and the leader stays."""
+
+from dataclasses import dataclass
+
+import pytest
+from kvproto.etcd.rpc_pb2 import PutResponse
+
+from kvstore.paxos import Heartbeat, Promise, Transfer
+from kvstore.sim import World
+from kvstore.sim.engine.events import LeadershipChanged, MessageDelivered, MessageSent
+from kvstore.sim.linearizability.model import Put
+from tests.sim.helpers import (
+    PendingRequest,
+    collect_events,
+    send,
+    start_world,
+    wait_for_election,
+    wait_until_caught_up,
+    write,
+)
+
+MB = 1_000_000
+MBIT = MB / 8
+
+
+@dataclass
+class Cluster:
+    world: World
+    leader: int
+    fast: int
+    slow: int
+
+    @classmethod
+    def start(cls, **settings: object) -> "Cluster":
+        world = start_world(**{"cached_slots_max": 4096} | settings)
+        leader = wait_for_election(world)
+        for node in world.machine_ids:
+            write(world, node, b"key", b"opens the node's retry session %d" % node)
+        wait_until_caught_up(world)
+        return cls(world, leader, *(node for node in world.machine_ids if node != leader))
+
+    def put(self, node: int, size_bytes: int) -> PendingRequest:
+        return send(self.world, node, Put(b"key", (b"%d" % len(self.world.clients)).ljust(size_bytes)))
+
+    def finish(self, requests: list[PendingRequest], *, within_s: float) -> None:
+        assert self.world.run_until(lambda: all(request.replies for request in requests), within_s=within_s)
+        assert all(isinstance(request.reply, PutResponse) for request in requests)
+
+    def fall_behind(self, size_bytes: int, *, value_bytes: int) -> None:
+        self.world.crash(self.slow)
+        for _ in range(size_bytes // value_bytes):
+            self.finish([self.put(self.leader, value_bytes)], within_s=1)
+
+    def links_to(self, node: int) -> list[tuple[int, int]]:
+        return [(other, node) for other in self.world.machine_ids if other != node]
+
+    def links_from(self, node: int) -> list[tuple[int, int]]:
+        return [(node, other) for other in self.world.machine_ids if other != node]
+
+    def lag_slots(self, node: int) -> int:
+        return self.world.consensus_checker.decided_end - self.world.state_checker.applied_end(node)
+
+
+def lost_leaders(changes: list[LeadershipChanged]) -> list[LeadershipChanged]:
+    return [change for change in changes if change.leader is None]
+
+
+def heartbeat_delay_s(deliveries: list[MessageDelivered]) -> float:
+    return max(event.at - event.sent_at for event in deliveries if isinstance(event.message, Heartbeat))
+
+
+@pytest.mark.parametrize(
+    ("behind", "link", "queue_s", "writes", "value_bytes", "settings"),
+    [
+        pytest.param(20 * MB, 24 * MBIT, 0.4, 7 * MBIT, 100_000, {}, id="24 Mbit/s", marks=pytest.mark.slow),
+        pytest.param(2 * MB, 2 * MBIT, 5.0, 0.5 * MBIT, 10_000, {}, id="long queue"),
+        pytest.param(2 * MB, 8 * MBIT, 0.02, 5 * MBIT, 20_000, {}, id="short queue"),
+        pytest.param(7 * MB, 4 * MBIT, 0.4, 1 * MBIT, 1_400_000, {}, id="large values"),
+        pytest.param(4 * MB, 8 * MBIT, 0.4, 3 * MBIT, 20_000, {"cached_slots_max": 8}, id="beyond the lookahead"),
+        pytest.param(8 * MB, 8 * MBIT, 0.4, 1 * MBIT, 50_000, {"latency_s": 0.05}, id="distant"),
+    ],
+)
+def test_follower_catches_up_with_little_sent_twice(
+    *, behind: int, link: float, queue_s: float, writes: float, value_bytes: int, settings: dict[str, object]
+) -> None:
+    cluster = Cluster.start(**settings)
+    world = cluster.world
+    cluster.fall_behind(behind, value_bytes=value_bytes)
+    bottleneck = world.limit_bandwidth(cluster.links_to(cluster.slow), bytes_per_s=link, queue_s=queue_s)
+    world.restart(cluster.slow)
+    wait_for_election(world)
+    changes, deliveries = collect_events(world, LeadershipChanged), collect_events(world, MessageDelivered)
+    deadline, written = world.scheduler.now + 1.5 * behind / (link - writes) + 1, 0
+    while cluster.lag_slots(cluster.slow) > 1:
+        assert world.scheduler.now < deadline
+        cluster.put(cluster.leader, value_bytes)
+        written += value_bytes
+        world.run_for(value_bytes / writes)
+    assert bottleneck.carried_bytes < 1.05 * (behind + written)
+    assert not lost_leaders(changes)
+    assert heartbeat_delay_s(deliveries) < 0.7 + 2 * value_bytes / link
+
+
+def test_follower_that_cannot_keep_up_gets_heartbeats_and_then_catches_up() -> None:
+    cluster = Cluster.start()
+    world = cluster.world
+    bottleneck = world.limit_bandwidth(cluster.links_to(cluster.slow), bytes_per_s=4 * MBIT, queue_s=0.4)
+    changes, deliveries = collect_events(world, LeadershipChanged), collect_events(world, MessageDelivered)
+    for _ in range(100):  # 16 Mbit/s
+        cluster.finish([cluster.put(cluster.leader, 50_000)], within_s=0.02)
+        world.run_for(0.02)
+    assert world.run_until(lambda: world.caught_up(world.machine_ids), within_s=10)
+    assert bottleneck.carried_bytes < 1.05 * 5 * MB
+    assert not lost_leaders(changes)
+    assert heartbeat_delay_s(deliveries) < 1.0
+
+
+@pytest.mark.parametrize("through", ["leader", "fast"])
+@pytest.mark.parametrize(("puts", "value_bytes"), [(40, 100_000), (3, 1_400_000)], ids=["burst", "large values"])
+def test_leader_with_a_slow_uplink_stays_and_sends_each_value_once(through: str, puts: int, value_bytes: int) -> None:
+    cluster = Cluster.start(batch_requests_max=1)
+    world, size_bytes = cluster.world, 2 * puts * value_bytes
+    bottleneck = world.limit_bandwidth(cluster.links_from(cluster.leader), bytes_per_s=MB, queue_s=0.4)
+    changes = collect_events(world, LeadershipChanged)
+    cluster.finish(
+        [cluster.put(getattr(cluster, through), value_bytes) for _ in range(puts)], within_s=1.2 * size_bytes / MB
+    )
+    wait_until_caught_up(world)
+    assert bottleneck.carried_bytes < 1.05 * size_bytes
+    assert not changes
+
+
+@pytest.mark.parametrize(("puts", "value_bytes"), [(100, 20_000), (2, 1_400_000)], ids=["burst", "large values"])
+def test_writes_are_forwarded_once_over_a_slow_link(puts: int, value_bytes: int) -> None:
+    cluster = Cluster.start()
+    world, size_bytes = cluster.world, puts * value_bytes
+    bottleneck = world.limit_bandwidth(cluster.links_from(cluster.slow), bytes_per_s=4 * MBIT, queue_s=0.4)
+    cluster.finish(
+        [cluster.put(cluster.slow, value_bytes) for _ in range(puts)], within_s=1.2 * size_bytes / (4 * MBIT)
+    )
+    assert bottleneck.carried_bytes < 1.05 * size_bytes
+
+
+def test_follower_that_is_catching_up_forwards_a_write_once() -> None:
+    cluster = Cluster.start()
+    world = cluster.world
+    world.isolate(cluster.slow)
+    for _ in range(40):
+        cluster.finish([cluster.put(cluster.leader, 100_000)], within_s=1)
+    world.heal()
+    world.limit_bandwidth(cluster.links_to(cluster.slow), bytes_per_s=MB, queue_s=0.4)
+    wait_for_election(world)
+    uplink = world.limit_bandwidth(cluster.links_from(cluster.slow), bytes_per_s=100 * MB, queue_s=0.4)
+    cluster.finish([cluster.put(cluster.slow, 100_000)], within_s=6)
+    assert uplink.carried_bytes < 110_000
+
+
+def test_election_recovers_a_large_value_over_slow_links() -> None:
+    """The only survivor that holds the value needs several election timeouts to report it."""
+    cluster = Cluster.start()
+    world = cluster.world
+    world.cut(cluster.leader, cluster.slow)
+    world.cut(cluster.fast, cluster.leader)
+    cluster.put(cluster.leader, MB)
+    world.run_for(0.05)
+    world.crash(cluster.leader)
+    world.heal()
+    bottleneck = world.limit_bandwidth(cluster.links_from(cluster.fast), bytes_per_s=2 * MBIT, queue_s=0.4)
+    sent = collect_events(world, MessageSent)
+    transfer = Transfer(world.machines[cluster.slow].status().promised)  # makes the other survivor campaign first
+    world.machines[cluster.slow].run_on_replica(lambda replica, now: replica.receive(cluster.leader, transfer, now))
+    assert world.run_until(lambda: world.leader() == cluster.slow and world.caught_up(world.up_nodes), within_s=6)
+    assert any(isinstance(event.message, Promise) and event.message.accepted for event in sent)
+    assert bottleneck.carried_bytes < 1.05 * MB

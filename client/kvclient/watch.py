@@ -18,8 +18,9 @@ from google.protobuf.message import DecodeError
 from kvproto.etcd import rpc_pb2 as rpc
 
 from kvclient._bridge import Runner
-from kvclient._calls import REQUIRE_LEADER, parse_key_value, status
+from kvclient._calls import REQUIRE_LEADER, parse_key_value, range_, status
 from kvclient._connection import ConnectionManager
+from kvclient._context import remaining_s
 from kvclient._endpoints import EndpointSelector
 from kvclient._grpc import Stream
 from kvclient._retry import (
@@ -36,7 +37,7 @@ from kvclient._retry import (
 )
 from kvclient.arguments import Duration, to_seconds
 from kvclient.errors import ClientClosed, Code, Compacted, KvError, RequestRejected, ResourceExhausted
-from kvclient.keys import KeyRange
+from kvclient.keys import KeyRange, single_key
 from kvclient.results import Event, V
 from kvclient.values import (
     Codec,
@@ -58,6 +59,7 @@ class WatchCursor:
 
     Attributes:
         next_revision: The first revision not yet received; 0 until the server reports its current revision.
+        past_revision: A revision that preceded the watch, although the server may not have applied it yet.
         is_created: Whether any server has accepted the watch. After that, a server that refuses to resume it
             makes the client try another server, unless access is denied or the events are compacted or too large.
         cluster_id: The cluster that the revisions refer to; 0 while unknown.
@@ -74,7 +76,9 @@ class WatchCursor:
         namespace: bytes = b"",
     ) -> None:
         self._namespace = namespace  # a prefix to remove from the keys of events
+        self.key_range = key_range
         self.next_revision = start_revision
+        self.past_revision = 0
         self.is_created = False
         self.cluster_id = 0
         self._request = rpc.WatchCreateRequest(
@@ -120,7 +124,7 @@ class WatchCursor:
             return Failure(Code.UNAVAILABLE, reason, endpoint)
         if response.created:
             self.is_created = True
-            self.next_revision = self.next_revision or response.header.revision + 1
+            self.next_revision = self.next_revision or max(response.header.revision, self.past_revision) + 1
             return ()
         if not response.events:
             self.next_revision = max(self.next_revision, response.header.revision + 1)
@@ -277,6 +281,8 @@ class _WatchTask:
     async def _run(self) -> None:
         loop = asyncio.get_running_loop()
         try:
+            if not self._cursor.next_revision:
+                await self._read_past_revision()
             while True:
                 endpoint, started_at = self._selector.endpoint, loop.time()
                 failure = await self._read_stream(endpoint)
@@ -289,6 +295,15 @@ class _WatchTask:
             self._error = copy(error)  # drops the traceback, which would keep the connections alive
         except asyncio.CancelledError:
             pass  # re-raising would store a traceback in the task, which would keep the connections alive
+
+    async def _read_past_revision(self) -> None:
+        """Keep a lagging server from delivering writes that were acknowledged before the watch started."""
+        call = range_(
+            single_key(self._cursor.key_range.key), count_only=True
+        )  # needs no more permission than the watch
+        timeout_s = remaining_s(self._create_deadline, asyncio.get_running_loop().time())
+        self._cursor.past_revision = (await self._connections.run_unary(call, timeout_s)).revision
+        self._cursor.cluster_id = self._connections.context.cluster.id
 
     def _on_task_done(self, _task: object) -> None:
         self._error = self._error or ClientClosed()

@@ -8,6 +8,7 @@ revision from which to resume. If the server ends the watch, the cursor raises a
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 
+import grpc
 import pytest
 from kvclient import AsyncClient, ClientClosed, Compacted, Event, KeyValue, Put, RequestRejected, ResourceExhausted
 from kvclient._retry import Failure
@@ -16,6 +17,7 @@ from kvclient.keys import prefix_range, single_key
 from kvclient.watch import EventBuffer, WatchCursor
 from kvproto.etcd import rpc_pb2 as rpc
 
+from tests.client.servers import grpc_server
 from tests.waiting import WAIT_S, block_until
 
 
@@ -134,6 +136,21 @@ def put(revision: int, key: bytes = b"k") -> rpc.Event:
 
 def response(revision: int, *events: rpc.Event, **fields) -> rpc.WatchResponse:
     return rpc.WatchResponse(header=rpc.ResponseHeader(revision=revision), events=events, **fields)
+
+
+def test_lagging_server_delivers_no_write_that_preceded_the_watch(connect):
+    """The cluster is at revision 5. The server has applied revision 3, and catches up after it has created the watch."""
+    latest = rpc.RangeResponse(header=rpc.ResponseHeader(revision=5)).SerializeToString()
+    responses = [response(3, created=True), response(4, put(4)), response(6, put(5), put(6))]
+    handlers = {
+        "/etcdserverpb.KV/Range": grpc.unary_unary_rpc_method_handler(lambda *_: latest),
+        "/etcdserverpb.Watch/Watch": grpc.stream_stream_rpc_method_handler(
+            lambda *_: (each.SerializeToString() for each in responses)
+        ),
+    }
+    with grpc_server(handlers.get) as port, connect(f"127.0.0.1:{port}").watch("k") as watch:
+        assert watch.revision == 5
+        assert next(watch).revision == 6
 
 
 def cursor(start_revision: int = 0) -> WatchCursor:

@@ -105,7 +105,8 @@ class Election:
             return False
         self._has_deferred = True
         self.clear_leader()
-        self.deadline = now + 1.5 * self._timeouts.election_timeout_s
+        # Their timers do not adapt, so neither does this one: the estimate may date from a link that was slow earlier.
+        self.deadline = now + 1.5 * self._config.election_timeout_s
         return True
 
     # Pre-vote

@@ -84,6 +84,11 @@ MUTANTS: Final = (
         test=f"{_PRIORITY}::test_priority_zero_leads_only_while_no_other_voter_can",
     ),
     Mutant(
+        "defers its campaign by the adapted timeout",
+        Edit(Election.defer_campaign, "1.5 * self._config.", "1.5 * self._timeouts."),
+        test="tests/sim/test_simulation.py::test_slow_link_does_not_delay_a_later_election",
+    ),
+    Mutant(
         "campaigns at once with priority 0",
         Edit(Election.defer_campaign, "self._config.priority or", "True or"),
         test=f"{_PRIORITY}::test_priority_zero_lets_the_others_campaign_first",

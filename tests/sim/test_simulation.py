@@ -110,6 +110,12 @@ def test_time_lost_to_faults_is_not_taken_for_a_violation(seed: int) -> None:
     Simulation(seed, SimulationConfig.from_seed(seed, nodes=(3,))).run()
 
 
+@pytest.mark.slow
+def test_slow_link_does_not_delay_a_later_election() -> None:
+    """After a slow link, the leader's successor is cut off. The only voter left to campaign has priority 0."""
+    Simulation(13934, SimulationConfig.from_seed(13934, nodes=(3,))).run()
+
+
 @pytest.mark.soak
 @pytest.mark.parametrize("first", range(_SEEDS + 1, 301, 10))
 def test_invariants_hold_for_many_seeds(first: int) -> None:

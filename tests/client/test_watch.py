@@ -139,7 +139,7 @@ def response(revision: int, *events: rpc.Event, **fields) -> rpc.WatchResponse:
 
 
 def test_lagging_server_delivers_no_write_that_preceded_the_watch(connect):
-    """The cluster is at revision 5. The server has applied revision 3, and catches up after it has created the watch."""
+    """The cluster is at revision 5. The server is at 3, and catches up after it has created the watch."""
     latest = rpc.RangeResponse(header=rpc.ResponseHeader(revision=5)).SerializeToString()
     responses = [response(3, created=True), response(4, put(4)), response(6, put(5), put(6))]
     handlers = {

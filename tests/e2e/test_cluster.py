@@ -29,7 +29,6 @@ from tests.e2e.clusters import (
     run_cluster,
     set_test_keys_to,
     status_of,
-    statuses,
 )
 from tests.e2e.load import WriteLoad
 from tests.e2e.verify import check_writes_and_disks
@@ -85,7 +84,7 @@ def test_five_nodes_tolerate_two_failures(tmp_path: Path) -> None:
 def test_full_restart_keeps_data_revisions_and_ballots(cluster: LocalCluster, clients: Clients) -> None:
     last = [client.put(f"key {number}", f"value {number}").revision for number, client in clients.items()][-1]
     # kvstore reports the round number of the Paxos ballot in etcd's `raftTerm` field.
-    ballot_rounds = {node_id: status.raftTerm for node_id, status in statuses(cluster).items()}
+    ballot_rounds = {node_id: status_of(cluster, node_id).raftTerm for node_id in cluster.node_ids}
 
     assert cluster.stop() == (), "these nodes did not stop gracefully and were killed"
     cluster.start()
@@ -94,22 +93,23 @@ def test_full_restart_keeps_data_revisions_and_ballots(cluster: LocalCluster, cl
     for client in clients.values():
         for number in clients:
             assert get_value(client, f"key {number}") == f"value {number}".encode()
-    for node_id, status in statuses(cluster).items():
-        assert status.raftTerm >= ballot_rounds[node_id]
+    for node_id, ballot_round in ballot_rounds.items():
+        assert status_of(cluster, node_id).raftTerm >= ballot_round
     assert clients[1].put("after", "the stop").revision == last + 1
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("remaining", ["leader", "follower"])
 def test_quorum_loss_allows_only_serializable_reads(cluster: LocalCluster, clients: Clients, remaining: str) -> None:
-    clients[1].put("key", "old")
     survivor = leader_of(cluster) if remaining == "leader" else followers_of(cluster)[0]
-    block_until(lambda: get_value(clients[survivor], "key", serializable=True) == b"old")
+    client, timeout_s = clients[survivor], 2.0
+    client.put("key", "old")  # also opens the client's session, which takes a quorum
+    with connect(cluster, survivor, pipelined=False) as reader:  # unlike `client`, it does not move to the leader
+        block_until(lambda: get_value(reader, "key", serializable=True) == b"old")
     down = peers_of(cluster, survivor)
     for node_id in down:
         cluster.kill(node_id)
 
-    client, timeout_s = clients[survivor], 2.0
     started_at = time.monotonic()
     with pytest.raises((UnknownOutcome, NoLeader)) as caught:
         client.put("key", "new", timeout=timeout_s)
@@ -118,8 +118,9 @@ def test_quorum_loss_allows_only_serializable_reads(cluster: LocalCluster, clien
 
     # A leader steps down after one election timeout without a quorum.
     block_until(lambda: cluster.health(survivor) is Health.NOT_SERVING)
-    with pytest.raises(NoLeader, match="etcdserver: no leader"):
-        client.put("key", "newer", timeout=timeout_s)
+    # A client with a session keeps resending a rejected write, whose outcome is unknown if the last rejection is late.
+    with connect(cluster, survivor) as newcomer, pytest.raises(NoLeader, match="etcdserver: no leader"):
+        newcomer.put("key", "newer", timeout=timeout_s)
     with pytest.raises((NoLeader, DeadlineExceeded)):
         client.get("key", timeout=timeout_s)
     assert get_value(client, "key", serializable=True) == b"old"

@@ -170,6 +170,8 @@ def test_cluster_starts_from_etcd_command_line(nodes: dict[int, Node]) -> None:
     etcdctl = Etcdctl(*(node.wait_voting().client_address for node in members.values()))
     etcdctl("put", "key", "value")
     assert etcdctl("get", "key", "--print-value-only") == "value\n"
+    # A node logs this once it has published its name, which `/readyz` does not wait for.
+    block_until(lambda: all("ready to serve client requests" in node.output for node in members.values()))
     listed = json.loads(etcdctl("member", "list", "-w", "json"))["members"]
     assert [member["name"] for member in listed] == ["a", "b", "c"]
     etcdctl("endpoint", "health")

@@ -81,6 +81,7 @@ def test_node_that_loses_its_state_right_after_a_snapshot_gets_a_fresh_one(clust
     cluster.kill(other)
     cluster.restart(lagging)
     set_test_keys_to(cluster, *range(6))
+    wait_for_output(cluster, lagging, "installed snapshot")  # the writes do not prove it: a node votes while it fetches
     cluster.kill(lagging)
     kv_admin("rebuild", cluster.node_dir(lagging))
     cluster.restart(lagging)

@@ -11,7 +11,8 @@ class Etcdctl:
     """Runs etcdctl commands against fixed endpoints."""
 
     def __init__(self, *endpoints: str) -> None:
-        self._command = ["env", "ETCDCTL_API=3", "etcdctl", "--command-timeout=30s", "--endpoints", ",".join(endpoints)]
+        timeouts = ("--command-timeout=30s", "--dial-timeout=30s")  # the latter also limits the login of `--user`
+        self._command = ["env", "ETCDCTL_API=3", "etcdctl", *timeouts, "--endpoints", ",".join(endpoints)]
 
     def __call__(self, *arguments: str, stdin: str | None = None, fails: bool = False) -> str:
         """Run a command. Return its output or, if it is expected to fail, its last error line."""

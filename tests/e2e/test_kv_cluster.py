@@ -75,5 +75,5 @@ def test_membership_changes_are_kept_for_the_next_run(tmp_path: Path) -> None:
     # The cluster keeps its ports too, and refuses to start on others.
     assert f"has base port {base_port}" in cluster.run_unchecked("up", "--base-port", str(base_port + 50)).stderr
     with cluster_up(tmp_path, base_port) as cluster:
-        assert " serving " in cluster.status_row(4)
+        block_until(lambda: " serving " in cluster.status_row(4))
         assert cluster.kv_client("get", "key") == "value\n"

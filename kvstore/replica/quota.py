@@ -5,12 +5,12 @@ apply a command. Instead, the leader measures its own database and writes the re
 `kvstore.state.alarms` charges the commands to that room, with the same result on every replica.
 """
 
-from collections.abc import Iterable
+from collections.abc import Collection
 from math import inf
 from typing import Final
 
 from kvproto.command_pb2 import CommandBatch
-from kvproto.etcd.rpc_pb2 import NOSPACE, TxnRequest
+from kvproto.etcd.rpc_pb2 import NOSPACE, AlarmRequest, TxnRequest
 
 from kvstore.paxos.types import node_id_of
 from kvstore.replica.config import ReplicaConfig
@@ -30,10 +30,11 @@ class Quota:
         self._store = store
         self._ample_until = -inf
 
-    def limit(self, batch: CommandBatch, *, unapplied: Iterable[CommandBatch], now: float) -> None:
+    def limit(self, batch: CommandBatch, *, unapplied: Collection[CommandBatch], now: float) -> None:
         """Set `batch.quota_room` if a quota is near. The `unapplied` batches, proposed earlier, take room first."""
         config, store = self._config, self._store
-        if any(alarm.alarm == NOSPACE for alarm in store.alarms()):
+        # A follower can apply and acknowledge the end of the alarm before the leader has applied it.
+        if any(alarm.alarm == NOSPACE for alarm in store.alarms()) and not any(map(_may_end_alarm, unapplied)):
             _reject_without_logging_values(batch)
             return
         if config.index_quota_bytes is not None and store.index_size_in_use_bytes() > config.index_quota_bytes:
@@ -48,6 +49,10 @@ class Quota:
             room_bytes -= sum(added_bytes(entry, store.key_index) for each in unapplied for entry in each.entries)
         batch.quota_room.member_id = node_id_of(config.acceptor_id)
         batch.quota_room.size_bytes = max(0, room_bytes)
+
+
+def _may_end_alarm(batch: CommandBatch) -> bool:
+    return any(entry.alarm.action == AlarmRequest.DEACTIVATE or entry.HasField("disk_alarm") for entry in batch.entries)
 
 
 def _reject_without_logging_values(batch: CommandBatch) -> None:

@@ -364,7 +364,7 @@ class Proposals:
     def propose_queued(self, now: float) -> None:
         """Propose all batches that are due."""
         while self.should_propose_now and (proposal := self._writes.take_batch()) is not None:
-            self._quota.limit(proposal.batch, unapplied=(each.batch for each in self.in_flight.values()), now=now)
+            self._quota.limit(proposal.batch, unapplied=[each.batch for each in self.in_flight.values()], now=now)
             self.propose(proposal, now)
 
     def propose(self, proposal: ProposedBatch, now: float) -> None:

@@ -53,6 +53,11 @@ MUTANTS: Final = (
         test="tests/storage/test_space.py::test_node_waits_for_more_space_than_it_failed_with",
     ),
     Mutant(
+        "rejects puts until the leader itself has applied the end of NOSPACE",
+        Edit(Quota.limit, "map(_may_end_alarm, unapplied)", "()"),
+        test="tests/replica/test_quota.py::test_put_is_admitted_once_a_follower_has_acknowledged_the_end_of_the_alarm",
+    ),
+    Mutant(
         "logs the values of puts during NOSPACE",
         Edit(Quota.limit, "_reject_without_logging_values(batch)", "pass"),
         test=f"{_SCENARIOS}::test_nospace_is_raised_while_no_quorum_has_room",

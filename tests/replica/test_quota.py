@@ -15,6 +15,7 @@ from kvproto.etcd.rpc_pb2 import (
 )
 from kvproto.status import Code
 
+from kvstore.paxos.messages import Accepted
 from kvstore.state.results import PutBatchResult, Rejection
 from tests.replica.cluster import Cluster, put
 
@@ -105,3 +106,14 @@ def test_put_that_lost_its_value_is_rejected_even_if_the_alarm_ends_first() -> N
     leader.replica.write(Entry(alarm=AlarmRequest(action=AlarmRequest.DEACTIVATE)))
     assert cluster.write(leader, put("k", "value")) == NO_SPACE  # shares a slot with the deactivation
     assert (leader.value("k"), leader.store.alarms()) == (None, [])
+
+
+def test_put_is_admitted_once_a_follower_has_acknowledged_the_end_of_the_alarm() -> None:
+    cluster = Cluster()
+    leader, follower, _ = cluster.elect_and_put_via_each_member()
+    cluster.write(leader, Entry(alarm=AlarmRequest(action=AlarmRequest.ACTIVATE, alarm=NOSPACE)))
+    cluster.hold_if = lambda packet: isinstance(packet.message, Accepted) and packet.to == leader.node_id
+    cluster.write(follower, Entry(alarm=AlarmRequest(action=AlarmRequest.DEACTIVATE)))
+    assert leader.store.alarms()
+    assert cluster.write(follower, put("k", "value")) != NO_SPACE
+    assert follower.value("k") == "value"

@@ -60,17 +60,19 @@ def test_permits_can_be_taken_and_returned_one_by_one(client) -> None:
 
 async def test_lost_permit_cancels_its_block_and_admits_the_next(endpoint) -> None:
     async with AsyncClient(endpoint) as client:
-        semaphore = client.semaphore("s", 1, ttl=2)
+        semaphore, waiters = client.semaphore("s", 2, ttl=2), []
 
         async def hold_until_lost() -> None:
             async with semaphore as permit:
+                assert await semaphore.acquire()  # leaving the block must not return this one
+                waiters.append(asyncio.create_task(semaphore.acquire(timeout=WAIT_S)))
                 await client.leases.revoke(permit.lease_id)
-                assert await semaphore.acquire()
                 await asyncio.sleep(WAIT_S)
 
         with pytest.raises(LeaseLost):
             await hold_until_lost()
-        assert (await client.get_prefix("s/")).count == 1
+        assert await waiters[0]
+        assert (await client.get_prefix("s/")).count == 2
 
 
 def test_readers_share_but_do_not_pass_a_waiting_writer(endpoint) -> None:

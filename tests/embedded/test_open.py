@@ -129,8 +129,9 @@ async def test_asyncio_form_shares_the_node(data):
 
 async def test_cancelled_open_leaves_no_node(data):
     opening = asyncio.ensure_future(kvstore.open_async(data))
-    await asyncio.to_thread(block_until, lambda: nodes_of(data))
-    opening.cancel()
+    await asyncio.sleep(0)  # starts the thread that opens the store
+    block_until(lambda: nodes_of(data))  # blocks the event loop, so that the task cannot finish first
+    assert opening.cancel()
     await asyncio.to_thread(block_until, lambda: gc.collect() < 0 or not nodes_of(data))
 
 

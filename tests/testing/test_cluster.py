@@ -316,12 +316,13 @@ def test_fatal_node_error_raises_node_failed() -> None:
         victim = min(set(cluster.node_ids) - {cluster.leader()})
         cluster.kill(victim)
         with closing(sqlite3.connect(cluster.data_dir / str(victim) / "acceptor.db")) as log:
-            log.execute(
-                "CREATE TRIGGER broken BEFORE INSERT ON records BEGIN SELECT RAISE(FAIL, 'injected fault'); END"
+            log.execute(  # only for the put below, because the node may also log records while it restarts
+                "CREATE TRIGGER broken BEFORE INSERT ON records WHEN instr(NEW.value, CAST('fatal' AS BLOB)) "
+                "BEGIN SELECT RAISE(FAIL, 'injected fault'); END"
             )
         cluster.restart(victim)
         with client_of(cluster, *(i for i in cluster.node_ids if i != victim)) as client:
-            retry(client.put, "key", "value")
+            retry(client.put, "key", "fatal")
         block_until(lambda: not cluster.is_alive(victim))
         with pytest.raises(NodeFailed, match=f"node {victim} failed: .*injected fault"):
             cluster.leader()

@@ -110,8 +110,8 @@ class KubeadmMembers:
         block_until(is_removed)
         block_until(is_added)
         self.start_kvstore(name, state="existing")
-        # The last column is IS LEARNER. The new member is a learner until it has caught up.
-        block_until(lambda: self.etcdctl("member", "list").stdout.count(", false") == 3)
+        # The new member is listed as an unstarted voter until it has caught up and votes.
+        block_until(lambda: self.etcdctl("member", "list").stdout.count(", started, ") == 3)
 
     def leader(self) -> str:
         """Wait for a leader and return its name."""

@@ -11,7 +11,7 @@ from itertools import combinations
 from pathlib import Path
 from typing import Any, Final, Self
 
-from kvclient import Client, KvError, NotFound
+from kvclient import Client, KvError, NotFound, Unavailable
 
 from kvstore.devcluster.processes import wait_until
 from kvstore.net.partitions import NODES_MAX, Partitions
@@ -21,6 +21,7 @@ from kvstore.net.tls.authority import ensure_certificates
 
 TIMEOUT_S: Final = 60.0  # starting or stopping takes a second or two, but far longer on a busy machine
 _CALL_TIMEOUT_S: Final = 30.0
+_STALL_S: Final = 5.0  # how long a running node on a busy machine may seem dead to the leader
 
 
 class ClusterError(Exception):
@@ -148,9 +149,17 @@ class Cluster(ABC):
         """Remove a running or dead node from the cluster, and delete its data. The last voter cannot be removed."""
         # Ask the other nodes first, because this one exits when it is removed.
         node_ids = [*(i for i in self.node_ids if i != node_id), node_id]
+
+        def is_removed() -> bool:
+            with suppress(Unavailable):  # the leader has not heard from enough of the remaining voters
+                client.membership.remove(node_id)
+                return True
+            return False
+
         try:
             with self._connect(node_ids) as client, suppress(NotFound):
-                client.membership.remove(node_id)
+                if not wait_until(is_removed, timeout_s=_STALL_S):
+                    client.membership.remove(node_id)  # raises the reason
         except KvError as error:
             raise ClusterError(f"cannot remove node {node_id}: {error}") from error
         with self._changing():

@@ -1,7 +1,8 @@
 """Adding, removing and replacing the nodes of an in-process cluster."""
 
 import pytest
-from kvclient import Client
+from kvclient import Client, Unavailable
+from kvclient.membership import Membership
 
 from kvstore.devcluster.base import next_node_id
 from kvstore.testing.cluster import ClusterError
@@ -39,6 +40,24 @@ def test_learner_is_no_part_of_a_quorum(kv_cluster, kv_client):
     kv_client.membership.remove(learner, timeout=WAIT_S)
     # A removed node exits by itself. The `kv_cluster` fixture must not report that as a failure.
     block_until(lambda: not kv_cluster.is_alive(learner))
+
+
+def test_removal_outlasts_a_voter_that_is_briefly_silent(kv_cluster, monkeypatch):
+    silent, removed = set(kv_cluster.node_ids) - {kv_cluster.leader()}
+    kv_cluster.kill(silent)
+    remove = Membership.remove
+
+    def restart_once_refused(membership, member_id):
+        try:
+            remove(membership, member_id)
+        except Unavailable:
+            if not kv_cluster.is_alive(silent):
+                kv_cluster.restart(silent)
+            raise
+
+    monkeypatch.setattr(Membership, "remove", restart_once_refused)
+    kv_cluster.remove(removed)
+    assert removed not in kv_cluster.node_ids
 
 
 def test_node_ids_stay_within_the_reserved_ports():

@@ -39,8 +39,7 @@ def run_scenario(cluster: LocalCluster) -> None:
         with step(f"get greeting through node {reader}"), Client(cluster.endpoint(reader)) as client:
             check_value(client, "greeting", b"hello")
 
-    with Client(cluster.endpoints) as client:
-        leader = next(status.leader for status in client.status() if status.leader)
+    leader = cluster.leader()
     with step(f"kill the leader, node {leader}, with SIGKILL"):
         cluster.kill(leader)
 

@@ -135,7 +135,7 @@ def run_scenario(cluster: LocalCluster, terms: int) -> dict[str, int]:
         workers.pop("Ada").kill()
 
         wait_for_terms(client, terms * 2 // 5)
-        leader = next(status.leader for status in client.status() if status.leader)
+        leader = cluster.leader()
         print(f"killing the leader, node {leader}")
         cluster.kill(leader)
 

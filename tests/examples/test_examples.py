@@ -38,7 +38,9 @@ def make_kv(key: str, value: str, revision: int) -> KeyValue:
     ("example", "arguments", "expected_output"),
     [
         pytest.param(demo, [], "SIGKILL", id="demo"),
-        pytest.param(fibonacci, ["--terms", "100"], "218922995834555169026", id="fibonacci"),  # the last term
+        pytest.param(
+            fibonacci, [], "last term: 137347080577163115432025771710279131845700275212767467264610201", id="fibonacci"
+        ),
         pytest.param(leader_election, [], "was lost: ", id="leader_election"),  # the error about a leader's lease
     ],
 )

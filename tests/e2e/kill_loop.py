@@ -58,7 +58,8 @@ def run_kill_loop(directory: Path, *, kills: int, seed: int) -> Report:
     """Run the loop on a new cluster in `directory`, logging to `kill-loop.log`, and check the cluster's data."""
     assert kills % KILLS_PER_CYCLE == 0, f"kills must be a multiple of {KILLS_PER_CYCLE}, not {kills}"
     with run_cluster(directory / "cluster") as cluster:
-        with WriteLoad(cluster) as load:
+        # Reading a write back takes time for each later version of its key, so the writes are spread widely.
+        with WriteLoad(cluster, key_count=32_768) as load:
             loop = _KillLoop(cluster, load, seed=seed, log_path=directory / "kill-loop.log")
             for _ in range(kills // KILLS_PER_CYCLE):
                 loop.run_cycle()

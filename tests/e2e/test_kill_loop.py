@@ -14,7 +14,7 @@ from tests.e2e.kill_loop import FAILPOINTS, KILLS_PER_CYCLE, WRITES_IN_FLIGHT_MI
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 
-# Every write adds a key, and a restart takes time for each. Several clusters therefore share the soak's 200 kills.
+# Every write adds a row, and a restart takes time for each. Several clusters therefore share the soak's 200 kills.
 @pytest.mark.parametrize(
     ("kills", "seed"), [(20, 20), *(pytest.param(40, seed, marks=pytest.mark.soak) for seed in range(5))]
 )

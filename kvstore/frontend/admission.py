@@ -107,6 +107,9 @@ class Dispatcher:
         Returns:
             The request, its encoded size, and an estimate of the memory that its objects take beyond that.
         """
+        # The streams of a closed connection run until their cancellation reaches them, and nothing counts their memory.
+        if account.is_closed and not account.is_exempt:
+            raise ApiError(Code.UNAVAILABLE, "kvstore: the connection is closed")
         if type(data) is Compressed:
             try:
                 data = data.inflate(encoding, bytes_max=self.message_bytes_max)

@@ -16,8 +16,10 @@ from typing import Final, NamedTuple
 from kvstore.paxos.types import AcceptorId
 
 _UNANSWERED_PROBES: Final = 5  # all of them are lost once in ten million times if 2 % are lost in each direction
-_POLLS_PER_ELECTION_TIMEOUT: Final = 40
-_POLL_INTERVAL_MIN_S: Final = 0.025  # the probes together must outlast a delayed acknowledgement (40 ms on Linux)
+# The probes together must outlast a delayed acknowledgement (40 ms on Linux), but leave before the first retransmission
+# timeout (200 ms). After that, TCP sends one segment at a time, at doubling intervals.
+_POLL_INTERVAL_S: Final = 0.025
+_PATIENCE_DIVISOR: Final = 10  # a heartbeat must be overdue by this fraction of the election timeout
 _TCP_INFO: Final = struct.Struct("68xII60xII")  # Linux's tcpi_rtt, tcpi_rttvar, tcpi_segs_out and tcpi_segs_in
 
 
@@ -72,7 +74,8 @@ class HostMonitor:
         send_probe: Callable[[AcceptorId], None],
         on_vanished: Callable[[AcceptorId], None],
     ) -> None:
-        self.interval_s = max(_POLL_INTERVAL_MIN_S, election_timeout_s / _POLLS_PER_ELECTION_TIMEOUT)
+        self.interval_s = _POLL_INTERVAL_S
+        self._patience_s = election_timeout_s / _PATIENCE_DIVISOR
         self._heartbeat_s = heartbeat_s
         self._traffic = traffic
         self._send_probe = send_probe
@@ -101,7 +104,7 @@ class HostMonitor:
         if self._sent not in (None, traffic.sent):
             self._unanswered += 1
         self._sent = traffic.sent
-        if self._unanswered >= _UNANSWERED_PROBES and overdue_s >= traffic.answer_timeout_s:
+        if self._unanswered >= _UNANSWERED_PROBES and overdue_s >= max(traffic.answer_timeout_s, self._patience_s):
             self._has_reported = True
             self._on_vanished(leader)
         else:

@@ -8,7 +8,7 @@ from kvstore.transport.host_monitor import HostMonitor
 from tests.mutants.mutant import Edit, Mutant
 
 _SCENARIOS: Final = "tests/sim/test_vanished_host.py"
-_PAUSES: Final = f"{_SCENARIOS}::test_leader_that_keeps_pausing_is_not_suspected"
+_RULES: Final = "tests/transport/test_host_monitor.py"
 
 MUTANTS: Final = (
     Mutant(
@@ -24,22 +24,27 @@ MUTANTS: Final = (
     Mutant(
         "takes a paused process for a vanished host",
         Edit(HostMonitor.poll, "self._silent_polls = self._unanswered = 0", "self._silent_polls = 0"),
-        test=_PAUSES,
+        test=f"{_RULES}::test_any_answer_restarts_the_count_of_probes",
     ),
     Mutant(
         "takes one lost probe for a vanished host",
         Edit(HostMonitor.poll, ">= _UNANSWERED_PROBES", ">= 1"),
-        test=_PAUSES,
+        test=f"{_RULES}::test_probes_that_tcp_holds_back_do_not_count",
     ),
     Mutant(
         "takes a long round trip for a vanished host",
-        Edit(HostMonitor.poll, " and overdue_s >= traffic.answer_timeout_s", ""),
-        test=_PAUSES,
+        Edit(HostMonitor.poll, "traffic.answer_timeout_s", "0"),
+        test=f"{_SCENARIOS}::test_leader_that_keeps_pausing_is_not_suspected",
+    ),
+    Mutant(
+        "is no more patient with a long election timeout",
+        Edit(HostMonitor.poll, "self._patience_s", "0"),
+        test=f"{_RULES}::test_long_election_timeout_delays_the_verdict_but_not_the_probes",
     ),
     Mutant(
         "takes probes that TCP holds back for a vanished host",
         Edit(HostMonitor.poll, "self._sent not in (None, traffic.sent)", "self._sent is not None"),
-        test="tests/transport/test_host_monitor.py::test_probes_that_tcp_holds_back_do_not_count",
+        test=f"{_RULES}::test_probes_that_tcp_holds_back_do_not_count",
     ),
     Mutant(
         "stops forwarding to a leader that it mistook for a vanished host",

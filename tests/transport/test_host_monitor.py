@@ -35,6 +35,25 @@ def test_probes_that_tcp_holds_back_do_not_count() -> None:
     assert not verdicts(Traffic(poll // 16, 1, 0.0) for poll in range(40))
 
 
+def test_any_answer_restarts_the_count_of_probes() -> None:
+    assert not verdicts(Traffic(poll // 8, poll // 24, 0.0) for poll in range(200))
+
+
+def test_long_election_timeout_delays_the_verdict_but_not_the_probes() -> None:
+    now, vanished_at = 0.0, []
+    monitor = HostMonitor(
+        heartbeat_s=0.1,
+        election_timeout_s=10.0,
+        traffic=lambda _: Traffic(round(1000 * min(now, 0.3)), 1, 0.0),  # TCP holds back all probes after 0.3 s
+        send_probe=lambda _: None,
+        on_vanished=lambda _: vanished_at.append(now),
+    )
+    while now < 10.0:
+        monitor.poll(LEADER)
+        now += monitor.interval_s
+    assert vanished_at == [pytest.approx(1.1, abs=0.03)]
+
+
 def test_nothing_is_reported_without_the_counters() -> None:
     assert not verdicts([None] * 40)
 

@@ -298,9 +298,8 @@ class _WatchTask:
 
     async def _read_past_revision(self) -> None:
         """Keep a lagging server from delivering writes that were acknowledged before the watch started."""
-        call = range_(
-            single_key(self._cursor.key_range.key), count_only=True
-        )  # needs no more permission than the watch
+        # Any linearizable read will do. This one needs no more permission than the watch.
+        call = range_(single_key(self._cursor.key_range.key), count_only=True)
         timeout_s = remaining_s(self._create_deadline, asyncio.get_running_loop().time())
         self._cursor.past_revision = (await self._connections.run_unary(call, timeout_s)).revision
         self._cursor.cluster_id = self._connections.context.cluster.id

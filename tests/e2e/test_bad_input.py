@@ -1,9 +1,9 @@
 """Invalid input on the client and peer ports gets the right error and does not harm the cluster."""
 
 import contextlib
-import os
 import socket
 from collections.abc import Iterator, Mapping
+from random import Random
 from typing import Any
 
 import grpc
@@ -116,7 +116,7 @@ def test_invalid_kv_requests(channel: grpc.Channel) -> None:
 @pytest.mark.parametrize("method", ["KV/Put", "KV/Range", "KV/Txn", "Maintenance/Status", "Cluster/MemberList"])
 def test_malformed_protobuf(channel: grpc.Channel, method: str) -> None:
     # The first is an endless varint. The others end with a field header that announces more bytes than follow.
-    for garbage in (b"\xff" * 64, b"\x0a\xff\xff\xff\xff\x0f", os.urandom(512) + b"\x0a\x7f"):
+    for garbage in (b"\xff" * 64, b"\x0a\xff\xff\xff\xff\x0f", Random(1).randbytes(512) + b"\x0a\x7f"):
         code, text = error_of(channel, method, garbage)
         assert code is grpc.StatusCode.INTERNAL
         assert text.startswith("grpc: error unmarshalling request: ")

@@ -6,9 +6,9 @@ reveal the HTTP version. The test server comes with one well-behaved client conn
 """
 
 import asyncio
-import os
 import resource
 import socket
+from random import Random
 
 import grpc
 import psutil
@@ -61,7 +61,7 @@ async def test_accepted_sockets_have_keepalive_options():
 
 
 async def test_garbage_ends_its_own_connection():
-    garbage = os.urandom(100_000)
+    garbage = Random(1).randbytes(100_000)
     floods = [garbage, HTTP2_HANDSHAKE + garbage]
 
     async def abuse(server: Server, sent: bytes) -> None:

@@ -89,6 +89,7 @@ class LeaderState:
         # Per follower, the send time of the latest heartbeat that it acknowledged.
         self._last_contact: dict[AcceptorId, float] = dict.fromkeys(phase_one.promised_by, now)
         self._last_busy: dict[AcceptorId, float] = {}
+        self._last_arrival: dict[AcceptorId, float] = {}  # when each follower's latest reply or vote arrived
         self.reports: dict[AcceptorId, MemberReport] = {}  # each follower's progress, from its latest heartbeat reply
         self.elected_at = now
         self.health_check_at = now  # when to consider stepping aside next
@@ -267,22 +268,31 @@ class LeaderState:
     # Quorum contact and linearizable reads
 
     def record_heartbeat_reply(
-        self, sender: AcceptorId, report: MemberReport, *, heartbeat_number: int, lease_until: float
+        self, sender: AcceptorId, report: MemberReport, *, heartbeat_number: int, lease_until: float, now: float
     ) -> None:
         """Record a follower's acknowledgement. Replies may arrive out of order."""
         self._lease_expiries[sender] = max(self._lease_expiries.get(sender, lease_until), lease_until)
         self._last_contact[sender] = max(self._last_contact.get(sender, report.sent_at), report.sent_at)
+        self._last_arrival[sender] = now
         self._acked_heartbeats[sender] = max(self._acked_heartbeats.get(sender, 0), heartbeat_number)
         self.reports[sender] = max(self.reports.get(sender, report), report)  # Reports are ordered by `sent_at`.
 
     def record_contact(self, sender: AcceptorId, now: float) -> None:
         """Record that a follower is busy with this leader's data, which holds up heartbeats. This confirms no read."""
-        self._last_busy[sender] = now
+        self._last_busy[sender] = self._last_arrival[sender] = now
 
     def has_lost_quorum(self, decided_end: Slot, *, now: float, timeout_s: float) -> bool:
-        """Return whether no quorum has answered a heartbeat, or been busy with an Accept, within `timeout_s`."""
-        if now - self.last_quorum_contact(decided_end, now=now) < timeout_s:
+        """Return whether no quorum has answered a heartbeat, or been busy with an Accept, within `timeout_s`.
+
+        Latency delays replies but does not space them out. Once they have begun to arrive, a silence therefore counts
+        after two configured election timeouts, a follower's longest wait, however far `timeout_s` has been stretched.
+        """
+        silence_max_s = 2 * self._config.election_timeout_s
+        if now - self.last_quorum_contact(decided_end, now=now) < min(timeout_s, silence_max_s):
             return False
+        arrivals = self._last_arrival | {self._acceptor_id: now}
+        if -inf < self._configurations.highest_reached_by_quorum(decided_end, arrivals) <= now - silence_max_s:
+            return True
         heard = [
             member
             for times in (self._last_contact, self._last_busy)

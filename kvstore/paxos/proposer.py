@@ -372,6 +372,7 @@ class Proposer:
             ),
             heartbeat_number=message.heartbeat_number,
             lease_until=message.sent_at + lease_s * (1 - self._config.clock_drift_max),
+            now=now,
         )
         for slot, value in leader_state.take_accepts_due(sender, message, now):
             self._outbox.send(sender, Accept(leader_state.ballot, slot, value, self._learner.decided_end))

@@ -94,6 +94,11 @@ MUTANTS: Final = (
         test="tests/sim/test_simulation.py::test_slow_link_does_not_delay_a_later_election",
     ),
     Mutant(
+        "bears a quorum's silence for the adapted timeout",
+        Edit(LeaderState.has_lost_quorum, "2 * self._config.election_timeout_s", "timeout_s"),
+        test="tests/sim/test_simulation.py::test_slow_link_does_not_keep_a_deaf_leader_in_place",
+    ),
+    Mutant(
         "campaigns at once with priority 0",
         Edit(Election.defer_campaign, "self._config.priority or", "True or"),
         test=f"{_PRIORITY}::test_priority_zero_lets_the_others_campaign_first",

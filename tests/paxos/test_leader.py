@@ -163,12 +163,30 @@ def test_unexpected_chosen_value_contradicts_leader() -> None:
     assert not lagging_leader.decision_implies_higher_ballot(slot(3), payload("x")), "decided before this ballot"
 
 
+def answer_heartbeat(
+    leader: LeaderState, sender: int, *, sent_at: float, decided_end: int = 0, round_trip_s: float = 0.0
+) -> None:
+    reply = report(sent_at=sent_at, decided_end=decided_end)
+    leader.record_heartbeat_reply(node(sender), reply, heartbeat_number=1, lease_until=0.0, now=sent_at + round_trip_s)
+
+
+def test_latency_stretches_the_wait_for_a_reply_but_not_a_silence() -> None:
+    """The configured election timeout is 1 s. A round trip of 4 s has stretched it to 10 s."""
+    leader = make_leader()
+    assert not leader.has_lost_quorum(slot(0), now=3.9, timeout_s=10.0), "the first reply is still on its way"
+    answer_heartbeat(leader, 2, sent_at=0.0, round_trip_s=4.0)
+    assert not leader.has_lost_quorum(slot(0), now=5.9, timeout_s=10.0)
+    assert leader.has_lost_quorum(slot(0), now=6.0, timeout_s=10.0)
+    leader.record_contact(node(3), 6.0)
+    assert not leader.has_lost_quorum(slot(0), now=7.9, timeout_s=10.0)
+
+
 def test_last_quorum_contact_is_monotonic() -> None:
     leader = make_leader()
     assert leader.last_quorum_contact(decided_end=slot(0), now=5.0) == 0.0
-    leader.record_heartbeat_reply(node(3), report(sent_at=4.0, decided_end=0), heartbeat_number=1, lease_until=0.0)
+    answer_heartbeat(leader, 3, sent_at=4.0)
     assert leader.last_quorum_contact(decided_end=slot(0), now=5.0) == 4.0
-    leader.record_heartbeat_reply(node(3), report(sent_at=3.0, decided_end=0), heartbeat_number=1, lease_until=0.0)
+    answer_heartbeat(leader, 3, sent_at=3.0)
     assert leader.last_quorum_contact(decided_end=slot(0), now=5.0) == 4.0
 
 
@@ -190,9 +208,9 @@ def test_best_successor_is_live_and_most_up_to_date() -> None:
     leader = make_leader()
     voters = (node(1), node(2), node(3))
     assert leader.best_successor(voters, now=0.5, timeout_s=1.0) == 2, "node 3 never replied"
-    leader.record_heartbeat_reply(node(2), report(sent_at=1.0, decided_end=5), heartbeat_number=1, lease_until=0.0)
-    leader.record_heartbeat_reply(node(3), report(sent_at=1.0, decided_end=6), heartbeat_number=1, lease_until=0.0)
+    answer_heartbeat(leader, 2, sent_at=1.0, decided_end=5)
+    answer_heartbeat(leader, 3, sent_at=1.0, decided_end=6)
     assert leader.best_successor(voters, now=1.5, timeout_s=1.0) == 3
-    leader.record_heartbeat_reply(node(2), report(sent_at=3.0, decided_end=5), heartbeat_number=1, lease_until=0.0)
+    answer_heartbeat(leader, 2, sent_at=3.0, decided_end=5)
     assert leader.best_successor(voters, now=3.5, timeout_s=1.0) == 2
     assert leader.best_successor(voters, now=9.0, timeout_s=1.0) is None

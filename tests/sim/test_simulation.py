@@ -116,6 +116,12 @@ def test_slow_link_does_not_delay_a_later_election() -> None:
     Simulation(13934, SimulationConfig.from_seed(13934, nodes=(3,))).run()
 
 
+@pytest.mark.slow
+def test_slow_link_does_not_keep_a_deaf_leader_in_place() -> None:
+    """After a slow link has stretched its timeouts, the leader can send but no longer receive."""
+    Simulation(1979, SimulationConfig.from_seed(1979, nodes=(3, 5, 5, 7))).run()
+
+
 @pytest.mark.soak
 @pytest.mark.parametrize("first", range(_SEEDS + 1, 301, 10))
 def test_invariants_hold_for_many_seeds(first: int) -> None:

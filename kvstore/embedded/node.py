@@ -60,7 +60,7 @@ class EmbeddedNode:
     def __init__(self, path: str | os.PathLike[str], settings: Mapping[str, Any]) -> None:
         if reserved := settings.keys() & _OWN_SETTINGS:
             raise OpenError(f"{min(reserved)} cannot be set, because it follows from the path")
-        self._directory = Path(path).resolve()
+        self._directory = Path(path).expanduser().resolve()
         self._settings = {name: _to_setting(name, value) for name, value in settings.items() if value is not None}
         self._settings_file = self._directory / "embedded.toml"
         self._log = self._directory / "node.log"
@@ -258,7 +258,7 @@ def _to_setting(name: str, value: object) -> str | int:
     """Convert a keyword's value to what the configuration file expects."""
     match value:
         case str() | os.PathLike() if name.endswith(("_dir", "_file", "_log")) and value not in ("", "-"):
-            return str(Path(value).resolve())  # users may have different working directories
+            return str(Path(value).expanduser().resolve())  # users may have different working directories
         case str() | int():
             return value
         case timedelta():

@@ -192,6 +192,16 @@ class Startup:
                 f"{cluster.cluster_id.hex()}, but the flags name nodes of cluster {found[0]}; "
                 "correct the flags, or join with an empty directory"
             )
+        config, size = self._config, len(cluster.configuration.members)
+        if len(config.peers) > size and not config.auto_join:
+            reason = (
+                f"--peers lists {len(config.peers)} nodes, but {config.data_dir} belongs to a cluster of {size}. It "
+                "applies only to an empty directory: remove the extra entries, and add nodes with --join"
+            )
+            # An application would take its only copy for a replicated store, and nobody reads its node's log.
+            if config.embedded_socket and size == len(cluster.peers) == 1:
+                raise ClusterMismatch(reason)
+            logger.warning("ignoring --peers", extra={"reason": reason})
 
     async def _join(self) -> None:
         config = self._config

@@ -255,6 +255,19 @@ def test_three_copies_form_a_cluster(tmp_path, data):
 
 
 @pytest.mark.slow
+def test_single_directory_is_not_taken_for_a_replicated_one(data, monkeypatch):
+    port = free_base_port()
+    peers = {i: f"127.0.0.1:{port + 10 * i - 9}" for i in (1, 2, 3)}
+    monkeypatch.setenv("HOME", str(data))
+    with kvstore.open("~/1", timeout=WAIT_S) as kv:
+        kv.put("key", "value")
+    with pytest.raises(kvstore.OpenError, match=r"lists 3 nodes, but .* belongs to a cluster of 1.*--join"):
+        kvstore.open(data / "1", id=1, peers=peers)
+    with kvstore.open(data / "1", timeout=WAIT_S) as kv:
+        assert kv.get("key").value == b"value"
+
+
+@pytest.mark.slow
 def test_single_directory_grows_into_a_cluster(data):
     port = free_base_port(nodes=2)
     with kvstore.open(data / "1", timeout=WAIT_S) as kv:

@@ -17,7 +17,8 @@ def test_actionlint_accepts_the_workflows() -> None:
 
 def test_workflows_call_make_targets_that_exist() -> None:
     text = "".join(path.read_text() for path in WORKFLOWS)
-    calls = re.findall(r"(?:run: make(?: --\S+)*|^ +-) ([a-z -]+)$", text, re.MULTILINE)  # steps, and the matrix
+    # In steps, and in the matrix.
+    calls = re.findall(r"(?:run: make(?: --\S+)*|^ +-) ([a-z -]+)(?:ARGS=.*)?$", text, re.MULTILINE)
     called = set(" ".join(calls).split())
     assert {"test", "test-slow", "test-soak", "dist"} <= called
     assert called <= set(re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))

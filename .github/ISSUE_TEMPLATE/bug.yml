@@ -17,7 +17,9 @@ body:
   - type: textarea
     attributes:
       label: Versions and deployment
-      description: The output of `kv-server --version`, the Python version, the client library, and the nodes' flags.
+      description: >-
+        The output of `kv-server --version`, the Python version, the client library, and the nodes' flags. For a running
+        cluster, attach the file from `kv-admin doctor --bundle report.json`, which has no keys, values or secrets.
     validations: { required: true }
   - type: textarea
     attributes:

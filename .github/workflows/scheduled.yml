@@ -16,8 +16,9 @@ jobs:
       fail-fast: false
       matrix:
         targets:
-          - tools setup-fuzz test-slow test-versions
-          - tools tools-containers setup-fuzz test-soak
+          - tools setup-fuzz test-slow ARGS=--fail-on-skip
+          - test-versions
+          - tools tools-containers setup-fuzz test-soak ARGS=--fail-on-skip
           - sim
     steps:
       - uses: actions/checkout@v4

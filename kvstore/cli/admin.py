@@ -117,7 +117,7 @@ def check(ctx: click.Context, *, directory: Path, output: Literal["text", "json"
 
 
 @cli.command(epilog="\b\nExample:\n  kv-admin doctor db1:2379,db2:2379,db3:2379 --bundle report.json")
-@click.argument("endpoints", nargs=-1, required=True)
+@click.argument("endpoints", nargs=-1, required=True, envvar="KV_ENDPOINTS")
 @click.option("--bundle", type=click.File("w"), help="Save the findings, members and metrics as JSON for a bug report.")
 @click.option("--timeout", type=click.FloatRange(min=0.1), default=5.0, help="Seconds to wait for each request.")
 @credential_options
@@ -126,9 +126,9 @@ def doctor(
 ) -> None:
     """Check a running cluster, and suggest remedies.
 
-    ENDPOINTS are the client addresses of all nodes. The checks cover failure tolerance, releases, differing settings,
-    clocks, sync latency, space, alarms and certificate expiry. The exit status is 1 if there is a finding. The bundle
-    has addresses, but no keys, values or secrets.
+    ENDPOINTS are the client addresses of all nodes, by default $KV_ENDPOINTS. The checks cover failure tolerance,
+    releases, differing settings, clocks, sync latency, space, alarms and certificate expiry. The exit status is 1 if
+    there is a finding. The bundle has addresses, but no keys, values or secrets.
     """
     with credentials.connect(Client, ",".join(endpoints).split(","), timeout=timeout) as client:
         tls = None

@@ -77,7 +77,7 @@ Examples:
     default=2379,
     help="Client port of node 1. Each further node adds 10. A node's peer port is its client port plus 1.",
 )
-@click.option("--secure", is_flag=True, help="Create certificates, use mutual TLS and enable authentication.")
+@click.option("--secure", is_flag=True, help="Use mutual TLS and authentication, from now on in this data directory.")
 @_data_dir
 @click.argument("server_flags", metavar="[-- SERVER_FLAGS]", nargs=-1, type=click.UNPROCESSED)
 def up(*, nodes: int, base_port: int, secure: bool, data_dir: Path, server_flags: tuple[str, ...]) -> None:
@@ -98,6 +98,8 @@ def up(*, nodes: int, base_port: int, secure: bool, data_dir: Path, server_flags
         _console.print(f"{len(cluster.node_ids)} nodes are up; their logs are in {escape(str(data_dir))}")
         for node_id in cluster.node_ids:
             _console.print(f"  node {node_id}  [bold]{cluster.endpoint(node_id)}[/bold]")
+        if cluster.client_options and not secure:
+            _console.print("An earlier --secure applies. For a cluster without TLS, use another --data-dir.")
         _print_web_console_address(cluster)
         _print_exports(cluster)
         _console.print("Ctrl-C stops them.")

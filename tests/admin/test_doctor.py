@@ -42,7 +42,9 @@ def test_unfinished_move_to_peer_tls_is_found(mode, count):
 
 
 def test_wrong_address_is_not_taken_for_quorum_loss():
-    result = CliRunner().invoke(cli, ["doctor", "127.0.0.1:1", "--timeout=0.1"], catch_exceptions=False)
+    runner = CliRunner(env={"KV_ENDPOINTS": "127.0.0.1:1,127.0.0.1:2"})
+    result = runner.invoke(cli, ["doctor", "--timeout=0.1"], catch_exceptions=False)
+    assert "127.0.0.1:2" in result.output
     assert result.exit_code == 1
     assert "check that the node runs, its address" in result.output
     assert "quorum" not in result.output

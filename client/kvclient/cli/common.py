@@ -76,7 +76,9 @@ class ErrorHandlingGroup(click.Group):
             if isinstance(error, click.NoSuchOption) and self._has_option(error.option_name):
                 _fail(ExitCode.USAGE, f"{error.option_name} must come before the command (see kv-client --help)")
             command_path = error.ctx.command_path if error.ctx is not None else "kv-client"
-            _fail(ExitCode.USAGE, f"{error.format_message()} (see {command_path} --help)")
+            is_number = isinstance(error, click.NoSuchOption) and error.option_name[1:].isdigit()
+            hint = " Write -- before a negative number" if is_number else ""
+            _fail(ExitCode.USAGE, f"{error.format_message()}{hint} (see {command_path} --help)")
         except click.ClickException as error:
             _fail(ExitCode.USAGE, error.format_message())
         except click.Abort:  # an interrupt before the command began

@@ -218,7 +218,7 @@ def _print_summary(result: RunResult) -> None:
     console.print(f"messages dropped: {_format_counts(result.dropped_messages)}")
     console.print(f"idle heartbeats not shown: {result.hidden_heartbeats}")
     console.print(f"leader ballots: {', '.join(result.leader_ballots) or 'none'}")
-    console.print(f"faults: {_format_counts(result.faults)}")
+    console.print(f"random faults: {_format_counts(result.faults)}")
     console.print(f"writes acknowledged: {result.acknowledged_writes}")
 
 

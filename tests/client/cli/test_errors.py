@@ -57,6 +57,7 @@ from tests.waiting import WAIT_S
         (["--endpoints", "ftp://a", "get", "a"], "only http://"),
         (["-o", "yaml", "get", "a"], "'yaml' is not one of"),
         (["get", "a", "-o", "json"], "-o must come before the command (see kv-client --help)"),
+        (["put", "a", "-5"], "Write -- before a negative number"),
         (["lease", "list", "--endpoints=a"], "--endpoints must come before the command"),
     ],
 )

@@ -121,7 +121,7 @@ class WaitQueues(Service):
         self._kv_without_timeout = KvService(backend, request_timeout_s=math.inf)
         self._cleanups: set[asyncio.Task[None]] = set()
         self._pending_deletes: set[tuple[bytes, int, int]] = set()
-        """Key, create revision and version of the entries whose deletion is in flight."""
+        """Key, create revision and version of the entries whose sole user is deleting them."""
         self._blocked: dict[asyncio.Timeout, tuple[int, bytes]] = {}
         """The credential (user identity) and key of each waiting call, by the timeout that can interrupt it."""
         self._auth_version = (False, 0)  # (is enabled, auth revision) when the waiters were last checked
@@ -130,7 +130,8 @@ class WaitQueues(Service):
     async def wait(self, name: bytes, lease: int, value: bytes, context: Context) -> tuple[LeaderKey, ResponseHeader]:
         """Enqueue a key and wait until it is the oldest in its queue.
 
-        If the call fails or is cancelled, the key is deleted as soon as the cluster accepts writes.
+        If the call fails or is cancelled, the key is deleted as soon as the cluster accepts writes, unless an earlier
+        call with the same lease may be holding it.
 
         Args:
             name: Name of the lock or election.
@@ -288,19 +289,27 @@ class WaitQueues(Service):
         """
         with suppress(ApiError):
             entry = await enqueue
-            if (
-                entry.version == 1
-                or (entry.leader_key.key, entry.leader_key.rev, entry.version - 1) in self._pending_deletes
-            ):
+            if self._is_sole_user(entry):
                 await self._dequeue(entry)
 
+    def _is_sole_user(self, entry: _QueueEntry) -> bool:
+        """Return whether all earlier calls that wrote the entry's key are known to have failed."""
+        previous = (entry.leader_key.key, entry.leader_key.rev, entry.version - 1)
+        return entry.version == 1 or previous in self._pending_deletes
+
     async def _dequeue(self, entry: _QueueEntry) -> None:
-        """Delete the entry's key unless another call has overwritten it."""
-        key = entry.leader_key.key
+        """Delete the entry's key, unless a later call has overwritten it or an earlier one may hold the lock."""
+        key, create_revision = entry.leader_key.key, entry.leader_key.rev
         unchanged = Compare(target=Compare.MOD, key=key, mod_revision=entry.revision)
         delete = RequestOp(request_delete_range=DeleteRangeRequest(key=key))
-        pending_delete = (key, entry.leader_key.rev, entry.version)
-        self._pending_deletes.add(pending_delete)
+        pending_delete = (key, create_revision, entry.version)
+        if self._is_sole_user(entry):
+            self._pending_deletes.add(pending_delete)
+        else:
+            queue = _queue_range(entry.leader_key.name)
+            is_oldest = Compare(target=Compare.CREATE, result=Compare.GREATER, create_revision=create_revision - 1)
+            is_oldest.key, is_oldest.range_end = queue.key, queue.range_end
+            delete = RequestOp(request_txn=TxnRequest(compare=[is_oldest], failure=[delete]))
         try:
             with suppress(ApiError):  # if the node cannot write at all, the key stays until its lease expires
                 while True:
@@ -310,7 +319,7 @@ class WaitQueues(Service):
                         return
                     await asyncio.sleep(_DEQUEUE_RETRY_S)
         finally:
-            self._pending_deletes.remove(pending_delete)
+            self._pending_deletes.discard(pending_delete)
 
 
 def _range(request: RangeRequest) -> RequestOp:

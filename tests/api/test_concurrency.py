@@ -18,6 +18,7 @@ from kvproto.etcd.lock_pb2 import LockRequest, UnlockRequest
 from kvproto.status import Code
 
 from kvstore.api import ApiError, Context, concurrency
+from kvstore.api.errors import TooManyRequests
 from tests.api.fake_replica import CLUSTER_ID, FakeReplica, etcd_methods
 from tests.api.helpers import api_error, stream_of
 from tests.state.helpers import delete, get, grant, put, revoke
@@ -99,6 +100,31 @@ async def test_cancelled_call_keeps_key_of_its_retry():
     assert node.queue == [b"x/a", b"x/b"]
     node.apply(Entry(delete_range=delete(b"x/a")))
     assert (await retry).key == b"x/b"
+
+
+@pytest.mark.parametrize("repeats", [1, 3])
+@pytest.mark.parametrize("kind", ["lock", "campaign"])
+async def test_failed_repeat_does_not_release_the_lock(monkeypatch, kind, repeats):
+    node = Node()
+    await node.lock(0xA)
+    waiter = await node.enqueue(node.lock(0xB))
+
+    async def overloaded(*_arguments):
+        raise TooManyRequests
+
+    monkeypatch.setattr(concurrency.WaitQueues, "_find_predecessor", overloaded)
+    calls = [node.lock(0xA) if kind == "lock" else node.campaign(0xA, b"value") for _ in range(repeats)]
+    assert {type(error) for error in await asyncio.gather(*calls, return_exceptions=True)} == {TooManyRequests}
+    assert node.queue == [b"x/a", b"x/b"]
+    waiter.cancel()
+
+
+async def test_cancelled_retry_leaves_queue():
+    node = Node()
+    await node.lock(0xA)
+    node.apply(Entry(put=put(b"x/b", lease=0xB)))  # the original call, through a node that has failed since
+    (await node.enqueue(node.lock(0xB))).cancel()
+    await until(lambda: node.queue == [b"x/a"])
 
 
 async def test_cancelled_waiter_leaves_queue():
@@ -232,12 +258,15 @@ async def test_call_abandoned_while_enqueuing_leaves_no_key(kind, attempts):
     assert node.queue == []
 
 
-async def test_late_put_of_an_abandoned_call_does_not_release_the_lock_of_its_retry():
+@pytest.mark.parametrize("ahead", [[], [b"x/0"]], ids=["holding", "waiting"])
+async def test_late_put_of_an_abandoned_call_keeps_the_key_of_its_retry(ahead):
     node = NodeWithIrrevocableWrites()
+    for key in ahead:
+        node.apply(Entry(put=put(key)))
     node.lose_quorum()
     (await node.enqueue(node.lock(0xA))).cancel()
     node.apply(Entry(put=put(b"x/a", lease=0xA)))  # the retry, through another node
     node.regain_quorum()
 
     await until(lambda: len(asyncio.all_tasks()) == 1)
-    assert node.queue == [b"x/a"]
+    assert node.queue == [*ahead, b"x/a"]

@@ -136,8 +136,13 @@ MUTANTS: Final = (
     Mutant(
         # A call is abandoned when its client stops waiting. Version 1 means that its put created the key.
         "deletes a lock key that the abandoned call did not create",
-        Edit(WaitQueues._undo_enqueue, "entry.version == 1", "True"),
-        test="tests/api/test_concurrency.py::test_late_put_of_an_abandoned_call_does_not_release_the_lock_of_its_retry",
+        Edit(WaitQueues._undo_enqueue, "self._is_sole_user(entry)", "True"),
+        test="tests/api/test_concurrency.py::test_late_put_of_an_abandoned_call_keeps_the_key_of_its_retry",
+    ),
+    Mutant(
+        "releases a held lock when a repeated call fails",
+        Edit(WaitQueues._dequeue, "self._is_sole_user(entry)", "True"),
+        test="tests/sim/test_simulation.py::test_failed_lock_call_does_not_release_the_lock_that_its_lease_holds",
     ),
     Mutant(
         "keeps the key of a lock call that was cancelled while enqueuing",

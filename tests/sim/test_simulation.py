@@ -122,6 +122,12 @@ def test_slow_link_does_not_keep_a_deaf_leader_in_place() -> None:
     Simulation(1979, SimulationConfig.from_seed(1979, nodes=(3, 5, 5, 7))).run()
 
 
+@pytest.mark.slow
+def test_failed_lock_call_does_not_release_the_lock_that_its_lease_holds() -> None:
+    """A holder calls Lock again, and the node is too busy for the read that follows the put."""
+    Simulation(3037, SimulationConfig.from_seed(3037, nodes=(3, 5, 5, 7))).run()
+
+
 @pytest.mark.soak
 @pytest.mark.parametrize("first", range(_SEEDS + 1, 301, 10))
 def test_invariants_hold_for_many_seeds(first: int) -> None:

@@ -54,13 +54,15 @@ class Delete:
 class CompareAndSwap:
     """A transaction that writes `value` (None deletes the key) if the field named by `compare` equals `expected`.
 
-    A missing key has version and revisions 0, and fails every value comparison.
+    A missing key has version and revisions 0, and fails every value comparison. If `queue` is set, a key with that
+    prefix must also have been created before `key`.
     """
 
     key: bytes
     compare: Compare
     expected: bytes | int
     value: bytes | None
+    queue: bytes = b""
 
     def __post_init__(self) -> None:
         if isinstance(self.expected, bytes) != (self.compare == "value"):
@@ -180,7 +182,9 @@ class Model:
         before = self.select(action.key, b"")
         absent = None if action.compare == "value" else 0
         actual = getattr(before[0], action.compare) if before else absent
-        if actual != action.expected:
+        queue = self.select(action.queue, prefix_end(action.queue)) if action.queue else ()
+        oldest = min(queue, key=lambda entry: entry.create_revision, default=None)
+        if actual != action.expected or oldest in before:
             return ApplyResult(Response(self.revision, before, succeeded=False), ())
         if action.value is not None:
             changes = (self._put(action.key, action.value),)

@@ -165,7 +165,8 @@ def _compare_and_swap(request: TxnRequest) -> CompareAndSwap:
     (compare,), (change,) = request.compare, request.success
     name = _TARGET_NAMES[compare.target]
     value = change.request_put.value if change.HasField("request_put") else None
-    return CompareAndSwap(compare.key, name, getattr(compare, name), value)  # type: ignore[arg-type]
+    queue = b"".join(inner.key for inner in change.request_txn.compare)  # the lock service spares a queue's oldest key
+    return CompareAndSwap(compare.key, name, getattr(compare, name), value, queue)  # type: ignore[arg-type]
 
 
 def _previous_key_values(response: TxnResponse) -> tuple[KeyValue, ...]:

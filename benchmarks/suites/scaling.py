@@ -38,6 +38,8 @@ def _measure_overload(harness: Harness) -> Json:
     ramp = [{"in_flight": level, "per_second": run(level)["per_second"]} for level in settings.overload_in_flight]
     saturation = find_saturation(ramp)
     data: Json = {"ramp": ramp, "in_flight": saturation, "factor": settings.overload_factor}
+    # Under overload a put waits for most of a second, so an ordinary round would measure only how the queues fill.
+    workload = replace(workload, warmup_s=10 * workload.warmup_s, seconds=3 * workload.seconds)
     for phase, in_flight in (("saturated", saturation), ("overloaded", saturation * settings.overload_factor)):
         peak = cluster.rss_bytes()
         with ThreadPoolExecutor(max_workers=1) as pool:

@@ -60,7 +60,7 @@ class EmbeddedNode:
     def __init__(self, path: str | os.PathLike[str], settings: Mapping[str, Any]) -> None:
         if reserved := settings.keys() & _OWN_SETTINGS:
             raise OpenError(f"{min(reserved)} cannot be set, because it follows from the path")
-        self._directory = Path(path).expanduser().resolve()
+        self._directory = _resolve(path)
         self._settings = {name: _to_setting(name, value) for name, value in settings.items() if value is not None}
         self._settings_file = self._directory / "embedded.toml"
         self._log = self._directory / "node.log"
@@ -254,11 +254,18 @@ class EmbeddedNode:
             raise OpenError(f"cannot open {self._directory}: {error}") from error
 
 
+def _resolve(path: str | os.PathLike[str]) -> Path:
+    try:
+        return Path(path).expanduser().resolve()
+    except RuntimeError as error:  # ~NAME names no user, or symbolic links form a loop
+        raise OpenError(f"cannot resolve {os.fspath(path)!r}: {str(error).rstrip('.')}; use another path") from error
+
+
 def _to_setting(name: str, value: object) -> str | int:
     """Convert a keyword's value to what the configuration file expects."""
     match value:
         case str() | os.PathLike() if name.endswith(("_dir", "_file", "_log")) and value not in ("", "-"):
-            return str(Path(value).expanduser().resolve())  # users may have different working directories
+            return str(_resolve(value))  # users may have different working directories
         case str() | int():
             return value
         case timedelta():

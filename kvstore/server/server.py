@@ -16,7 +16,7 @@ import contextlib
 import logging
 import secrets
 import time
-from collections.abc import Coroutine, Iterator
+from collections.abc import AsyncGenerator, Coroutine, Iterator
 from functools import partial
 from random import Random
 from typing import Any, Final
@@ -80,10 +80,12 @@ from kvstore.storage.space import DirectoryVolume, DiskSpace
 from kvstore.system.platform import monotonic_clock, notify_systemd_ready
 from kvstore.system.release import RELEASE
 from kvstore.system.timing import StageTimers
+from kvstore.transport.codec import PeerMessage
 from kvstore.transport.connector import Connector
+from kvstore.transport.handshake import Channel
 from kvstore.transport.host_monitor import HostMonitor
 from kvstore.transport.identity import PeerCertificateChecker
-from kvstore.transport.transport import MessageFilter, PeerTransport
+from kvstore.transport.transport import MessageFilter, PeerHandler, PeerTransport
 
 logger = logging.getLogger(__name__)
 
@@ -96,7 +98,7 @@ _COMPARISON_POLL_S: Final = 0.005
 _REBUILD_BACKOFF_S: Final = 60.0
 
 
-class Server:
+class Server(PeerHandler):
     """One complete node, on the running event loop.
 
     Args:
@@ -197,7 +199,7 @@ class Server:
             auto_join=config.auto_join,
             peers_flag="--initial-cluster" if config.name else "--peers",  # only `kvstore-etcd` names its node
         )
-        self._divergence = Divergence(log.acceptor_id)
+        self._log, self._bootstrap, self._divergence = log, bootstrap, Divergence(log.acceptor_id)
         transport = self._create_transport(log, store, bootstrap)
         self._cleanup.push_async_callback(lambda: transport.close(self._grace_s(_PEER_GRACE_S)))
         with _reporting_bind_errors("--listen-peer"):
@@ -384,6 +386,7 @@ class Server:
             is_unprivileged_user=partial(self._is_unprivileged_user, store),
         )
         return PeerTransport(
+            self,
             # The handshake introduces this node to a peer by the identity that is stored in its log.
             handshaker=LogHandshaker(
                 log,
@@ -398,18 +401,6 @@ class Server:
             certificate_checker=certificate_checker,
             address_overrides=addresses,
             rng=self._rng,
-            handle_hello=bootstrap.handle_hello,  # the RPC by which the nodes of a new cluster exchange their ids
-            handle_join=partial(self._handle_join, log),
-            on_configuration=lambda configuration: self._started_node().learn_configuration(configuration),
-            on_messages=lambda sender, messages: self._started_node().receive(sender, messages),
-            on_partial_message=lambda sender, channel: self._started_node().on_partial_message(sender, channel),
-            on_up=self._on_link_up,
-            on_lost=self._on_link_lost,
-            on_diverged=self._on_diverged,
-            on_log_rollback=self._on_log_rollback,
-            on_stale_incarnation=self._on_stale_incarnation,
-            on_wrong_cluster=lambda reason: self._fail(ClusterMismatch(reason)),
-            open_snapshot=lambda request: self._started_node().snapshots.stream(request),  # noqa: PLW0108
             message_filter=self._message_filter,
             spawn=self._spawn,
             scheduler=self._scheduler,
@@ -419,29 +410,6 @@ class Server:
         """Return whether a certificate with this name identifies a non-root user, who must not pass for a peer."""
         tls, user = self._config.client_tls, store.auth.users.get(common_name)
         return bool(tls and tls.identifies_users and store.auth.is_enabled and user and ROOT not in user.roles)
-
-    async def _handle_join(
-        self, log: SqliteAcceptorLog, request: pb.JoinRequest, certificate: Certificate | None
-    ) -> pb.JoinReply:
-        assert log.cluster_info is not None, "peers are accepted only once the node runs"
-        parsed = parse_join_request(request, log.cluster_info)
-        if isinstance(parsed, pb.JoinReply):  # The request is invalid, or only asks for the member list.
-            return parsed
-        try:
-            outcome = await self._started_node().change_members(parsed)
-        except ApiError as error:
-            raise CallRejected(error.code, error.message) from error
-        if outcome.refusal is None:
-            common_name = certificate.common_name if certificate else ""
-            self._audit.record(
-                "admin",
-                method="Join",
-                outcome="ok",
-                node=str(parsed.node_id),
-                address=parsed.address,
-                certificate=common_name,
-            )
-        return make_join_reply(log.cluster_info, outcome)
 
     async def _recover(
         self, log: SqliteAcceptorLog, store: Store, startup: Startup, transport: PeerTransport, files: SnapshotFiles
@@ -520,6 +488,75 @@ class Server:
                         return
                     await asyncio.sleep(_COMPARISON_POLL_S)
 
+    # `PeerHandler`, which documents these methods. Until the node has started, peers can only say hello.
+
+    def handle_hello(self, request: pb.HelloRequest) -> pb.HelloReply:
+        return self._bootstrap.handle_hello(request)
+
+    async def handle_join(self, request: pb.JoinRequest, certificate: Certificate | None) -> pb.JoinReply:
+        cluster = self._log.cluster_info
+        assert cluster is not None, "peers are accepted only once the node runs"
+        parsed = parse_join_request(request, cluster)
+        if isinstance(parsed, pb.JoinReply):  # The request is invalid, or only asks for the member list.
+            return parsed
+        try:
+            outcome = await self._started_node().change_members(parsed)
+        except ApiError as error:
+            raise CallRejected(error.code, error.message) from error
+        if outcome.refusal is None:
+            common_name = certificate.common_name if certificate else ""
+            self._audit.record(
+                "admin",
+                method="Join",
+                outcome="ok",
+                node=str(parsed.node_id),
+                address=parsed.address,
+                certificate=common_name,
+            )
+        return make_join_reply(cluster, outcome)
+
+    def open_snapshot(self, request: pb.SnapshotRequest) -> AsyncGenerator[bytes, None]:
+        return self._started_node().snapshots.stream(request)
+
+    def on_configuration(self, configuration: Configuration) -> None:
+        self._started_node().learn_configuration(configuration)
+
+    def on_messages(self, sender: AcceptorId, messages: list[PeerMessage]) -> None:
+        self._started_node().receive(sender, messages)
+
+    def on_partial_message(self, sender: AcceptorId, channel: Channel) -> None:
+        self._started_node().on_partial_message(sender, channel)
+
+    def on_link_up(self, peer: AcceptorId) -> None:
+        self._started_node().link_up(peer)
+        self._divergence.on_link_up(peer)
+        self._update_suspension()
+
+    def on_link_lost(self, peer: AcceptorId) -> None:
+        self._started_node().link_lost(peer)
+        self._divergence.on_link_lost(peer)
+        self._update_suspension()
+
+    def on_diverged(self, peer: AcceptorId, slot: int) -> None:
+        self._divergence.on_diverged(peer, slot)
+        self._update_suspension()
+        if peer == self._started_node().replica.status().leader:
+            self._frontend.close_connections()  # waiting reads may have a read index from the other timeline
+        if self._divergence.is_outvoted(self.configuration()) and not self.failure.done():
+            self._fail(mark_diverged(self._config.data_dir, self._divergence.describe()))
+
+    def on_stale_incarnation(self, reason: str) -> None:
+        # A peer has seen a later start of this node, so this directory is an old copy. The next start resets its log.
+        # Do not restart now: two processes with the same node id would keep evicting each other.
+        mark_log_rolled_back(self._config.data_dir, reason)
+
+    def on_log_rollback(self, reason: str) -> None:
+        self._fail(LogRollbackDetected(reason))  # the process restarts, with an empty log
+        mark_log_rolled_back(self._config.data_dir, reason)
+
+    def on_wrong_cluster(self, reason: str) -> None:
+        self._fail(ClusterMismatch(reason))
+
     # Failure and shutdown
 
     async def _restart_when_quarantined(self, node: Node, frontend: Frontend) -> None:
@@ -574,24 +611,6 @@ class Server:
             await asyncio.sleep(monitor.interval_s)
             monitor.poll(node.replica.leader)
 
-    def _on_link_up(self, peer: AcceptorId) -> None:
-        self._started_node().link_up(peer)
-        self._divergence.on_link_up(peer)
-        self._update_suspension()
-
-    def _on_link_lost(self, peer: AcceptorId) -> None:
-        self._started_node().link_lost(peer)
-        self._divergence.on_link_lost(peer)
-        self._update_suspension()
-
-    def _on_diverged(self, peer: AcceptorId, slot: int) -> None:
-        self._divergence.on_diverged(peer, slot)
-        self._update_suspension()
-        if peer == self._started_node().replica.status().leader:
-            self._frontend.close_connections()  # waiting reads may have a read index from the other timeline
-        if self._divergence.is_outvoted(self.configuration()) and not self.failure.done():
-            self._fail(mark_diverged(self._config.data_dir, self._divergence.describe()))
-
     def _update_suspension(self) -> None:
         """Refuse new requests for as long as the node is being removed, or its timeline is in doubt."""
         if not self._is_serving:
@@ -609,16 +628,6 @@ class Server:
         elif self._is_suspended:
             self._frontend.resume({})  # with the same methods as before
         self._is_suspended = reason is not None
-
-    def _on_stale_incarnation(self, reason: str) -> None:
-        # A peer has seen a later start of this node, so this directory is an old copy. The next start resets its log.
-        # Do not restart now: two processes with the same node id would keep evicting each other.
-        mark_log_rolled_back(self._config.data_dir, reason)
-
-    def _on_log_rollback(self, reason: str) -> None:
-        """Restart with an empty log, because a peer has seen this node's log longer than it is now."""
-        self._fail(LogRollbackDetected(reason))
-        mark_log_rolled_back(self._config.data_dir, reason)
 
     def _fail(self, error: BaseException) -> None:
         if not self.failure.done():

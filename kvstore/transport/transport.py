@@ -9,9 +9,9 @@ One channel carries consensus messages and the other bulk data.
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from random import Random
-from typing import Final, TypeAlias
+from typing import Final, Protocol, TypeAlias
 
 from kvproto import paxos_pb2 as pb
 
@@ -28,7 +28,7 @@ from kvstore.transport.identity import PeerCertificateChecker
 from kvstore.transport.link import OutboundQueue, PeerLink
 from kvstore.transport.link_state import BULK_MESSAGES, Direction, LinkState
 from kvstore.transport.listener import PeerListener
-from kvstore.transport.snapshots import ChunkHandler, SnapshotProvider, SnapshotTransferError, fetch_snapshot
+from kvstore.transport.snapshots import ChunkHandler, SnapshotTransferError, fetch_snapshot
 
 logger = logging.getLogger(__name__)
 
@@ -40,8 +40,52 @@ MessageFilter: TypeAlias = Callable[[NodeId, NodeId], bool]
 """Returns whether a message from the first node id may reach the second. Tests use it for partitions."""
 
 
+class PeerHandler(Protocol):
+    """Answers the requests of peers and receives their messages. The `on_` methods must not raise."""
+
+    def handle_hello(self, request: pb.HelloRequest) -> pb.HelloReply:
+        """Answer a request for this node's identity, which the nodes of a new cluster send each other."""
+
+    async def handle_join(self, request: pb.JoinRequest, certificate: Certificate | None) -> pb.JoinReply:
+        """Answer a request to become a member, or raise `CallRejected` or `MalformedMessage`."""
+
+    def open_snapshot(self, request: pb.SnapshotRequest) -> AsyncGenerator[bytes, None]:
+        """Stream this node's state to a peer."""
+
+    def on_configuration(self, configuration: Configuration) -> None:
+        """Learn the newest configuration that a peer knows, which may be an old one."""
+
+    def on_messages(self, sender: AcceptorId, messages: list[PeerMessage]) -> None:
+        """Receive the messages of one frame, in the order in which they were sent."""
+
+    def on_partial_message(self, sender: AcceptorId, channel: Channel) -> None:
+        """Note that parts of an incomplete message are arriving. Called at a limited rate."""
+
+    def on_link_up(self, peer: AcceptorId) -> None:
+        """Note that a peer has become usable, as `LinkState` defines it."""
+
+    def on_link_lost(self, peer: AcceptorId) -> None:
+        """Note that a peer is no longer usable, or that its consensus connection to this node has closed."""
+
+    def on_diverged(self, peer: AcceptorId, slot: int) -> None:
+        """Note that a peer is on another timeline, which differs from this node's at or before `slot`."""
+
+    def on_log_rollback(self, reason: str) -> None:
+        """Note that a peer remembers a higher log sequence for this node, whose log is therefore an old copy."""
+
+    def on_stale_incarnation(self, reason: str) -> None:
+        """Note that a peer has seen a later start of this node: the log is an old copy, or the node runs twice."""
+
+    def on_wrong_cluster(self, reason: str) -> None:
+        """Note that so many peers belong to another cluster that no quorum is left.
+
+        A peer that once completed a handshake with this process is not counted, because in that case the peer has
+        switched clusters, not this node.
+        """
+
+
 class PeerTransport:
-    """Sends messages to peers and delivers theirs. The callbacks run on the event loop and must not raise.
+    """Sends messages to peers, and delivers theirs to `handler` on the event loop.
 
     Args:
         handshaker: Creates this node's handshakes and verifies those of its peers.
@@ -49,27 +93,12 @@ class PeerTransport:
         connector: Opens outgoing connections. The listener uses the same TLS credentials.
         certificate_checker: Matches certificates with members. The transport tells it when the members change.
         address_overrides: Addresses to dial instead of the configured ones, by node id, until that peer has connected.
-        handle_hello: Answers `Hello`, a request for this node's identity.
-        handle_join: Answers `Join`, a request to become a member.
-        on_configuration: Called with the newest configuration that a peer knows, which may be an old one.
-        on_partial_message: Called at a limited rate while parts of an incomplete message arrive from a peer.
-        on_up: Called when a peer becomes usable: this node is connected to the peer on both channels, and the peer is
-            connected to this node on the consensus channel.
-        on_lost: Called when a peer stops being usable, and whenever its consensus connection to this node closes.
-        on_diverged: Called with a peer on another timeline, and a slot at or before which the two differ.
-        on_log_rollback: Called with the reason when a peer remembers a higher log sequence for this node, which means
-            that this node's log was restored from an old copy.
-        on_stale_incarnation: Called with the reason when a peer has seen a later incarnation of this node: the log is
-            an old copy, or the node also runs elsewhere.
-        on_wrong_cluster: Called with the reason when so many peers belong to another cluster that no quorum is left.
-            A peer that once completed a handshake with this process is not counted, because in that case the peer has
-            switched clusters, not this node.
-        open_snapshot: Provides a snapshot of this node's state when a peer asks to download one.
         message_filter: Drops inbound and outbound messages without closing connections.
     """
 
     def __init__(
         self,
+        handler: PeerHandler,
         *,
         handshaker: Handshaker,
         listen_addresses: Sequence[str],
@@ -77,37 +106,19 @@ class PeerTransport:
         certificate_checker: PeerCertificateChecker,
         address_overrides: Mapping[NodeId, str],
         rng: Random,
-        handle_hello: Callable[[pb.HelloRequest], pb.HelloReply],
-        handle_join: Callable[[pb.JoinRequest, Certificate | None], Awaitable[pb.JoinReply]],
-        on_configuration: Callable[[Configuration], None],
-        on_messages: Callable[[AcceptorId, list[PeerMessage]], None],
-        on_partial_message: Callable[[AcceptorId, Channel], None],
-        on_up: Callable[[AcceptorId], None],
-        on_lost: Callable[[AcceptorId], None],
-        on_diverged: Callable[[AcceptorId, int], None],
-        on_log_rollback: Callable[[str], None],
-        on_stale_incarnation: Callable[[str], None],
-        on_wrong_cluster: Callable[[str], None],
-        open_snapshot: SnapshotProvider,
         message_filter: MessageFilter | None = None,
         spawn: Spawn = asyncio.create_task,
         scheduler: Scheduler | None = None,
     ) -> None:
+        self._handler = handler
         self._handshaker = handshaker
         self._acceptor_id = handshaker.acceptor_id
         self._connector = connector
         self._certificate_checker = certificate_checker
         self._unflushed: dict[PeerLink, None] = {}
         self._rng = rng
-        self._on_configuration = on_configuration
-        self._on_messages = on_messages
-        self._on_partial_message = on_partial_message
-        self._link_state = LinkState(on_up=on_up, on_lost=on_lost)
-        self._on_diverged = on_diverged
+        self._link_state = LinkState(on_up=handler.on_link_up, on_lost=handler.on_link_lost)
         self._compared_run: Run | None = None
-        self._on_log_rollback = on_log_rollback
-        self._on_stale_incarnation = on_stale_incarnation
-        self._on_wrong_cluster = on_wrong_cluster
         self._is_in_same_cluster: dict[AcceptorId, bool] = {}
         self._message_filter = message_filter
         self._spawn = spawn
@@ -126,14 +137,14 @@ class PeerTransport:
             tls=connector.tls,
             certificate_checker=self._certificate_checker,
             verify=lambda handshake: handshaker.verify(handshake, self._configuration),
-            handle_hello=handle_hello,
-            handle_join=handle_join,
+            handle_hello=handler.handle_hello,
+            handle_join=handler.handle_join,
             on_handshake=self._on_handshake,
             on_messages=self._deliver,
             on_diverged=self._handle_divergence,
             on_partial_message=self._report_partial_message,
             on_lost=lambda peer: self._link_state.closed(peer, Direction.INBOUND, Channel.CONSENSUS),
-            open_snapshot=open_snapshot,
+            open_snapshot=handler.open_snapshot,
             scheduler=scheduler,
         )
 
@@ -309,27 +320,27 @@ class PeerTransport:
             return
         logger.warning("handshake rejected by peer", extra={"peer": node_id_of(peer), "reason": rejection.reason})
         if rejection.configuration is not None and not rejection.cluster_id:
-            self._on_configuration(rejection.configuration)
+            self._handler.on_configuration(rejection.configuration)
         if rejection.diverged_slot is not None:
             self._handle_divergence(peer, rejection.diverged_slot)
         if rejection.log_sequence_seen:
-            self._on_log_rollback(rejection.reason)
+            self._handler.on_log_rollback(rejection.reason)
         if rejection.incarnation_seen:
-            self._on_stale_incarnation(rejection.reason)
+            self._handler.on_stale_incarnation(rejection.reason)
         if rejection.cluster_id and peer in self._links and peer not in self._is_in_same_cluster:
             self._count_foreign_peer(peer, rejection.cluster_id)
 
     def _handle_divergence(self, peer: AcceptorId, slot: int) -> None:
         if peer in self._links:
             self._listener.disconnect(peer)
-            self._on_diverged(peer, slot)
+            self._handler.on_diverged(peer, slot)
 
     def _count_foreign_peer(self, peer: AcceptorId, cluster_id: bytes) -> None:
         assert self._cluster_id is not None, "links are dialed only after joining"
         self._is_in_same_cluster[peer] = False
         remaining = sum(self._is_in_same_cluster.get(voter, True) for voter in self._configuration.voters)
         if remaining < self._configuration.quorum_size:
-            self._on_wrong_cluster(
+            self._handler.on_wrong_cluster(
                 f"data directory of another cluster: node {node_id_of(self._acceptor_id)} belongs to cluster "
                 f"{self._cluster_id.hex()}, node {node_id_of(peer)} at {self.address_of(peer)} to cluster "
                 f"{cluster_id.hex()}; start it with its own data directory, or with an empty one and --join"
@@ -337,15 +348,15 @@ class PeerTransport:
 
     def _deliver(self, sender: AcceptorId, messages: list[PeerMessage]) -> None:
         if self._allows(sender, self._acceptor_id):
-            self._on_messages(sender, messages)
+            self._handler.on_messages(sender, messages)
 
     def _report_partial_message(self, sender: AcceptorId, channel: Channel) -> None:
         if self._allows(sender, self._acceptor_id):
-            self._on_partial_message(sender, channel)
+            self._handler.on_partial_message(sender, channel)
 
     def _on_handshake(self, handshake: Handshake) -> None:
         self._handshaker.record_accepted_handshake(handshake)
-        self._on_configuration(handshake.configuration)
+        self._handler.on_configuration(handshake.configuration)
         self._address_overrides.pop(node_id_of(handshake.acceptor_id), None)
         self._announced_addresses[handshake.acceptor_id] = handshake.address
         self.peer_releases[handshake.acceptor_id] = handshake.release

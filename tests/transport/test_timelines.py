@@ -17,30 +17,26 @@ from kvstore.storage.types import ClusterInfo
 from kvstore.transport import link
 from kvstore.transport.connector import Connector
 from kvstore.transport.identity import PeerCertificateChecker
-from kvstore.transport.transport import PeerTransport
+from kvstore.transport.transport import PeerHandler, PeerTransport
 from tests.state.helpers import apply_batches, new_store
 from tests.waiting import until
 
 
 class Peer:
-    """A transport whose callbacks are the attributes of the mock `events`."""
+    """A transport whose handler is the mock `events`."""
 
     def __init__(self, node_id: int, log: MemoryAcceptorLog, cluster: ClusterInfo) -> None:
         log.store_cluster_info(cluster)
-        self.store, self.events = new_store(), Mock()
+        self.store, self.events = new_store(), Mock(spec=PeerHandler)
         self.handshaker = LogHandshaker(log, self.store, start_id=node_id)
-        callbacks = (
-            "handle_hello handle_join open_snapshot on_configuration on_messages on_up on_lost on_diverged "
-            "on_partial_message on_log_rollback on_stale_incarnation on_wrong_cluster"
-        )
         self.transport = PeerTransport(
+            self.events,
             connector=Connector(tls=None),
             certificate_checker=PeerCertificateChecker(initial={}, overrides={}),
             handshaker=self.handshaker,
             listen_addresses=[cluster.peers[node_id]],
             address_overrides={},
             rng=Random(node_id),
-            **{name: getattr(self.events, name) for name in callbacks.split()},
         )
 
     def apply(self, *, start_id: int) -> None:
@@ -65,7 +61,7 @@ async def connected_peers(*, second_has_applied: int | None = None) -> AsyncIter
             await peer.transport.listen()
             stack.push_async_callback(peer.transport.close, grace_s=0)
             peer.transport.connect(cluster.cluster_id, cluster.configuration)
-        await until(lambda: one.events.on_up.called and two.events.on_up.called)
+        await until(lambda: one.events.on_link_up.called and two.events.on_link_up.called)
         yield one, two
 
 

@@ -7,7 +7,7 @@ two connections, called channels, to each peer: one for consensus messages and o
 
 from random import Random
 from typing import Any
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import Mock
 
 import pytest
 from kvproto import paxos_pb2 as pb
@@ -15,7 +15,7 @@ from kvproto import paxos_pb2 as pb
 from kvstore.paxos.types import AcceptorId, Configuration
 from kvstore.transport.connector import Connector
 from kvstore.transport.identity import PeerCertificateChecker
-from kvstore.transport.transport import PeerTransport
+from kvstore.transport.transport import PeerHandler, PeerTransport
 from tests.transport.peers import (
     CLUSTER_ID,
     DIALER_ID,
@@ -24,13 +24,12 @@ from tests.transport.peers import (
     fake_peer,
     handshake_accepted_reply,
     make_handshake,
-    no_snapshot,
 )
 from tests.waiting import until
 
 
 async def dial_fake_peer(reply: pb.HandshakeReply, *, nodes: int = 2, accepted_first: bool = False) -> list[str]:
-    """Dial a peer until it has rejected both channels with `reply`, and return the callbacks invoked.
+    """Dial a peer until it has rejected both channels with `reply`, and return what the handler was told.
 
     The handshakes report log sequence 7 and incarnation 1. With `accepted_first`, the peer accepts the first handshake
     on each channel.
@@ -50,8 +49,17 @@ async def dial_fake_peer(reply: pb.HandshakeReply, *, nodes: int = 2, accepted_f
         create=lambda _peer, channel: make_handshake(channel=channel, log_sequence=7),
         find_divergence=lambda _timeline: None,
     )
+    handler = Mock(
+        spec=PeerHandler,
+        on_configuration=lambda _configuration: events.append("configuration"),
+        on_diverged=lambda _peer, _slot: events.append("diverged"),
+        on_log_rollback=lambda _reason: events.append("rollback"),
+        on_stale_incarnation=lambda _reason: events.append("stale incarnation"),
+        on_wrong_cluster=lambda _reason: events.append("wrong cluster"),
+    )
     async with fake_peer(script) as address:
         transport = PeerTransport(
+            handler,
             connector=Connector(tls=None),
             # The checker takes the peers' addresses to match certificates against. Without TLS, it needs none.
             certificate_checker=PeerCertificateChecker(initial={}, overrides={}),
@@ -59,19 +67,6 @@ async def dial_fake_peer(reply: pb.HandshakeReply, *, nodes: int = 2, accepted_f
             listen_addresses=["127.0.0.1:0"],
             address_overrides={},
             rng=Random(7),
-            # These two answer requests for the node's identity and to join the cluster. The tests send neither.
-            handle_hello=lambda _request: pb.HelloReply(),
-            handle_join=AsyncMock(),
-            on_configuration=lambda _configuration: events.append("configuration"),
-            on_messages=lambda _sender, _messages: None,
-            on_partial_message=lambda _sender, _channel: None,
-            on_up=lambda _peer: None,
-            on_lost=lambda _peer: None,
-            on_diverged=lambda _peer, _slot: events.append("diverged"),
-            on_log_rollback=lambda _reason: events.append("rollback"),
-            on_stale_incarnation=lambda _reason: events.append("stale incarnation"),
-            on_wrong_cluster=lambda _reason: events.append("wrong cluster"),
-            open_snapshot=no_snapshot,
         )
         addresses = {AcceptorId(n): address if n == LISTENER_ID else "127.0.0.1:1" for n in range(1, nodes + 1)}
         storage_ids = {acceptor_id: STORAGE_IDS[acceptor_id] for acceptor_id in addresses}

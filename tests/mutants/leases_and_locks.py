@@ -142,7 +142,7 @@ MUTANTS: Final = (
     Mutant(
         "releases a held lock when a repeated call fails",
         Edit(WaitQueues._dequeue, "self._is_sole_user(entry)", "True"),
-        test="tests/sim/test_simulation.py::test_failed_lock_call_does_not_release_the_lock_that_its_lease_holds",
+        test="tests/sim/test_leases_and_locks.py::test_failed_lock_call_does_not_release_the_lock_that_its_lease_holds",
     ),
     Mutant(
         "keeps the key of a lock call that was cancelled while enqueuing",

@@ -91,12 +91,12 @@ MUTANTS: Final = (
     Mutant(
         "defers its campaign by the adapted timeout",
         Edit(Election.defer_campaign, "1.5 * self._config.", "1.5 * self._timeouts."),
-        test="tests/sim/test_simulation.py::test_slow_link_does_not_delay_a_later_election",
+        test="tests/sim/test_slow_links.py::test_slow_link_does_not_delay_a_later_election",
     ),
     Mutant(
         "bears a quorum's silence for the adapted timeout",
         Edit(LeaderState.has_lost_quorum, "2 * self._config.election_timeout_s", "timeout_s"),
-        test="tests/sim/test_simulation.py::test_slow_link_does_not_keep_a_deaf_leader_in_place",
+        test="tests/sim/test_slow_links.py::test_slow_link_does_not_keep_a_deaf_leader_in_place",
     ),
     Mutant(
         "campaigns at once with priority 0",

@@ -6,9 +6,10 @@ from kvproto.etcd.rpc_pb2 import LeaseGrantRequest, LeaseGrantResponse, LeaseKee
 
 from kvstore.sim import World
 from kvstore.sim.engine.events import LOCK_NAME
+from kvstore.sim.engine.network import LinkFault
 from kvstore.sim.linearizability.history import Unknown
-from kvstore.sim.linearizability.model import Put
-from tests.sim.helpers import any_follower, call, read, send, start_world, wait_for_election
+from kvstore.sim.linearizability.model import Put, Range
+from tests.sim.helpers import any_follower, call, read, send, start_world, wait, wait_for_election
 
 LEASE_TTL_S = 2
 SHORT_LEASE, LONG_LEASE = 7, 8  # lease ids; the short one has `LEASE_TTL_S`
@@ -109,3 +110,31 @@ def test_waiter_key_survives_node_crash_until_lease_expires() -> None:
     assert read(world, leader, LOCK_NAME + b"/%x" % SHORT_LEASE) == b""
     wait_for_expiry(world)
     assert read(world, leader, LOCK_NAME + b"/%x" % SHORT_LEASE) is None
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_failed_lock_call_does_not_release_the_lock_that_its_lease_holds(seed: int) -> None:
+    """A holder calls Lock again, and the node has no room for the read that follows the put."""
+    world = start_world(seed=seed, pending_requests_max=1)
+    leader, follower = wait_for_election(world), any_follower(world)
+    call(world, leader, LeaseGrantRequest(ID=LONG_LEASE, TTL=60))
+    lock = LockRequest(name=LOCK_NAME, lease=LONG_LEASE)
+    held = call(world, follower, lock)
+    assert isinstance(held, LockResponse)
+
+    # The follower learns of the put only once another read, which cannot reach the leader, has taken the only place.
+    stall_id = 1
+    world.network.add_fault(stall_id, leader, follower, LinkFault(stalled=True))
+    repeat = send(world, follower, lock)
+    wait(world, lambda: world.machines[leader].store.revision > held.header.revision)
+    world.cut(follower, leader)
+    send(world, follower, Range(b"other"))
+    world.run_for(0.05)
+    world.network.clear_fault(stall_id)
+    world.run_for(0.2)
+    world.heal()
+
+    wait(world, lambda: bool(repeat.replies))
+    assert not isinstance(repeat.reply, LockResponse)
+    world.run_for(2)
+    assert read(world, leader, held.key) is not None

@@ -15,7 +15,7 @@ from itertools import cycle
 import pytest
 
 from kvstore.paxos.types import AcceptorId, PaxosConfig
-from kvstore.sim import FaultKind, Report, Simulation, SimulationConfig
+from kvstore.sim import FaultKind, Report, Simulation, SimulationConfig, WorldConfig
 from kvstore.state.resumable import finish
 from kvstore.state.store import Store
 from tests.sim.helpers import collect_events
@@ -104,28 +104,17 @@ def test_shortened_plan_gives_same_trace_prefix() -> None:
     assert actual == expected != []
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", [pytest.param(10241, id="repeated outages"), pytest.param(12454, id="disk backlog")])
-def test_time_lost_to_faults_is_not_taken_for_a_violation(seed: int) -> None:
-    Simulation(seed, SimulationConfig.from_seed(seed, nodes=(3,))).run()
-
-
-@pytest.mark.slow
-def test_slow_link_does_not_delay_a_later_election() -> None:
-    """After a slow link, the leader's successor is cut off. The only voter left to campaign has priority 0."""
-    Simulation(13934, SimulationConfig.from_seed(13934, nodes=(3,))).run()
-
-
-@pytest.mark.slow
-def test_slow_link_does_not_keep_a_deaf_leader_in_place() -> None:
-    """After a slow link has stretched its timeouts, the leader can send but no longer receive."""
-    Simulation(1979, SimulationConfig.from_seed(1979, nodes=(3, 5, 5, 7))).run()
-
-
-@pytest.mark.slow
-def test_failed_lock_call_does_not_release_the_lock_that_its_lease_holds() -> None:
-    """A holder calls Lock again, and the node is too busy for the read that follows the put."""
-    Simulation(3037, SimulationConfig.from_seed(3037, nodes=(3, 5, 5, 7))).run()
+@pytest.mark.parametrize("seed", range(3))
+def test_time_for_recovery_starts_once_the_disks_have_finished_their_slow_writes(seed: int) -> None:
+    world = WorldConfig(nodes=1)
+    stall_s = 1.5 * world.recovery_timeout_s
+    config = SimulationConfig(
+        world=world, plan=(), safety_phase_s=1, clients=1, keys=1, think_time_s=0.05, lease_holders=0
+    )
+    simulation = Simulation(seed, config)
+    disk = simulation.world.machines[1].disk
+    simulation.world.scheduler.at(0.3, lambda: setattr(disk, "next_write_stalls_s", stall_s))
+    assert simulation.run().recovery_s > world.recovery_timeout_s
 
 
 @pytest.mark.soak

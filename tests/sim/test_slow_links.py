@@ -8,6 +8,7 @@ from kvproto.etcd.rpc_pb2 import PutResponse
 from kvstore.paxos import Heartbeat, Promise, Transfer
 from kvstore.sim import World
 from kvstore.sim.engine.events import LeadershipChanged, MessageDelivered, MessageSent
+from kvstore.sim.engine.network import LinkFault
 from kvstore.sim.linearizability.model import Put
 from tests.sim.helpers import (
     PendingRequest,
@@ -21,6 +22,7 @@ from tests.sim.helpers import (
 
 MB = 1_000_000
 MBIT = MB / 8
+DELAY_FAULT_ID = 1
 
 
 @dataclass
@@ -56,6 +58,15 @@ class Cluster:
 
     def links_from(self, node: int) -> list[tuple[int, int]]:
         return [(node, other) for other in self.world.machine_ids if other != node]
+
+    def stretch_timeouts(self) -> None:
+        """Raise the leader's round trip to four election timeouts, so gradually that it stays the leader."""
+        for step in range(1, 21):
+            for link in self.links_to(self.leader) + self.links_from(self.leader):
+                self.world.network.add_fault(DELAY_FAULT_ID, *link, LinkFault(delay_s=step / 10))
+            self.world.run_for(0.5)
+        self.world.run_for(8)
+        assert self.world.leaders() == [self.leader]
 
     def lag_slots(self, node: int) -> int:
         return self.world.consensus_checker.decided_end - self.world.state_checker.applied_end(node)
@@ -172,3 +183,25 @@ def test_election_recovers_a_large_value_over_slow_links() -> None:
     assert world.run_until(lambda: world.leader() == cluster.slow and world.caught_up(world.up_nodes), within_s=6)
     assert any(isinstance(event.message, Promise) and event.message.accepted for event in sent)
     assert bottleneck.carried_bytes < 1.05 * MB
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_slow_link_does_not_keep_a_deaf_leader_in_place(seed: int) -> None:
+    """A leader that can send but not receive keeps the others from electing another, until it steps down."""
+    cluster = Cluster.start(seed=seed)
+    world = cluster.world
+    cluster.stretch_timeouts()
+    for link in cluster.links_to(cluster.leader):
+        world.cut(*link)
+    assert world.run_until(lambda: not world.leaders(), within_s=2.5 * world.config.election_timeout_s)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_slow_link_does_not_delay_a_later_election(seed: int) -> None:
+    """The voters that are left have priority 0, so they first give the others time to campaign."""
+    cluster = Cluster.start(seed=seed, leader_priorities=(1, 0, 0))
+    world = cluster.world
+    assert cluster.leader == 1
+    cluster.stretch_timeouts()
+    world.isolate(cluster.leader)
+    assert world.run_until(lambda: world.leader() not in (None, 1), within_s=world.config.recovery_timeout_s)

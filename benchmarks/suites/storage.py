@@ -187,7 +187,7 @@ def _measure_stamps(harness: Harness) -> Json:
         store, lookups_ms = Store(connection), []  # reopened, so that its caches are empty
         for slot in Random(0).sample(range(revisions // 10), 100):
             began = time.perf_counter()
-            revision = store.revision_at(start_ms + slot)
+            revision = store.stamps.revision_at(start_ms + slot)
             lookups_ms.append((time.perf_counter() - began) * 1000)
             assert revision == 10 * slot + 11
     others = "id, revision, create_revision, version, lease, previous, value_length, header_checksum, record_checksum"

@@ -224,7 +224,7 @@ def _build_state(
     with closing(open_state(state_db)) as connection:
         store = Store(connection)
         count = store.range(rpc.RangeRequest(key=_FIRST_KEY, range_end=b"\0", count_only=True)).count
-        if (store.revision, count, store.leases()) != (revision, keys, leases) or any(
+        if (store.revision, count, store.leases.all()) != (revision, keys, leases) or any(
             (pair.key, *store.get(pair.key)) != _row(pair) for pair in pairs("verifying the backup")
         ):
             raise AdminError("the backup differs from the keys that were copied; check this disk and retry")

@@ -172,7 +172,7 @@ class ClusterService(Service):
         return list(members.values())
 
     def _members(self, configuration: Configuration, *, with_roles: bool = False) -> list[Member]:
-        published = {member.node_id: member for member in self._backend.store.members()}
+        published = {member.node_id: member for member in self._backend.store.members.all()}
         members, status = [], self._backend.status()
         for acceptor_id in sorted(configuration.members, key=node_id_of):
             role = _role(configuration, acceptor_id, status)

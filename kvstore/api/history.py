@@ -39,13 +39,13 @@ class HistoryService(Service):
         await self.wait_for_read_index(context)
         store, now_ms = self._backend.store, self._backend.time_ms()
         time_ms = min(request.time_ms + now_ms * request.is_relative, 2**63 - 1)
-        now_ms = max(now_ms, store.time_ms)  # the leader's clock may be a little ahead
+        now_ms = max(now_ms, store.stamps.time_ms)  # the leader's clock may be a little ahead
         response = RevisionAtResponse(
             header={"revision": store.revision},
-            revision=store.revision_at(time_ms) if time_ms <= now_ms else None,
+            revision=store.stamps.revision_at(time_ms) if time_ms <= now_ms else None,
             time_ms=time_ms,
             oldest_revision=max(store.compacted_revision, 1),
-            oldest_time_ms=store.oldest_time_ms(),
+            oldest_time_ms=store.stamps.oldest_time_ms(),
             now_ms=now_ms,
         )
         return self._fill_header(response)

@@ -141,9 +141,9 @@ class LeaseService(Service):
         permissions = store.auth.permissions(context.credential)
         response = LeaseTimeToLiveResponse(ID=request.ID, TTL=-1)
         response.header.revision = store.revision
-        lease = store.lease(request.ID)
+        lease = store.leases.get(request.ID)
         if lease is not None:
-            response.TTL = store.lease_remaining_s(request.ID)
+            response.TTL = store.leases.remaining_s(request.ID)
             response.grantedTTL = lease.ttl_s
             if request.keys:
                 response.keys.extend((yield from store.lease_keys_in_steps(request.ID)))
@@ -156,7 +156,7 @@ class LeaseService(Service):
         await self._check_leader_and_cluster_id(context)
         await self.wait_for_read_index(context)
         store = self._backend.store
-        response = LeaseLeasesResponse(leases=[LeaseStatus(ID=lease_id) for lease_id in store.lease_ids_by_expiry()])
+        response = LeaseLeasesResponse(leases=[LeaseStatus(ID=lease_id) for lease_id in store.leases.ids_by_expiry()])
         response.header.revision = store.revision
         if store.auth.is_enabled:
             lease_ids = [lease.ID for lease in response.leases]

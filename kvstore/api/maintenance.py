@@ -85,7 +85,7 @@ class MaintenanceService(Service):
         )
         if status.step_aside_reason:
             response.errors.append(STEPPED_ASIDE + status.step_aside_reason)
-        for alarm in store.alarms():  # in etcd's format, including the trailing space
+        for alarm in store.alarms.all():  # in etcd's format, including the trailing space
             member = f"memberID:{alarm.memberID} " if alarm.memberID else ""
             response.errors.append(f"{member}alarm:{AlarmType.Name(alarm.alarm)} ")
         response.header.revision = store.revision
@@ -115,7 +115,7 @@ class MaintenanceService(Service):
         # Listing bypasses the log, because `etcdctl endpoint health` lists the alarms each time it runs.
         await self.wait_for_read_index(context)
         response = AlarmResponse()
-        for alarm in self._backend.store.alarms():
+        for alarm in self._backend.store.alarms.all():
             if request.memberID in (0, alarm.memberID) and request.alarm in (AlarmType.NONE, alarm.alarm):
                 response.alarms.append(alarm)
         response.header.revision = self._backend.store.revision

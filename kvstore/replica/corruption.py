@@ -124,7 +124,7 @@ class CorruptionCheck:
 
     def reload_alarms(self) -> None:
         """Read the alarm state after the store was opened or a snapshot was installed."""
-        self._activations_seen = self._store.corrupt_alarm_activation_count
+        self._activations_seen = self._store.alarms.corrupt_activation_count
         self.recheck_at = -inf if self._has_alarm else inf
 
     def on_applied(self, end: Slot, configurations: ConfigurationSchedule) -> None:
@@ -133,7 +133,7 @@ class CorruptionCheck:
         Raises:
             StateCorrupt: If the local hash differs from the majority's.
         """
-        activations = self._store.corrupt_alarm_activation_count
+        activations = self._store.alarms.corrupt_activation_count
         if activations == self._activations_seen and end % CHECK_INTERVAL_SLOTS:
             return
         if activations != self._activations_seen:
@@ -166,7 +166,7 @@ class CorruptionCheck:
 
     @property
     def _has_alarm(self) -> bool:
-        return self._alarm in self._store.alarms()
+        return self._alarm in self._store.alarms.all()
 
     def _evaluate(self) -> None:
         mismatch = self._digests.find_mismatch()

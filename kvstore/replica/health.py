@@ -104,7 +104,7 @@ class Health:
             member_ids = sorted(map(node_id_of, out_of_disk))
         else:
             return
-        if member_ids != self._store.members_out_of_disk() and (
+        if member_ids != self._store.alarms.members_out_of_disk and (
             member_ids != self._submitted or now >= self._resubmit_at
         ):
             self._submitted, self._resubmit_at = member_ids, now + self._timeout_s

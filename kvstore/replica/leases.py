@@ -184,7 +184,7 @@ class LeaseManager:
             return inf
         if self._queued:
             return -inf
-        return min(self._next_tick_at(), self._next_expiry_at()) if self._store.lease_count() else inf
+        return min(self._next_tick_at(), self._next_expiry_at()) if self._store.leases.count else inf
 
     def propose_due(self, now: float) -> None:
         """Propose the queued renewals and the due expiries or, if the clock needs a tick, an empty batch."""
@@ -196,8 +196,8 @@ class LeaseManager:
             renew |= dict.fromkeys(received[-1].lease_ids)
         expire: list[int] = []
         if now >= self._next_expiry_at():
-            clock_ms = self._store.lease_clock_ms + self._stopwatch.elapsed_ms(now)
-            expire = self._store.leases_due(clock_ms, count_max=_EXPIRIES_MAX)
+            clock_ms = self._store.leases.clock.now_ms + self._stopwatch.elapsed_ms(now)
+            expire = self._store.leases.due(clock_ms, count_max=_EXPIRIES_MAX)
         if renew or expire or now >= self._next_tick_at():
             entries = [Entry(update_leases=UpdateLeases(renew=renew, expire=expire))] if renew or expire else []
             self._in_flight = self._proposals.propose_entries(entries, now), received
@@ -218,12 +218,12 @@ class LeaseManager:
         return True
 
     def _next_tick_at(self) -> float:
-        return (self._stopwatch.started_ms + TICK_MS) / 1000 if self._store.lease_count() else inf
+        return (self._stopwatch.started_ms + TICK_MS) / 1000 if self._store.leases.count else inf
 
     def _next_expiry_at(self) -> float:
-        if self._applier.has_backlog or not self._store.lease_count():  # the backlog may hold the same expiries
+        if self._applier.has_backlog or not self._store.leases.count:  # the backlog may hold the same expiries
             return inf
-        wait_ms = self._store.earliest_lease_expiry_ms - self._store.lease_clock_ms + 1  # 1 for rounding
+        wait_ms = self._store.leases.earliest_expiry_ms - self._store.leases.clock.now_ms + 1  # 1 for rounding
         return max((self._stopwatch.started_ms + wait_ms) / 1000, self._grace_end)
 
     def _reply(self, received: list[_ReceivedRenewal], *, is_applied: bool) -> list[_ReceivedRenewal]:
@@ -231,7 +231,7 @@ class LeaseManager:
         for renewal in received:
             ttls_s = {}
             for lease_id in renewal.lease_ids:
-                lease = self._store.lease(lease_id)
+                lease = self._store.leases.get(lease_id)
                 if is_applied or (lease is not None and not self._applier.may_end_lease(lease_id)):
                     ttls_s[lease_id] = _NO_LEASE if lease is None else lease.ttl_s
             renewal.lease_ids = tuple(lease_id for lease_id in renewal.lease_ids if lease_id not in ttls_s)

@@ -34,7 +34,7 @@ class Quota:
         """Set `batch.quota_room` if a quota is near. The `unapplied` batches, proposed earlier, take room first."""
         config, store = self._config, self._store
         # A follower can apply and acknowledge the end of the alarm before the leader has applied it.
-        if any(alarm.alarm == NOSPACE for alarm in store.alarms()) and not any(map(_may_end_alarm, unapplied)):
+        if any(alarm.alarm == NOSPACE for alarm in store.alarms.all()) and not any(map(_may_end_alarm, unapplied)):
             _reject_without_logging_values(batch)
             return
         if config.index_quota_bytes is not None and store.index_size_in_use_bytes() > config.index_quota_bytes:

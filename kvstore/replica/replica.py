@@ -506,7 +506,7 @@ class Replica:
 
     def _stamp_time(self, origin: Origin) -> None:
         if self._clock is not None:
-            self._clock.stamp(origin, self.membership.configuration, latest_ms=self.store.time_ms)
+            self._clock.stamp(origin, self.membership.configuration, latest_ms=self.store.stamps.time_ms)
 
     def _write_internal(self, entry: Entry) -> None:
         with suppress(Overloaded):  # the periodic checks that submit these entries will try again

@@ -64,7 +64,7 @@ async def publish_member(config: ServerConfig, node: Node) -> None:
     while True:
         try:
             await node.wait_for_read_index()  # so that the local member list is up to date
-            if member in node.store.members():
+            if member in node.store.members.all():
                 return
             await node.write_all([Entry(publish_member=member)])
         except ApiError as error:

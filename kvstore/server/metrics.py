@@ -194,13 +194,13 @@ def _store_metrics(store: Store) -> Iterator[Metric]:
         ("etcd_debugging_mvcc_compact_revision", "Revision of the last compaction.", store.compacted_revision),
         ("etcd_debugging_mvcc_keys_total", "Keys at the current revision.", store.key_index.key_count),
         ("kvstore_index_size_bytes", "Estimated memory of the key index.", store.key_index.memory_bytes),
-        ("kvstore_leases", "Active leases.", store.lease_count()),
+        ("kvstore_leases", "Active leases.", store.leases.count),
     )
     yield CounterMetricFamily("etcd_mvcc_put", "Puts applied by this node.", store.put_count)
     yield CounterMetricFamily(
-        "kvstore_corruption_alarms", "CORRUPT alarms applied.", store.corrupt_alarm_activation_count
+        "kvstore_corruption_alarms", "CORRUPT alarms applied.", store.alarms.corrupt_activation_count
     )
-    active = {member.alarm for member in store.alarms()}
+    active = {member.alarm for member in store.alarms.all()}
     alarms = {AlarmType.Name(alarm): alarm in active for alarm in (NOSPACE, CORRUPT)}
     yield _gauge_by("alarm", "kvstore_alarm_active", "1 while any member has this alarm.", alarms)
 

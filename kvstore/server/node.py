@@ -237,7 +237,7 @@ class Node(ClientRequests):
         leader = Leader(
             node_id=node_id_of(status.leader or AcceptorId(0)), is_this_node=status.leader == status.acceptor_id
         )
-        for member in self.store.members():
+        for member in self.store.members.all():
             if member.node_id == leader.node_id:
                 leader.client_urls.extend(member.client_urls)
         return leader
@@ -304,13 +304,13 @@ class Node(ClientRequests):
             self._health_listeners.notify()
         had_alarm, self._has_nospace_alarm = (
             self._has_nospace_alarm,
-            any(each.alarm == NOSPACE for each in self.store.alarms()),
+            any(each.alarm == NOSPACE for each in self.store.alarms.all()),
         )
         if self._has_nospace_alarm == had_alarm:
             return
         if had_alarm:
             logger.info("the NOSPACE alarm has ended")
-        elif members := self.store.members_out_of_disk():
+        elif members := self.store.alarms.members_out_of_disk:
             logger.warning("NOSPACE alarm is active; no quorum has enough disk space", extra={"members": members})
         else:
             sizes = {"database_bytes": self.store.size_bytes(), "index_bytes": self.store.key_index.memory_bytes}
@@ -378,7 +378,7 @@ class Node(ClientRequests):
             if not store.is_slot_partly_applied:
                 break
         response = LogReadResponse(applied_end=store.applied_end, state_hash=store.state_hash)
-        response.header.revision, response.time_ms = store.revision, max(self.time_ms(), store.time_ms)
+        response.header.revision, response.time_ms = store.revision, max(self.time_ms(), store.stamps.time_ms)
         if first_slot < store.applied_end:
             match self.replica.read_applied(Slot(first_slot)):
                 case Decided(entries):

@@ -567,7 +567,7 @@ class Server(PeerHandler):
         corruption = await node.wait_quarantined()
         logger.error("quarantined: no longer serving clients or snapshots", extra={"reason": corruption})
         mark_state_corrupt(self._config.data_dir)
-        was_corrupt_before = AlarmMember(memberID=self._config.node_id, alarm=CORRUPT) in node.store.alarms()
+        was_corrupt_before = AlarmMember(memberID=self._config.node_id, alarm=CORRUPT) in node.store.alarms.all()
         # Unlike `suspend`, this is permanent and also ends the calls in progress.
         await frontend.disable("this node has found its data corrupt and is about to rebuild it")
         with contextlib.suppress(TimeoutError):  # there may be no quorum

@@ -132,7 +132,7 @@ class Startup:
             if outcome.cluster_exists and self._config.auto_join:
                 raise ClusterExists(outcome.reason)
             raise (ReplacementNeeded if outcome.needs_replacement else ClusterMismatch)(outcome.reason)
-        if self._store.members():  # a new store lists no members, and neither does one restored from a backup
+        if self._store.members.all():  # a new store lists no members, and neither does one restored from a backup
             raise ClusterMismatch(
                 f"{self._log.directory.state} belongs to an earlier cluster; to start a new cluster from it, run "
                 "kv-admin recover on this directory and kv-admin restore on the result"

@@ -13,7 +13,7 @@ from kvproto.etcd.rpc_pb2 import CORRUPT, NONE, NOSPACE, AlarmMember, AlarmReque
 
 from kvstore.state.database.tables import ALARMS
 from kvstore.state.errors import CorruptCluster, MemberNotFound, NoSpace
-from kvstore.state.members import Members
+from kvstore.state.members import MemberTable
 from kvstore.state.mvcc.history_table import ROW_HEADER, make_header
 from kvstore.state.mvcc.key_index import KeyIndex
 from kvstore.state.state_hash import StateHash
@@ -28,20 +28,12 @@ _BLOCKED_BY_CORRUPT = ("put", "increment", "lease_grant", "delete_range", "txn",
 
 
 class Alarms:
-    """The active alarms: at most one of each type per member."""
+    """A read-only view of the active alarms: at most one of each type per member."""
 
-    def __init__(
-        self, connection: sqlite3.Connection, state_hash: StateHash, members: Members, index: KeyIndex
-    ) -> None:
-        self._connection = connection
-        self._hash = state_hash  # a running hash of all changes, which is compared between replicas
-        self._members = members
-        self._index = index
-        self._room_bytes: int | None = None  # what the current batch may still add, or None if it has no limit
-        self._leader_id = 0
+    def __init__(self, connection: sqlite3.Connection) -> None:
         self.active: list[tuple[int, int]] = list(ALARMS.read(connection, _IN_ORDER))  # (member id, alarm type)
-        self.corrupt_alarm_activation_count = 0
-        """Number of CORRUPT activations applied by this object, including repeated ones."""
+        self.corrupt_activation_count = 0
+        """Number of CORRUPT activations since the database was opened, including repeated ones."""
 
     def all(self) -> list[AlarmMember]:
         """Return the active alarms, sorted by member and type."""
@@ -51,6 +43,21 @@ class Alarms:
     def members_out_of_disk(self) -> list[int]:
         """The sorted ids of the members whose lack of disk space has raised NOSPACE."""
         return [member_id for member_id, alarm in self.active if alarm == _DISK_NOSPACE]
+
+
+class AlarmTable(Alarms):
+    """Raises and ends alarms, and rejects the commands that they block."""
+
+    def __init__(
+        self, connection: sqlite3.Connection, state_hash: StateHash, members: MemberTable, index: KeyIndex
+    ) -> None:
+        super().__init__(connection)
+        self._connection = connection
+        self._hash = state_hash
+        self._members = members
+        self._index = index
+        self._room_bytes: int | None = None  # what the current batch may still add, or None if it has no limit
+        self._leader_id = 0
 
     def set_members_out_of_disk(self, member_ids: Sequence[int]) -> None:
         """Execute `DiskAlarm`."""
@@ -116,7 +123,7 @@ class Alarms:
                 needs_member = alarm_key != (0, NOSPACE)
                 if needs_member and request.memberID not in {member.node_id for member in self._members.all()}:
                     raise MemberNotFound
-                self.corrupt_alarm_activation_count += request.alarm == CORRUPT
+                self.corrupt_activation_count += request.alarm == CORRUPT
                 matching = [alarm_key]
                 self._activate(alarm_key)
             case AlarmRequest.DEACTIVATE:

@@ -29,13 +29,13 @@ from kvproto.etcd.rpc_pb2 import (
     TxnResponse,
 )
 
-from kvstore.state.alarms import Alarms
+from kvstore.state.alarms import AlarmTable
 from kvstore.state.auth import AccessDenied, Auth
 from kvstore.state.cost_budget import CostBudget
 from kvstore.state.counters import execute_increment
 from kvstore.state.errors import LeaseNotFound, RequestRejected, UnknownCommand
 from kvstore.state.limits import StateLimits
-from kvstore.state.members import Members
+from kvstore.state.members import MemberTable
 from kvstore.state.mvcc.keyspace import Keyspace
 from kvstore.state.put_batch import split_entry
 from kvstore.state.response_cache import logical_size
@@ -50,7 +50,7 @@ from kvstore.state.results import (
 )
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable
 from kvstore.state.retry_sessions import RetrySessions
-from kvstore.state.stamps import LEASE_EXPIRY, NO_AUTHOR, Stamps
+from kvstore.state.stamps import LEASE_EXPIRY, NO_AUTHOR, Stamper
 from kvstore.state.txn import (
     check_key_exists_if_required,
     check_put_lease,
@@ -78,14 +78,14 @@ class Executor:
     def __init__(
         self,
         keyspace: Keyspace,
-        members: Members,
-        alarms: Alarms,
+        members: MemberTable,
+        alarms: AlarmTable,
         sessions: RetrySessions,
         limits: StateLimits,
         *,
         budget: CostBudget,
         auth: Auth,
-        stamps: Stamps,
+        stamps: Stamper,
     ) -> None:
         self._stamps = stamps
         self._auth = auth
@@ -267,7 +267,7 @@ class Executor:
     def _revoke(self, lease_id: int) -> Resumable[bool]:
         """Delete a lease and, in one revision, its keys. Return whether the lease existed."""
         keyspace, leases = self._keyspace, self._keyspace.leases
-        if leases.get(lease_id) is None:
+        if lease_id not in leases:
             return False
         for keys in keyspace.lease_key_pages(lease_id):
             yield from keyspace.delete(keys)

@@ -5,12 +5,13 @@ size quota bounds their number.
 """
 
 import sqlite3
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from kvproto.command_pb2 import Origin
 
+from kvstore.state.database.connection import Database
 from kvstore.state.database.tables import LEASES
 from kvstore.state.errors import LeaseExists, LeaseNotFound, LeaseTtlTooLarge
 from kvstore.state.resumable import Resumable
@@ -86,35 +87,34 @@ def restart_leases(connection: sqlite3.Connection, *, clock_ms: int) -> None:
     LEASES.write(connection, rows)
 
 
-class LeaseTable:
-    """Access to the `leases` table.
+class Leases:
+    """A read-only view of the leases.
 
     Attributes:
         earliest_expiry_ms: No lease is due before this time. It may be too early until the next call of `due`.
     """
 
-    def __init__(self, connection: sqlite3.Connection, state_hash: StateHash, clock: LeaseClock) -> None:
-        self._connection = connection
-        self._hash = state_hash
+    def __init__(self, database: Database, clock: LeaseClock) -> None:
+        self._database = database
+        self._connection = database.connection
         self._cache: dict[int, _LeaseRow] = {}
         self._pending: dict[int, _LeaseRow] = {}  # granted or renewed, but not yet written
         self.clock = clock
-        self.count: int = connection.execute("SELECT count(*) FROM leases").fetchone()[0]
+        self.count: int = self._connection.execute("SELECT count(*) FROM leases").fetchone()[0]
         self.earliest_expiry_ms = 0
 
     def all(self) -> list[Lease]:
         """Return the leases, sorted by id."""
-        self.flush()
-        return [Lease(id_, ttl_s) for id_, ttl_s, _ in LEASES.read(self._connection, "ORDER BY id")]
+        return [Lease(id_, ttl_s) for id_, ttl_s, _ in self._read("ORDER BY id")]
 
     def ids_by_expiry(self) -> list[int]:
         """Return the ids of the leases, the first to expire first."""
-        self.flush()
-        return [id_ for id_, _, _ in LEASES.read(self._connection, "ORDER BY expires_at_ms, id")]
+        return [id_ for id_, _, _ in self._read("ORDER BY expires_at_ms, id")]
 
     def get(self, lease_id: int) -> Lease | None:
         """Return the lease, or None if it does not exist."""
-        found = self._find(lease_id)
+        with self._database.translated_errors():
+            found = self._find(lease_id)
         return None if found is None else Lease(found.id, found.ttl_s)
 
     def __contains__(self, lease_id: int) -> bool:
@@ -122,21 +122,16 @@ class LeaseTable:
 
     def remaining_s(self, lease_id: int) -> int:
         """Return the whole seconds that are left of an existing lease's TTL, allowing for a tick that is under way."""
-        found = self._find(lease_id)
+        with self._database.translated_errors():
+            found = self._find(lease_id)
         assert found is not None, f"lease {lease_id} does not exist"
         age_ms = self.clock.now_ms + TICK_MS - (found.expires_at_ms - lifetime_ms(found.ttl_s))
         return max(0, (found.ttl_s * 1000 - age_ms) // 1000)
 
-    def is_due(self, lease_id: int) -> bool:
-        """Return whether the lease exists and the clock has reached its deadline."""
-        found = self._find(lease_id)
-        return found is not None and found.expires_at_ms <= self.clock.now_ms
-
     def due(self, clock_ms: int, *, count_max: int) -> list[int]:
         """Return the ids of the leases that will be due at `clock_ms`, earliest first."""
-        self.flush()
         ids: list[int] = []
-        for id_, _, expires_at_ms in LEASES.read(self._connection, "ORDER BY expires_at_ms, id LIMIT ?", count_max):
+        for id_, _, expires_at_ms in self._read("ORDER BY expires_at_ms, id LIMIT ?", count_max):
             if not ids:
                 self.earliest_expiry_ms = expires_at_ms
             if expires_at_ms <= clock_ms:
@@ -144,6 +139,38 @@ class LeaseTable:
             else:
                 break
         return ids
+
+    def flush(self) -> None:
+        """Write the buffered grants and renewals to SQLite."""
+        if self._pending:
+            LEASES.write(self._connection, self._pending.values())
+            self._pending.clear()
+
+    def _read(self, clause: str, *parameters: int) -> Iterator[tuple[int, int, int]]:
+        with self._database.translated_errors():
+            self.flush()
+            yield from LEASES.read(self._connection, clause, *parameters)
+
+    def _find(self, lease_id: int) -> _LeaseRow | None:
+        found = self._cache.get(lease_id) or self._pending.get(lease_id)
+        if found is None and (row := next(LEASES.read(self._connection, "WHERE id = ?", lease_id), None)):
+            if len(self._cache) >= _CACHED_MAX:
+                self._cache.clear()
+            found = self._cache[lease_id] = _LeaseRow(*row)
+        return found
+
+
+class LeaseTable(Leases):
+    """The leases, with the changes that commands make to them."""
+
+    def __init__(self, database: Database, state_hash: StateHash, clock: LeaseClock) -> None:
+        super().__init__(database, clock)
+        self._hash = state_hash
+
+    def is_due(self, lease_id: int) -> bool:
+        """Return whether the lease exists and the clock has reached its deadline."""
+        found = self._find(lease_id)
+        return found is not None and found.expires_at_ms <= self.clock.now_ms
 
     def grant(self, lease_id: int, ttl_s: int) -> Lease:
         """Create a lease with a TTL of at least `TTL_MIN_S`.
@@ -180,12 +207,6 @@ class LeaseTable:
         self.count -= 1
         self._hash.add_event("lease ended", lease_id)
 
-    def flush(self) -> None:
-        """Write the buffered grants and renewals to SQLite."""
-        if self._pending:
-            LEASES.write(self._connection, self._pending.values())
-            self._pending.clear()
-
     def _start(self, lease_id: int, ttl_s: int) -> _LeaseRow:
         row = self._pending[lease_id] = _LeaseRow(lease_id, ttl_s, self.clock.now_ms + lifetime_ms(ttl_s))
         if lease_id in self._cache:
@@ -193,11 +214,3 @@ class LeaseTable:
         if len(self._pending) >= _PENDING_MAX:
             self.flush()
         return row
-
-    def _find(self, lease_id: int) -> _LeaseRow | None:
-        found = self._cache.get(lease_id) or self._pending.get(lease_id)
-        if found is None and (row := next(LEASES.read(self._connection, "WHERE id = ?", lease_id), None)):
-            if len(self._cache) >= _CACHED_MAX:
-                self._cache.clear()
-            found = self._cache[lease_id] = _LeaseRow(*row)
-        return found

@@ -1,12 +1,12 @@
 """The replicated member list: the names and URLs that members have published, and which of them vote."""
 
 import json
-import sqlite3
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from kvproto.command_pb2 import PublishMember
 
+from kvstore.state.database.connection import Database
 from kvstore.state.database.tables import MEMBERS, META, read_meta_value
 from kvstore.state.results import MemberPublished
 from kvstore.state.state_hash import StateHash
@@ -29,23 +29,29 @@ class MemberSet(NamedTuple):
 
 
 class Members:
-    """The names and URLs that members have published.
+    """A read-only view of the names and URLs that members have published."""
 
-    Each publication is also added to `state_hash`, the running hash by which replicas compare their states.
-    """
-
-    def __init__(self, connection: sqlite3.Connection, state_hash: StateHash) -> None:
-        self._connection = connection
-        self._hash = state_hash
+    def __init__(self, database: Database) -> None:
+        self._database = database
+        self._connection = database.connection
 
     def all(self) -> list[PublishMember]:
         """Return the members, sorted by node id."""
-        return [
-            PublishMember(
-                node_id=node_id, name=name, client_urls=json.loads(client_urls), peer_urls=json.loads(peer_urls)
-            )
-            for node_id, name, client_urls, peer_urls in MEMBERS.read(self._connection, "ORDER BY node_id")
-        ]
+        with self._database.translated_errors():
+            return [
+                PublishMember(
+                    node_id=node_id, name=name, client_urls=json.loads(client_urls), peer_urls=json.loads(peer_urls)
+                )
+                for node_id, name, client_urls, peer_urls in MEMBERS.read(self._connection, "ORDER BY node_id")
+            ]
+
+
+class MemberTable(Members):
+    """The members, with the changes that decided slots make to them."""
+
+    def __init__(self, database: Database, state_hash: StateHash) -> None:
+        super().__init__(database)
+        self._hash = state_hash
 
     def publish(self, member: PublishMember) -> MemberPublished:
         """Insert or replace a member's name and URLs. A node that was removed meanwhile is ignored."""

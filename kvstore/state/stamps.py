@@ -7,13 +7,13 @@ If most clocks were once far ahead, that rule alone would stop the time for year
 *reset*. Rows never change, so the reset is recorded separately, and caps the times of all earlier rows on reading.
 """
 
-import sqlite3
 from bisect import bisect_left
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from kvproto.command_pb2 import Origin
 
+from kvstore.state.database.connection import Database
 from kvstore.state.database.tables import AUTHORS, TIME_RESETS
 from kvstore.state.errors import StateCorrupt
 from kvstore.state.mvcc.history_table import ROW_HEADER, RowHeader, make_header
@@ -39,39 +39,14 @@ class Stamp(NamedTuple):
 
 
 class Stamps:
-    """Stamps the rows that are appended, and looks stamps up. `time_ms` is the time of the latest batch."""
+    """A read-only view of the stamps. `time_ms` is the Unix time of the latest batch, or 0 before the first."""
 
-    def __init__(self, connection: sqlite3.Connection, state_hash: StateHash, keyspace: Keyspace, time_ms: int) -> None:
-        self._connection = connection
-        self._hash = state_hash
+    def __init__(self, database: Database, keyspace: Keyspace, time_ms: int) -> None:
+        self._database = database
+        self._connection = database.connection
         self._keyspace = keyspace
-        self._resets = list(TIME_RESETS.read(connection, "ORDER BY revision"))  # their times increase too
+        self._resets = list(TIME_RESETS.read(self._connection, "ORDER BY revision"))  # their times increase too
         self.time_ms = time_ms
-        self._author = NO_AUTHOR
-
-    def begin_batch(self, origin: Origin) -> None:
-        """Take the time from a batch, before its commands are applied."""
-        time_ms = min(origin.time_ms, _TIME_MAX_MS)
-        if origin.resets_time and time_ms < self.time_ms:
-            self._reset(time_ms)
-        self.time_ms, self._author = max(self.time_ms, time_ms), NO_AUTHOR
-        self._hash.add_event("time", self.time_ms)
-        self._keyspace.rows.set_stamp(self.time_ms, NO_AUTHOR)
-
-    def set_author(self, author: int) -> None:
-        """Attribute the following changes of this batch to `author`."""
-        if author != self._author:
-            self._author = author
-            self._hash.add_event("author", author)
-            self._keyspace.rows.set_stamp(self.time_ms, author)
-
-    def _reset(self, time_ms: int) -> None:
-        self.time_ms, revision = time_ms, self._keyspace.revision
-        self._resets = [reset for reset in self._resets if reset[1] < time_ms]
-        self._connection.execute("DELETE FROM time_resets WHERE time_ms >= ?", (time_ms,))
-        if not self._resets or self._resets[-1][0] < revision:
-            self._resets.append((revision, time_ms))
-            TIME_RESETS.write(self._connection, self._resets[-1:])
 
     def _capped(self, revision: int, time_ms: int) -> int:
         index = bisect_left(self._resets, (revision,))
@@ -101,14 +76,16 @@ class Stamps:
 
     def oldest_time_ms(self) -> int:
         """Return the time of the compacted revision, or 0 if the history is complete."""
-        return self._read(self._first_readable_row())[1] if self._keyspace.compacted_revision > 1 else 0
+        with self._database.translated_errors():
+            return self._read(self._first_readable_row())[1] if self._keyspace.compacted_revision > 1 else 0
 
     def revision_at(self, time_ms: int) -> int | None:
-        """Return the newest revision made at or before a time, or None if it has been compacted."""
+        """Return the newest revision made at or before a Unix time, or None if it has been compacted."""
         keyspace = self._keyspace
-        rows = range(self._first_readable_row(), keyspace.first_row_id_after(keyspace.revision))
-        if count := bisect_left(rows, True, key=lambda row: self._read(row)[1] > time_ms):
-            return self._read(rows[count - 1])[0]
+        with self._database.translated_errors():
+            rows = range(self._first_readable_row(), keyspace.first_row_id_after(keyspace.revision))
+            if count := bisect_left(rows, True, key=lambda row: self._read(row)[1] > time_ms):
+                return self._read(rows[count - 1])[0]
         return 1 if keyspace.compacted_revision <= 1 else None
 
     def find(self, changes: Sequence[tuple[bytes, int]]) -> Resumable[list[Stamp]]:
@@ -137,3 +114,36 @@ class Stamps:
                     found[key, revision] = Stamp(time_ms, self._name(author))
                 yield 4
         return [found.get(change, Stamp()) for change in changes]
+
+
+class Stamper(Stamps):
+    """Stamps the rows that are appended."""
+
+    def __init__(self, database: Database, state_hash: StateHash, keyspace: Keyspace, time_ms: int) -> None:
+        super().__init__(database, keyspace, time_ms)
+        self._hash = state_hash
+        self._author = NO_AUTHOR
+
+    def begin_batch(self, origin: Origin) -> None:
+        """Take the time from a batch, before its commands are applied."""
+        time_ms = min(origin.time_ms, _TIME_MAX_MS)
+        if origin.resets_time and time_ms < self.time_ms:
+            self._reset(time_ms)
+        self.time_ms, self._author = max(self.time_ms, time_ms), NO_AUTHOR
+        self._hash.add_event("time", self.time_ms)
+        self._keyspace.rows.set_stamp(self.time_ms, NO_AUTHOR)
+
+    def set_author(self, author: int) -> None:
+        """Attribute the following changes of this batch to `author`."""
+        if author != self._author:
+            self._author = author
+            self._hash.add_event("author", author)
+            self._keyspace.rows.set_stamp(self.time_ms, author)
+
+    def _reset(self, time_ms: int) -> None:
+        self.time_ms, revision = time_ms, self._keyspace.revision
+        self._resets = [reset for reset in self._resets if reset[1] < time_ms]
+        self._connection.execute("DELETE FROM time_resets WHERE time_ms >= ?", (time_ms,))
+        if not self._resets or self._resets[-1][0] < revision:
+            self._resets.append((revision, time_ms))
+            TIME_RESETS.write(self._connection, self._resets[-1:])

@@ -18,9 +18,8 @@ from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from typing import TypeVar
 
-from kvproto.command_pb2 import CommandBatch, PublishMember
+from kvproto.command_pb2 import CommandBatch
 from kvproto.etcd.rpc_pb2 import (
-    AlarmMember,
     AlarmRequest,
     KeyValue,
     RangeRequest,
@@ -29,7 +28,7 @@ from kvproto.etcd.rpc_pb2 import (
     TxnResponse,
 )
 
-from kvstore.state.alarms import Alarms
+from kvstore.state.alarms import Alarms, AlarmTable
 from kvstore.state.apply import Executor
 from kvstore.state.auth import Auth
 from kvstore.state.cost_budget import CostBudget
@@ -48,12 +47,12 @@ from kvstore.state.errors import (
     StateCorrupt,
     translate_open_error,
 )
-from kvstore.state.leases import Lease, LeaseClock, LeaseTable
+from kvstore.state.leases import LeaseClock, Leases, LeaseTable
 from kvstore.state.limits import StateLimits
-from kvstore.state.members import Members, MemberSet
+from kvstore.state.members import Members, MemberSet, MemberTable
 from kvstore.state.mvcc.garbage_collection import GarbageCollector
 from kvstore.state.mvcc.history_scans import ChangeReader, KvHash
-from kvstore.state.mvcc.history_table import Change, HistoryTable
+from kvstore.state.mvcc.history_table import HistoryTable
 from kvstore.state.mvcc.key_index import KeyIndex, load_key_index
 from kvstore.state.mvcc.keyspace import Keyspace
 from kvstore.state.mvcc.ranges import RangeScan
@@ -61,7 +60,7 @@ from kvstore.state.mvcc.spilled_headers import SpilledHeaders
 from kvstore.state.results import Result
 from kvstore.state.resumable import Resumable, finish
 from kvstore.state.retry_sessions import RetrySessions
-from kvstore.state.stamps import IMPORT, RESTORE, Stamp, Stamps
+from kvstore.state.stamps import IMPORT, RESTORE, Stamp, Stamper, Stamps
 from kvstore.state.state_hash import StateHash
 from kvstore.state.timeline import Timeline
 from kvstore.state.txn import execute_txn, plan_txn, txn_is_readonly
@@ -82,6 +81,9 @@ class Store:
     Any method may raise `StateUnusable`. After an exception other than `RequestRejected`, the store must not be used
     again: the node exits and recovers from the last commit.
 
+    The parts `leases`, `members`, `alarms`, `stamps`, `changes`, `auth`, `timeline` and `key_index` are for reading.
+    Installing a snapshot replaces them, so callers must not keep them.
+
     Args:
         connection: The database. The store takes ownership, and must be used from one thread only.
         limits: Must equal the limits that the database was created with.
@@ -95,8 +97,6 @@ class Store:
         durable_end: `applied_end` as of the last `checkpoint`. Earlier slots survive a power loss.
         history_version: Changes whenever rows of the history may have been deleted or replaced.
         is_slot_partly_applied: Whether `apply_in_steps` is paused.
-        auth: Users, roles and tokens. Installing a snapshot replaces this object, so callers must not keep it.
-        timeline: Identifies the applied slots. It is replaced like `auth`.
     """
 
     def __init__(
@@ -137,7 +137,7 @@ class Store:
             progress.clock_batches_end,
             progress.clock_other_ballots_end,
         )
-        self._leases = LeaseTable(self._connection, self._hash, clock)
+        self._leases = LeaseTable(self._database, self._hash, clock)
         self._keyspace = Keyspace(
             self._rows,
             index,
@@ -148,15 +148,15 @@ class Store:
         )
         # `gc_revision` is the latest compacted revision whose garbage has been deleted completely.
         self._gc = GarbageCollector(self._keyspace, gc_revision=progress.gc_revision)
-        self._changes = ChangeReader(self._keyspace, self._gc)
+        self.changes = ChangeReader(self._database, self._keyspace, self._gc)
         self._budget = CostBudget(self._keyspace, self._gc)  # limits how much a batch may read and return
         self._sessions = RetrySessions(
             self._connection, self._hash, self.limits, self._budget, last_id=progress.sessions_opened
         )
-        self._members = Members(self._connection, self._hash)
-        self._alarms = Alarms(self._connection, self._hash, self._members, index)
+        self._members = MemberTable(self._database, self._hash)
+        self._alarms = AlarmTable(self._connection, self._hash, self._members, index)
         self.auth = Auth(self._connection, self._hash, self._keyspace)
-        self._stamps = Stamps(self._connection, self._hash, self._keyspace, progress.time_ms)
+        self._stamps = Stamper(self._database, self._hash, self._keyspace, progress.time_ms)
         self._executor = Executor(
             self._keyspace,
             self._members,
@@ -167,6 +167,10 @@ class Store:
             auth=self.auth,
             stamps=self._stamps,
         )
+        self.leases: Leases = self._leases
+        self.members: Members = self._members
+        self.alarms: Alarms = self._alarms
+        self.stamps: Stamps = self._stamps
         self._mark_committed()
 
     def _mark_committed(self) -> None:
@@ -209,26 +213,6 @@ class Store:
     def put_count(self) -> int:
         """The number of puts applied since the database was opened, including increments and those of transactions."""
         return self._keyspace.put_count
-
-    @property
-    def corrupt_alarm_activation_count(self) -> int:
-        """The number of CORRUPT alarm activations since the database was opened, including repeated ones."""
-        return self._alarms.corrupt_alarm_activation_count
-
-    @property
-    def time_ms(self) -> int:
-        """The Unix time of the latest batch, which no stamp exceeds; 0 before the first."""
-        return self._stamps.time_ms
-
-    @property
-    def lease_clock_ms(self) -> int:
-        """The time on the `LeaseClock`."""
-        return self._leases.clock.now_ms
-
-    @property
-    def earliest_lease_expiry_ms(self) -> int:
-        """A time on the lease clock before which no lease is due. `leases_due` makes it exact."""
-        return self._leases.earliest_expiry_ms
 
     # Applying slots
 
@@ -399,7 +383,7 @@ class Store:
             revision: New current revision; not lower than the present one.
         """
         self.begin_applying()
-        self._rows.set_stamp(self.time_ms, RESTORE)
+        self._rows.set_stamp(self._stamps.time_ms, RESTORE)
         self._keyspace.bump_revision_to(revision)
         META.write(self._connection, [(_BUMPED_TO, str(revision))])
         self.commit_to_sqlite()
@@ -646,28 +630,6 @@ class Store:
         """Protect `revision` and later ones from garbage collection during a `with` block."""
         return self._keyspace.pin(revision)
 
-    def changes(self, *, from_revision: int, rows_max: int, bytes_max: int, from_row: int = 0) -> list[Change]:
-        """Return a page of the changes since `from_revision`, inclusive, in order.
-
-        Once a limit is reached, the page continues to the end of that revision. A revision is split across pages only
-        if it exceeds a limit by itself. Use `position_after` to continue.
-
-        Args:
-            from_revision: First revision to return.
-            rows_max: Limit on the number of changes.
-            bytes_max: Limit on their encoded size.
-            from_row: Row id at which to resume inside `from_revision`, or 0 for its start.
-
-        Raises:
-            Compacted: If garbage collection may have deleted some of the changes.
-        """
-        try:
-            return self._changes.read(
-                from_revision=from_revision, rows_max=rows_max, bytes_max=bytes_max, from_row=from_row
-            )
-        except sqlite3.Error as error:
-            raise self._database.on_error(error) from error
-
     def is_unchanged_until_compaction(self, key: bytes, *, since: int) -> bool:
         """Return whether `key` existed, and was not changed, from revision `since` through the compacted revision."""
         with self._database.translated_errors():
@@ -676,20 +638,6 @@ class Store:
                 return False
         pairs = self.range(RangeRequest(key=key, revision=self.compacted_revision, keys_only=True)).kvs
         return bool(pairs) and pairs[0].mod_revision < since
-
-    def position_after(self, change: Change) -> tuple[int, int]:
-        """Return the `from_revision` and `from_row` that follow `change`. The row is 0 at the start of a revision."""
-        try:
-            return self._changes.next_position(change)
-        except sqlite3.Error as error:
-            raise self._database.on_error(error) from error
-
-    def encoded_prev_kv(self, change: Change) -> bytes:
-        """Return the encoded pair that `change` replaced, or empty bytes if there was none or it is compacted."""
-        try:
-            return self._changes.encoded_prev_kv(change)
-        except sqlite3.Error as error:
-            raise self._database.on_error(error) from error
 
     def stamps_in_steps(self, credential: int, changes: Sequence[tuple[bytes, int]]) -> Resumable[list[Stamp]]:
         """Return the stamp of each (key, revision), or an empty one unless the history has such a change.
@@ -700,45 +648,6 @@ class Store:
         for key, _ in changes:
             self.auth.check_get(credential, key)
         return (yield from self._read(self._stamps.find(changes)))
-
-    def revision_at(self, time_ms: int) -> int | None:
-        """Return the newest revision made at or before a Unix time, or None if it has been compacted."""
-        with self._database.translated_errors():
-            return self._stamps.revision_at(time_ms)
-
-    def oldest_time_ms(self) -> int:
-        """Return the earliest time for which `revision_at` has an answer, or 0 if the history is complete."""
-        with self._database.translated_errors():
-            return self._stamps.oldest_time_ms()
-
-    def leases(self) -> list[Lease]:
-        """Return the leases, sorted by id."""
-        with self._database.translated_errors():
-            return self._leases.all()
-
-    def lease_ids_by_expiry(self) -> list[int]:
-        """Return the ids of the leases, the first to expire first."""
-        with self._database.translated_errors():
-            return self._leases.ids_by_expiry()
-
-    def lease_count(self) -> int:
-        """Return the number of leases, without reading them."""
-        return self._leases.count
-
-    def lease_remaining_s(self, lease_id: int) -> int:
-        """Return the whole seconds for which an existing lease will last without a renewal."""
-        with self._database.translated_errors():
-            return self._leases.remaining_s(lease_id)
-
-    def leases_due(self, clock_ms: int, *, count_max: int) -> list[int]:
-        """Return the ids of the leases that are due when the lease clock shows `clock_ms`, earliest first."""
-        with self._database.translated_errors():
-            return self._leases.due(clock_ms, count_max=count_max)
-
-    def lease(self, lease_id: int) -> Lease | None:
-        """Return the lease, or None if it does not exist."""
-        with self._database.translated_errors():
-            return self._leases.get(lease_id)
 
     def lease_keys_in_steps(self, lease_id: int) -> Resumable[list[bytes]]:
         """List a lease's keys as of the revision at which the work starts.
@@ -769,19 +678,6 @@ class Store:
     def has_session_unused_since(self, slot: int) -> bool:
         """Return whether any session was last used before `slot`."""
         return self._sessions.has_unused_since(slot)
-
-    def alarms(self) -> list[AlarmMember]:
-        """Return the active alarms, sorted by member and type."""
-        return self._alarms.all()
-
-    def members_out_of_disk(self) -> list[int]:
-        """Return the sorted ids of the members whose lack of disk space has raised NOSPACE."""
-        return self._alarms.members_out_of_disk
-
-    def members(self) -> list[PublishMember]:
-        """Return the names and URLs that members have announced, sorted by node id."""
-        with self._database.translated_errors():
-            return self._members.all()
 
     def configurations(self) -> list[tuple[int, bytes]]:
         """Return the stored (first slot in effect, encoded configuration) pairs, sorted by slot."""

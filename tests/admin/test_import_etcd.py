@@ -90,7 +90,7 @@ def test_source_is_written_and_compacted_after_every_page(source: Client, tmp_pa
     assert summary.source_changed
     with restored(tmp_path / "etcd.db") as store:
         assert fields(store.range(get(b"\0", b"\0")).kvs) == keys_by_revision[store.revision]
-        assert store.lease(9).ttl_s == 2  # the minimum TTL, because the lease ended during the import
+        assert store.leases.get(9).ttl_s == 2  # the minimum TTL, because the lease ended during the import
 
 
 @pytest.mark.parametrize("drop_puts", [True, False], ids=["puts lost", "deletes lost"])

@@ -33,7 +33,13 @@ def create_database(path: Path) -> bytes:
 def contents(path: Path) -> tuple:
     with closing(open_state(path)) as connection:
         store = Store(connection)
-        return store.range(get(b"\0", b"\0")), store.leases(), store.auth.is_enabled, store.auth.users, store.auth.roles
+        return (
+            store.range(get(b"\0", b"\0")),
+            store.leases.all(),
+            store.auth.is_enabled,
+            store.auth.users,
+            store.auth.roles,
+        )
 
 
 @pytest.mark.parametrize(

@@ -134,7 +134,7 @@ class FakeReplica:
     async def keep_alive(self, lease_ids: Sequence[int]) -> dict[int, int]:
         await self._wait_for_quorum()
         self.renewed_lease_ids += lease_ids
-        ttls = {lease.id: lease.ttl_s for lease in self.store.leases()}
+        ttls = {lease.id: lease.ttl_s for lease in self.store.leases.all()}
         return {lease_id: ttls.get(lease_id, -1) for lease_id in lease_ids}
 
     async def wait_for_read_index(self) -> None:
@@ -174,7 +174,7 @@ class FakeReplica:
         return ChangeOutcome(changed, progress=progress)
 
     def time_ms(self) -> int:
-        return self.store.time_ms
+        return self.store.stamps.time_ms
 
     async def read_log(self, first_slot: int) -> LogReadResponse:
         return LogReadResponse(applied_end=first_slot)

@@ -159,16 +159,16 @@ async def test_implicit_lease_is_renewed_while_waiting(monkeypatch):
     node = Node()
     await node.lock(0xA)
     waiter = await node.enqueue(node.lock())
-    implicit = next(lease for lease in node.store.leases() if lease.id not in (0xA, 0xB, 0xC))
+    implicit = next(lease for lease in node.store.leases.all() if lease.id not in (0xA, 0xB, 0xC))
     assert implicit.ttl_s == 60
     await until(lambda: node.renewed_lease_ids[-3:] == [implicit.id] * 3)
     node.apply(Entry(delete_range=delete(b"x/a")))
     assert (await waiter).key == b"x/%x" % implicit.id
 
     abandoned = await node.enqueue(node.lock())
-    assert len(node.store.leases()) == 5  # the three initial leases and two implicit ones
+    assert len(node.store.leases.all()) == 5  # the three initial leases and two implicit ones
     abandoned.cancel()
-    await until(lambda: len(node.store.leases()) == 4)
+    await until(lambda: len(node.store.leases.all()) == 4)
 
 
 async def test_waiter_limit(monkeypatch):

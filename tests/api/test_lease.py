@@ -52,7 +52,7 @@ async def test_grant_and_revoke(replica):
 
     assert await leases.grant(grant(7), Context()) == LeaseGrantResponse(header=header(), ID=7, TTL=60)
     assert await leases.revoke(revoke(7), Context()) == LeaseRevokeResponse(header=header())
-    assert replica.store.leases() == []
+    assert replica.store.leases.all() == []
 
 
 async def test_grant_assigns_missing_id(replica):
@@ -60,7 +60,7 @@ async def test_grant_assigns_missing_id(replica):
 
     grants = [await leases.grant(grant(0), Context()) for _ in range(3)]
 
-    assert sorted(item.ID for item in grants) == [lease.id for lease in replica.store.leases()]
+    assert sorted(item.ID for item in grants) == [lease.id for lease in replica.store.leases.all()]
     assert all(0 < item.ID < 1 << 63 for item in grants)
 
 

@@ -214,7 +214,7 @@ async def test_slow_renewal_still_counts_after_the_next_endpoint_is_tried():
     async with serve() as slow, serve() as silent:
         endpoints = [f"127.0.0.1:{server.port}" for server in (slow, silent)]
         async with AsyncClient(endpoints) as client, client.lease(6) as lease:
-            if not slow.replica.store.leases():  # the renewal goes first to the server that granted the lease
+            if not slow.replica.store.leases.all():  # the renewal goes first to the server that granted the lease
                 slow, silent = silent, slow  # noqa: PLW2901
             slow.replica.lose_quorum()
             silent.replica.lose_quorum()

@@ -304,7 +304,7 @@ def test_removal_deletes_the_published_member_and_its_alarms() -> None:
     cluster.change(RemoveMember(3))
     raise_alarm(cluster, 3, NOSPACE)  # delayed commands of the removed node
     assert isinstance(cluster.put(), PutResponse)
-    assert cluster[1].store.members() == cluster[1].store.alarms() == []
+    assert cluster[1].store.members.all() == cluster[1].store.alarms.all() == []
 
 
 def test_replacement_does_not_inherit_alarms() -> None:
@@ -312,7 +312,7 @@ def test_replacement_does_not_inherit_alarms() -> None:
     cluster = Cluster()
     raise_alarm(cluster, 3, NOSPACE)
     cluster.power_off(3)
-    assert cluster.add_node(3, replace=True).store.alarms() == []
+    assert cluster.add_node(3, replace=True).store.alarms.all() == []
 
 
 def test_only_corrupt_voters_block_writes() -> None:

@@ -42,13 +42,13 @@ MUTANTS: Final = (
     ),
     Mutant(
         "does not advance the lease clock on an idle cluster",
-        Edit(LeaseManager._next_tick_at, "self._store.lease_count()", "False"),
+        Edit(LeaseManager._next_tick_at, "self._store.leases.count", "False"),
         test=f"{_TESTS}::test_lease_and_keys_expire_after_ttl",
     ),
     Mutant(
         "advances the lease clock without leases",
-        Edit(LeaseManager._next_tick_at, "self._store.lease_count()", "True"),
-        Edit(LeaseManager.next_proposal_at, "self._store.lease_count()", "True"),
+        Edit(LeaseManager._next_tick_at, "self._store.leases.count", "True"),
+        Edit(LeaseManager.next_proposal_at, "self._store.leases.count", "True"),
         test=f"{_TESTS}::test_revoked_lease_is_neither_renewed_nor_expired",
     ),
     # Expiry

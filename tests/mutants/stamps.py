@@ -4,7 +4,7 @@ from typing import Final
 
 from kvstore.replica.cluster_clock import ClusterClock
 from kvstore.state import Store
-from kvstore.state.stamps import Stamps
+from kvstore.state.stamps import Stamper
 from tests.mutants.mutant import Edit, Mutant
 
 _STATE: Final = "tests/state/test_stamps.py"
@@ -17,7 +17,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "lets the time of stamps go back",
-        Edit(Stamps.begin_batch, "max(self.time_ms, time_ms)", "time_ms"),
+        Edit(Stamper.begin_batch, "max(self.time_ms, time_ms)", "time_ms"),
         test=f"{_STATE}::test_time_never_goes_back",
     ),
     Mutant(

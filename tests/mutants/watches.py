@@ -39,7 +39,9 @@ MUTANTS: Final = (
         "reads only the first page of new events",
         # The position to read next is a revision and a row id, where row 0 means the start of that revision.
         Edit(
-            WatchHub._queue_next_page_of_changes, "self.store.position_after(changes[-1])", "self.store.revision + 1, 0"
+            WatchHub._queue_next_page_of_changes,
+            "self.store.changes.position_after(changes[-1])",
+            "self.store.revision + 1, 0",
         ),
     ),
     Mutant(

@@ -86,8 +86,8 @@ def test_lease_granted_in_a_long_slot_still_expires() -> None:
     leader.replica.write(entry(revoke(LOCK_LEASE)))
     leader.replica.write(entry(grant(NEW_LEASE, TTL_S)))
     leader.replica.write(entry(delete(b"k", b"l")))
-    iterate_until(cluster, lambda: leader.store.lease(NEW_LEASE) is not None)
-    iterate_until(cluster, lambda: leader.store.lease(NEW_LEASE) is None)
+    iterate_until(cluster, lambda: leader.store.leases.get(NEW_LEASE) is not None)
+    iterate_until(cluster, lambda: leader.store.leases.get(NEW_LEASE) is None)
 
 
 def test_leader_elected_during_a_long_apply_renews_leases() -> None:

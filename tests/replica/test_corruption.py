@@ -108,7 +108,7 @@ def assert_puts_succeed(cluster: Cluster, member: Member, *, puts: int = 20) -> 
 
 
 def alarmed_ids(member: Member) -> list[int]:
-    return [alarm.memberID for alarm in member.store.alarms() if alarm.alarm == CORRUPT]
+    return [alarm.memberID for alarm in member.store.alarms.all() if alarm.alarm == CORRUPT]
 
 
 @pytest.mark.usefixtures("frequent_checks")

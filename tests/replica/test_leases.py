@@ -44,7 +44,7 @@ def keep_alive(cluster: Cluster, member: Member, lease_id: int) -> int:
 
 def is_removed(cluster: Cluster, lease_id: int) -> Callable[[], bool]:
     """Return a condition that holds once no replica has the lease or its key."""
-    return lambda: all(m.store.lease(lease_id) is None and m.value(str(lease_id)) is None for m in cluster.up)
+    return lambda: all(m.store.leases.get(lease_id) is None and m.value(str(lease_id)) is None for m in cluster.up)
 
 
 def expiries(packet: Packet) -> list[int]:
@@ -119,7 +119,7 @@ def test_remaining_time_is_truthful_on_every_node_across_elections(cluster: Clus
         transfer(cluster)
         cluster.run(0.7)
         for member in cluster.up:
-            assert 0 <= ends_at - cluster.now - member.store.lease_remaining_s(LEASE_ID) + 0.01 < 1.5
+            assert 0 <= ends_at - cluster.now - member.store.leases.remaining_s(LEASE_ID) + 0.01 < 1.5
 
 
 def test_queued_renewals_share_one_message(cluster: Cluster) -> None:
@@ -188,7 +188,7 @@ def test_time_without_a_quorum_does_not_count(cluster: Cluster) -> None:
     cluster.run(3 * TTL_S)
     cluster.start(followers[0].node_id)
     cluster.elect()
-    assert leader.store.lease_remaining_s(LEASE_ID) >= TTL_S - 3
+    assert leader.store.leases.remaining_s(LEASE_ID) >= TTL_S - 3
 
 
 def test_leader_that_installed_a_snapshot_keeps_the_deadline() -> None:
@@ -220,10 +220,10 @@ def test_many_leases_expire_together_and_cost_nothing_while_they_wait(cluster: C
     cluster.run_until_idle()
     first = len(cluster.sent)
     cluster.run(TTL_S)
-    assert leader.store.lease_count() == 600
+    assert leader.store.leases.count == 600
     assert max(len(p.message.value.data) for p in cluster.sent[first:] if isinstance(p.message, Accept)) < 50
     cluster.run(LIFETIME_S - TTL_S + 0.05)
-    assert leader.store.lease_count() == 0
+    assert leader.store.leases.count == 0
 
 
 def test_renewals_work_under_the_nospace_alarm(cluster: Cluster) -> None:
@@ -231,7 +231,7 @@ def test_renewals_work_under_the_nospace_alarm(cluster: Cluster) -> None:
     grant(cluster, leader, LEASE_ID)
     cluster.write(leader, Entry(publish_member=PublishMember(node_id=1)))
     cluster.write(leader, Entry(alarm=AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=1, alarm=NOSPACE)))
-    assert leader.store.alarms()
+    assert leader.store.alarms.all()
     for _ in range(2):
         cluster.run(0.9 * TTL_S)
         assert keep_alive(cluster, follower, LEASE_ID) == TTL_S
@@ -257,7 +257,7 @@ def test_renewal_waits_for_expiry_in_flight(cluster: Cluster) -> None:
     grant(cluster, leader, LEASE_ID)
     cluster.hold_if = lambda packet: expiries(packet) == [LEASE_ID]
     cluster.run(LIFETIME_S + 0.1)
-    assert leader.store.lease(LEASE_ID) is not None
+    assert leader.store.leases.get(LEASE_ID) is not None
     request_ids = [member.replica.keep_alive([LEASE_ID]) for member in (leader, *followers)]
     cluster.run(REQUEST_TO_LEADER_RETRY_S / 2)
     assert leader.lease_ttls == {}
@@ -384,7 +384,7 @@ def test_lease_expires_on_a_leader_that_always_stalls() -> None:
     for _ in range(8):
         cluster.scheduler.now += 3
         cluster.run_loop_iteration(leader.node_id)
-    assert leader.store.lease(LEASE_ID) is None
+    assert leader.store.leases.get(LEASE_ID) is None
 
 
 def test_reply_from_a_slow_leader_counts_after_a_retry() -> None:

@@ -171,10 +171,10 @@ def test_garbage_collection_pauses_between_steps() -> None:
     run(store, compact(1001))
     collector.run_due(1.0)
     assert collector.next_deadline == 1.01  # the pause lasts 10 ms
-    rows = store.changes(from_revision=1001, rows_max=9, bytes_max=99)
+    rows = store.changes.read(from_revision=1001, rows_max=9, bytes_max=99)
     collector.run_due(1.009)
     assert collector.next_deadline == 1.01
-    assert rows == store.changes(from_revision=1001, rows_max=9, bytes_max=99)
+    assert rows == store.changes.read(from_revision=1001, rows_max=9, bytes_max=99)
 
 
 def test_compacted_changes_stay_readable_for_watchers_until_next_iteration() -> None:
@@ -182,10 +182,10 @@ def test_compacted_changes_stay_readable_for_watchers_until_next_iteration() -> 
     collector = GarbageCollectionScheduler(store)
     apply_batches(store, batch(entry(put_request(b"k"))), batch(entry(put_request(b"k"))), batch(entry(compact(3))))
     collector.run_due(0.0)
-    assert [change.revision for change in store.changes(from_revision=2, rows_max=9, bytes_max=99)] == [2, 3]
+    assert [change.revision for change in store.changes.read(from_revision=2, rows_max=9, bytes_max=99)] == [2, 3]
     collector.run_due(1.0)
     with pytest.raises(Compacted):
-        store.changes(from_revision=2, rows_max=9, bytes_max=99)
+        store.changes.read(from_revision=2, rows_max=9, bytes_max=99)
 
 
 def test_consecutive_writes_share_one_delayed_sqlite_commit() -> None:

@@ -45,7 +45,7 @@ def test_write_that_would_exceed_the_quota_is_rejected(second: Entry) -> None:
     cluster.run_until(cluster.converged)
     for member in cluster.up:
         assert member.store.revision == revision
-        assert member.store.alarms() == [AlarmMember(memberID=leader.node_id, alarm=NOSPACE)]
+        assert member.store.alarms.all() == [AlarmMember(memberID=leader.node_id, alarm=NOSPACE)]
 
 
 def test_batches_in_flight_count_toward_the_quota() -> None:
@@ -87,7 +87,7 @@ def test_nospace_alarm_blocks_writes_until_disarmed(quota: dict[str, int]) -> No
         cluster.run(0.05)
         assert count < 100
     assert count >= 20
-    assert AlarmMember(memberID=cluster.leader().node_id, alarm=NOSPACE) in members[0].store.alarms()
+    assert AlarmMember(memberID=cluster.leader().node_id, alarm=NOSPACE) in members[0].store.alarms.all()
 
     cluster.write(members[2], Entry(delete_range=DeleteRangeRequest(key=b"k", range_end=b"l")))
     cluster.write(members[2], Entry(compaction=CompactionRequest(revision=members[2].store.revision)))
@@ -96,7 +96,7 @@ def test_nospace_alarm_blocks_writes_until_disarmed(quota: dict[str, int]) -> No
     cluster.write(members[0], Entry(alarm=AlarmRequest(action=AlarmRequest.DEACTIVATE)))
     assert cluster.write(members[0], put("k", "x")) != NO_SPACE
     cluster.run(1.0)
-    assert [member.store.alarms() for member in members] == [[], [], []]
+    assert [member.store.alarms.all() for member in members] == [[], [], []]
 
 
 def test_put_that_lost_its_value_is_rejected_even_if_the_alarm_ends_first() -> None:
@@ -105,7 +105,7 @@ def test_put_that_lost_its_value_is_rejected_even_if_the_alarm_ends_first() -> N
     cluster.write(leader, Entry(alarm=AlarmRequest(action=AlarmRequest.ACTIVATE, alarm=NOSPACE)))
     leader.replica.write(Entry(alarm=AlarmRequest(action=AlarmRequest.DEACTIVATE)))
     assert cluster.write(leader, put("k", "value")) == NO_SPACE  # shares a slot with the deactivation
-    assert (leader.value("k"), leader.store.alarms()) == (None, [])
+    assert (leader.value("k"), leader.store.alarms.all()) == (None, [])
 
 
 def test_put_is_admitted_once_a_follower_has_acknowledged_the_end_of_the_alarm() -> None:
@@ -114,6 +114,6 @@ def test_put_is_admitted_once_a_follower_has_acknowledged_the_end_of_the_alarm()
     cluster.write(leader, Entry(alarm=AlarmRequest(action=AlarmRequest.ACTIVATE, alarm=NOSPACE)))
     cluster.hold_if = lambda packet: isinstance(packet.message, Accepted) and packet.to == leader.node_id
     cluster.write(follower, Entry(alarm=AlarmRequest(action=AlarmRequest.DEACTIVATE)))
-    assert leader.store.alarms()
+    assert leader.store.alarms.all()
     assert cluster.write(follower, put("k", "value")) != NO_SPACE
     assert follower.value("k") == "value"

@@ -58,7 +58,7 @@ def cluster(request: pytest.FixtureRequest) -> Iterator[InProcessCluster]:
         nodes = nodes_of(cluster)
         run(
             cluster,
-            until(lambda: all(len(n.store.members()) == size and not has_pending_requests(n) for n in nodes)),
+            until(lambda: all(len(n.store.members.all()) == size and not has_pending_requests(n) for n in nodes)),
         )
         yield cluster
 

@@ -210,4 +210,4 @@ def test_entry_carries_the_rules_under_which_every_replica_applies_it() -> None:
         wait(world, lambda: bool(replies))
         wait_until_caught_up(world)
         for machine in world.machines.values():
-            assert (machine.store.revision, machine.store.alarms()) == (revision, alarms)
+            assert (machine.store.revision, machine.store.alarms.all()) == (revision, alarms)

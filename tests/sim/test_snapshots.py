@@ -160,7 +160,7 @@ def test_sender_without_room_deletes_compacted_history_despite_a_transfer() -> N
     sender = world.machines[begin_slow_transfer(world, lagging, delay_s=1.0)].store
     for machine_id in world.up_nodes:
         world.machines[machine_id].disk.volume.clear()
-    wait(world, lambda: not sender.alarms())
+    wait(world, lambda: not sender.alarms.all())
     version = sender.history_version
     write_keys(world, b"new" * 100)
     world.run_for(0.2)

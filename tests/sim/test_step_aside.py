@@ -44,7 +44,7 @@ def assert_recovers(world: World) -> None:
         return world.machines[node].is_up and health(world, node) == HealthStatus()
 
     assert world.run_until(lambda: all(map(is_healthy, world.machine_ids)), within_s=15.0)
-    wait(world, lambda: not any(machine.store.alarms() for machine in world.machines.values()))
+    wait(world, lambda: not any(machine.store.alarms.all() for machine in world.machines.values()))
     for node in world.machine_ids:
         assert_writable(world, node)
     wait_until_caught_up(world)
@@ -78,7 +78,7 @@ def test_full_disk_stops_only_its_node(is_leader: bool) -> None:
     world.run_for(20.0)
     assert not machine.is_up
     assert starts == []
-    assert world.machines[healthy].store.alarms() == []
+    assert world.machines[healthy].store.alarms.all() == []
     machine.disk.volume.clear()
     assert_recovers(world)
 
@@ -95,7 +95,7 @@ def test_nospace_is_raised_while_no_quorum_has_room(second_fault: str) -> None:
     if second_fault == "down":
         world.crash(second)
     alarms = [AlarmMember(memberID=node, alarm=NOSPACE) for node in sorted(full)]
-    wait(world, lambda: world.machines[healthy].store.alarms() == alarms)
+    wait(world, lambda: world.machines[healthy].store.alarms.all() == alarms)
     world.run_for(2.0)
     assert not any(health(world, node).has_stepped_aside for node in full)
 
@@ -107,7 +107,7 @@ def test_nospace_is_raised_while_no_quorum_has_room(second_fault: str) -> None:
     world.machines[second].disk.volume.clear()
     if second_fault == "down":
         world.restart(second)
-    wait(world, lambda: health(world, first).has_stepped_aside and not world.machines[healthy].store.alarms())
+    wait(world, lambda: health(world, first).has_stepped_aside and not world.machines[healthy].store.alarms.all())
     assert_writable(world, healthy)
     world.machines[first].disk.volume.clear()
     assert_recovers(world)

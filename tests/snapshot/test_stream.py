@@ -65,7 +65,7 @@ def write_frames(frames: Iterable[Frame], limits: StateLimits = StateLimits()) -
 
 
 def contents(store: Store) -> tuple[object, ...]:
-    return store.applied_end, store.state_hash, store.range(ALL_KEYS), store.leases()
+    return store.applied_end, store.state_hash, store.range(ALL_KEYS), store.leases.all()
 
 
 def put_large_values(store: Store, count: int, value_bytes: int = 1 << 20) -> None:

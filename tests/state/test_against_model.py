@@ -214,17 +214,17 @@ def check_history(store, model):
         everything.limit = 1  # the rest is only counted
         assert read_result(store, everything) == model.read(everything)
     for revision in range(max(model.compacted, 1), model.revision + 2):
-        changes = store.changes(from_revision=revision, rows_max=1000, bytes_max=1 << 20)
+        changes = store.changes.read(from_revision=revision, rows_max=1000, bytes_max=1 << 20)
         pairs = [decode_key_value(change.record) for change in changes]
         assert [(kv.mod_revision, kv.key, kv.value if kv.version else None, kv.lease) for kv in pairs] == [
             change for change in model.changes if change.revision >= revision
         ]
-        one = store.changes(from_revision=revision, rows_max=1, bytes_max=1 << 20)
+        one = store.changes.read(from_revision=revision, rows_max=1, bytes_max=1 << 20)
         assert one == changes[:1]
-    for change in store.changes(from_revision=model.compacted + 1, rows_max=1000, bytes_max=1 << 20):
+    for change in store.changes.read(from_revision=model.compacted + 1, rows_max=1000, bytes_max=1 << 20):
         before = model.read(RangeRequest(key=change.key, revision=change.revision - 1)).kvs
-        assert decode_key_value(store.encoded_prev_kv(change)) == (before[0] if before else None)
-    assert store.leases() == sorted(model.leases.items())
+        assert decode_key_value(store.changes.encoded_prev_kv(change)) == (before[0] if before else None)
+    assert store.leases.all() == sorted(model.leases.items())
     for lease in (*model.leases, 99):  # 99 is never granted
         assert lease_keys(store, lease) == model.lease_keys(lease)
 

@@ -105,14 +105,14 @@ def test_alarms_are_deduplicated_and_filtered_by_member_and_type(store):
     assert run(store, AlarmRequest(action="GET", memberID=1)) == alarm_response((1, NOSPACE), (1, CORRUPT))
     assert run(store, deactivate(2, NOSPACE)) == alarm_response()
     assert run(store, deactivate(0, NOSPACE)) == alarm_response((1, NOSPACE), (3, NOSPACE))  # 0 means all members
-    assert store.alarms() == list(alarm_response((1, CORRUPT)).alarms)
+    assert store.alarms.all() == list(alarm_response((1, CORRUPT)).alarms)
 
 
 @pytest.mark.parametrize("member_id", [9, 2**64 - 1])
 def test_activation_requires_known_member_and_type(store, member_id):
     assert to_model_format(run(store, activate(member_id, NOSPACE))) == ("NOT_FOUND", "etcdserver: member not found")
     assert run(store, activate(1, NONE)) == alarm_response()
-    assert store.alarms() == []
+    assert store.alarms.all() == []
 
 
 def test_alarms_are_persistent_hashed_and_retryable():
@@ -131,7 +131,7 @@ def test_alarms_are_persistent_hashed_and_retryable():
 def test_disk_alarm_leaves_other_nospace_alarms_alone(store):
     def set_out_of_disk(*member_ids):
         apply_batches(store, batch(Entry(disk_alarm=DiskAlarm(member_ids=member_ids))))
-        return [(alarm.memberID, alarm.alarm) for alarm in store.alarms()]
+        return [(alarm.memberID, alarm.alarm) for alarm in store.alarms.all()]
 
     assert set_out_of_disk(1, 2) == [(1, NOSPACE), (2, NOSPACE)]
     assert to_model_format(run(store, put(b"a"))) == NO_SPACE
@@ -140,4 +140,4 @@ def test_disk_alarm_leaves_other_nospace_alarms_alone(store):
     assert set_out_of_disk() == [(1, NOSPACE)]
     set_out_of_disk(2)
     run(store, deactivate(0, NOSPACE))
-    assert store.alarms() == []
+    assert store.alarms.all() == []

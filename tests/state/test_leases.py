@@ -34,7 +34,7 @@ from tests.state.model import LEASE_EXISTS, LEASE_NOT_FOUND
 def test_duplicate_grant_is_rejected(store):
     assert run(store, grant(7, 60)) == LeaseGrantResponse(header=ResponseHeader(revision=1), ID=7, TTL=60)
     assert to_model_format(run(store, grant(7, 5))) == LEASE_EXISTS
-    assert (store.leases(), store.lease(7), store.lease(8)) == ([Lease(7, 60)], Lease(7, 60), None)
+    assert (store.leases.all(), store.leases.get(7), store.leases.get(8)) == ([Lease(7, 60)], Lease(7, 60), None)
 
 
 @pytest.mark.parametrize(("ttl_s", "granted"), [(-(2**63), 2), (0, 2), (1, 2), (3, 3), (9_000_000_000, 9_000_000_000)])
@@ -46,7 +46,7 @@ def test_ttl_is_raised_to_the_minimum(store, ttl_s, granted):
 def test_grant_rejects_huge_ttl_and_zero_id(store):
     assert to_model_format(run(store, grant(7, 9_000_000_001))) == ("OUT_OF_RANGE", "etcdserver: too large lease TTL")
     assert to_model_format(run(store, grant(0))) == LEASE_NOT_FOUND
-    assert store.leases() == []
+    assert store.leases.all() == []
 
 
 def test_key_is_attached_to_lease_of_latest_put(store):
@@ -71,10 +71,10 @@ def test_revoke_deletes_keys_in_order_in_one_revision(store, monkeypatch):
         run(store, put(key, lease=7))
     run(store, put(b"other"))
     assert run(store, revoke(7)) == LeaseRevokeResponse(header=ResponseHeader(revision=8))
-    changes = store.changes(from_revision=8, rows_max=100, bytes_max=100)
+    changes = store.changes.read(from_revision=8, rows_max=100, bytes_max=100)
     assert [(c.revision, c.version, c.key) for c in changes] == [(8, 0, bytes([key])) for key in b"abcde"]
     assert store.range(get(b"\0", b"\0")).count == 1
-    assert (store.leases(), lease_keys(store, 7)) == ([], [])
+    assert (store.leases.all(), lease_keys(store, 7)) == ([], [])
     assert to_model_format(run(store, revoke(7))) == LEASE_NOT_FOUND
 
 
@@ -89,9 +89,9 @@ def test_each_expired_lease_takes_one_revision(store):
         run_in_one_slot(store, grant(lease), put(b"of %d" % lease, lease=lease))
     let_leases_become_due(store)
     assert run(store, UpdateLeases(expire=[8, 5, 8, 7])) == LeasesExpired((8, 7))
-    changes = store.changes(from_revision=5, rows_max=100, bytes_max=100)
+    changes = store.changes.read(from_revision=5, rows_max=100, bytes_max=100)
     assert [(c.revision, c.key) for c in changes] == [(5, b"of 8"), (6, b"of 7")]
-    assert store.leases() == [Lease(9, 60)]
+    assert store.leases.all() == [Lease(9, 60)]
 
 
 def test_lease_is_usable_in_the_slot_that_grants_it(store):
@@ -115,7 +115,7 @@ def test_retried_lease_request_gets_cached_response(store):
 def test_leases_survive_reopening(store):
     run_in_one_slot(store, grant(7), put(b"a", lease=7))
     again = crash_and_reopen(store)
-    assert (again.leases(), lease_keys(again, 7)) == ([Lease(7, 60)], [b"a"])
+    assert (again.leases.all(), lease_keys(again, 7)) == ([Lease(7, 60)], [b"a"])
     run(again, revoke(7))
     assert again.range(get(b"a")).count == 0
 
@@ -124,7 +124,7 @@ def test_crash_discards_uncommitted_grant(store):
     store.begin_applying()
     store.apply(0, batch(entry(grant(7)), entry(put(b"a", lease=7))))
     store = crash_and_reopen(store)
-    assert (store.leases(), lease_keys(store, 7), store.lease_count()) == ([], [], 0)
+    assert (store.leases.all(), lease_keys(store, 7), store.leases.count) == ([], [], 0)
 
 
 def test_state_hash_covers_leases():
@@ -162,17 +162,17 @@ def test_expiry_spares_a_restarted_lease(store, restart):
     tick(store, 0, grant(7, 9))
     assert tick(store, 20_000, *restart, UpdateLeases(expire=[7]))[-1] == LeasesExpired(())
     store = crash_and_reopen(store)
-    assert (store.leases(), store.leases_due(29_999, count_max=9)) == ([Lease(7, 9)], [])
-    assert store.leases_due(30_000, count_max=9) == [7]
+    assert (store.leases.all(), store.leases.due(29_999, count_max=9)) == ([Lease(7, 9)], [])
+    assert store.leases.due(30_000, count_max=9) == [7]
 
 
 def test_due_leases_are_listed_earliest_first(store):
     tick(store, 0, grant(1, 30), grant(2, 10), grant(3, 20), grant(4, 40))
-    assert store.leases_due(35_000, count_max=9) == [2, 3, 1]
-    assert store.leases_due(35_000, count_max=2) == [2, 3]
-    assert store.earliest_lease_expiry_ms == 11_000
+    assert store.leases.due(35_000, count_max=9) == [2, 3, 1]
+    assert store.leases.due(35_000, count_max=2) == [2, 3]
+    assert store.leases.earliest_expiry_ms == 11_000
     tick(store, 0, grant(5, 9))
-    assert store.earliest_lease_expiry_ms == 10_000
+    assert store.leases.earliest_expiry_ms == 10_000
 
 
 def test_remaining_time_allows_for_the_next_tick(store):
@@ -180,7 +180,7 @@ def test_remaining_time_allows_for_the_next_tick(store):
     remaining = []
     for elapsed_ms in (0, 600, 1, 8_000, 60_000):
         tick(store, elapsed_ms)
-        remaining.append(store.lease_remaining_s(7))
+        remaining.append(store.leases.remaining_s(7))
     assert remaining == [9, 9, 8, 0, 0]
 
 
@@ -194,4 +194,4 @@ def test_clock_ignores_intervals_that_may_overlap_another_leader(store):
     tick(store, 100, ballot=(2, 2), decided_end=2)  # may have begun before the grant was even sent
     tick(store, 4, ballot=(2, 2), decided_end=3)
     tick(store, 8, ballot=(3, 1))  # a new leader that had seen all earlier batches
-    assert store.lease_clock_ms == 1 + 2 + 4 + 8
+    assert store.leases.clock.now_ms == 1 + 2 + 4 + 8

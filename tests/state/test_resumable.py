@@ -72,9 +72,9 @@ def visible_state(store: Store) -> tuple:
         store.range(get(b"\0", b"\0")),
         store.range(get(*ALL, count_only=True)),
         read_txn(store, READ_TXN),
-        store.lease(LEASE),
+        store.leases.get(LEASE),
         lease_keys(store, LEASE),
-        store.changes(from_revision=1, rows_max=100, bytes_max=1000),
+        store.changes.read(from_revision=1, rows_max=100, bytes_max=1000),
     )
 
 

@@ -50,7 +50,7 @@ def test_time_never_goes_back() -> None:
         apply_at(store, time_ms, put())
         store = crash_and_reopen(store)
     assert times(store) == [5000, 5000, 5000, 6000]
-    assert [store.revision_at(time_ms) for time_ms in (4999, 5000, 5999, 6000)] == [1, 4, 4, 5]
+    assert [store.stamps.revision_at(time_ms) for time_ms in (4999, 5000, 5999, 6000)] == [1, 4, 4, 5]
 
 
 def test_reset_lowers_only_the_times_that_were_ahead() -> None:
@@ -59,7 +59,7 @@ def test_reset_lowers_only_the_times_that_were_ahead() -> None:
         apply_at(store, time_ms, put(), resets_time=resets_time)
     apply_at(store, 7000, put(), resets_time=True)
     assert times(store) == times(crash_and_reopen(store)) == [1000, 5000, 5000, 6000, 7000, 7000]
-    assert [store.revision_at(time_ms) for time_ms in (4999, 5000, 6999)] == [2, 4, 5]
+    assert [store.stamps.revision_at(time_ms) for time_ms in (4999, 5000, 6999)] == [2, 4, 5]
     apply_at(store, 5500, put(), resets_time=True)
     assert times(store) == times(crash_and_reopen(store)) == [1000, 5000, 5000, 5500, 5500, 5500, 5500]
 
@@ -115,8 +115,8 @@ def test_lookups_agree_with_a_model_across_compactions(seed: int) -> None:
         for is_collected in (False, True, True):
             assert stamps(store, *changes) == expected
             assert stamps(store, *changes[::97]) == expected[::97]
-            assert store.oldest_time_ms() == 10 * compacted
-            found = [store.revision_at(10 * compacted + offset) for offset in (-1, 0, 19, 10**9)]
+            assert store.stamps.oldest_time_ms() == 10 * compacted
+            found = [store.stamps.revision_at(10 * compacted + offset) for offset in (-1, 0, 19, 10**9)]
             assert found == [None, compacted, compacted + 1, store.revision]
             collect_garbage(store)
             if is_collected:  # forget which rows the collector looked up before it deleted them

@@ -57,7 +57,7 @@ def test_exception_during_apply_leaves_database_unchanged(store, monkeypatch):
     store = crash_and_reopen(store)
 
     assert observable_state(store) == before
-    assert (store.members(), store.configurations()) == ([], [])
+    assert (store.members.all(), store.configurations()) == ([], [])
     apply_batches(store, batch(entry(put(b"a", b"2"), session=session, sequence=2)))
     assert (store.applied_end, store.revision, store.range(get(b"a")).kvs[0].value) == (3, 3, b"2")
 

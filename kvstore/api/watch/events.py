@@ -121,7 +121,7 @@ class HistoryCache:
             if page.start <= (revision, row) < page.end:
                 first = bisect_left(page.changes, (revision, row), key=attrgetter("revision", "row"))
                 return Page((revision, row), page.end, page.changes[first:])
-        changes = self._backend.store.changes(
+        changes = self._backend.store.changes.read(
             from_revision=revision,
             from_row=row,
             rows_max=self._limits.page_rows_max,
@@ -129,6 +129,6 @@ class HistoryCache:
         )
         if not changes:  # the store's initial revision has no changes
             return Page((revision, row), (revision + 1, 0), [])
-        page = Page((revision, row), self._backend.store.position_after(changes[-1]), changes)
+        page = Page((revision, row), self._backend.store.changes.position_after(changes[-1]), changes)
         self._pages.append(page)
         return page

@@ -697,7 +697,7 @@ class WatchHub:
             elif size >= _STEP_BYTES_MAX:  # with `prev_kv`, the events can be far larger than the page
                 end = (revision, change.row)
                 break
-            event = encode_event(change, store.encoded_prev_kv(change) if prev_kv else b"")
+            event = encode_event(change, store.changes.encoded_prev_kv(change) if prev_kv else b"")
             encoded.append(event)
             size += len(event)
         self.response_budget -= _PAGE_COST + len(changes) // _ROWS_PER_RESPONSE
@@ -734,7 +734,7 @@ class WatchHub:
 
     def _queue_next_page_of_changes(self) -> None:
         try:
-            changes = self.store.changes(
+            changes = self.store.changes.read(
                 from_revision=self._next_revision_to_copy,
                 from_row=self._next_row_to_copy,
                 rows_max=self.limits.page_rows_max,
@@ -746,7 +746,7 @@ class WatchHub:
         self._inbox += changes
         # A change's `record` is its stored form, which includes the value.
         self._inbox_bytes += sum(len(change.key) + len(change.record) + _EVENT_OVERHEAD_BYTES for change in changes)
-        self._next_revision_to_copy, self._next_row_to_copy = self.store.position_after(changes[-1])
+        self._next_revision_to_copy, self._next_row_to_copy = self.store.changes.position_after(changes[-1])
 
     def _send_requested_progress(self) -> None:
         for stream in [stream for stream, revision in self._progress_requests.items() if revision <= self.revision]:
@@ -772,7 +772,7 @@ class WatchHub:
                 for selection, feed in feeds.items():
                     if (selection.puts if change.version else selection.deletes) and revision >= feed.start_revision:
                         if not (encoded := encodings[selection.prev_kv]):
-                            previous = store.encoded_prev_kv(change) if selection.prev_kv else b""
+                            previous = store.changes.encoded_prev_kv(change) if selection.prev_kv else b""
                             encoded = encodings[selection.prev_kv] = encode_event(change, previous)
                         feed.add(revision, encoded, self.limits.revision_bytes_max)
                         feeds_to_wake.setdefault(feed, revision)

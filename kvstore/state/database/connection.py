@@ -115,7 +115,7 @@ class Database:
     """
 
     def __init__(self, connection: sqlite3.Connection) -> None:
-        self._connection = connection
+        self.connection = connection
         self.failure: StateUnusable | None = None
 
     def on_error(self, error: sqlite3.Error) -> StateUnusable:
@@ -131,7 +131,7 @@ class Database:
         failure = self.failure or translate_error(error)
         if not isinstance(failure, StateCorrupt):
             self.failure = failure
-            self._connection.close()
+            self.connection.close()
         return failure
 
     @contextmanager
@@ -146,7 +146,7 @@ class Database:
         """Return whether a transaction is open."""
         if self.failure is not None:
             raise self.failure
-        return self._connection.in_transaction
+        return self.connection.in_transaction
 
     def checkpoint(self) -> bool:
         """Make all commits durable, and copy the WAL into the file. Return False if a reader kept part of it back."""
@@ -169,7 +169,7 @@ class Database:
         excess = free - (self._pragma("page_count") - free) // _USED_PAGES_PER_FREE_PAGE
         with self.translated_errors():
             for _ in range(min(pages_max, excess)):
-                self._connection.execute("PRAGMA incremental_vacuum(1)")  # sqlite3 releases only one page per call
+                self.connection.execute("PRAGMA incremental_vacuum(1)")  # sqlite3 releases only one page per call
         return excess > pages_max
 
     def size_bytes(self) -> int:
@@ -185,4 +185,4 @@ class Database:
 
     def _pragma_row(self, pragma: str) -> tuple[int, ...]:
         with self.translated_errors():
-            return tuple(self._connection.execute(f"PRAGMA {pragma}").fetchone())
+            return tuple(self.connection.execute(f"PRAGMA {pragma}").fetchone())

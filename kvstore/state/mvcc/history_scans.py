@@ -5,10 +5,12 @@ garbage collection deletes old rows gradually. All changes from `first_intact_re
 increase with the revision, and `first_row_id_after(r)` is the id that follows the rows of revision r.
 """
 
+import sqlite3
 from contextlib import closing
 
 from xxhash import xxh32
 
+from kvstore.state.database.connection import Database
 from kvstore.state.errors import Compacted, StateCorrupt
 from kvstore.state.mvcc.garbage_collection import GarbageCollector
 from kvstore.state.mvcc.history_table import Change
@@ -19,7 +21,8 @@ from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable
 class ChangeReader:
     """Reads the changes of all keys in revision order, for watches."""
 
-    def __init__(self, keyspace: Keyspace, gc: GarbageCollector) -> None:
+    def __init__(self, database: Database, keyspace: Keyspace, gc: GarbageCollector) -> None:
+        self._database = database
         self._keyspace = keyspace
         self._gc = gc
         self._next_revision = self._next_row = 0  # where the last read ended, and the next one usually starts
@@ -28,7 +31,7 @@ class ChangeReader:
         """Return a page of changes, starting at row id `from_row` or, if `from_row` is 0, at `from_revision`.
 
         Once a limit is reached, the page continues to the end of that revision. A revision is split across pages only
-        if it exceeds a limit by itself.
+        if it exceeds a limit by itself. Use `position_after` to continue.
 
         Raises:
             Compacted: If garbage collection may have deleted some of the changes.
@@ -40,42 +43,48 @@ class ChangeReader:
             raise Compacted(required=from_revision, first_revision=keyspace.compacted_revision)
         if from_revision > keyspace.revision:
             return []
-        if from_row:
-            start = from_row
-        elif from_revision == self._next_revision:
-            start = self._next_row
-        else:
-            start = keyspace.first_row_id_after(from_revision - 1)
-        end = keyspace.first_row_id_after(keyspace.revision)
         changes: list[Change] = []
         revision = size = 0
         earlier_rows = earlier_size = 0  # how much of the page belongs to revisions before `revision`
-        with closing(keyspace.rows.changes(start, end)) as rows:
-            for change in rows:
-                # Garbage collection leaves gaps in the ids before `first_intact_revision`. Any other gap is corruption.
-                if change.row != start and (changes or from_row or from_revision > self._gc.first_intact_revision):
-                    raise StateCorrupt(f"row {start} is missing")
-                if change.revision > revision:
-                    if changes and (len(changes) >= rows_max or size >= bytes_max):
-                        break
-                    revision, earlier_rows, earlier_size = change.revision, len(changes), size
-                elif len(changes) - earlier_rows >= rows_max or size - earlier_size >= bytes_max:
-                    return changes
-                changes.append(change)
-                size += len(change.record)
-                start = change.row + 1
+        try:
+            if from_row:
+                start = from_row
+            elif from_revision == self._next_revision:
+                start = self._next_row
             else:
-                if start < end:
-                    raise StateCorrupt(f"row {start} is missing")
+                start = keyspace.first_row_id_after(from_revision - 1)
+            end = keyspace.first_row_id_after(keyspace.revision)
+            with closing(keyspace.rows.changes(start, end)) as rows:
+                for change in rows:
+                    # Garbage collection leaves gaps in the ids before `first_intact_revision`. Others are corruption.
+                    if change.row != start and (changes or from_row or from_revision > self._gc.first_intact_revision):
+                        raise StateCorrupt(f"row {start} is missing")
+                    if change.revision > revision:
+                        if changes and (len(changes) >= rows_max or size >= bytes_max):
+                            break
+                        revision, earlier_rows, earlier_size = change.revision, len(changes), size
+                    elif len(changes) - earlier_rows >= rows_max or size - earlier_size >= bytes_max:
+                        return changes
+                    changes.append(change)
+                    size += len(change.record)
+                    start = change.row + 1
+                else:
+                    if start < end:
+                        raise StateCorrupt(f"row {start} is missing")
+        except sqlite3.Error as error:
+            raise self._database.on_error(error) from error
         if changes:
             self._next_revision, self._next_row = revision + 1, start
         return changes
 
-    def next_position(self, last: Change) -> tuple[int, int]:
+    def position_after(self, last: Change) -> tuple[int, int]:
         """Return the `from_revision` and `from_row` that follow `last`. The row is 0 at the start of a revision."""
         row = last.row + 1
-        # `_next_row` always starts a revision, so comparing with it can save the lookup.
-        is_same_revision = self._next_row != row and row < self._keyspace.first_row_id_after(last.revision)
+        try:
+            # `_next_row` always starts a revision, so comparing with it can save the lookup.
+            is_same_revision = self._next_row != row and row < self._keyspace.first_row_id_after(last.revision)
+        except sqlite3.Error as error:
+            raise self._database.on_error(error) from error
         return (last.revision, row) if is_same_revision else (last.revision + 1, 0)
 
     def encoded_prev_kv(self, change: Change) -> bytes:
@@ -83,10 +92,13 @@ class ChangeReader:
         if change.version == 1 or not change.previous_row:
             return b""
         rows = self._keyspace.rows
-        # `value_lengths` serves as an existence check: it omits the rows that have been deleted.
-        if change.revision <= self._gc.first_intact_revision and not rows.value_lengths([change.previous_row]):
-            return b""
-        return rows.record(change.previous_row)
+        try:
+            # `value_lengths` serves as an existence check: it omits the rows that have been deleted.
+            if change.revision <= self._gc.first_intact_revision and not rows.value_lengths([change.previous_row]):
+                return b""
+            return rows.record(change.previous_row)
+        except sqlite3.Error as error:
+            raise self._database.on_error(error) from error
 
 
 class KvHash:

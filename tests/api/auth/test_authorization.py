@@ -176,7 +176,7 @@ async def test_revocation_ends_waiters_observers_and_renewals(revocation, error)
         assert await outcome_of(observer.read()) == error
         assert await outcome_of(exchange(renewals, LeaseKeepAliveRequest(ID=7))) == error
         # Only root's key stays queued. The lease that was granted implicitly for alice's `lease=0` is revoked.
-        await until(lambda: node.store.range(queue).count == 1 and len(node.store.leases()) == 2)
+        await until(lambda: node.store.range(queue).count == 1 and len(node.store.leases.all()) == 2)
 
 
 async def test_lock_needs_read_and_write_permission():

@@ -36,7 +36,9 @@ class EventLog:
     def _on_applied(self) -> None:
         if self._next_revision > self._store.revision:
             return
-        for change in self._store.changes(from_revision=self._next_revision, rows_max=1_000_000, bytes_max=1 << 30):
+        for change in self._store.changes.read(
+            from_revision=self._next_revision, rows_max=1_000_000, bytes_max=1 << 30
+        ):
             kv = Event.FromString(change.record).kv
             kind = Event.PUT if change.version else Event.DELETE  # a deleted key has version 0
             self.events.append(Event(type=kind, kv=kv, prev_kv=self._kvs.pop(change.key, None)))

@@ -81,13 +81,17 @@ def test_gc_keeps_only_readable_rows(store):
 def test_compacted_changes_stay_readable_until_gc(store):
     """A compaction may be applied before watchers have seen the writes that precede it."""
     apply_batches(store, *(batch(entry(command)) for command in (put(b"a"), put(b"a"), delete(b"a"), compact(4))))
-    assert [c.revision for c in store.changes(from_revision=2, rows_max=9, bytes_max=99)] == [2, 3, 4]
+    assert [c.revision for c in store.changes.read(from_revision=2, rows_max=9, bytes_max=99)] == [2, 3, 4]
     collect_garbage(store)
     with pytest.raises(Compacted) as error:
-        store.changes(from_revision=3, rows_max=9, bytes_max=99)
+        store.changes.read(from_revision=3, rows_max=9, bytes_max=99)
     assert error.value.first_revision == 4  # the oldest revision that is still available
-    (deletion,) = store.changes(from_revision=4, rows_max=9, bytes_max=99)
-    assert (deletion.key, deletion.version, decode_key_value(store.encoded_prev_kv(deletion))) == (b"a", 0, None)
+    (deletion,) = store.changes.read(from_revision=4, rows_max=9, bytes_max=99)
+    assert (deletion.key, deletion.version, decode_key_value(store.changes.encoded_prev_kv(deletion))) == (
+        b"a",
+        0,
+        None,
+    )
 
 
 def test_gc_waits_for_range_in_progress(store):
@@ -111,7 +115,7 @@ def test_gc_resumes_after_restart(store):
     store.collect_garbage(rows_max=3)
     again = crash_and_reopen(store)
     with pytest.raises(Compacted):
-        again.changes(from_revision=9, rows_max=1, bytes_max=1)
+        again.changes.read(from_revision=9, rows_max=1, bytes_max=1)
     collect_garbage(again)
     assert rows(again) == [(10, b"a", 9)]
     assert not crash_and_reopen(store).collect_garbage(rows_max=1)
@@ -224,10 +228,10 @@ def test_revision_is_split_only_if_it_alone_exceeds_a_limit(store):
     assert revisions(read(from_revision=1, rows_max=100, bytes_max=size + 1)) == [2, 3, 3, 3]
     first = read(from_revision=3, rows_max=2, bytes_max=100)
     assert [change.key for change in first] == [b"b", b"c"]
-    revision, row = store.position_after(first[-1])
+    revision, row = store.changes.position_after(first[-1])
     rest = read(from_revision=revision, from_row=row, rows_max=2, bytes_max=100)
     assert [change.key for change in rest] == [b"d", b"e"]
-    assert store.position_after(rest[0]) == (4, 0)  # the start of revision 4
+    assert store.changes.position_after(rest[0]) == (4, 0)  # the start of revision 4
 
 
 def test_change_readers_are_independent(store):
@@ -235,18 +239,19 @@ def test_change_readers_are_independent(store):
     positions = [1, 20, 40]
     for _ in range(5):
         for reader, position in enumerate(positions):
-            (change,) = store.changes(from_revision=position, rows_max=1, bytes_max=100)
+            (change,) = store.changes.read(from_revision=position, rows_max=1, bytes_max=100)
             assert change.revision == max(position, 2)
             positions[reader] = change.revision + 1
-    assert store.changes(from_revision=50, rows_max=1, bytes_max=1) == []
+    assert store.changes.read(from_revision=50, rows_max=1, bytes_max=1) == []
     run(store, put(b"b"))
-    assert revisions(store.changes(from_revision=50, rows_max=1, bytes_max=1)) == [50]
+    assert revisions(store.changes.read(from_revision=50, rows_max=1, bytes_max=1)) == [50]
 
 
 def test_change_links_to_previous_value(store):
     run_in_one_slot(store, put(b"a", b"1"), put(b"a", b"2"), delete(b"a"), put(b"a", b"3"))
     before = [
-        decode_key_value(store.encoded_prev_kv(c)) for c in store.changes(from_revision=1, rows_max=100, bytes_max=100)
+        decode_key_value(store.changes.encoded_prev_kv(c))
+        for c in store.changes.read(from_revision=1, rows_max=100, bytes_max=100)
     ]
     assert before == [
         None,

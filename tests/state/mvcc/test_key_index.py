@@ -188,8 +188,8 @@ def test_bit_flip_in_the_rows_never_changes_a_response(flips, while_running):
     reads = (
         lambda store: store.range(get(*ALL_KEYS)),
         lambda store: store.range(get(*ALL_KEYS, revision=80)),
-        lambda store: store.changes(from_revision=75, rows_max=999, bytes_max=1 << 20),
-        lambda store: store.changes(from_revision=85, rows_max=999, bytes_max=1 << 20),
+        lambda store: store.changes.read(from_revision=75, rows_max=999, bytes_max=1 << 20),
+        lambda store: store.changes.read(from_revision=85, rows_max=999, bytes_max=1 << 20),
     )
     expected, intact = [read(store) for read in reads], store._connection.serialize()
     # Offsets of the table's 4096-byte SQLite pages: its root, which is the second page, and those with keys.
@@ -224,7 +224,9 @@ def test_imported_keys_keep_their_revisions_and_leases(store):
     verify(store)
 
 
-@pytest.mark.parametrize("read", [lambda store: store.range(get(*ALL_KEYS, revision=3)), Store.leases])
+@pytest.mark.parametrize(
+    "read", [lambda store: store.range(get(*ALL_KEYS, revision=3)), lambda store: store.leases.all()]
+)
 def test_nothing_is_committed_after_a_read_finds_the_disk_full(tmp_path, read):
     """A read may flush buffered writes. Only its client sees the error, but SQLite rolls back all applied slots."""
     connection = open_state(tmp_path / "state.db")
@@ -244,5 +246,5 @@ def test_nothing_is_committed_after_a_read_finds_the_disk_full(tmp_path, read):
         with pytest.raises(StateFull):
             use(store)
     with closing(Store(open_state(tmp_path / "state.db"))) as restarted:
-        assert (restarted.applied_end, restarted.leases()[0].id) == (sqlite_committed_end, 7)
+        assert (restarted.applied_end, restarted.leases.all()[0].id) == (sqlite_committed_end, 7)
         verify(restarted)

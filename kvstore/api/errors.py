@@ -48,9 +48,11 @@ class NotReady(ApiError):
     """The node is running but not serving. The request had no effect and is safe to retry on any node.
 
     If the RPC can carry a write, the message must say "not proposed": that tells kvclient that it may retry the write.
+    With `is_starting`, the node is busy with a step of its start that will end without anyone's help.
     """
 
-    def __init__(self, reason: str, *, rpc_can_write: bool) -> None:
+    def __init__(self, reason: str, *, rpc_can_write: bool, is_starting: bool = False) -> None:
+        self.is_starting = is_starting
         prefix = "etcdserver: not proposed" if rpc_can_write else "kvstore: not ready"
         super().__init__(Code.UNAVAILABLE, f"{prefix}: {reason}; retry, or use another endpoint")
 

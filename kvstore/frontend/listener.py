@@ -35,11 +35,31 @@ _DRAIN_IDLE_POLLS: Final = 20
 _LINGER_S: Final = 0.2  # how long a closing connection may take to send its last responses
 
 
+class ServingState(NamedTuple):
+    """How a `Frontend` treats its clients. Probes, metrics and the console's files are served in every state.
+
+    Attributes:
+        refusal: Unless None, new API calls are rejected with `NotReady` and this explanation.
+        is_starting: The refusal will end without anyone's help.
+        ends_calls: On entering this state, the calls and streams in progress are ended too.
+        is_healthy: The gRPC health status is SERVING.
+        refuses_grpc: gRPC connections are closed and refused. An error would not do: etcd's clients keep sending their
+            share of calls to every endpoint that they can connect to, and do not retry a write elsewhere.
+    """
+
+    refusal: str | None = None
+    is_starting: bool = False
+    ends_calls: bool = False
+    is_healthy: bool = False
+    refuses_grpc: bool = False
+
+
 class _Connection(Protocol):
     """The shutdown interface of `GrpcConnection` and `HttpConnection`."""
 
     def half_close_streams(self) -> None: ...
     def close(self) -> None: ...
+    def abort(self) -> None: ...
     async def wait_closed(self, *, timeout_s: float) -> None: ...
 
 
@@ -128,10 +148,22 @@ class _Refusal(NamedTuple):
     """Rejects a call to a suspended API, before its request is parsed."""
 
     reason: str
+    is_starting: bool
     path: str
 
+    def as_method(self) -> Method:
+        return Method(  # the path and the message types are placeholders
+            "/suspended",
+            Empty,
+            Empty,
+            policy=Policy.PUBLIC,
+            handler=self.reject,
+            stream_handler=self.reject,
+            authenticator=self,
+        )
+
     def reject(self, _request: object, _context: Context) -> NoReturn:
-        raise NotReady(self.reason, rpc_can_write=self.path not in READ_ONLY_PATHS)
+        raise NotReady(self.reason, rpc_can_write=self.path not in READ_ONLY_PATHS, is_starting=self.is_starting)
 
     def identify(self, context: Context) -> None:
         pass
@@ -144,7 +176,7 @@ class Frontend:
     """Serves the API to clients. Create it on the event loop that will run it.
 
     Args:
-        methods: The API's methods by gRPC path. `resume` can add more.
+        methods: The API's methods by gRPC path. `add_methods` can add more.
         metrics: The registry served at `/metrics`. The frontend adds its own collector.
         request_metrics: Counts and times the calls.
         request_bytes_max: Size of the largest request that the API accepts.
@@ -168,13 +200,14 @@ class Frontend:
     ) -> None:
         self.scheduler = scheduler or Scheduler()
         self._methods: dict[str, Method] = {}
+        self._state = ServingState()
         self._health = HealthService()
         dispatcher = self._dispatcher = Dispatcher(
             metrics=request_metrics or RequestMetrics(),
             request_bytes_max=request_bytes_max,
             on_corruption=on_corruption,
         )
-        self.resume(methods)
+        self.add_methods(methods)
         metrics = metrics or CollectorRegistry()
         probes = Probes(dispatcher.find, metrics)
         self._connections = _Connections()
@@ -235,55 +268,35 @@ class Frontend:
         self._listener.start(spawn)
         self._probe_listener.start(spawn)
 
-    def set_health_status(self, *, serving: bool) -> None:
-        """Set the gRPC health status, which is initially NOT_SERVING. Requests are served regardless."""
-        self._health.set_serving(serving)
-
-    def set_grpc_refused(self, *, refused: bool) -> None:
-        """Close the gRPC connections and refuse new ones, or accept them again. HTTP/1.1 is served regardless.
-
-        An error would not do: etcd's clients keep sending their share of calls to every endpoint that they can connect
-        to, and do not retry a write elsewhere.
-        """
-        self._connections.refuses_grpc = refused
-        for client in list(self._connections.clients):
-            if refused and isinstance(client, GrpcConnection):
-                client.evict("kvstore: this node cannot serve clients now; use another endpoint")
-
-    def suspend(self, reason: str) -> None:
-        """Reject new API calls with `NotReady` until `resume`. Health checks, reflection and metrics keep working.
-
-        Args:
-            reason: Explanation that clients see in the error.
-        """
-
-        def rejecting_method(path: str) -> Method:
-            refusal = _Refusal(reason, path)
-            return Method(  # the path and the message types are placeholders
-                "/suspended",
-                Empty,
-                Empty,
-                policy=Policy.PUBLIC,
-                handler=refusal.reject,
-                stream_handler=refusal.reject,
-                authenticator=refusal,
-            )
-
-        self._dispatcher.fallback = rejecting_method  # handles every path missing from the dispatcher's `methods`
-        for path in self._methods:
-            self._dispatcher.methods.pop(path, None)
-
-    def resume(self, methods: Mapping[str, Method]) -> None:
-        """End a suspension, and serve `methods` in addition to the earlier ones. Cannot undo `disable`."""
-        if self._dispatcher.stopping.done():
-            return
+    def add_methods(self, methods: Mapping[str, Method]) -> None:
+        """Serve `methods` in addition to the earlier ones, whenever the state has no refusal."""
         self._methods |= methods
         self._dispatcher.authenticator = next(filter(None, (m.authenticator for m in self._methods.values())), None)
         self._health.services |= {method.service for method in methods.values()}
         served = [*self._methods.values(), *self._health.methods()]
-        self._dispatcher.methods = {method.path: method for method in (*served, reflection_method(served))}
-        self._dispatcher.fallback = None
-        self._dispatcher.metrics.add_methods(self._dispatcher.methods.values())
+        self._always_served = {method.path: method for method in (*self._health.methods(), reflection_method(served))}
+        self._dispatcher.metrics.add_methods([*self._methods.values(), *self._always_served.values()])
+        self._route_calls()
+
+    def set_state(self, state: ServingState) -> None:
+        """Treat clients as `state` says from now on. No state undoes `stop`."""
+        previous, self._state = self._state, state
+        self._route_calls()
+        self._health.set_serving(state.is_healthy)
+        self._connections.refuses_grpc = state.refuses_grpc
+        for client in list(self._connections.clients) if state.refuses_grpc else ():
+            if isinstance(client, GrpcConnection):
+                client.evict("kvstore: this node cannot serve clients now; use another endpoint")
+        if state.ends_calls and not previous.ends_calls:
+            self.end_calls()
+
+    def _route_calls(self) -> None:
+        dispatcher, reason, is_starting = self._dispatcher, self._state.refusal, self._state.is_starting
+        if reason is None:
+            dispatcher.methods, dispatcher.fallback = self._methods | self._always_served, None
+        else:
+            dispatcher.methods = self._always_served
+            dispatcher.fallback = lambda path: _Refusal(reason, is_starting, path).as_method()
 
     async def stop(self, *, grace_s: float) -> None:
         """Reject new requests, half-close streams, and wait up to `grace_s` for running calls to finish.
@@ -294,7 +307,9 @@ class Frontend:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + grace_s
         dispatcher = self._dispatcher
-        self._begin_stopping()
+        self._health.close()
+        if not dispatcher.stopping.done():
+            dispatcher.stopping.set_result(None)
         idle_polls = 0
         while idle_polls < _DRAIN_IDLE_POLLS and loop.time() < deadline:
             for client in self._connections.clients:
@@ -305,27 +320,18 @@ class Frontend:
             idle_polls = 0 if busy else idle_polls + 1
         await self._listener.close()
         await self._probe_listener.close()
-        await self._disconnect(linger_s=min(_LINGER_S, max(0.0, deadline - loop.time())))
+        linger_s = min(_LINGER_S, max(0.0, deadline - loop.time()))
+        await asyncio.gather(*(client.wait_closed(timeout_s=linger_s) for client in self._close_connections()))
 
-    async def disable(self, reason: str) -> None:
-        """End all calls at once and reject new ones with `reason` permanently. Probes and metrics stay available."""
-        self.suspend(reason)
-        self._begin_stopping()
-        await self._disconnect(linger_s=0)
+    def end_calls(self) -> None:
+        """End all calls at once, by dropping the current connections."""
+        for client in self._close_connections():
+            client.abort()  # `close` alone lets an HTTP/1.1 response finish, which a watch never does
 
-    def _begin_stopping(self) -> None:
-        self._health.close()
-        if not self._dispatcher.stopping.done():
-            self._dispatcher.stopping.set_result(None)
-
-    def close_connections(self) -> None:
-        """End all calls at once, by closing the current connections."""
+    def _close_connections(self) -> list[_Connection]:
         for transport in list(self._connections.sniffing):
             transport.abort()
-        for client in list(self._connections.clients):
-            client.close()
-
-    async def _disconnect(self, *, linger_s: float) -> None:
         clients = list(self._connections.clients)
-        self.close_connections()
-        await asyncio.gather(*(client.wait_closed(timeout_s=linger_s) for client in clients))
+        for client in clients:
+            client.close()
+        return clients

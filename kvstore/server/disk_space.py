@@ -7,11 +7,11 @@ from typing import Final
 from prometheus_client import CollectorRegistry
 
 from kvstore.api.errors import STEPPED_ASIDE
-from kvstore.frontend import Frontend
 from kvstore.paxos.types import Impairment
 from kvstore.server.config import ServerConfig
 from kvstore.server.metrics import NodeState, ServerMetrics
 from kvstore.server.node import Node
+from kvstore.server.serving import serving_probes_only
 from kvstore.server.tls import NodeTls
 from kvstore.storage.space import DiskSpace
 from kvstore.system.platform import monotonic_clock
@@ -36,18 +36,8 @@ async def wait_for_space(space: DiskSpace, config: ServerConfig, tls: NodeTls) -
     logger.warning("stepped aside; waiting for free disk space", extra={"reason": reason, "path": config.data_dir})
     metrics = CollectorRegistry()
     metrics.register(ServerMetrics(config, StageTimers(), space, lambda: (NodeState.STEPPED_ASIDE, None)))
-    frontend = Frontend({}, metrics=metrics, trusted_hosts=config.trusted_hosts)
-    frontend.set_grpc_refused(refused=True)
-    frontend.suspend(STEPPED_ASIDE + reason)
-    try:
-        for address in config.client_listeners:
-            frontend.listen(str(address), tls=tls.credentials_for(address))
-        for address in config.listen_metrics:
-            frontend.listen(str(address), tls=tls.credentials_for(address), probes_only=True)
-        await frontend.start()
+    async with serving_probes_only(config, tls, STEPPED_ASIDE + reason, metrics) as set_reason:
         while (reason := space.reason_not_to_start(monotonic_clock())) is not None:
-            frontend.suspend(STEPPED_ASIDE + reason)
+            set_reason(STEPPED_ASIDE + reason)
             await asyncio.sleep(_POLL_INTERVAL_S)
-    finally:
-        await frontend.stop(grace_s=0)
     logger.info("the disk has room again")

@@ -12,11 +12,11 @@ import sys
 from dataclasses import replace
 from typing import Final, NoReturn
 
-from kvstore.frontend import Frontend
 from kvstore.net.partitions import Partitions
 from kvstore.recovery.replica import HistoryDiverged
 from kvstore.server.config import ServerConfig
 from kvstore.server.server import Server
+from kvstore.server.serving import serving_probes_only
 from kvstore.server.startup import ClusterExists, ClusterMismatch, NodeRemoved
 from kvstore.server.tls import NodeTls
 from kvstore.state.errors import StateCorrupt, StateFull, StateUnusable
@@ -107,20 +107,9 @@ async def _run(server: Server, stop: asyncio.Event) -> None:
 
 
 async def _idle(config: ServerConfig, stop: asyncio.Event, reason: str) -> None:
-    """Answer liveness probes, but never become ready. HTTP clients and the console get `reason`.
-
-    If the node exited instead, its orchestrator would keep restarting it, and a removed node would join again.
-    """
-    frontend, tls = Frontend({}, trusted_hosts=config.trusted_hosts), NodeTls(config)
-    frontend.set_grpc_refused(refused=True)
-    frontend.suspend(reason)
-    for address in config.client_listeners:
-        frontend.listen(str(address), tls=tls.credentials_for(address))
-    for address in config.listen_metrics:
-        frontend.listen(str(address), tls=tls.credentials_for(address), probes_only=True)
-    await frontend.start()
-    await stop.wait()
-    await frontend.stop(grace_s=0)
+    """Wait instead of exiting: an orchestrator would keep restarting the node, and a removed one would join again."""
+    async with serving_probes_only(config, NodeTls(config), reason):
+        await stop.wait()
 
 
 def _abort_process(error: BaseException) -> NoReturn:

@@ -16,7 +16,7 @@ import contextlib
 import logging
 import secrets
 import time
-from collections.abc import AsyncGenerator, Coroutine, Iterator
+from collections.abc import AsyncGenerator, Coroutine
 from functools import partial
 from random import Random
 from typing import Any, Final
@@ -63,6 +63,7 @@ from kvstore.server.disk_space import report_low_space, wait_for_space
 from kvstore.server.memory import process_memory
 from kvstore.server.metrics import NodeMetrics, NodeState, ServerMetrics
 from kvstore.server.node import Node
+from kvstore.server.serving import NodeFacts, StartStep, bind_client_ports, reporting_bind_errors, serving_state
 from kvstore.server.startup import ClusterMismatch, Startup, membership_error
 from kvstore.server.stuck_readers import leave_stuck_readers
 from kvstore.server.tls import NodeTls
@@ -145,7 +146,7 @@ class Server(PeerHandler):
         )
         self._metrics.register(CallerMetrics(self._scheduler))
         self._frontend = Frontend(
-            {},  # The RPC methods are added by `resume` once the node runs.
+            {},  # The RPC methods are added once the node runs.
             metrics=self._metrics,
             request_metrics=self._request_metrics,
             request_bytes_max=config.request_bytes_max,
@@ -155,7 +156,7 @@ class Server(PeerHandler):
         )
         self._start_id = secrets.randbits(64)
         self._clock = ClusterClock(wall=time.time, monotonic=monotonic_clock)
-        self._crashing = self._is_serving = self._is_suspended = False
+        self._crashing = False
         self._is_verified = False  # whether state.db was closed cleanly or has been checked for corruption
         self.has_been_member = False
         self.failure: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
@@ -184,9 +185,12 @@ class Server(PeerHandler):
         metrics = ServerMetrics(config, self._timers, self.disk_space, lambda: (self._node_state(), self._node))
         self._metrics.register(metrics)
         self._run_until_stop(metrics.sample_loop_lag(), name="event loop lag")
-        await self._open_client_ports()
+        self._set_start_step(StartStep("this node is starting"))  # until it has started, clients get UNAVAILABLE
+        self._cleanup.push_async_callback(self._frontend.stop, grace_s=0)
+        bind_client_ports(self._frontend, config, self._tls)
+        await self._frontend.start(self._spawn)
 
-        startup = Startup(config, log, store, self._frontend, self._tls)
+        startup = Startup(config, log, store, self._tls, on_step=self._set_start_step)
         is_first_start = log.cluster_info is None
         await startup.join_if_needed()
         cluster = log.cluster_info
@@ -202,7 +206,7 @@ class Server(PeerHandler):
         self._log, self._bootstrap, self._divergence = log, bootstrap, Divergence(log.acceptor_id)
         transport = self._create_transport(log, store, bootstrap)
         self._cleanup.push_async_callback(lambda: transport.close(self._grace_s(_PEER_GRACE_S)))
-        with _reporting_bind_errors("--listen-peer"):
+        with reporting_bind_errors("--listen-peer"):
             await transport.listen()
         cluster = cluster or await startup.bootstrap(bootstrap, self._rng)
         self.has_been_member = is_first_start  # a restarting node may have been removed while it was down
@@ -211,19 +215,6 @@ class Server(PeerHandler):
         files = DiskSnapshotFiles(log.directory.state, lambda: self.disk_space.available_bytes)
         replica = await self._recover(log, store, startup, transport, files)
         await self._start_node(replica, log, transport, files)
-
-    async def _open_client_ports(self) -> None:
-        """Serve health probes and metrics. Clients get UNAVAILABLE until the node runs."""
-        config = self._config
-        self._frontend.suspend("this node is starting")
-        self._cleanup.push_async_callback(self._frontend.stop, grace_s=0)
-        with _reporting_bind_errors("--listen-client"):
-            for address in config.client_listeners:
-                self._frontend.listen(str(address), tls=self._tls.credentials_for(address))
-        with _reporting_bind_errors("--listen-metrics-urls"):
-            for address in config.listen_metrics:
-                self._frontend.listen(str(address), tls=self._tls.credentials_for(address), probes_only=True)
-        await self._frontend.start(self._spawn)
 
     async def _start_node(
         self, replica: Replica, log: SqliteAcceptorLog, transport: PeerTransport, files: SnapshotFiles
@@ -253,15 +244,15 @@ class Server(PeerHandler):
             metrics=self._request_metrics,
         )
         self._metrics.register(NodeMetrics(node, log, transport))
-        self._run_until_stop(self._restart_when_quarantined(node, frontend), name="quarantine")
-        node.add_leader_listener(lambda: self._on_leader_change(has_leader=replica.status().leader is not None))
-        node.add_health_listener(lambda: self._on_health_change(node))
+        self._run_until_stop(self._restart_when_quarantined(node), name="quarantine")
+        node.add_leader_listener(self._on_leader_change)
+        node.add_health_listener(self._update_serving)
         node.add_membership_listener(lambda: self._on_membership_change(node))
         self._inform_write_window(node)
         self._cleanup.push_async_callback(self._stop_node)
         self._cleanup.push_async_callback(lambda: frontend.stop(grace_s=self._grace_s(_CLIENT_GRACE_S)))
         if not self._is_verified:
-            frontend.suspend("this node is starting and verifying its data")
+            self._set_start_step(StartStep("this node is starting and verifying its data"))
             await self._verify_state(log, node)
         self._node_task = self._spawn(node.run(), name="node")
         assert log.cluster_info is not None
@@ -270,9 +261,8 @@ class Server(PeerHandler):
         if not self._is_verified:
             return  # quarantined: the node has connected to its peers only to raise the CORRUPT alarm
         await self._compare_timelines(transport)
-        frontend.resume(methods)
-        self._is_serving = True
-        self._update_suspension()
+        frontend.add_methods(methods)
+        self._set_start_step(None)
         self._start_maintenance(node, log)
         # An operator may have left a new root password in the data directory while the node was stopped.
         self._run_until_stop(apply_root_password_reset(config.data_dir, node, self._audit), name="root password")
@@ -313,6 +303,25 @@ class Server(PeerHandler):
         if self._node.health.has_stepped_aside:
             return NodeState.STEPPED_ASIDE
         return NodeState.LEARNER if self._node.status().is_learner else NodeState.VOTER
+
+    def _set_start_step(self, step: StartStep | None) -> None:
+        self._start_step = step
+        self._update_serving()
+
+    def _update_serving(self) -> None:
+        """Tell the frontend whether to serve. Call this whenever one of the facts may have changed."""
+        facts = NodeFacts(self._start_step)
+        if (node := self._node) is not None:
+            status, configuration = node.replica.status(), node.configuration()
+            facts = NodeFacts(
+                self._start_step,
+                is_corrupt=node.corruption is not None,
+                divergence=self._divergence.describe() if self._divergence.is_in_doubt(configuration) else None,
+                is_leaving=status.acceptor_id in configuration.leaving,
+                has_leader=status.leader is not None,
+                health=node.health,
+            )
+        self._frontend.set_state(serving_state(facts))
 
     # Start-up and background tasks
 
@@ -480,7 +489,7 @@ class Server(PeerHandler):
 
         A node that reaches no peer then serves serializable reads, as in etcd.
         """
-        self._frontend.suspend("this node is starting and comparing its history with its peers")
+        self._set_start_step(StartStep("this node is starting and comparing its history with its peers"))
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_COMPARISON_TIMEOUT_S):
                 while not self._divergence.is_confirmed(self.configuration()):
@@ -530,18 +539,18 @@ class Server(PeerHandler):
     def on_link_up(self, peer: AcceptorId) -> None:
         self._started_node().link_up(peer)
         self._divergence.on_link_up(peer)
-        self._update_suspension()
+        self._update_serving()
 
     def on_link_lost(self, peer: AcceptorId) -> None:
         self._started_node().link_lost(peer)
         self._divergence.on_link_lost(peer)
-        self._update_suspension()
+        self._update_serving()
 
     def on_diverged(self, peer: AcceptorId, slot: int) -> None:
         self._divergence.on_diverged(peer, slot)
-        self._update_suspension()
+        self._update_serving()
         if peer == self._started_node().replica.status().leader:
-            self._frontend.close_connections()  # waiting reads may have a read index from the other timeline
+            self._frontend.end_calls()  # waiting reads may have a read index from the other timeline
         if self._divergence.is_outvoted(self.configuration()) and not self.failure.done():
             self._fail(mark_diverged(self._config.data_dir, self._divergence.describe()))
 
@@ -559,7 +568,7 @@ class Server(PeerHandler):
 
     # Failure and shutdown
 
-    async def _restart_when_quarantined(self, node: Node, frontend: Frontend) -> None:
+    async def _restart_when_quarantined(self, node: Node) -> None:
         """Once the node is quarantined, take it out of service and request a restart that rebuilds its state.
 
         The acceptor log is intact, so the node keeps voting until its CORRUPT alarm is decided and another node leads.
@@ -568,8 +577,7 @@ class Server(PeerHandler):
         logger.error("quarantined: no longer serving clients or snapshots", extra={"reason": corruption})
         mark_state_corrupt(self._config.data_dir)
         was_corrupt_before = AlarmMember(memberID=self._config.node_id, alarm=CORRUPT) in node.store.alarms.all()
-        # Unlike `suspend`, this is permanent and also ends the calls in progress.
-        await frontend.disable("this node has found its data corrupt and is about to rebuild it")
+        self._update_serving()
         with contextlib.suppress(TimeoutError):  # there may be no quorum
             async with asyncio.timeout(_QUARANTINE_TIMEOUT_S):
                 await node.wait_corrupt_alarm()
@@ -579,25 +587,21 @@ class Server(PeerHandler):
             await asyncio.sleep(_REBUILD_BACKOFF_S)
         self._fail(corruption)
 
-    def _on_leader_change(self, *, has_leader: bool) -> None:
-        self._frontend.set_health_status(serving=has_leader and not self._started_node().health.has_stepped_aside)
-        if has_leader:
+    def _on_leader_change(self) -> None:
+        self._update_serving()
+        if self._started_node().replica.status().leader is not None:
             self.has_been_member = True
             try:
                 notify_systemd_ready()  # only now, as in etcd, so that `systemctl restart` waits for a quorum
             except OSError as error:
                 logger.warning("cannot report readiness to systemd", extra={"reason": error})
 
-    def _on_health_change(self, node: Node) -> None:
-        self._frontend.set_health_status(serving=node.status().leader is not None and not node.health.has_stepped_aside)
-        self._frontend.set_grpc_refused(refused=node.health.turns_clients_away)
-
     def _on_membership_change(self, node: Node) -> None:
         configuration, acceptor_id = node.configuration(), node.replica.status().acceptor_id
         if (error := membership_error(configuration, acceptor_id)) is not None:
             self._fail(error)
         else:
-            self._update_suspension()
+            self._update_serving()
 
     async def _monitor_leader_host(self, node: Node, transport: PeerTransport) -> None:
         monitor = HostMonitor(
@@ -610,24 +614,6 @@ class Server(PeerHandler):
         while True:
             await asyncio.sleep(monitor.interval_s)
             monitor.poll(node.replica.leader)
-
-    def _update_suspension(self) -> None:
-        """Refuse new requests for as long as the node is being removed, or its timeline is in doubt."""
-        if not self._is_serving:
-            return
-        node, reason = self._started_node(), None
-        if self._divergence.is_in_doubt(node.configuration()):
-            reason = f"{self._divergence.describe()}; waiting for the other members to show which history has a quorum"
-            if not self._is_suspended:
-                self._frontend.close_connections()  # ends the streams, which a suspension leaves open
-        elif node.replica.status().acceptor_id in node.configuration().leaving:
-            # Once the node is removed, it cannot learn the outcome of the requests still in progress.
-            reason = "this node is being removed from the cluster"
-        if reason is not None and node.corruption is None:
-            self._frontend.suspend(reason)
-        elif self._is_suspended:
-            self._frontend.resume({})  # with the same methods as before
-        self._is_suspended = reason is not None
 
     def _fail(self, error: BaseException) -> None:
         if not self.failure.done():
@@ -683,15 +669,6 @@ def _describe_shared_settings(config: ServerConfig, *, restored_from: str) -> st
     token = f"the token {config.cluster_token!r}" if config.cluster_token else ""
     backup = f"the backup {restored_from}" if restored_from else ""
     return " and ".join(filter(None, (reads, token, backup)))
-
-
-@contextlib.contextmanager
-def _reporting_bind_errors(flag: str) -> Iterator[None]:
-    """Convert bind errors to `ConfigError`: another process can take a port after the initial check."""
-    try:
-        yield
-    except OSError as error:
-        raise ConfigError(f"{flag}: {error}") from error
 
 
 async def _cancel_task(task: asyncio.Task[None]) -> None:

@@ -13,7 +13,7 @@ import logging
 import math
 import socket
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from random import Random
 from typing import Final
 
@@ -21,7 +21,6 @@ from kvproto import paxos_pb2 as pb
 from kvproto.etcd.rpc_pb2 import MemberListRequest, MemberListResponse
 
 from kvstore.configuration.changes import RefusalReason, reason_node_must_exit
-from kvstore.frontend import Frontend
 from kvstore.membership.initial_cluster import BootstrapFailure, ClusterBootstrap, bootstrap_cluster
 from kvstore.membership.join import ClusterContact, Joiner, JoinFailed, must_rejoin
 from kvstore.paxos.types import (
@@ -34,6 +33,7 @@ from kvstore.paxos.types import (
 )
 from kvstore.recovery.replica import load_configurations
 from kvstore.server.config import Address, ServerConfig
+from kvstore.server.serving import StartStep
 from kvstore.server.tls import NodeTls
 from kvstore.snapshot.install import SnapshotFetcher, SnapshotFiles
 from kvstore.state import Store
@@ -88,12 +88,18 @@ class Startup:
         config: The node's settings.
         log: The node's acceptor log, which also stores the cluster that the node has formed or joined.
         store: The node's state machine.
-        frontend: The server on the client port. While suspended, it rejects API calls with the given reason.
         tls: The node's credentials.
+        on_step: Called with what the node is doing or waiting for.
     """
 
     def __init__(
-        self, config: ServerConfig, log: SqliteAcceptorLog, store: Store, frontend: Frontend, tls: NodeTls
+        self,
+        config: ServerConfig,
+        log: SqliteAcceptorLog,
+        store: Store,
+        tls: NodeTls,
+        *,
+        on_step: Callable[[StartStep], None],
     ) -> None:
         self._connector = Connector(tls.peer)
         # If this node's client port uses TLS, those of the other nodes are assumed to use it too. This node then
@@ -102,7 +108,7 @@ class Startup:
         self._config = config
         self._log = log
         self._store = store
-        self._frontend = frontend
+        self._on_step = on_step
         self._contact = ClusterContact(log, call=self._call_join, find_seeds=self._find_seeds)
         # The reasons for waiting that were logged since `_reported_at`. Each member may give a different one.
         self._reported: set[str] = set()
@@ -153,7 +159,7 @@ class Startup:
         """Fetch snapshots from the other members in turn, until the store has all slots below `min_applied_end`."""
 
         async def fetch(source: AcceptorId, request: pb.SnapshotRequest, on_chunk: ChunkHandler) -> None:
-            self._frontend.suspend(f"this node is fetching a snapshot from node {node_id_of(source)}")
+            self._on_step(StartStep(f"this node is fetching a snapshot from node {node_id_of(source)}"))
             await transport.fetch_snapshot(source, request, on_chunk)
 
         async def refresh_peers() -> None:
@@ -164,7 +170,7 @@ class Startup:
             transport.set_members(configuration)
 
         def report(reason: str | None) -> None:
-            self._frontend.suspend(reason or "this node is fetching a snapshot")
+            self._on_step(StartStep(reason or "this node is fetching a snapshot", is_blocked=reason is not None))
 
         transport.set_members(self._cluster.configuration)
         await SnapshotFetcher(self._store, files, fetch=fetch, report=report).install_first(
@@ -215,7 +221,7 @@ class Startup:
             replace=config.replace,  # whether to take over from the member with the same node id
             auto_join=config.auto_join,
         )
-        self._frontend.suspend("this node is joining the cluster")
+        self._on_step(StartStep("this node is joining the cluster"))
         await self._contact.join(joiner, self._report)
         logger.info("joined the cluster as a learner", extra={"cluster_id": self._cluster.cluster_id.hex()})
 
@@ -279,7 +285,7 @@ class Startup:
         """Show what the node is waiting for on `/readyz`, in errors to clients and in the log."""
         access_errors = self._client_connector.access_errors | self._connector.access_errors
         reason += _describe_access_errors(access_errors)
-        self._frontend.suspend(reason)
+        self._on_step(StartStep(reason, is_blocked=True))
         if time.monotonic() >= self._reported_at + _REPORT_INTERVAL_S:
             self._reported, self._reported_at = set(), time.monotonic()
         if reason not in self._reported:

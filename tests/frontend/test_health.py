@@ -5,7 +5,7 @@ import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from kvstore.api import Context
-from kvstore.frontend import health
+from kvstore.frontend import ServingState, health
 from tests.api.helpers import stream_of
 from tests.frontend.helpers import rpc_error, serve
 
@@ -22,7 +22,7 @@ async def test_check_follows_serving_status(service):
         stub = health_pb2_grpc.HealthStub(server.channel)
         statuses = [(await stub.Check(request(service))).status]
         for serving in (True, False):
-            server.frontend.set_health_status(serving=serving)
+            server.frontend.set_state(ServingState(is_healthy=serving))
             statuses.append((await stub.Check(request(service))).status)
         assert statuses == [Response.NOT_SERVING, Response.SERVING, Response.NOT_SERVING]
 
@@ -42,16 +42,16 @@ async def test_watcher_gets_updates_after_another_cancels():
         assert (await watcher.read()).status == (await other.read()).status == Response.NOT_SERVING
         other.cancel()
 
-        server.frontend.set_health_status(serving=True)
+        server.frontend.set_state(ServingState(is_healthy=True))
         assert (await watcher.read()).status == Response.SERVING
-        server.frontend.set_health_status(serving=True)
-        server.frontend.set_health_status(serving=False)
+        server.frontend.set_state(ServingState(is_healthy=True))
+        server.frontend.set_state(ServingState(is_healthy=False))
         assert (await watcher.read()).status == Response.NOT_SERVING
 
 
 async def test_shutdown_ends_watches():
     async with serve() as server:
-        server.frontend.set_health_status(serving=True)
+        server.frontend.set_state(ServingState(is_healthy=True))
         watch = health_pb2_grpc.HealthStub(server.channel).Watch(request())
         assert (await watch.read()).status == Response.SERVING
 

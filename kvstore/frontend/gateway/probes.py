@@ -149,17 +149,18 @@ class Probes:
 
 
 async def _run_checks(checks: Mapping[str, _Check], *, verbose: bool) -> HttpResponse:
-    report, failed = "", False
+    report, errors = "", []
     for name, check in checks.items():
         try:
             await check()
         except (ApiError, _CheckFailed) as error:
             report += f"[-]{name} failed: {error}\n"
-            failed = True
+            errors.append(error)
         else:
             report += f"[+]{name} ok\n"
-    if failed:
-        return HttpResponse(503, _TEXT, report.encode())
+    if errors:
+        is_starting = any(isinstance(failure, NotReady) and failure.is_starting for failure in errors)
+        return HttpResponse(503, _TEXT, report.encode(), (("Retry-After", "1"),) if is_starting else ())
     return HttpResponse(200, _TEXT, f"{report if verbose else ''}ok\n".encode())
 
 

@@ -4,6 +4,7 @@ import pytest
 from kvproto.command_pb2 import Entry, PublishMember
 from kvproto.etcd.rpc_pb2 import AlarmRequest
 
+from kvstore.frontend import ServingState
 from tests.api.fake_replica import members
 from tests.frontend.helpers import Server, exchange, http_request, serve
 
@@ -34,7 +35,7 @@ CONDITIONS = {
     "peer corrupt": (lambda s: raise_alarm(s, "CORRUPT", 2), HEALTH_FAILING_IF_CORRUPT),
     "majority corrupt": (lambda s: raise_alarm(s, "CORRUPT", 2, 3), HEALTH_FAILING_IF_CORRUPT | READY),
     "learner": (lambda s: setattr(s.replica, "is_learner", True), READY - {"/readyz/data_corruption"}),
-    "API suspended": (lambda s: s.frontend.suspend(reason="any reason"), HEALTH | READY),
+    "API suspended": (lambda s: s.frontend.set_state(ServingState("any reason")), HEALTH | READY),
 }
 
 

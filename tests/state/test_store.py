@@ -97,14 +97,14 @@ def test_committed_state_survives_reopening(tmp_path):
     connection = open_state(tmp_path / "state.db")
     reopened = Store(connection)
     assert observable_state(reopened) == before
-    assert reopened.members() == [one, two]
+    assert reopened.members.all() == [one, two]
     assert reopened.configurations() == [(8, b"now"), (40, b"later")]
     reopened.begin_applying()
     reopened.set_configurations([(40, b"later")])
     reopened.commit_to_sqlite()
     assert reopened.configurations() == [(40, b"later")]
     run(reopened, PublishMember(node_id=2, name="renamed"))
-    assert [member.name for member in reopened.members()] == ["one", "renamed"]
+    assert [member.name for member in reopened.members.all()] == ["one", "renamed"]
     connection.close()
 
 

@@ -220,7 +220,7 @@ def test_revision_is_split_only_if_it_alone_exceeds_a_limit(store):
     run(store, put(b"a", bytes(50)))
     run(store, txn(success=[put(b"b"), put(b"c"), put(b"d")]))
     run(store, put(b"e"))
-    read = store.changes
+    read = store.changes.read
     size = len(read(from_revision=1, rows_max=1, bytes_max=100)[0].record)  # the stored size of the first change
     assert revisions(read(from_revision=1, rows_max=1, bytes_max=100)) == [2]
     assert revisions(read(from_revision=1, rows_max=3, bytes_max=100)) == [2, 3, 3, 3]

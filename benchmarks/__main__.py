@@ -4,6 +4,7 @@ import sys
 import tempfile
 import time
 from dataclasses import replace
+from fnmatch import fnmatchcase
 from pathlib import Path
 
 import click
@@ -21,7 +22,7 @@ from kvstore.devcluster.base import ClusterError
 @click.group(invoke_without_command=True)
 @click.pass_context
 def main(context: click.Context) -> None:
-    """Benchmark kvstore. Each run updates benchmarks/results/ and docs/performance.md, unless --quick is given."""
+    """Benchmark kvstore. A run without --quick or --baseline updates benchmarks/results/ and docs/performance.md."""
     if context.invoked_subcommand is None:
         click.echo(context.get_help())
 
@@ -32,10 +33,23 @@ def render() -> None:
     report.update_docs()
 
 
+def _select(suite: Suite, patterns: tuple[str, ...]) -> list[str]:
+    """Return the names of the benchmarks that match a pattern, in the suite's order."""
+    for pattern in patterns:
+        if not any(fnmatchcase(name, pattern) for name in suite.benchmarks):
+            raise click.BadParameter(f"{pattern!r} matches none of {', '.join(suite.benchmarks)}", param_hint="--only")
+    return [name for name in suite.benchmarks if any(fnmatchcase(name, pattern) for pattern in patterns)]
+
+
 def _add_suite_command(suite: Suite) -> None:
     @main.command(suite.name, help=suite.description)
     @click.option(
-        "--only", multiple=True, type=click.Choice(list(suite.benchmarks)), help="Run only this benchmark. Repeatable."
+        "--only",
+        multiple=True,
+        default=["*"],
+        metavar="PATTERN",
+        help="Run only the benchmarks that match this name or shell pattern. Repeatable. "
+        f"The names: {', '.join(suite.benchmarks)}.",
     )
     @click.option("--quick", is_flag=True, help="Use small sizes and do not save the results.")
     @click.option("--rounds", type=click.IntRange(min=1), help=f"Rounds per workload.  [default: {FULL.rounds}]")
@@ -47,11 +61,22 @@ def _add_suite_command(suite: Suite) -> None:
     @click.option(
         "--etcd", metavar="PATH", default=FULL.etcd, show_default=True, help="The etcd program to compare with."
     )
-    def run_suite(only: tuple[str, ...], quick: bool, rounds: int | None, scratch: Path | None, etcd: str) -> None:
+    @click.option(
+        "--baseline",
+        type=click.Path(exists=True, dir_okay=False, executable=True),
+        hidden=not suite.takes_baseline,
+        help="Compare with this kv-server of another build instead of etcd, and do not save the results.",
+    )
+    def run_suite(
+        *, only: tuple[str, ...], quick: bool, rounds: int | None, scratch: Path | None, etcd: str, baseline: str | None
+    ) -> None:
+        if baseline and not suite.takes_baseline:
+            suites = ", ".join(each.name for each in SUITES if each.takes_baseline)
+            raise click.UsageError(f"the suite {suite.name} takes no --baseline; these do: {suites}")
         console = Console(width=None if sys.stdout.isatty() else 180, markup=False)
         settings = QUICK if quick else FULL
-        settings = replace(settings, rounds=rounds or settings.rounds, etcd=etcd)
-        names, results = [name for name in suite.benchmarks if name in only or not only], {}
+        settings = replace(settings, rounds=rounds or settings.rounds, etcd=etcd, baseline=baseline or "")
+        names, results, saves_results = _select(suite, only), {}, not (quick or baseline)
         # `shared` keeps clusters running, so that a benchmark can reuse the data of the previous one.
         with tempfile.TemporaryDirectory(prefix="kv-bench-", dir=scratch) as directory, SharedClusters() as shared:
             for name in names:
@@ -70,13 +95,13 @@ def _add_suite_command(suite: Suite) -> None:
                     shared.close()  # The next benchmark starts new clusters.
                     continue
                 results[name] = {**report.describe_run(settings, benchmark.requires), "data": data}
-                if not quick:
+                if saves_results:
                     report.save_result(name, results[name])
                 values = "; ".join(row.value for row in benchmark.summarize(data))
                 console.print(f"{name} ({time.monotonic() - start:.0f} s): {values}")
         if results:
             console.print(Markdown(report.format_table(suite, results)))
-            if not quick:
+            if saves_results:
                 report.update_docs()
         sys.exit(len(results) < len(names))
 

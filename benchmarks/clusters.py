@@ -202,8 +202,9 @@ class Cluster(ABC):
         return f"http://{self._peer_address(node_id)}"
 
     def _spawn(self, node_id: int, command: list[str]) -> None:
+        python_path = str(ROOT) if command[0] == sys.executable else ""  # another build must not import this one
         log = self._directory / f"{node_id}.log"
-        self._processes[node_id] = processes.spawn(command, log=log, environment={"PYTHONPATH": str(ROOT)})
+        self._processes[node_id] = processes.spawn(command, log=log, environment={"PYTHONPATH": python_path})
 
     def _poll_leader(self) -> int | None:
         with self._connect(self.node_ids, timeout_s=1.0) as client:
@@ -221,7 +222,7 @@ class KvStoreCluster(Cluster):
 
     def __init__(self, directory: Path, *, module: str = "kvstore.cli.server", **options: Any) -> None:
         super().__init__(directory, **options)
-        self._module = module
+        self._program = [sys.executable, "-m", module]
         peers = ",".join(f"{i}={self._peer_address(i)}" for i in self.node_ids)
         self._membership_flags = {i: ["--peers", peers] for i in self.node_ids}
 
@@ -247,11 +248,21 @@ class KvStoreCluster(Cluster):
 
     def _command(self, node_id: int) -> list[str]:
         return [
-            *(sys.executable, "-m", self._module, "--id", str(node_id), "--data-dir", str(self.node_dir(node_id))),
+            *(*self._program, "--id", str(node_id), "--data-dir", str(self.node_dir(node_id))),
             *("--listen-client", self.endpoint(node_id), "--listen-peer", f"{HOST}:{self._port(node_id) + 1}"),
             *self._membership_flags[node_id],
             *self._flags,
         ]
+
+
+class BaselineCluster(KvStoreCluster):
+    """Another build of kvstore. `program` is its `kv-server`."""
+
+    name = "baseline"
+
+    def __init__(self, directory: Path, *, program: str, **options: Any) -> None:
+        super().__init__(directory, **options)
+        self._program = [program]
 
 
 class SecureKvStoreCluster(KvStoreCluster):

@@ -15,7 +15,7 @@ from statistics import median
 from typing import Any, Final
 
 from benchmarks import Json
-from benchmarks.clusters import Cluster, EtcdCluster, KvStoreCluster
+from benchmarks.clusters import BaselineCluster, Cluster, EtcdCluster, KvStoreCluster
 from benchmarks.load import workloads
 from benchmarks.load.generator import LoadGenerator
 from benchmarks.load.loops import ClientWorkload
@@ -66,13 +66,23 @@ class Harness(ExitStack):
             self._shared.callback(clusters.pop, cluster_type)
         return clusters[cluster_type]
 
-    def shared_kvstore_and_etcd(self) -> dict[str, Cluster]:
-        """Return the shared kvstore and etcd clusters by name."""
-        return {store.name: self.shared_cluster(store) for store in (KvStoreCluster, EtcdCluster)}
+    def start_pair(self, **options: Any) -> dict[str, Cluster]:
+        """Start a cluster of kvstore and one of the store to compare with, and return them by name, in that order."""
+        return {store.name: self.start_cluster(store, **options) for store in self._paired_stores}
+
+    def shared_pair(self) -> dict[str, Cluster]:
+        """Like `start_pair`, but return shared clusters."""
+        return {store.name: self.shared_cluster(store) for store in self._paired_stores}
+
+    @property
+    def _paired_stores(self) -> tuple[type[Cluster], type[Cluster]]:
+        return KvStoreCluster, BaselineCluster if self.settings.baseline else EtcdCluster
 
     def _start(self, owner: ExitStack, cluster_type: type[Cluster], options: Json) -> Cluster:
         if issubclass(cluster_type, EtcdCluster):
             options["program"] = self.settings.etcd
+        elif issubclass(cluster_type, BaselineCluster):
+            options["program"] = self.settings.baseline
         cluster = cluster_type(Path(owner.enter_context(tempfile.TemporaryDirectory(dir=self.scratch))), **options)
         owner.callback(cluster.stop)
         cluster.start()
@@ -154,16 +164,21 @@ class Benchmark:
 
     def missing_requirements(self, settings: Settings) -> list[str]:
         """Return the requirements that are not installed."""
-        return [name for name in self.requires if find_version(name, settings) is None]
+        needed = [name for name in self.requires if not (settings.baseline and name == "etcd")]
+        return [name for name in needed if find_version(name, settings) is None]
 
 
 @dataclass(frozen=True, slots=True)
 class Suite:
-    """A group of benchmarks, keyed by the names of their result files."""
+    """A group of benchmarks, keyed by the names of their result files.
+
+    `takes_baseline` says that all of them can compare with another build in place of etcd.
+    """
 
     name: str
     description: str
     benchmarks: Mapping[str, Benchmark]
+    takes_baseline: bool = False
 
 
 def find_version(name: str, settings: Settings) -> str | None:

@@ -44,6 +44,7 @@ _SUMMARY: Final = {  # the README's rows: a benchmark and the index of one of it
     "Memory per node with a million keys": ("footprint", 0),
     "Replacing a node with a million keys": ("replacement", 0),
 }
+_PROGRAM_PATHS: Final = ("etcd", "baseline")  # settings that mean nothing on another machine
 _BETTER_COLOR: Final = "#1b6ca8"
 _WORSE_COLOR: Final = "#d9730d"
 
@@ -59,6 +60,7 @@ def describe_run(settings: Settings, requirements: Iterable[str]) -> Json:
     except (OSError, subprocess.SubprocessError):
         commit = "unknown"
     return {
+        **({"baseline": settings.baseline} if settings.baseline else {}),
         "measured_at": dt.datetime.now(dt.UTC).isoformat(timespec="seconds"),
         "commit": commit,
         "machine": {
@@ -72,7 +74,7 @@ def describe_run(settings: Settings, requirements: Iterable[str]) -> Json:
             "sqlite": sqlite3.sqlite_version,
             **{name: find_version(name, settings) for name in ("grpcio", "protobuf", "uvloop", *requirements)},
         },
-        "settings": {name: value for name, value in asdict(settings).items() if name != "etcd"},  # omit etcd's path
+        "settings": {name: value for name, value in asdict(settings).items() if name not in _PROGRAM_PATHS},
     }
 
 
@@ -129,7 +131,9 @@ def format_table(suite: Suite, results: Mapping[str, Json]) -> str:
     for name, benchmark in suite.benchmarks.items():
         if result := results.get(name):
             runs.add(f"on {result['measured_at'][:10]} at `{result['commit']}`")
-            if "etcd" in benchmark.requires:
+            if "baseline" in result:
+                runs.add(f"with {result['baseline']}")
+            elif "etcd" in benchmark.requires:
                 runs.add(f"with etcd {result['versions']['etcd']}")
             for index, row in enumerate(benchmark.summarize(result["data"])):
                 target = row.target + ("" if row.meets_target else ", **missed**")

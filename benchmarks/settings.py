@@ -12,6 +12,7 @@ class Settings:
 
     Attributes:
         etcd: The etcd program to compare with.
+        baseline: The `kv-server` program of another build. If set, comparisons use it in place of etcd.
         rounds: Repetitions of each workload.
         seconds: Measured time per round.
         warmup_s: Unmeasured time at the start of each round.
@@ -28,6 +29,7 @@ class Settings:
     """
 
     etcd: str = "etcd"
+    baseline: str = ""
     rounds: int = 5
     seconds: float = 1.0
     warmup_s: float = 0.2

@@ -154,11 +154,14 @@ class Runner(ExitStack):
     async def repeat(
         self, step: Callable[[Channel], Awaitable[object]], *, in_flight: int, operations_per_step: int = 1
     ) -> Json:
-        """Measure `in_flight` workers that each repeat `step`, which counts as `operations_per_step` operations."""
+        """Measure `in_flight` workers that each repeat `step`, which counts as `operations_per_step` operations.
+
+        The workers are spread over `channels`. If there are more channels than workers, each uses several in turn.
+        """
         latencies_s: list[float] = []
 
-        async def work(channel: Channel, deadline: float) -> None:
-            while True:
+        async def work(worker: int, deadline: float) -> None:
+            for channel in itertools.cycle(self.channels[worker % len(self.channels) :: in_flight]):
                 start = time.perf_counter()
                 await step(channel)
                 latencies_s.append((now := time.perf_counter()) - start)
@@ -168,7 +171,7 @@ class Runner(ExitStack):
         async def run_for(seconds: float) -> int:
             latencies_s.clear()
             deadline = time.perf_counter() + seconds
-            await asyncio.gather(*(work(self.channels[i % _CONNECTIONS], deadline) for i in range(in_flight)))
+            await asyncio.gather(*(work(worker, deadline) for worker in range(in_flight)))
             return len(latencies_s) * operations_per_step
 
         await run_for(self.settings.warmup_s)
@@ -189,6 +192,14 @@ async def through_follower(workload: Callable[[Runner], Awaitable[T]], runner: R
     """Run a workload with its `channels` connected to a follower instead of the leader."""
     follower = await asyncio.to_thread(runner.cluster.find_follower)
     runner.channels = [await runner.connect(follower) for _ in range(_CONNECTIONS)]
+    return await workload(runner)
+
+
+async def over_all_nodes(workload: Callable[[Runner], Awaitable[T]], runner: Runner, *, connections: int) -> T:
+    """Run a workload with that many `channels`, spread evenly over the nodes. Every node gets at least one."""
+    node_ids = runner.cluster.node_ids
+    targets = itertools.islice(itertools.cycle(node_ids), max(connections, len(node_ids)))
+    runner.channels = [await runner.connect(node_id) for node_id in targets]
     return await workload(runner)
 
 
@@ -239,10 +250,10 @@ async def large_puts(runner: Runner) -> Json:
     return await runner.repeat(lambda channel: _put(channel, data), in_flight=8)
 
 
-async def transactions(runner: Runner) -> Json:
+async def transactions(runner: Runner, *, in_flight: int = 64) -> Json:
     """Run transactions that put a key if its revision is unchanged, and otherwise get it."""
-    data = await runner.write_missing_keys(Dataset(b"txn/", runner.settings.keys, _OBJECT_BYTES))
-    return await runner.repeat(await _prepare_updates(runner, data), in_flight=64)
+    data = await runner.write_missing_keys(Dataset(b"txn/", max(runner.settings.keys, in_flight), _OBJECT_BYTES))
+    return await runner.repeat(await _prepare_updates(runner, data), in_flight=in_flight)
 
 
 async def leased_puts(runner: Runner) -> Json:

@@ -2,10 +2,23 @@
 
 from typing import Final
 
-from benchmarks.suites import api, archive, compare, isolation, keys, kubernetes, membership, scaling, security, storage
+from benchmarks.suites import (
+    api,
+    archive,
+    compare,
+    connections,
+    isolation,
+    keys,
+    kubernetes,
+    membership,
+    scaling,
+    security,
+    storage,
+)
 
 SUITES: Final = (
     compare.SUITE,
+    connections.SUITE,
     keys.SUITE,
     compare.NETWORK_SUITE,
     compare.FAILOVER_SUITE,

@@ -1,4 +1,4 @@
-"""Benchmarks that run the same workload against kvstore and etcd, in alternating rounds.
+"""Benchmarks that run the same workload against kvstore and etcd, or another build, in alternating rounds.
 
 A *lone* request is the only one in flight.
 """
@@ -10,8 +10,8 @@ from statistics import median
 from typing import Final, Literal
 
 from benchmarks import BenchmarkError, Json
-from benchmarks.clusters import Cluster, EtcdCluster, KvStoreCluster
-from benchmarks.harness import Benchmark, Harness, Row, Suite, compare_rounds
+from benchmarks.clusters import Cluster, EtcdCluster
+from benchmarks.harness import Benchmark, Harness, Rounds, Row, Suite, compare_rounds
 from benchmarks.load import workloads
 from benchmarks.load.generator import LoadGenerator
 from benchmarks.packet_loss import private_loopback
@@ -29,13 +29,18 @@ _LONE_AT_FOLLOWER: Final = {
 }
 
 
+def _compare_pair(label: str, rounds: Rounds, field: str = "per_second", **target: float | None) -> Row:
+    ours, theirs = rounds.values()
+    return compare_rounds(label, ours, theirs, field, **({} if "baseline" in rounds else target))  # targets are etcd's
+
+
 def compare_workload(
     label: str, workload: Callable[[workloads.Runner], Awaitable[Json]], target_ratio_min: float | None = None
 ) -> Benchmark:
     """Return a benchmark of both stores' throughput, where kvstore aims for `target_ratio_min` times etcd's."""
     return Benchmark(
-        lambda harness: harness.compare_clusters(harness.shared_kvstore_and_etcd(), workload),
-        lambda data: [compare_rounds(label, data["kvstore"], data["etcd"], target_ratio_min=target_ratio_min)],
+        lambda harness: harness.compare_clusters(harness.shared_pair(), workload),
+        lambda data: [_compare_pair(label, data, target_ratio_min=target_ratio_min)],
         requires=("etcd",),
     )
 
@@ -59,17 +64,15 @@ def _compare_libraries(
 
     def measure(harness: Harness) -> Json:
         variants = {}
-        for name, cluster in harness.shared_kvstore_and_etcd().items():
+        for name, cluster in harness.shared_pair().items():
             harness.write_keys(cluster, harness.settings.keys)
-            client = {KvStoreCluster.name: "kvclient-blocking", EtcdCluster.name: "etcd3"}[name] if blocking else None
+            client = ("etcd3" if isinstance(cluster, EtcdCluster) else "kvclient-blocking") if blocking else None
             variants[name] = partial(run, harness, cluster, harness.start_load_generator(cluster, client))
         return harness.run_alternating(variants)
 
     field = "p50_ms" if in_flight == 1 else "per_second"
     requires = ("etcd", "aetcd", "etcd3")
-    return Benchmark(
-        measure, lambda data: [compare_rounds(label, data["kvstore"], data["etcd"], field, **target)], requires
-    )
+    return Benchmark(measure, lambda data: [_compare_pair(label, data, field, **target)], requires)
 
 
 def _compare_failover(
@@ -78,40 +81,39 @@ def _compare_failover(
     def measure(harness: Harness) -> Json:
         if drops_packets:
             harness.enter_context(private_loopback())
-        stores = {store.name: harness.start_cluster(store) for store in (KvStoreCluster, EtcdCluster)}
+        stores = harness.start_pair()
         return harness.compare_clusters(stores, partial(workloads.failover, fault=fault, drops_packets=drops_packets))
 
     def summarize(data: Json) -> Iterator[Row]:
-        yield compare_rounds(label, data["kvstore"], data["etcd"], "outage_ms", target_ratio_max=target_ratio_max)
-        kvstore, etcd = (max(result["outage_ms"] for result in data[store]) for store in ("kvstore", "etcd"))
-        yield Row(f"Longest of {len(data['etcd'])} outages", f"{kvstore:,.0f} ms vs {etcd:,.0f} ms")
+        yield _compare_pair(label, data, "outage_ms", target_ratio_max=target_ratio_max)
+        ours, theirs = (max(result["outage_ms"] for result in rounds) for rounds in data.values())
+        yield Row(f"Longest of {len(data['kvstore'])} outages", f"{ours:,.0f} ms vs {theirs:,.0f} ms")
 
     return Benchmark(measure, summarize, requires=("etcd",))
 
 
 def _compare_with_delay(round_trip_ms: int) -> Benchmark:
     def measure(harness: Harness) -> Json:
-        stores = {s.name: harness.start_cluster(s, round_trip_ms=round_trip_ms) for s in (KvStoreCluster, EtcdCluster)}
+        stores = harness.start_pair(round_trip_ms=round_trip_ms)
         return {label: harness.compare_clusters(stores, load) for label, (load, _) in _NETWORK_WORKLOADS.items()}
 
     def summarize(data: Json) -> Iterator[Row]:
         for label, (_, field) in _NETWORK_WORKLOADS.items():
-            rounds = data[label]
-            yield compare_rounds(f"{label}, {round_trip_ms} ms between nodes", rounds["kvstore"], rounds["etcd"], field)
+            yield _compare_pair(f"{label}, {round_trip_ms} ms between nodes", data[label], field)
 
     return Benchmark(measure, summarize, requires=("etcd",))
 
 
 def _compare_round_trips(round_trip_ms: int) -> Benchmark:
     def measure(harness: Harness) -> Json:
-        stores = {s.name: harness.start_cluster(s, round_trip_ms=round_trip_ms) for s in (KvStoreCluster, EtcdCluster)}
+        stores = harness.start_pair(round_trip_ms=round_trip_ms)
         return {name: harness.compare_clusters(stores, load) for name, load in _LONE_AT_FOLLOWER.items()}
 
     def summarize(data: Json) -> Iterator[Row]:
         for name, rounds in data.items():
-            ours, etcd = (median(r["p50_ms"] for r in rounds[store]) / round_trip_ms for store in ("kvstore", "etcd"))
+            ours, theirs = (median(r["p50_ms"] for r in results) / round_trip_ms for results in rounds.values())
             label = f"Round trips of a lone {name} at a follower, {round_trip_ms} ms between nodes"
-            yield Row(label, f"{ours:.2f} vs {etcd:.2f}", f"≤ {_ROUND_TRIPS_MAX}", ours <= _ROUND_TRIPS_MAX)
+            yield Row(label, f"{ours:.2f} vs {theirs:.2f}", f"≤ {_ROUND_TRIPS_MAX}", ours <= _ROUND_TRIPS_MAX)
 
     return Benchmark(measure, summarize, requires=("etcd",))
 
@@ -151,6 +153,7 @@ SUITE: Final = Suite(
         "lease-grant": compare_workload("Lease grants", workloads.lease_grants, target_ratio_min=1),
         "large-put": compare_workload("Puts of 100 kB", workloads.large_puts, target_ratio_min=0.85),
     },
+    takes_baseline=True,
 )
 NETWORK_SUITE: Final = Suite(
     "network",
@@ -160,6 +163,7 @@ NETWORK_SUITE: Final = Suite(
         "delay-20ms": _compare_with_delay(round_trip_ms=20),
         "follower-40ms": _compare_round_trips(round_trip_ms=40),
     },
+    takes_baseline=True,
 )
 FAILOVER_SUITE: Final = Suite(
     "failover",
@@ -171,4 +175,5 @@ FAILOVER_SUITE: Final = Suite(
             "Write outage, leader's host vanished", signal.SIGSTOP, target_ratio_max=0.4, drops_packets=True
         ),
     },
+    takes_baseline=True,
 )

@@ -13,7 +13,7 @@ from benchmarks.suites.compare import compare_workload
 
 
 def _measure_footprint(harness: Harness) -> Json:
-    settings, stores = harness.settings, harness.shared_kvstore_and_etcd()
+    settings, stores = harness.settings, harness.shared_pair()
     data = workloads.default_dataset(settings, settings.large_key_count)
     for cluster in stores.values():
         workloads.run(lambda runner: runner.write_missing_keys(data), cluster, settings)

@@ -1,6 +1,8 @@
 """Result rows, the generated page and charts, and the command line that updates them."""
 
+import re
 import shutil
+import sys
 from pathlib import Path
 
 import pytest
@@ -9,7 +11,7 @@ from click.testing import CliRunner
 from benchmarks import BenchmarkError, report
 from benchmarks.__main__ import main
 from benchmarks.harness import Benchmark, Row, compare_samples
-from benchmarks.suites import scaling
+from benchmarks.suites import connections, scaling
 
 
 def test_targets_apply_to_the_ratio_of_medians() -> None:
@@ -60,6 +62,28 @@ def test_only_full_runs_are_saved(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     assert report.load_results() == {}
     assert CliRunner().invoke(main, "scaling --only=idle --rounds=7").exit_code == 0
     assert "| Fake | 7 | 9, **missed** |" in report.PAGE.read_text(encoding="utf-8")
+
+
+def test_runs_against_a_baseline_need_no_etcd_and_are_not_saved(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(report, "RESULTS_DIR", tmp_path)
+    for name in connections.SUITE.benchmarks:
+        fake = Benchmark(lambda _: {}, lambda _, name=name: [Row("Fake", f"ran {name}.")], requires=("etcd",))
+        monkeypatch.setitem(connections.SUITE.benchmarks, name, fake)
+
+    result = CliRunner().invoke(
+        main, f"connections --only=*-48 --only=gets-1 --etcd=/missing --baseline={sys.executable}"
+    )
+
+    assert result.exit_code == 0
+    assert set(re.findall(r"ran (\S+)\.", result.output)) == {"puts-48", "gets-48", "txns-48", "gets-1"}
+    assert report.load_results() == {}
+
+
+@pytest.mark.parametrize("arguments", ["connections --only=*-7", f"storage --baseline={sys.executable}"])
+def test_options_that_would_have_no_effect_are_refused(arguments: str) -> None:
+    assert CliRunner().invoke(main, arguments).exit_code == 2
 
 
 def test_missing_programs_are_reported() -> None:

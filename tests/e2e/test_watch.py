@@ -116,9 +116,10 @@ def test_quiet_watches_survive_compaction_and_restart(cluster: LocalCluster) -> 
     node, other = peers_of(cluster, leader_of(cluster))
     with connect(cluster, other) as writer, connect(cluster, node) as reader:
         start = writer.put("quiet/key", "first").revision
+        etcdctl, command = Etcdctl(cluster.endpoint(node)), ("watch", "--prefix", "quiet/", f"--rev={start}")
         with (
             reader.watch("quiet/", prefix=True) as watch,
-            Etcdctl(cluster.endpoint(node)).stream("watch", "--prefix", "quiet/", f"--rev={start}") as read_line,
+            etcdctl.stream(*command, "--progress-notify") as read_line,
         ):
             assert [read_line() for _ in range(3)] == ["PUT\n", "quiet/key\n", "first\n"]
             for _ in range(3):  # nobody reads `watch` meanwhile

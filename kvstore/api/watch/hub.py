@@ -27,8 +27,9 @@ responses therefore carry the revision up to which the watch has received everyt
 may be ahead.
 
 **Compaction.** A quiet watch would resume at an old revision, and be canceled although it missed nothing. Each
-compaction therefore sends it a progress notification, if its client expects those. A watch of a single key also
-continues from a compacted revision if the key provably did not change meanwhile.
+compaction therefore sends it a progress notification, if it was created with `progress_notify`. Other clients may take
+every response for events. A watch of a single key also continues from a compacted revision if the key provably did
+not change meanwhile.
 """
 
 from bisect import bisect_left, bisect_right
@@ -201,11 +202,8 @@ class WatchStream:
         """Whether so many control responses are waiting that the caller should stop reading requests."""
         return len(self._control_responses) >= self._limits.control_responses_max
 
-    def create(self, request: WatchCreateRequest, *, accepts_progress: bool = False) -> None:
-        """Create a watch, and queue its confirmation or rejection.
-
-        `accepts_progress` says that the client can handle progress notifications that it did not request.
-        """
+    def create(self, request: WatchCreateRequest) -> None:
+        """Create a watch, and queue its confirmation or rejection."""
         store = self._hub.store
         start = request.start_revision
         keys = interval(request.key or b"\0", request.range_end)
@@ -244,8 +242,8 @@ class WatchStream:
             )
             self._watches[watch_id] = watch
             self.account.hold(watch.held_bytes)
-            if request.progress_notify or accepts_progress:
-                self._hub.enable_progress(watch, periodic=request.progress_notify)
+            if request.progress_notify:
+                self._hub.enable_progress(watch)
             self.schedule(watch)
 
     def cancel(self, watch_id: int) -> None:
@@ -488,7 +486,7 @@ class WatchHub:
         self._ranges_by_caller: dict[object, IntervalTree[set[Feed]]] = {}  # those of several keys, by creator
         self._polled_feeds: dict[Feed, None] = {}  # those that may have a synced watch
         self._watch_count = 0
-        self._progress_watches: dict[Watch, bool] = {}  # whether each also wants periodic notifications
+        self._progress_watches: dict[Watch, None] = {}  # those created with `progress_notify`
         self._compacted_revision = backend.store.compacted_revision  # the last that watches were notified of
         self._watches_to_schedule: deque[Watch] = deque()
         self._ready_streams: dict[object, deque[WatchStream]] = {}  # by caller, the next one first
@@ -567,8 +565,8 @@ class WatchHub:
 
     def notify_progress(self) -> None:
         """Schedule a notification for each `progress_notify` watch that has been idle since the previous call."""
-        for watch, is_periodic in self._progress_watches.items():
-            if is_periodic and watch.is_idle and not watch.progress_due:
+        for watch in self._progress_watches:
+            if watch.is_idle and not watch.progress_due:
                 watch.progress_due = True
                 self._watches_to_schedule.append(watch)
             watch.is_idle = True
@@ -588,9 +586,9 @@ class WatchHub:
         """Queue a stream to be served by `step`, in which callers take turns."""
         self._ready_streams.setdefault(stream.account.caller, deque()).append(stream)
 
-    def enable_progress(self, watch: Watch, *, periodic: bool) -> None:
-        """Send a watch progress notifications after compactions and, if `periodic`, whenever it has been idle."""
-        self._progress_watches[watch] = periodic
+    def enable_progress(self, watch: Watch) -> None:
+        """Send a watch progress notifications after compactions, and whenever it has been idle."""
+        self._progress_watches[watch] = None
 
     def missed_nothing(self, keys: Interval, revision: int) -> bool:
         """Return whether `keys` certainly did not change from a compacted `revision` through the compaction.

@@ -152,14 +152,11 @@ class _WatchCall:
     async def read(self, requests: AsyncIterator[WatchRequest], stopping: "asyncio.Future[None] | None") -> None:
         """Process requests until the client half-closes or the server stops."""
         stream = self.stream
-        # etcd's Go client resumes by itself, after any progress notification. Other clients may not expect one:
-        # python-etcd3's `watch_once` fails on a response without events.
-        accepts_progress = "grpc-go/" in str(dict(self.context.metadata).get("user-agent"))
         async for request in requests:
             match request.WhichOneof("request_union"):
                 case "create_request":
                     if await self._service.may_watch(request.create_request, self.context):
-                        stream.create(request.create_request, accepts_progress=accepts_progress)
+                        stream.create(request.create_request)
                     else:
                         stream.reject_create(_DENIED_REASON)
                 case "cancel_request":

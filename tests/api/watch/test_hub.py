@@ -390,20 +390,19 @@ def progress_revisions(client, watch_id: int = 0) -> list[int]:
     return [response.header.revision for response in responses if not response.events]
 
 
-def test_compaction_notifies_the_quiet_watches_that_expect_progress(harness):
-    requested, accepting, unaware, busy, future = (harness.client() for _ in range(5))
+def test_compaction_notifies_the_quiet_watches_that_asked_for_progress(harness):
+    requested, unaware, busy, future = (harness.client() for _ in range(4))
     requested.watch(b"quiet", progress_notify=True)
-    accepting.stream.create(WatchCreateRequest(key=b"quiet"), accepts_progress=True)
     unaware.watch(b"quiet")
     busy.watch(b"busy", progress_notify=True)
     future.watch(b"quiet", progress_notify=True, start_revision=100)
 
     harness.write_and_deliver(put(b"busy"), put(b"busy"), put(b"busy"), compact(3), compact(4))
 
-    assert [progress_revisions(c) for c in (requested, accepting, unaware, busy, future)] == [[4], [4], [], [], []]
+    assert [progress_revisions(c) for c in (requested, unaware, busy, future)] == [[4], [], [], []]
     harness.hub.notify_progress()
     harness.run_until_idle()
-    assert (progress_revisions(requested), progress_revisions(accepting)) == ([4], [])
+    assert (progress_revisions(requested), progress_revisions(unaware)) == ([4], [])
 
 
 def test_watch_from_a_future_revision_is_notified_once_that_has_passed(harness, client):

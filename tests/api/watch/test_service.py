@@ -25,7 +25,7 @@ from kvstore.state.errors import StateCorrupt
 from tests.api.fake_replica import FakeReplica
 from tests.api.helpers import api_error
 from tests.api.watch.harness import format_event
-from tests.state.helpers import put
+from tests.state.helpers import compact, put
 from tests.waiting import until
 
 REQUIRE_LEADER_METADATA = (("hasleader", "true"),)
@@ -165,6 +165,28 @@ async def test_periodic_progress_notifications():
     for _ in range(2):
         progress = await call.receive()
         assert (progress.watch_id, progress.header.revision, len(progress.events)) == (0, 1, 0)
+    await call.close()
+
+
+@pytest.mark.parametrize("user_agent", ["grpc-go/1.59.0", "grpc-python/1.60.0"])
+async def test_watch_that_asked_for_no_progress_gets_only_events(user_agent):
+    """Programs that use etcd's Go client index `Events[0]` of every response."""
+    node = Node(progress_interval_s=0.001)
+    call = node.call(metadata=(("user-agent", user_agent),))
+    call.create(b"quiet", watch_id=1)
+    call.create(b"quiet", watch_id=2, progress_notify=True)
+    assert [(await call.receive()).created for _ in range(2)] == [True, True]
+
+    node.put(b"other")
+    node.put(b"other")
+    node.replica.apply(Entry(compaction=compact(3)))
+    notifications = [await call.receive() for _ in range(3)]
+    node.put(b"quiet")
+    while (response := await call.receive()).watch_id != 1:
+        pass
+
+    assert {notification.watch_id for notification in notifications} == {2}
+    assert response.events
     await call.close()
 
 

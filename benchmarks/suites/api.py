@@ -1,10 +1,9 @@
-"""Benchmarks of leases, MVCC compaction, counters and queues."""
+"""Benchmarks of leases, MVCC compaction and queues."""
 
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
 from typing import Any, Final
 
 import grpc.aio
@@ -12,7 +11,7 @@ from kvclient import Client, Put
 from kvproto.etcd import rpc_pb2 as rpc
 
 from benchmarks import BenchmarkError, Json
-from benchmarks.clusters import Cluster, EtcdCluster
+from benchmarks.clusters import Cluster
 from benchmarks.harness import Benchmark, Harness, Row, Suite, compare_put_p99
 from benchmarks.load.loops import summarize_latencies
 
@@ -155,26 +154,6 @@ def _calls_per_second(call: Callable[[], object], *, threads: int, seconds: floa
         return sum(pool.map(repeat, range(threads))) / (time.monotonic() - start)
 
 
-def _measure_counter(harness: Harness) -> Json:
-    """Increment one key from 64 threads, and compare that with puts, and with compare-and-swap on etcd."""
-    client = harness.enter_context(Client(harness.start_cluster().endpoints_leader_first(), timeout=60))
-    rate = partial(_calls_per_second, threads=64, seconds=harness.settings.seconds)
-    etcd = harness.enter_context(Client(harness.start_cluster(EtcdCluster).endpoints_leader_first(), timeout=60))
-    return {
-        "puts": rate(lambda: client.put("key", "1")),
-        "increments": rate(lambda: client.incr("counter")),
-        "etcd": rate(lambda: etcd.incr("counter")),  # falls back to `update`
-    }
-
-
-def _summarize_counter(data: Json) -> Iterator[Row]:
-    ratio = data["increments"] / data["puts"]
-    result = f"{data['increments']:,.0f}/s, {ratio:.2f}× the rate of puts"
-    yield Row("`incr` of one key from 64 threads", result, target="≥ 0.8×", meets_target=ratio >= 0.8)
-    ratio = data["increments"] / data["etcd"]
-    yield Row("The same, against compare-and-swap on etcd", f"{ratio:,.0f}×", target="≥ 10×", meets_target=ratio >= 10)
-
-
 def _measure_queue(harness: Harness) -> Json:
     """Let 32 workers each add and finish jobs, in a short queue and in a long one."""
     client = harness.enter_context(Client(harness.start_cluster().endpoints_leader_first(), timeout=60))
@@ -202,11 +181,10 @@ def _summarize_queue(data: Json) -> Iterator[Row]:
 
 SUITE: Final = Suite(
     "api",
-    "Measure leases, compaction, counters and queues.",
+    "Measure leases, compaction and queues.",
     {
         "leases": Benchmark(_measure_leases, _summarize_leases),
         "compaction": Benchmark(_measure_compaction, _summarize_compaction),
-        "counter": Benchmark(_measure_counter, _summarize_counter, requires=("etcd",)),
         "queue": Benchmark(_measure_queue, _summarize_queue),
     },
 )

@@ -46,7 +46,7 @@ class Call(Generic[T]):
     """An RPC request and the parser for its response.
 
     Attributes:
-        method: The gRPC method path.
+        method: The gRPC method path, or empty if only the session stream carries the request.
         parse: Converts the response to the result. Raises ValueError if the response does not match the request.
         is_read: Whether the request leaves the stored data unchanged, so that it is safe to send more than once.
         needs_leader: Whether a node without a leader should reject the request.

@@ -23,7 +23,7 @@ from kvclient._context import ClientContext, remaining_s
 from kvclient._pool import ConnectionPool, timeout_header
 from kvclient._process import objects_to_reset_after_fork, start_task
 from kvclient._retry import Attempt, Failure, is_stale_token, parse_new_cluster_id, to_error
-from kvclient._session.pending import Kind, PendingCall, can_pipeline
+from kvclient._session.pending import PendingCall, can_pipeline
 from kvclient._session.pipeline import Pipeline, StreamUnsupported
 from kvclient._update import Contention
 from kvclient.arguments import Duration
@@ -122,9 +122,7 @@ class ConnectionManager:
             pipeline.abandon(call)
             raise
         except StreamUnsupported:
-            if call.kind is Kind.INCREMENT:
-                raise  # there is no unary RPC for it
-        return await self.run_unary(call.to_unary(), remaining_s(call.deadline, pipeline.loop.time()))
+            return await self.run_unary(call.to_unary(), remaining_s(call.deadline, pipeline.loop.time()))
 
     async def run_unary(
         self,
@@ -148,7 +146,10 @@ class ConnectionManager:
 
         Raises:
             KvError: If the call fails; `ClusterChanged` if it reaches another cluster.
+            StreamUnsupported: If the call has no unary RPC.
         """
+        if not call.method:
+            raise StreamUnsupported(code=Code.UNIMPLEMENTED, message="", endpoint="")
         cluster = self.context.cluster
         required_id = cluster_id or (0 if call.is_read else cluster.id)
         retries = self.context.new_retry_state(is_read=call.is_read, is_idempotent=is_idempotent, timeout_s=timeout_s)

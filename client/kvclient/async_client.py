@@ -17,16 +17,16 @@ from kvclient._connection import ConnectionManager
 from kvclient._context import DEFAULT_TIMEOUT_S, ClientContext, remaining_s
 from kvclient._credentials import Credentials
 from kvclient._endpoints import DEFAULT_ENDPOINT
-from kvclient._session.increments import PendingIncrement
 from kvclient._session.pending import PIPELINED_BYTES_MAX, PendingCall
 from kvclient._session.pipeline import StreamUnsupported
 from kvclient._update import ATTEMPTS_PER_READ, AsyncUpdater, UpdateState
 from kvclient.arguments import Duration, LeaseRef, to_lease_id, to_seconds, to_ttl_s
 from kvclient.auth import AsyncAuth
 from kvclient.concurrency import AsyncElection, AsyncLock
+from kvclient.errors import FailedPrecondition, OutOfRange
 from kvclient.group import AsyncGroup
 from kvclient.history import Change, Diff, History, Moment, Rollback
-from kvclient.keys import KeyRange, Text, bounded_range, prefix_range, single_key, to_bytes
+from kvclient.keys import KeyRange, Text, bounded_range, prefix_range, single_key, to_bytes, to_printable
 from kvclient.lease import DEFAULT_TTL_S, AsyncLease, AsyncLeases, commit_with_ttls, ttls_in, write_with_ttl
 from kvclient.maintenance import AsyncMaintenance
 from kvclient.membership import AsyncMembership
@@ -327,19 +327,19 @@ class AsyncClient(Generic[V]):
 
     async def incr(self, key: Text, by: int = 1, *, timeout: Duration | None = None) -> int:
         """Atomically add to a counter, and return its new value. See `Client.incr`."""
-        _counter.check_delta(by)
-        stored_key, loop = self._key(key), asyncio.get_running_loop()
-        deadline = loop.time() + self._context.timeout_or_default(timeout)
-        if (pipeline := self._connections.pipeline()) is not None:
-            call = PendingIncrement(stored_key, by, deadline=deadline)
-            call.future = loop.create_future()
+        call, endpoint = _counter.increment_call(self._key(key), by), self.endpoints[0]
+        deadline = monotonic() + self._context.timeout_or_default(timeout)
+        try:
             with suppress(StreamUnsupported):
-                value: int = await self._connections.run_pipelined(pipeline, call)
+                value, would_overflow = await self._connections.run(call, timeout)
+                if would_overflow:
+                    raise _counter.overflow_error(value, by, endpoint=endpoint)
                 return value
-        add = partial(_counter.add, key=stored_key, by=by, endpoint=self.endpoints[0])
-        return int(
-            await self.namespace(b"", values=BYTES).update(key, add, timeout=remaining_s(deadline, loop.time())) or 0
-        )
+            raw, add = self.namespace(b"", values=BYTES), partial(_counter.add, by=by, endpoint=endpoint)
+            return int(await raw.update(key, add, timeout=remaining_s(deadline, monotonic())) or 0)
+        except (FailedPrecondition, OutOfRange) as error:
+            message = f"cannot increment {to_printable(self._key(key))}: {error.message}"
+            raise type(error)(code=error.code, message=message, endpoint=error.endpoint) from None
 
     def txn(self) -> "AsyncTransaction[V]":
         """Start building a transaction: `await client.txn().when(...).then(...).commit()`."""

@@ -21,17 +21,16 @@ from kvclient._connection import ConnectionManager
 from kvclient._context import DEFAULT_TIMEOUT_S, ClientContext, remaining_s
 from kvclient._credentials import Credentials
 from kvclient._endpoints import DEFAULT_ENDPOINT
-from kvclient._session.increments import PendingIncrement
 from kvclient._session.pending import PIPELINED_BYTES_MAX, PendingCall, can_pipeline
 from kvclient._session.pipeline import StreamUnsupported
 from kvclient._update import ATTEMPTS_PER_READ, Updater, UpdateState
 from kvclient.arguments import Duration, LeaseRef, to_lease_id, to_seconds, to_ttl_s
 from kvclient.auth import AsyncAuth, Auth
 from kvclient.concurrency import AsyncElection, AsyncLock, Election, Lock
-from kvclient.errors import ClientClosed
+from kvclient.errors import ClientClosed, FailedPrecondition, OutOfRange
 from kvclient.group import AsyncGroup, Group
 from kvclient.history import Change, Diff, History, Moment, Rollback
-from kvclient.keys import KeyRange, Text, bounded_range, prefix_range, single_key, to_bytes
+from kvclient.keys import KeyRange, Text, bounded_range, prefix_range, single_key, to_bytes, to_printable
 from kvclient.lease import (
     DEFAULT_TTL_S,
     AsyncLease,
@@ -520,17 +519,19 @@ class Client(Generic[V]):
             OutOfRange: If the sum would not fit in 64 bits.
             UnknownOutcome: If the increment may or may not have been applied.
         """
-        _counter.check_delta(by)
-        stored_key, deadline = self._key(key), monotonic() + self._context.timeout_or_default(timeout)
-        if self._is_pipelined:
-            try:
-                value: int = self._bridge.execute(PendingIncrement(stored_key, by, deadline=deadline))
-            except StreamUnsupported:
-                self._is_pipelined = False
-            else:
+        call, endpoint = _counter.increment_call(self._key(key), by), self.endpoints[0]
+        deadline = monotonic() + self._context.timeout_or_default(timeout)
+        try:
+            with suppress(StreamUnsupported):
+                value, would_overflow = self._run(call, timeout)
+                if would_overflow:
+                    raise _counter.overflow_error(value, by, endpoint=endpoint)
                 return value
-        add = partial(_counter.add, key=stored_key, by=by, endpoint=self.endpoints[0])
-        return int(self.namespace(b"", values=BYTES).update(key, add, timeout=remaining_s(deadline, monotonic())) or 0)
+            raw, add = self.namespace(b"", values=BYTES), partial(_counter.add, by=by, endpoint=endpoint)
+            return int(raw.update(key, add, timeout=remaining_s(deadline, monotonic())) or 0)
+        except (FailedPrecondition, OutOfRange) as error:
+            message = f"cannot increment {to_printable(self._key(key))}: {error.message}"
+            raise type(error)(code=error.code, message=message, endpoint=error.endpoint) from None
 
     def txn(self) -> "Transaction[V]":
         """Start building a transaction: `client.txn().when(...).then(...).otherwise(...).commit()`."""

@@ -38,8 +38,7 @@ from kvstore.api.method import Context
 from kvstore.api.pacing import result_if_cheap
 from kvstore.callers import write_units
 from kvstore.state import txn_is_readonly
-from kvstore.state.counters import check_increment
-from kvstore.state.errors import LimitExceeded, RequestRejected, RequestTooLarge
+from kvstore.state.errors import KeyNotProvided, LimitExceeded, RequestRejected, RequestTooLarge
 from kvstore.state.limits import REQUEST_BYTES_MAX, TXN_OPERATIONS_MAX, TXN_TOTAL_OPERATIONS_MAX
 from kvstore.state.mvcc.ranges import has_revision_filters
 from kvstore.state.resumable import Resumable, finish
@@ -171,8 +170,8 @@ class KvService(Service):
             check_put(request)
         elif type(request) is DeleteRangeRequest:
             check_delete_range(request)
-        elif type(request) is Increment:
-            check_increment(request)
+        elif type(request) is Increment and not request.key:
+            raise KeyNotProvided
         elif type(request) is TxnRequest:
             check_txn(request, self._backend.store.limits, operations_max=operations_max)
             if may_bypass_log and txn_is_readonly(request):

@@ -23,7 +23,6 @@ def prepare():
         first,
         first,  # a retry
         entry(Increment(key=b"n", deltas=[LARGEST, 1, LARGEST, LARGEST, -7, LARGEST]), session=session, sequence=2),
-        entry(Increment(key=b"too many", deltas=[1] * 513)),
         entry(Increment(key=b"leased1", deltas=[1, 1])),
         entry(Increment(key=b"", deltas=[1, 1])),
         entry(UpdateLeases(renew=[3], expire=[1, 2, 3, 4, 5])),

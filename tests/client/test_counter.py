@@ -2,12 +2,10 @@
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
-from unittest.mock import Mock
 
 import pytest
 from kvclient import AsyncClient, Client, FailedPrecondition, InvalidArgument, OutOfRange
 
-from kvstore.state import apply
 from kvstore.testing.cluster import InProcessCluster
 from tests.waiting import WAIT_S, block_until
 
@@ -32,12 +30,12 @@ def test_counter_is_decimal_text_and_keeps_its_lease(client) -> None:
 def test_errors_change_nothing(client) -> None:
     for value in ("", "ten", "1.5", " 1", "1\n", "+1", "1_0", "\u0661", str(INT64_MAX + 1), "1" * 5000):
         client.put("n", value)
-        with pytest.raises(FailedPrecondition, match="the value of n is not a 64-bit decimal integer"):
+        with pytest.raises(FailedPrecondition, match=r"cannot increment n: .*is not a 64-bit decimal integer"):
             client.incr("n", -1)
         assert client.get("n").value == value.encode()
     for value, by in ((INT64_MAX, 1), (-INT64_MAX, -2)):
         client.put("n", str(value))
-        with pytest.raises(OutOfRange, match=f"n is {value}, and adding {by} would overflow"):
+        with pytest.raises(OutOfRange, match=f"n: the value is {value}, and adding {by} would overflow"):
             client.incr("n", by)
         assert client.incr("n", 0) == value
     for by, kind in ((1.0, TypeError), ("1", TypeError), (2**63, ValueError)):
@@ -47,16 +45,13 @@ def test_errors_change_nothing(client) -> None:
         client.incr("")
 
 
-async def test_concurrent_increments_share_a_write_but_not_their_outcome(node, monkeypatch) -> None:
-    execute = Mock(wraps=apply.execute_increment)
-    monkeypatch.setattr(apply, "execute_increment", execute)
+async def test_concurrent_increments_each_have_their_own_outcome(node) -> None:
     async with AsyncClient(node) as client:
         await client.put("n", str(INT64_MAX - 2))
         calls = [asyncio.ensure_future(client.incr("n", by)) for by in (1, 5, -100, 1)]
         await asyncio.sleep(0)
         first, overflowed, _, last = await asyncio.gather(*calls, return_exceptions=True)
         assert (first, type(overflowed), last) == (INT64_MAX - 1, OutOfRange, INT64_MAX - 100)
-        assert execute.call_count == 1
         assert (await client.get("n")).version == 4
         assert await asyncio.gather(*(client.incr("m") for _ in range(1200))) == list(range(1, 1201))
 

@@ -24,9 +24,14 @@ def test_retry_gets_the_first_values_after_a_restart(store):
     assert (list(first.values), store.get(b"n")[0], store.revision) == ([2, 5], b"5", 3)
 
 
-@pytest.mark.parametrize(("key", "count"), [(b"", 1), (b"n", 513), (bytes(2000), 512)], ids=["key", "count", "size"])
-def test_invalid_command_is_rejected(store, key, count):
-    assert isinstance(increment(store, key, [1] * count), Rejection)
+def test_stored_increment_with_several_deltas_makes_a_revision_for_each_that_fits(store):
+    result = increment(store, b"n", [2, 2**63 - 1, 3])
+    assert (list(result.values), list(result.overflowed)) == ([2, 2, 5], [1])
+    assert (store.get(b"n")[0], store.revision) == (b"5", 3)
+
+
+def test_empty_key_is_rejected(store):
+    assert isinstance(increment(store, b"", [1]), Rejection)
     assert store.revision == 1
 
 

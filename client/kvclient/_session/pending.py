@@ -31,7 +31,6 @@ class Kind(enum.Enum):
 
     PUT = "put"
     GET = "get"
-    INCREMENT = "increment"  # becomes part of a WRITE; see `increments`
     WRITE = "write"  # any other request that may write
     READ = "read"  # any read other than a plain get
 

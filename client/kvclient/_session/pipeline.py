@@ -23,7 +23,6 @@ from kvclient._pool import ConnectionPool
 from kvclient._process import start_task
 from kvclient._retry import CLOSED_DURING_CALL, Failure, is_access_denied, parse_new_cluster_id
 from kvclient._session.engine import DisconnectReason, SessionEngine
-from kvclient._session.increments import IncrementGroup, PendingIncrement
 from kvclient._session.pending import PendingCall
 from kvclient.errors import ClientClosed, Code, KvError
 
@@ -66,7 +65,6 @@ class Pipeline:
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = math.inf
         self._closing_tasks: set[asyncio.Task[None]] = set()
-        self._increment_groups: dict[bytes, IncrementGroup] = {}  # by key, since the last flush
         self._has_connected = False
         self._flush_scheduled = False
         self.is_supported = True
@@ -85,26 +83,13 @@ class Pipeline:
         Raises:
             ResourceExhausted: If the queue is full.
         """
-        if type(call) is PendingIncrement:
-            self._submit_increment(call)
-        else:
-            self._engine.submit(call)
+        self._engine.submit(call)
         if flush_soon and not self._flush_scheduled:
             self._schedule_flush()
-
-    def _submit_increment(self, call: PendingIncrement) -> None:
-        group = self._increment_groups.get(call.key)
-        if group is not None and group.has_room_for(call):
-            group.add(call)
-        else:
-            group = IncrementGroup(call, endpoint=self._engine.endpoint)
-            self._engine.submit(group.call)
-            self._increment_groups[call.key] = group
 
     def flush(self) -> None:
         """Send the queued calls that fit the send window, or connect if there is no stream."""
         self._flush_scheduled = False
-        self._increment_groups.clear()
         engine, stream = self._engine, self._stream
         if stream is None:
             if self._reconnect is None and engine.needs_stream:
@@ -123,10 +108,7 @@ class Pipeline:
 
     def abandon(self, call: PendingCall) -> None:
         """Cancel a call. If it has not been sent, it never will be."""
-        if type(call) is not PendingIncrement:
-            self._engine.abandon(call)
-        elif (group := call.group) is not None and group.abandon(call):
-            self._engine.abandon(group.call)
+        self._engine.abandon(call)
 
     async def close(self) -> None:
         """Close the streams and fail all pending calls."""

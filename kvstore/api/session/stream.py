@@ -228,8 +228,8 @@ class SessionStream:
             problem = "needs sequence numbers from 1 to below 2^63"
         elif command == "put_batch" and not 0 < requests == len(puts.values) <= PUT_BATCH_MAX:
             problem = f"has {requests} keys and {len(puts.values)} values; expected 1 to {PUT_BATCH_MAX} pairs"
-        elif command == "increment" and not entry.increment.deltas:
-            problem = "has no deltas"
+        elif command == "increment" and len(entry.increment.deltas) != 1:
+            problem = f"has {len(entry.increment.deltas)} deltas; expected 1"
         elif len(puts.leases) not in (0, requests):
             problem = f"has {requests} keys and {len(puts.leases)} leases"
         else:
@@ -247,7 +247,7 @@ class SessionStream:
         self._writes_in_flight += requests
         self._write_bytes_in_flight += size
         measurement.add(requests)
-        units = write_units(len(request.deltas) if command == "increment" else requests, size)
+        units = write_units(requests, size)
         try:
             self._service.check_write(request, may_be_retry=may_be_retry)
             # A retry's first attempt may already have been applied, however expensive the write would be now.

@@ -253,8 +253,17 @@ async def test_first_batch_must_be_open(batch):
         Entry(session=1, sequence=1),
         Entry(session=1, sequence=2**64 - 1, put_batch=PutBatch(keys=[b"a", b"b"], values=[b"", b""])),
         Entry(session=1, sequence=1, increment={"key": b"a"}),
+        Entry(session=1, sequence=1, increment={"key": b"a", "deltas": [1, 1]}),
     ],
-    ids=["another session", "no sequence", "not a client's command", "no command", "sequence overflow", "no deltas"],
+    ids=[
+        "another session",
+        "no sequence",
+        "not a client's command",
+        "no command",
+        "sequence overflow",
+        "no deltas",
+        "two deltas",
+    ],
 )
 async def test_protocol_violation_ends_stream(entry):
     async with session_client(FakeReplica()) as client:

@@ -157,7 +157,7 @@ def force_new_cluster(data_dir: Path, *, confirm: Callable[[NodeId, SalvageSumma
         if not directory.staged_new_cluster.exists():
             node_id = read_node_id(data_dir)
             if node_id is None:
-                raise AdminError(f"{data_dir} has no readable node id; use kv-admin recover and kv-admin restore")
+                raise AdminError(f"{data_dir} has no readable node id; add --to-backup FILE, and restore that file")
             shutil.rmtree(scratch, ignore_errors=True)
             scratch.mkdir(mode=0o700)
             backup, staged = scratch / "backup.db", scratch / "data"

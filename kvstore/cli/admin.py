@@ -72,7 +72,6 @@ def _check_format(_ctx: click.Context, _parameter: click.Parameter, directory: P
 
 _DIRECTORY: Final = click.Path(path_type=Path, file_okay=False)
 _directory = click.argument("directory", metavar="DIR", type=_DIRECTORY, callback=_check_format)
-_backup = click.argument("backup", metavar="FILE", type=click.Path(path_type=Path, dir_okay=False))
 _output = click.option("-o", "--output", type=click.Choice(["text", "json"]), default="text", help="Output format.")
 
 
@@ -319,7 +318,7 @@ def _parse_moment(_ctx: click.Context, _parameter: click.Parameter, text: str | 
     "  kv-admin import-etcd https://10.0.0.1:2379 etcd.db --cacert ca.crt --cert client.crt --key client.key",
 )
 @click.argument("endpoint", metavar="ENDPOINT")
-@_backup
+@click.argument("backup", metavar="FILE", type=click.Path(path_type=Path, dir_okay=False))
 @click.option("--timeout", type=click.FloatRange(min=0.1), default=15.0, help="Seconds to wait for each request.")
 @_output
 @credential_options
@@ -463,40 +462,33 @@ def reset_root_password(*, directory: Path, password_file: TextIO | None) -> Non
     click.echo(f"restart the node in {directory} to set the new root password")
 
 
-@cli.command(epilog="\b\nExample:\n  kv-admin recover kv-data/1 backup.db --accept-data-loss")
-@_directory
-@_backup
-@click.option("--accept-data-loss", is_flag=True, help="Confirm that acknowledged writes may be lost. Required.")
-def recover(*, directory: Path, backup: Path, accept_data_loss: bool) -> None:
-    """Create the backup FILE from DIR after losing quorum.
-
-    The backup contains the state database plus the unapplied part of the acceptor log. Acknowledged writes that never
-    reached this node are lost, and unacknowledged writes may appear. Use the most up-to-date node according to
-    `kv-admin check`, then run `kv-admin restore` for every node of a new cluster. To recover in one step, use
-    `kv-admin force-new-cluster` instead.
-    """
-    if not accept_data_loss:
-        raise click.UsageError(
-            "acknowledged writes may be lost; if no quorum can be restarted, pass --accept-data-loss"
-        )
-    with _errors.status(f"copying the state of {escape(str(directory))}"):
-        salvaged = salvage(directory, backup)
-    _warn_about_log(salvaged)
-    click.echo(
-        f"saved the state of {directory} and {salvaged.replayed_slots} slots from its log to {backup}; "
-        f"next, run for each node: kv-admin restore {backup} --data-dir DIR"
-    )
-
-
-@cli.command("force-new-cluster", epilog="\b\nExample:\n  kv-admin force-new-cluster kv-data/1")
+@cli.command(
+    "force-new-cluster",
+    epilog="\b\nExamples:\n  kv-admin force-new-cluster kv-data/1\n"
+    "  kv-admin force-new-cluster kv-data/1 --to-backup backup.db",
+)
 @_directory
 @click.option("--accept-data-loss", is_flag=True, help="Do not ask for confirmation.")
-def force_new_cluster_command(*, directory: Path, accept_data_loss: bool) -> None:
+@click.option(
+    "--to-backup",
+    type=click.Path(path_type=Path, dir_okay=False),
+    help="Leave DIR as it is, even if its node runs, and save the new cluster's data in this file for `restore`.",
+)
+def force_new_cluster_command(*, directory: Path, accept_data_loss: bool, to_backup: Path | None) -> None:
     """Make the stopped node in DIR a new one-node cluster.
 
     Use this only if a majority of the voters is lost for good. The command shows what is kept and what may be lost, and
     asks for confirmation. Afterwards, start the node with its usual flags and add others with `kv-server --join`.
     """
+    if to_backup is not None:
+        salvaged = salvage(directory, to_backup)
+        _warn_about_log(salvaged)
+        click.echo(
+            f"saved the state of {directory} and {salvaged.replayed_slots} slots from its log to {to_backup}\n"
+            "acknowledged writes that never reached this node are missing, and unacknowledged ones may appear\n"
+            f"to accept that, run for each node of the new cluster: kv-admin restore {to_backup} --data-dir DIR"
+        )
+        return
 
     def confirm(node_id: int, salvaged: SalvageSummary, summary: RestoreSummary) -> None:
         _warn_about_log(salvaged)

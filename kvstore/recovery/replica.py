@@ -167,7 +167,7 @@ def mark_diverged(directory: Path, finding: str) -> HistoryDiverged:
     """Durably mark a data directory as being on another timeline, and return the error that its next start raises."""
     reason = (
         f"{finding}; this node serves nothing and keeps its files, which may hold acknowledged writes that the others "
-        f"lack; stop it, save those with `kv-admin recover {directory} FILE --accept-data-loss`, then run "
+        f"lack; stop it, save those with `kv-admin force-new-cluster {directory} --to-backup FILE`, then run "
         f"`kv-admin rebuild --log {directory}`"
     )
     marker = DataDirectory(directory).diverged_marker

@@ -141,7 +141,7 @@ class Startup:
         if self._store.members.all():  # a new store lists no members, and neither does one restored from a backup
             raise ClusterMismatch(
                 f"{self._log.directory.state} belongs to an earlier cluster; to start a new cluster from it, run "
-                "kv-admin recover on this directory and kv-admin restore on the result"
+                "kv-admin force-new-cluster --to-backup FILE on this directory, and kv-admin restore FILE"
             )
         cluster = ClusterInfo(
             cluster_id=outcome.cluster_id,

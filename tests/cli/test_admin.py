@@ -1,7 +1,8 @@
 """The `kv-admin` commands, run on real data directories.
 
-A directory holds the Paxos log (`acceptor.db`) and the key-value data (`state.db`). `recover` makes a backup from both
-without a running cluster. `rebuild` deletes `state.db` for the node to recreate. `--log` also empties the log.
+A directory holds the Paxos log (`acceptor.db`) and the key-value data (`state.db`). `force-new-cluster --to-backup`
+makes a backup from both without a running cluster. `rebuild` deletes `state.db` for the node to recreate. `--log` also
+empties the log.
 """
 
 import json
@@ -120,18 +121,18 @@ def test_sql_prints_emoji_codes_and_markup_verbatim(directory: Path) -> None:
     assert result.output.split() == ["[/key]", "user:100:name"]
 
 
-def test_recover_requires_confirmation(directory: Path, tmp_path: Path) -> None:
-    assert admin("recover", directory, tmp_path / "last.db").exit_code == 2
-    assert not (tmp_path / "last.db").exists()
-    assert admin("recover", directory, tmp_path / "last.db", "--accept-data-loss").exit_code == 0
+def test_salvage_to_a_backup_leaves_the_directory_as_it_is(directory: Path, tmp_path: Path) -> None:
+    before = {name: (directory / name).read_bytes() for name in ("state.db", "acceptor.db")}
+    assert admin("force-new-cluster", directory, "--to-backup", tmp_path / "last.db").exit_code == 0
+    assert {name: (directory / name).read_bytes() for name in before} == before
     result = admin("restore", tmp_path / "last.db", "--data-dir", tmp_path / "new")
     assert (result.exit_code, "2 keys at revision 5" in result.output) == (0, True), result.output
 
 
-def test_recover_does_not_touch_snapshot_in_progress(directory: Path, tmp_path: Path) -> None:
+def test_salvage_does_not_touch_snapshot_in_progress(directory: Path, tmp_path: Path) -> None:
     copy = directory / "state.db.copy"
     copy.write_bytes(b"half of a snapshot")
-    assert admin("recover", directory, tmp_path / "last.db", "--accept-data-loss").exit_code == 0
+    assert admin("force-new-cluster", directory, "--to-backup", tmp_path / "last.db").exit_code == 0
     assert copy.read_bytes() == b"half of a snapshot"
 
 
@@ -143,7 +144,7 @@ def test_rebuild_rejects_log_reset_on_single_node(directory: Path) -> None:
     assert {name: after.get(name) for name in before} == before
 
 
-def test_recover_replays_unapplied_log(tmp_path: Path) -> None:
+def test_salvage_replays_unapplied_log(tmp_path: Path) -> None:
     data = tmp_path / "data"
     with InProcessCluster(data, nodes=1) as cluster, Client(cluster.endpoint(1)) as client:
         client.put("in the state", "1")
@@ -152,7 +153,7 @@ def test_recover_replays_unapplied_log(tmp_path: Path) -> None:
         for number in range(10):
             client.put("in the log", str(number))
     replace_state(data / "1", old_state)
-    result = admin("recover", data / "1", tmp_path / "last.db", "--accept-data-loss")
+    result = admin("force-new-cluster", data / "1", "--to-backup", tmp_path / "last.db")
     assert result.exit_code == 0, result.output
     assert " 0 slots" not in result.output  # the number of slots replayed from the log
     admin("restore", tmp_path / "last.db", "--data-dir", tmp_path / "new")
@@ -160,11 +161,11 @@ def test_recover_replays_unapplied_log(tmp_path: Path) -> None:
     assert json.loads(result.output) == [{"key": "in the log", "value": "9"}, {"key": "in the state", "value": "1"}]
 
 
-@pytest.mark.parametrize("command", ["backup", "recover"])
+@pytest.mark.parametrize("command", ["backup", "force-new-cluster"])
 def test_unwritable_backup_path_gives_one_line_error(directory: Path, tmp_path: Path, command: str) -> None:
     file = tmp_path / "nowhere" / "backup.db"
-    if command == "recover":
-        result = admin("recover", directory, file, "--accept-data-loss")
+    if command == "force-new-cluster":
+        result = admin("force-new-cluster", directory, "--to-backup", file)
     else:
         with InProcessCluster(tmp_path / "cluster", nodes=1) as cluster:
             result = admin("backup", cluster.endpoint(1), file)
@@ -173,16 +174,16 @@ def test_unwritable_backup_path_gives_one_line_error(directory: Path, tmp_path: 
     assert result.output.endswith(": No such file or directory\n")
 
 
-def test_recover_reports_a_database_of_another_format(tmp_path: Path) -> None:
+def test_salvage_reports_a_database_of_another_format(tmp_path: Path) -> None:
     with closing(sqlite3.connect(tmp_path / "state.db")) as connection:
         connection.execute("CREATE TABLE other (column)")
-    result = admin("recover", tmp_path, tmp_path / "backup.db", "--accept-data-loss")
+    result = admin("force-new-cluster", tmp_path, "--to-backup", tmp_path / "backup.db")
     assert (result.exit_code, "not a state database" in result.output) == (1, True), result
 
 
 def test_restore_rejects_corrupt_backup(directory: Path, tmp_path: Path) -> None:
     backup = tmp_path / "backup.db"
-    admin("recover", directory, backup, "--accept-data-loss")
+    admin("force-new-cluster", directory, "--to-backup", backup)
     flip_bit(backup, backup.read_bytes().index(b"Hopper"))
     result = admin("restore", backup, "--data-dir", tmp_path / "new")
     assert result.exit_code == 1
@@ -193,14 +194,14 @@ def test_restore_rejects_corrupt_backup(directory: Path, tmp_path: Path) -> None
 def test_restore_can_be_repeated_after_it_was_killed(directory: Path, tmp_path: Path) -> None:
     """A copy of the directory that is taken in the middle of a restore is what SIGKILL would leave."""
     backup, running, killed = tmp_path / "backup.db", tmp_path / "running", tmp_path / "killed"
-    admin("recover", directory, backup, "--accept-data-loss")
+    admin("force-new-cluster", directory, "--to-backup", backup)
     restore(backup, running, progress=lambda _bytes: shutil.copytree(running, killed, dirs_exist_ok=True))
     assert "has 2 keys" in admin("restore", backup, "--data-dir", killed, "--skip-existing").output
     assert [path.name for path in killed.iterdir()] == ["state.db"]
 
 
 def test_restore_rejects_non_empty_directory(directory: Path, tmp_path: Path) -> None:
-    admin("recover", directory, tmp_path / "backup.db", "--accept-data-loss")
+    admin("force-new-cluster", directory, "--to-backup", tmp_path / "backup.db")
     result = admin("restore", tmp_path / "backup.db", "--data-dir", directory)
     assert (result.exit_code, "is not empty" in result.output) == (1, True)
 
@@ -216,7 +217,7 @@ def test_restore_rejects_non_empty_directory(directory: Path, tmp_path: Path) ->
 )
 def test_restore_with_an_explicit_bump(directory: Path, flags: str, revision: int, compacted: int) -> None:
     backup, new = directory.with_name("backup.db"), directory.with_name("new")
-    admin("recover", directory, backup, "--accept-data-loss")
+    admin("force-new-cluster", directory, "--to-backup", backup)
     assert "too large" in admin("restore", backup, "--data-dir", new, "--bump-revision", 2**63).output
     admin("restore", backup, "--data-dir", new, *flags.split())
     result = admin("sql", new, "select revision, compacted_revision from progress", "-o", "json")

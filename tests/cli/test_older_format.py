@@ -45,7 +45,7 @@ def contents(directory: Path) -> dict[str, object]:
         "rebuild {old}",
         "rebuild --log {old}",
         "reset-root-password {old}",
-        "recover {old} {new} --accept-data-loss",
+        "force-new-cluster {old} --to-backup {new}",
         "force-new-cluster {old} --accept-data-loss",
         "restore {old}/state.db --data-dir {new}",
     ],

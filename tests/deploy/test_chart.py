@@ -214,7 +214,7 @@ def test_empty_pods_never_form_a_second_cluster(release: Release) -> None:
     release.wait_unready("has no quorum", "kv-1", "kv-2")
 
     recovered = "/var/lib/kvstore/recovered.db"
-    release.pods["kv-3"].host.run("kv-admin", "recover", "/var/lib/kvstore", recovered, "--accept-data-loss")
+    release.pods["kv-3"].host.run("kv-admin", "force-new-cluster", "/var/lib/kvstore", "--to-backup", recovered)
     (release.kubelet.volume_claim_directory("data-kv-3") / "recovered.db").rename(
         release.kubelet.volume_claim_directory("kv-backups") / "recovered.db"
     )

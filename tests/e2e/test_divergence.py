@@ -81,7 +81,7 @@ def test_diverged_node_serves_nothing_says_why_and_keeps_its_files(cluster: Loca
     cluster.terminate(1)
     assert {name: (cluster.node_dir(1) / name).read_bytes() for name in files} == files
 
-    kv_admin("recover", cluster.node_dir(1), tmp_path / "lost.db", "--accept-data-loss")
+    kv_admin("force-new-cluster", cluster.node_dir(1), "--to-backup", tmp_path / "lost.db")
     kv_admin("restore", tmp_path / "lost.db", "--data-dir", tmp_path / "lost")
     with closing(sqlite3.connect(tmp_path / "lost" / "state.db")) as connection:
         assert connection.execute("SELECT key, value FROM current_keys").fetchall() == [("key", "old")]

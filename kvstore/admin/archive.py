@@ -19,9 +19,9 @@ from kvclient.history import format_time
 from kvproto.command_pb2 import CommandBatch, Entry
 from kvproto.log_pb2 import LogReadResponse
 
-from kvstore.admin.errors import AdminError
+from kvstore.admin.errors import AdminError, UnusableBackup
 from kvstore.admin.restore import RestoreSummary, restore
-from kvstore.admin.urls import Location, fetched, temporary_file
+from kvstore.admin.urls import Location, StorageUnavailable, fetched, temporary_file
 from kvstore.paxos.types import Configuration, Payload
 from kvstore.recovery.replica import load_configurations
 from kvstore.replica.applier import member_set
@@ -218,7 +218,7 @@ class Archive:
         def replay(store: Store) -> None:
             nonlocal intact
             if (store.applied_end, store.revision) != (base.end, base.revision):
-                raise AdminError(f"{url}/{base.name} holds another backup, of revision {store.revision}")
+                raise UnusableBackup(f"{url}/{base.name} holds another backup, of revision {store.revision}")
             epoch = max((entry.configuration.epoch for entry in load_configurations(store)), default=0)
             for done, file in enumerate(files[1:], 1):
                 intact = files[done - 1]
@@ -232,7 +232,7 @@ class Archive:
                 store.commit_to_sqlite()
                 is_comparable = store.applied_end == segment.applied_end and store.revision != revision
                 if is_comparable and store.state_hash != segment.state_hash:
-                    raise AdminError(f"replaying {url}/{file.name} does not give the cluster's state hash")
+                    raise UnusableBackup(f"replaying {url}/{file.name} does not give the cluster's state hash")
                 progress(done, len(files) - 1)
                 if store.applied_end < file.end:
                     break
@@ -243,15 +243,15 @@ class Archive:
         try:
             with fetched(f"{url}/{base.name}") as backup:
                 return restore(backup, data_dir, replay=replay, **options)
-        except AdminError as error:
-            if intact is None or url not in str(error):
+        except (UnusableBackup, StorageUnavailable) as error:
+            if intact is None:
                 raise
             raise AdminError(f"{error}; the last moment that can be restored is {intact.moment}") from error
 
     def _read_segment(self, file: File) -> LogReadResponse:
         content = self._location.read(file.name)
         if content is None or file.digest(content[:-_DIGEST_BYTES]) != content[-_DIGEST_BYTES:]:
-            raise AdminError(f"{self._location.url}/{file.name} is missing, truncated or altered")
+            raise UnusableBackup(f"{self._location.url}/{file.name} is missing, truncated or altered")
         return LogReadResponse.FromString(content[:-_DIGEST_BYTES])
 
 

@@ -1,10 +1,14 @@
-"""The error that `kv-admin` reports to the operator."""
+"""The errors that `kv-admin` reports to the operator."""
 
 from pathlib import Path
 
 
 class AdminError(Exception):
     """An operation failed. The one-line message gives the cause and the remedy."""
+
+
+class UnusableBackup(AdminError):
+    """A backup or a file of an archive is damaged, or is not what it should be. Another one may do."""
 
 
 def require_file(data_dir: Path, name: str) -> Path:

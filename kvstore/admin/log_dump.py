@@ -15,7 +15,7 @@ from google.protobuf.message import Message
 
 from kvstore.paxos.types import Configuration, Noop, Payload, Value
 from kvstore.state.apply import decode_batch
-from kvstore.storage.errors import MissingRecord, StorageError
+from kvstore.storage.errors import CorruptLog, MissingRecord, StorageError
 from kvstore.storage.opening import try_read_meta
 from kvstore.storage.records import (
     ACCEPT,
@@ -52,7 +52,7 @@ def dump_records(log: Path, *, from_slot: int | None, to_slot: int | None) -> It
             previous = None
             continue
         if previous is not None and row.sequence != previous.sequence + 1:
-            yield {"corruption": _summarize(MissingRecord(previous.sequence + 1, found=row.sequence))}
+            yield {"corruption": MissingRecord(previous.sequence + 1, found=row.sequence).problem}
             previous = None
         try:
             if previous is None:
@@ -60,7 +60,8 @@ def dump_records(log: Path, *, from_slot: int | None, to_slot: int | None) -> It
             else:
                 verify_row(row, sequence=previous.sequence, chain_hash=previous.chain_hash)
         except StorageError as error:
-            yield _format_header(row) | _format_corrupt_value(row) | {"corruption": _summarize(error)}
+            problem = error.problem if isinstance(error, CorruptLog) else str(error)
+            yield _format_header(row) | _format_corrupt_value(row) | {"corruption": problem}
             previous = None
             continue
         previous = row
@@ -100,11 +101,6 @@ def _find_row_after_corruption(connection: sqlite3.Connection, last: int) -> tup
         while (row := connection.execute(_PREVIOUS, (sequence,)).fetchone()) and last < row[0] < sequence:
             first, sequence = row, row[0]
     return first
-
-
-def _summarize(error: StorageError) -> str:
-    """Return the error's description without the advice that follows it."""
-    return str(error).partition("; ")[0]
 
 
 def _format_header(row: LogRow) -> dict[str, Any]:

@@ -19,7 +19,7 @@ from functools import partial
 from pathlib import Path
 from typing import BinaryIO, Final
 
-from kvstore.admin.errors import AdminError
+from kvstore.admin.errors import AdminError, UnusableBackup
 from kvstore.api.maintenance import BackupTrailer
 from kvstore.snapshot.stream import FrameDecoder, FrameKind, InvalidSnapshot, SnapshotReader, SnapshotWriter
 from kvstore.state import Store, open_state
@@ -91,10 +91,10 @@ def restore(
             sha256_prefix = _extract_database(source, incoming, backup, progress)
         with closing(sqlite3.connect(incoming)) as connection:
             if not connection.execute("SELECT 1 FROM sqlite_master").fetchall():  # `Store` accepts an empty file
-                raise AdminError(f"{backup} is not a valid backup: it is empty; use another one")
+                raise UnusableBackup(f"{backup} is not a valid backup: it is empty; use another one")
         with closing(open_state(incoming)) as connection, closing(sqlite3.connect(scratch / "index.db")) as index:
             if (page_error := find_page_error(connection, with_indexes=True)) is not None:
-                raise AdminError(f"{backup} is corrupt: {page_error}")
+                raise UnusableBackup(f"{backup} is corrupt: {page_error}")
             store = Store(connection, spilled_headers=SpilledHeaders(index))
             verify_rows(incoming)
             if replay is not None:
@@ -115,7 +115,7 @@ def restore(
     except OSError as error:
         raise AdminError(f"cannot restore {backup} into {data_dir}: {error.strerror or error}") from error
     except (sqlite3.Error, StateUnusable, UnicodeDecodeError) as error:  # SQLite's message may quote a damaged schema
-        raise AdminError(f"{backup} is not a valid backup: {error}") from error
+        raise UnusableBackup(f"{backup} is not a valid backup: {error}") from error
     finally:
         shutil.rmtree(scratch, ignore_errors=True)
         if not existed:
@@ -164,7 +164,7 @@ def write_backup(state_db: Path, backup: Path) -> None:
 def _extract_database(source: BinaryIO, target: Path, backup: Path, progress: Callable[[int], None]) -> str:
     """Create the database `target` from a backup, and return a prefix of the backup's SHA-256."""
     if os.pread(source.fileno(), len(_BBOLT_MAGIC), _BBOLT_MAGIC_OFFSET) == _BBOLT_MAGIC:
-        raise AdminError(
+        raise UnusableBackup(
             f"{backup} is an etcd snapshot, which kvstore cannot read; restore it with etcdutl, start etcd on the "
             "result, and copy that with `kv-admin import-etcd`"
         )
@@ -189,9 +189,9 @@ def _extract_database(source: BinaryIO, target: Path, backup: Path, progress: Ca
                 for frame in decoder.feed(chunk):
                     writer.write(frame)
         except InvalidSnapshot as error:
-            raise AdminError(f"{backup} is corrupt: {error}") from error
+            raise UnusableBackup(f"{backup} is corrupt: {error}") from error
     if (expected := source.read()) != digest.digest():
-        raise AdminError(f"{backup} is corrupt: its SHA-256 is {digest.hexdigest()}, expected {expected.hex()}")
+        raise UnusableBackup(f"{backup} is corrupt: its SHA-256 is {digest.hexdigest()}, expected {expected.hex()}")
     if writer.index is None:
-        raise AdminError(f"{backup} is incomplete; use another backup")
+        raise UnusableBackup(f"{backup} is incomplete; use another backup")
     return digest.hexdigest()[:16]

@@ -150,4 +150,4 @@ def fetched(source: str) -> Iterator[Path]:
         try:
             yield path
         except AdminError as error:
-            raise AdminError(str(error).replace(str(path), "standard input" if source == "-" else source)) from error
+            raise type(error)(str(error).replace(str(path), "standard input" if source == "-" else source)) from error

@@ -106,14 +106,17 @@ class PragmaRejected(StorageError):
 # Corruption
 
 
-class _CorruptLog(StorageError):
+class CorruptLog(StorageError):
+    """The log cannot be trusted. `problem` says what is wrong with it, and leaves out what that means for the node."""
+
     is_corruption = True
 
-    def __init__(self, message: str) -> None:
-        super().__init__(f"{message}; {_CANNOT_VOTE}")
+    def __init__(self, problem: str) -> None:
+        super().__init__(f"{problem}; {_CANNOT_VOTE}")
+        self.problem = problem
 
 
-class LogIntegrityError(_CorruptLog):
+class LogIntegrityError(CorruptLog):
     """The database cannot be verified against the high-water mark."""
 
     def __init__(self, problem: str, *, in_mark: str, in_database: str) -> None:
@@ -122,21 +125,21 @@ class LogIntegrityError(_CorruptLog):
         )
 
 
-class LogRollbackDetected(_CorruptLog):
+class LogRollbackDetected(CorruptLog):
     """The log is self-consistent, but a peer has seen a later version of it."""
 
     def __init__(self, reason: str) -> None:
         super().__init__(f"the acceptor log was rolled back to an old copy: {reason}")
 
 
-class UnfinishedReset(_CorruptLog):
+class UnfinishedReset(CorruptLog):
     """A reset of the log was interrupted."""
 
     def __init__(self) -> None:
         super().__init__("an earlier reset of the acceptor log has not finished")
 
 
-class CorruptRecord(_CorruptLog):
+class CorruptRecord(CorruptLog):
     """A record fails its checksum. `computed` is None if its columns have the wrong types."""
 
     def __init__(self, sequence: int, *, stored: int, computed: int | None) -> None:
@@ -144,7 +147,7 @@ class CorruptRecord(_CorruptLog):
         super().__init__(f"record {sequence} of the acceptor log is corrupt: stored checksum {stored!r}, {actual}")
 
 
-class BrokenChain(_CorruptLog):
+class BrokenChain(CorruptLog):
     """A record's stored hash differs from the one computed from that record and the previous record's hash."""
 
     def __init__(self, sequence: int, *, stored: str, computed: str) -> None:
@@ -153,7 +156,7 @@ class BrokenChain(_CorruptLog):
         )
 
 
-class MissingRecord(_CorruptLog):
+class MissingRecord(CorruptLog):
     """The sequence numbers of the records have a gap."""
 
     def __init__(self, sequence: int, *, found: int | None) -> None:
@@ -161,7 +164,7 @@ class MissingRecord(_CorruptLog):
         super().__init__(f"record {sequence} of the acceptor log is missing: {instead} was found in its place")
 
 
-class CorruptMeta(_CorruptLog):
+class CorruptMeta(CorruptLog):
     """A metadata row is missing or fails its checksum."""
 
     def __init__(self, name: str, *, reason: str) -> None:

@@ -48,7 +48,7 @@ class AuthService(Service):
             # id, so a password change invalidates the tokens issued before it.
             token = await self._tokens.issue(replace(context, credential=user.password_id))
         except ApiError as error:
-            if error.message == InvalidToken.message:  # the password has changed meanwhile
+            if error.code == InvalidToken.code:  # the password has changed meanwhile
                 raise ApiError(*_LOGIN_FAILED) from None
             raise
         return rpc.AuthenticateResponse(header=self._header(), token=token)

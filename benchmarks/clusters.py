@@ -17,7 +17,7 @@ from kvclient import Client, KvError
 
 from benchmarks import ROOT, BenchmarkError, Json
 from kvstore.devcluster import processes
-from kvstore.devcluster.base import has_joined, next_node_id
+from kvstore.devcluster.base import next_node_id
 from kvstore.devcluster.cluster import READY_LINE
 from kvstore.net.ports import HOST, PORTS_PER_NODE, free_base_port
 from kvstore.net.tls.authority import ensure_certificates
@@ -238,7 +238,7 @@ class KvStoreCluster(Cluster):
             self.check_alive(node_id)
             # Connecting earlier would add the client's reconnection delay to the measured time.
             is_ready = READY_LINE in processes.read_output(self._processes[node_id])
-            return is_ready and has_joined(node_id, self.endpoint(node_id))
+            return is_ready and _has_joined(node_id, self.endpoint(node_id))
 
         others = ",".join(self.endpoint(i) for i in self.node_ids if i != node_id)
         self._membership_flags[node_id] = ["--join", others, *flags]
@@ -337,3 +337,10 @@ class EtcdCluster(Cluster):
             *("--snapshot-count", "10000"),  # the default since 3.6; ten times as many entries inflate 3.5's memory
             *("--initial-cluster-state", self._cluster_state, *self._flags),
         ]
+
+
+def _has_joined(node_id: int, endpoint: str) -> bool:
+    """Return whether the node is now a voter and has published its client address."""
+    with Client(endpoint, timeout=2, pipelined=False) as client, suppress(KvError):
+        return any(m.member_id == node_id and m.role != "joining" and m.client_urls for m in client.members())
+    return False

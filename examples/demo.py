@@ -56,7 +56,7 @@ def run_scenario(cluster: LocalCluster) -> None:
 
     with step(f"restart node {leader}, which recovers from disk and catches up"):
         cluster.restart(leader)
-        cluster.wait_serving(leader)
+        cluster.wait_settled(leader)
     with step(f"read the new values through node {leader}"), Client(cluster.endpoint(leader)) as client:
         check_value(client, "greeting", b"still here")
         check_value(client, "key-099", b"value-99")

@@ -146,7 +146,7 @@ def run_scenario(cluster: LocalCluster, terms: int) -> dict[str, int]:
         require(count_terms(client) < terms, "the workers finished before the last fault; increase --terms")
         print(f"restarting node {leader}")
         cluster.restart(leader)
-        cluster.wait_serving(leader)
+        cluster.wait_settled(leader)
 
         reported_counts = {}
         for name, process in workers.items():

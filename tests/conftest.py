@@ -8,11 +8,18 @@ import os
 import shutil
 import signal
 from collections import defaultdict
+from contextlib import AsyncExitStack
 from itertools import zip_longest
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import pytest
 from hypothesis import HealthCheck, settings
+
+from tests.virtual import clock
+
+if TYPE_CHECKING:  # importing the server would slow down every run of a single test of the core
+    from tests.virtual.cluster import VirtualCluster
 
 # Prefer the programs that `make tools` installed to those of the system, which may be too old.
 os.environ["PATH"] = f"{Path(__file__).parents[1] / '.tools/bin'}{os.pathsep}{os.environ['PATH']}"
@@ -35,9 +42,18 @@ SLOWEST_FILES = {
 @pytest.fixture(scope="session")
 def kv_cluster_class() -> type:
     """Run the nodes of the `kv_cluster` fixture in this process, which is faster."""
-    from kvstore.testing.cluster import InProcessCluster
+    from tests.virtual.threaded import InProcessCluster
 
     return InProcessCluster
+
+
+@pytest.fixture
+def virtual_cluster(request: pytest.FixtureRequest, tmp_path: Path) -> "VirtualCluster":
+    """Provide a settled cluster to an `async def` test. The `kv_cluster` marker gives its settings."""
+    from tests.virtual.cluster import VirtualCluster
+
+    marker = request.node.get_closest_marker("kv_cluster")
+    return VirtualCluster(tmp_path / "cluster", **marker.kwargs if marker else {})
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -86,11 +102,23 @@ def pytest_collection_finish() -> None:
 
 
 def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
-    """Run each `async def` test in a new event loop."""
+    """Run each `async def` test in a new event loop, with the `VirtualCluster`s among its arguments started."""
     test = pyfuncitem.obj
     if not inspect.iscoroutinefunction(test):
         return None
-    asyncio.run(test(**{name: pyfuncitem.funcargs[name] for name in inspect.signature(test).parameters}))
+    from tests.virtual.cluster import VirtualCluster
+
+    arguments = {name: pyfuncitem.funcargs[name] for name in inspect.signature(test).parameters}
+    clusters = [argument for argument in arguments.values() if isinstance(argument, VirtualCluster)]
+
+    async def run() -> None:
+        async with AsyncExitStack() as cleanup:
+            for cluster in clusters:
+                await cleanup.enter_async_context(cluster)
+            await test(**arguments)
+
+    is_virtual = clusters or "virtual" in pyfuncitem.path.parts
+    (clock.run if is_virtual else asyncio.run)(run())
     return True
 
 

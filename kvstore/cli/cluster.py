@@ -94,7 +94,7 @@ def up(*, nodes: int, base_port: int, secure: bool, data_dir: Path, server_flags
         with _defer_stop_signals():
             cluster.start()
             has_started = True
-        cluster.wait_serving()
+        cluster.wait_settled()
         _console.print(f"{len(cluster.node_ids)} nodes are up; their logs are in {escape(str(data_dir))}")
         for node_id in cluster.node_ids:
             _console.print(f"  node {node_id}  [bold]{cluster.endpoint(node_id)}[/bold]")
@@ -120,7 +120,7 @@ def add(*, learner: bool, data_dir: Path) -> None:
     """Start another node and wait until it has joined."""
     cluster = LocalCluster.attach(data_dir)
     node_id = cluster.add(learner=learner)
-    cluster.wait_joined(node_id)
+    cluster.wait_settled(node_id)
     _console.print(f"node {node_id} has joined on {cluster.endpoint(node_id)}")
 
 
@@ -140,7 +140,7 @@ def replace(*, node_id: int, data_dir: Path) -> None:
     """Kill node ID, delete its data and start a replacement."""
     cluster = LocalCluster.attach(data_dir)
     cluster.replace(node_id)
-    cluster.wait_joined(node_id)
+    cluster.wait_settled(node_id)
     _console.print(f"node {node_id} was replaced on {cluster.endpoint(node_id)}")
 
 
@@ -160,7 +160,7 @@ def restart(*, node_id: int, data_dir: Path) -> None:
     """Start node ID with its original flags, stopping it first if necessary."""
     cluster = LocalCluster.attach(data_dir)
     cluster.restart(node_id)
-    cluster.wait_ready(node_id)  # until it accepts client requests, even if it has no leader yet
+    cluster.wait_started(node_id)  # until it accepts client requests, even if it has no leader yet
     _console.print(f"node {node_id} is ready on {cluster.endpoint(node_id)}")
 
 

@@ -1,7 +1,4 @@
-"""What every local cluster has in common: its ports, the settings of its nodes, membership changes and partitions.
-
-A subclass decides how a node runs: as a process (`LocalCluster`) or on an event loop (`InProcessCluster`).
-"""
+"""What every local cluster has in common: its ports, the settings of its nodes, membership changes and partitions."""
 
 import shutil
 from abc import ABC, abstractmethod
@@ -28,10 +25,8 @@ class ClusterError(Exception):
     """A cluster operation failed. The message is meant for the user, and may end with a node's last log lines."""
 
 
-class Cluster(ABC):
-    """From 1 to 9 nodes on the loopback interface. All failures raise `ClusterError`.
-
-    As a context manager, it starts the nodes, waits until all have a leader, and stops them on exit.
+class ClusterLayout:
+    """The addresses, directories, certificates and partitions of 1 to 9 nodes on the loopback interface.
 
     Attributes:
         data_dir: The parent of the nodes' data directories, which are named after their ids.
@@ -46,7 +41,6 @@ class Cluster(ABC):
         self.data_dir = data_dir.absolute()
         self._base_port = base_port  # if it came from `free_base_port`, this reference keeps the ports reserved
         self._is_secure = secure
-        self._needs_auth_setup = False
         self._partitions: Partitions | None = None
         peers = ",".join(f"{i}={self._address(i, offset=1)}" for i in range(1, nodes + 1))
         # The settings by which each node finds its peers.
@@ -87,6 +81,78 @@ class Cluster(ABC):
         """Return a node's data directory."""
         return self.data_dir / str(self._known(node_id))
 
+    def partition(self, *groups: int | Iterable[int], one_way: bool = False) -> None:
+        """Silently drop peer messages between groups of nodes, until `heal`. Repeated calls accumulate.
+
+        Args:
+            *groups: Two or more disjoint groups, each a node id or a collection of ids. For example,
+                `partition(1, {2, 3})` isolates node 1. A node in no group keeps its links.
+            one_way: Drop only the messages from each group to the groups listed after it.
+        """
+        sets = [set(map(self._known, [group] if isinstance(group, int) else group)) for group in groups]
+        if len(sets) < 2:
+            raise ClusterError("a partition needs at least two groups of nodes")
+        for one, other in combinations(sets, 2):
+            if one & other:
+                raise ClusterError(f"node {min(one & other)} is in two groups")
+        links = [(a, b) for one, other in combinations(sets, 2) for a in one for b in other]
+        self._running_partitions().block(links if one_way else links + [(b, a) for a, b in links])
+
+    def heal(self) -> None:
+        """Remove all partitions."""
+        self._running_partitions().heal()
+
+    def _prepare_nodes(self) -> None:
+        for node_id in self.node_ids:
+            self._check_ports_free(node_id)
+        if self.certs is not None:
+            ensure_certificates(self.certs.path, nodes=self.node_ids)
+        self._partitions = Partitions(self.data_dir / "partitions")
+        self._partitions.heal()
+
+    def _prepare_joiner(self, node_id: int, settings: dict[str, Any]) -> None:
+        self._check_ports_free(node_id)
+        if self.certs is not None:
+            ensure_certificates(self.certs.path, nodes=[node_id])
+        others = ",".join(self.endpoint(i) for i in self.node_ids if i != node_id)
+        self._membership[node_id] = {"listen_peer": self._address(node_id, offset=1), "join": others, **settings}
+
+    def _settings(self, node_id: int) -> dict[str, Any]:
+        tls = {"certs_dir": str(self.certs.path)} if self.certs else {}
+        return {"id": node_id, **self._membership[node_id], **tls, "data_dir": str(self.node_dir(node_id))}
+
+    def _address(self, node_id: int, *, offset: int = 0) -> str:
+        return f"{HOST}:{self._base_port + PORTS_PER_NODE * (node_id - 1) + offset}"
+
+    def _known(self, node_id: int) -> int:
+        if node_id not in self._membership:
+            known = ", ".join(map(str, self.node_ids))
+            raise ClusterError(f"there is no node {node_id}: this cluster has nodes {known}")
+        return node_id
+
+    def _running_partitions(self) -> Partitions:
+        if self._partitions is None:
+            raise ClusterError("the cluster is not running")
+        return self._partitions
+
+    def _check_ports_free(self, node_id: int) -> None:
+        """Fail if a port is in use, because a server listening there would answer in the node's place."""
+        for address in (self._address(node_id), self._address(node_id, offset=1)):
+            if not is_free(address):
+                raise ClusterError(f"node {node_id} cannot use {address}: another process listens there")
+
+
+class Cluster(ClusterLayout, ABC):
+    """Nodes that can be started, crashed, added and waited for. All failures raise `ClusterError`.
+
+    As a context manager, it starts the nodes, waits until they have settled, and stops them on exit.
+    """
+
+    def __init__(self, data_dir: Path, *, nodes: int, base_port: int, secure: bool) -> None:
+        super().__init__(data_dir, nodes=nodes, base_port=base_port, secure=secure)
+        self._needs_auth_setup = False
+        self._halted: set[int] = set()  # the nodes that this object has killed, terminated or paused
+
     # Lifecycle
 
     @abstractmethod
@@ -104,7 +170,7 @@ class Cluster(ABC):
     def __enter__(self) -> Self:
         self.start()
         try:
-            self.wait_serving()
+            self.wait_settled()
         except BaseException:
             self.stop()
             raise
@@ -117,6 +183,7 @@ class Cluster(ABC):
         """Crash a node as SIGKILL does. It stays down until `restart`."""
         with self._changing():
             self._stop_node(self._require_alive(node_id), gracefully=False)
+        self._halted.add(node_id)
 
     def restart(self, node_id: int, *, environment: Mapping[str, str] | None = None) -> None:
         """Start a node, first stopping it gracefully if it is running. `environment` applies to this start only."""
@@ -124,6 +191,7 @@ class Cluster(ABC):
             self._stop_node(self._known(node_id), gracefully=True)
             self._check_ports_free(node_id)
             self._start_node(node_id, environment or {})
+        self._halted.discard(node_id)
         self._on_started(node_id, is_joining=False)
 
     # Membership
@@ -132,7 +200,9 @@ class Cluster(ABC):
         """Start a node that joins as a voter or as a learner, and return its id."""
         with self._changing():
             node_id = next_node_id(self.node_ids)
-            self._start_joiner(node_id, {"learner": learner}, {})
+            self._prepare_joiner(node_id, {"learner": learner})
+            self._start_node(node_id, {})
+        self._halted.discard(node_id)
         self._on_started(node_id, is_joining=True)
         return node_id
 
@@ -142,7 +212,9 @@ class Cluster(ABC):
             self._check_replaceable(self._known(node_id))
             self._stop_node(node_id, gracefully=False)
             shutil.rmtree(self.node_dir(node_id), ignore_errors=True)
-            self._start_joiner(node_id, {"replace": True}, environment or {})
+            self._prepare_joiner(node_id, {"replace": True})
+            self._start_node(node_id, environment or {})
+        self._halted.discard(node_id)
         self._on_started(node_id, is_joining=True)
 
     def remove(self, node_id: int) -> None:
@@ -167,65 +239,56 @@ class Cluster(ABC):
             shutil.rmtree(self.node_dir(node_id), ignore_errors=True)
             del self._membership[node_id]
 
-    # Partitions
-
-    def partition(self, *groups: int | Iterable[int], one_way: bool = False) -> None:
-        """Silently drop peer messages between groups of nodes, until `heal`. Repeated calls accumulate.
-
-        Args:
-            *groups: Two or more disjoint groups, each a node id or a collection of ids. For example,
-                `partition(1, {2, 3})` isolates node 1. A node in no group keeps its links.
-            one_way: Drop only the messages from each group to the groups listed after it.
-        """
-        sets = [set(map(self._known, [group] if isinstance(group, int) else group)) for group in groups]
-        if len(sets) < 2:
-            raise ClusterError("a partition needs at least two groups of nodes")
-        for one, other in combinations(sets, 2):
-            if one & other:
-                raise ClusterError(f"node {min(one & other)} is in two groups")
-        links = [(a, b) for one, other in combinations(sets, 2) for a in one for b in other]
-        self._running_partitions().block(links if one_way else links + [(b, a) for a, b in links])
-
-    def heal(self) -> None:
-        """Remove all partitions."""
-        self._running_partitions().heal()
-
     # Waiting. These methods fail early if a node exits.
 
     def leader(self, *, timeout_s: float = TIMEOUT_S) -> int:
         """Wait for a leader that a majority follows and can reach, and return its id."""
-        found: list[int] = []
+        leader: int | None = None
 
         def has_leader() -> bool:
+            nonlocal leader
             self._check_nodes()
-            found[:] = [i for i in self.node_ids if self.is_alive(i) and self._leads_majority(i)]
-            return len(found) == 1
+            return (leader := self._find_leader()) is not None
 
         if not wait_until(has_leader, timeout_s=timeout_s):
             raise ClusterError(f"no node leads a majority after {timeout_s:g} s")
-        return found[0]
+        assert leader is not None
+        return leader
 
-    def wait_ready(self, *node_ids: int, timeout_s: float = TIMEOUT_S) -> None:
-        """Wait until the given nodes (default: all) accept client requests, even without a leader."""
-        self._wait(node_ids, self._is_ready, "is not ready", timeout_s)
+    def wait_settled(self, *node_ids: int, timeout_s: float = TIMEOUT_S) -> int:
+        """Wait until the given nodes have settled, and return the id of their leader.
 
-    def wait_serving(self, *node_ids: int, timeout_s: float = TIMEOUT_S) -> None:
-        """Wait until the given nodes (default: all) are ready and have a leader.
+        Nodes have settled when each is listed as a member by name, votes unless it is a learner, serves clients,
+        follows the same leader, and has applied every slot that was decided before. The default is all nodes that have
+        not been killed, terminated or paused. During a partition, name those that can reach a quorum.
 
         The first call after `start` also enables authentication in a secured cluster.
         """
-        self._wait(node_ids, lambda i: self._is_ready(i) and self._has_leader(i), "is not serving", timeout_s)
+        node_ids = node_ids or tuple(i for i in self.node_ids if i not in self._halted)
+        self._wait(node_ids, self._has_joined, "is not serving", timeout_s)
         if self._needs_auth_setup:
             self._enable_auth()
             self._needs_auth_setup = False
+        leader: int | None = None
+        behind = node_ids
 
-    def wait_joined(self, node_id: int, *, timeout_s: float = TIMEOUT_S) -> None:
-        """Wait until a new node has caught up and, unless it is a learner, votes."""
+        def have_settled() -> bool:
+            nonlocal leader, behind
+            self._check_running(node_ids)
+            if (leader := self._find_leader()) is None:
+                return False
+            # Only the leader of a majority confirms such a read, and the node first applies all that was decided.
+            behind = tuple(i for i in node_ids if not self._serves_linearizable_reads(i))
+            return not behind and self._leads_majority(leader)
 
-        def is_member(i: int) -> bool:
-            return self._is_ready(i) and has_joined(i, self.endpoint(i), **self.client_options)
+        if not wait_until(have_settled, timeout_s=timeout_s):
+            raise ClusterError(self._describe((behind or node_ids)[0], f"is not serving after {timeout_s:g} s"))
+        assert leader is not None
+        return leader
 
-        self._wait([node_id], is_member, "has not joined", timeout_s)
+    def wait_started(self, *node_ids: int, timeout_s: float = TIMEOUT_S) -> None:
+        """Wait until the given nodes (default: all) accept requests. Unlike `wait_settled`, this needs no quorum."""
+        self._wait(node_ids or self.node_ids, self._has_started, "has not started", timeout_s)
 
     # What a subclass provides
 
@@ -238,10 +301,14 @@ class Cluster(ABC):
         """Stop a node if it is running, and wait until it has released its files and ports."""
 
     @abstractmethod
-    def _is_ready(self, node_id: int) -> bool: ...
+    def _has_started(self, node_id: int) -> bool: ...
 
     @abstractmethod
-    def _has_leader(self, node_id: int) -> bool: ...
+    def _has_joined(self, node_id: int) -> bool:
+        """Return whether a node has published its name and, unless it is a learner, votes."""
+
+    @abstractmethod
+    def _serves_linearizable_reads(self, node_id: int) -> bool: ...
 
     @abstractmethod
     def _leads_majority(self, node_id: int) -> bool: ...
@@ -251,10 +318,10 @@ class Cluster(ABC):
         self._running_partitions()
         return nullcontext()
 
-    def _on_started(self, node_id: int, *, is_joining: bool) -> None:  # noqa: B027
+    def _on_started(self, node_id: int, *, is_joining: bool) -> None:
         """Act after `restart`, `add` or `replace`."""
 
-    def _check_nodes(self) -> None:  # noqa: B027
+    def _check_nodes(self) -> None:
         """Raise if there is a reason not to go on waiting."""
 
     def _describe(self, node_id: int, problem: str | None) -> str:
@@ -263,65 +330,34 @@ class Cluster(ABC):
 
     # Helpers
 
-    def _start_nodes(self) -> None:
-        for node_id in self.node_ids:
-            self._check_ports_free(node_id)
-        if self.certs is not None:
-            ensure_certificates(self.certs.path, nodes=self.node_ids)
-            self._needs_auth_setup = True
-        self._partitions = Partitions(self.data_dir / "partitions")
-        self._partitions.heal()
-        for node_id in self.node_ids:
-            self._start_node(node_id, {})
-
-    def _start_joiner(self, node_id: int, settings: dict[str, Any], environment: Mapping[str, str]) -> None:
-        self._check_ports_free(node_id)
-        if self.certs is not None:
-            ensure_certificates(self.certs.path, nodes=[node_id])
-        others = ",".join(self.endpoint(i) for i in self.node_ids if i != node_id)
-        self._membership[node_id] = {"listen_peer": self._address(node_id, offset=1), "join": others, **settings}
-        self._start_node(node_id, environment)
-
-    def _settings(self, node_id: int) -> dict[str, Any]:
-        tls = {"certs_dir": str(self.certs.path)} if self.certs else {}
-        return {"id": node_id, **self._membership[node_id], **tls, "data_dir": str(self.node_dir(node_id))}
-
-    def _address(self, node_id: int, *, offset: int = 0) -> str:
-        return f"{HOST}:{self._base_port + PORTS_PER_NODE * (node_id - 1) + offset}"
-
-    def _known(self, node_id: int) -> int:
-        if node_id not in self._membership:
-            known = ", ".join(map(str, self.node_ids))
-            raise ClusterError(f"there is no node {node_id}: this cluster has nodes {known}")
-        return node_id
+    def _prepare_nodes(self) -> None:
+        super()._prepare_nodes()
+        self._needs_auth_setup = self._is_secure
+        self._halted.clear()
 
     def _require_alive(self, node_id: int) -> int:
         if not self.is_alive(node_id):
             raise ClusterError(f"node {node_id} is already dead: restart it first")
         return node_id
 
-    def _running_partitions(self) -> Partitions:
-        if self._partitions is None:
-            raise ClusterError("the cluster is not running")
-        return self._partitions
-
-    def _check_ports_free(self, node_id: int) -> None:
-        """Fail if a port is in use, because a server listening there would answer in the node's place."""
-        for address in (self._address(node_id), self._address(node_id, offset=1)):
-            if not is_free(address):
-                raise ClusterError(f"node {node_id} cannot use {address}: another process listens there")
-
     def _wait(self, node_ids: Iterable[int], condition: Callable[[int], bool], problem: str, timeout_s: float) -> None:
         def is_done() -> bool:
-            is_alive = self.is_alive(node_id)
-            self._check_nodes()
-            if not is_alive:
-                raise ClusterError(self._describe(node_id, None))
+            self._check_running([node_id])
             return condition(node_id)
 
-        for node_id in node_ids or self.node_ids:
+        for node_id in node_ids:
             if not wait_until(is_done, timeout_s=timeout_s):
                 raise ClusterError(self._describe(node_id, f"{problem} after {timeout_s:g} s"))
+
+    def _check_running(self, node_ids: Iterable[int]) -> None:
+        dead = [i for i in node_ids if not self.is_alive(i)]
+        self._check_nodes()  # afterwards, so that a fatal error is reported as such
+        if dead:
+            raise ClusterError(self._describe(dead[0], None))
+
+    def _find_leader(self) -> int | None:
+        found = [i for i in self.node_ids if self.is_alive(i) and self._leads_majority(i)]
+        return found[0] if len(found) == 1 else None
 
     def _connect(self, node_ids: Iterable[int]) -> Client:
         # Use unary RPCs, because a pipelined client makes an extra write to open its retry session.
@@ -366,10 +402,3 @@ def next_node_id(node_ids: Iterable[int]) -> int:
     if not free:
         raise ClusterError(f"a local cluster has at most {NODES_MAX} nodes: remove one first")
     return next((i for i in free if i > max(taken)), free[0])
-
-
-def has_joined(node_id: int, endpoint: str, **client_options: Any) -> bool:
-    """Return whether the node is now a voter (or learner, if added as one) and has published its client address."""
-    with Client(endpoint, timeout=2, pipelined=False, **client_options) as client, suppress(KvError):
-        return any(m.member_id == node_id and m.role != "joining" and m.client_urls for m in client.members())
-    return False

@@ -22,6 +22,7 @@ from kvstore.devcluster.processes import KV_SERVER, Process, http_get, is_paused
 from kvstore.net.partitions import Partitions
 
 READY_LINE: Final = b"accepting client requests on "  # logged by kv-server, even if it has no quorum
+_JOINED_LINE: Final = b"ready to serve client requests"  # etcd's wording, which the tools that launch it wait for
 
 
 class ProcessState(enum.Enum):
@@ -151,7 +152,9 @@ class LocalCluster(Cluster):
                     self._state.is_secure |= saved.is_secure
             self._state.supervisor, self._state.processes = this_process, {}
             self._adopt(self._state)
-            self._start_nodes()
+            self._prepare_nodes()
+            for node_id in self.node_ids:
+                self._start_node(node_id, {})
 
     def stop(self, *, timeout_s: float = TIMEOUT_S) -> tuple[int, ...]:
         """Stop all nodes, keeping their data. Return the ids of those that had to be killed after `timeout_s`."""
@@ -170,6 +173,7 @@ class LocalCluster(Cluster):
         with self._changing():
             if processes.stop([self._state.processes[self._require_alive(node_id)]], timeout_s=timeout_s):
                 raise ClusterError(f"node {node_id} was alive {timeout_s:g} s after SIGTERM, and has been killed")
+        self._halted.add(node_id)
 
     def pause(self, node_id: int) -> None:
         """Pause a node with SIGSTOP. Its connections stay open."""
@@ -177,6 +181,7 @@ class LocalCluster(Cluster):
             send_signal(self._state.processes[self._require_alive(node_id)], signal.SIGSTOP)
             if not wait_until(lambda: self.process_state(node_id) is not ProcessState.RUNNING, timeout_s=TIMEOUT_S):
                 raise ClusterError(f"node {node_id} still runs {TIMEOUT_S:g} s after SIGSTOP")
+        self._halted.add(node_id)
 
     def resume(self, node_id: int) -> None:
         """Resume a paused node with SIGCONT."""
@@ -185,6 +190,7 @@ class LocalCluster(Cluster):
                 raise ClusterError(f"node {node_id} is not paused")
             send_signal(process, signal.SIGCONT)
             wait_until(lambda: not is_paused(process), timeout_s=TIMEOUT_S)
+        self._halted.discard(node_id)
 
     def _start_node(self, node_id: int, environment: Mapping[str, str]) -> None:
         state, flags = self._state, []
@@ -202,11 +208,14 @@ class LocalCluster(Cluster):
         if (process := self._state.processes.get(node_id)) is not None:
             processes.stop([process], timeout_s=TIMEOUT_S if gracefully else 0)
 
-    def _is_ready(self, node_id: int) -> bool:
+    def _has_started(self, node_id: int) -> bool:
         return (process := self.process(node_id)) is not None and READY_LINE in processes.read_output(process)
 
-    def _has_leader(self, node_id: int) -> bool:
-        return self.health(node_id) is Health.SERVING
+    def _has_joined(self, node_id: int) -> bool:
+        return (process := self.process(node_id)) is not None and _JOINED_LINE in processes.read_output(process)
+
+    def _serves_linearizable_reads(self, node_id: int) -> bool:
+        return self._get(node_id, "/readyz/linearizable_read") == "ok\n"
 
     def _leads_majority(self, node_id: int) -> bool:
         def claims_to_lead() -> bool:

@@ -107,6 +107,7 @@ class Server(PeerHandler):
         message_filter: Decides which peer messages are delivered. Tests use it to create partitions.
         disk_space: That of the previous `Server` of this node, which remembers whether the disk was full.
         owns_process: Nothing else runs in this process, so that its growth counts against the limit for clients.
+        rng: Decides the node's random delays. Tests pass a seeded one.
 
     Attributes:
         failure: Completes with the cause when the node must exit or restart.
@@ -120,13 +121,14 @@ class Server(PeerHandler):
         message_filter: MessageFilter | None = None,
         disk_space: DiskSpace | None = None,
         owns_process: bool = False,
+        rng: Random | None = None,
     ) -> None:
         self._config = config
         self._message_filter = message_filter
         self.disk_space = disk_space or DiskSpace(
             DirectoryVolume(config.data_dir), free_min_bytes=config.disk_free_min_bytes
         )
-        self._rng = Random()  # noqa: S311  only used for jitter
+        self._rng = rng or Random()  # noqa: S311  only used for jitter
         self._cleanup = contextlib.AsyncExitStack()
         self._audit = AuditLog(config.audit_log or config.data_dir / "audit.log")
         self._cleanup.callback(self._audit.close)

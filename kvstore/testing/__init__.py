@@ -1,1 +1,1 @@
-"""Test support for applications: an in-process cluster, and pytest fixtures that provide it."""
+"""Test support for applications: a cluster of real nodes, and pytest fixtures that provide it."""

@@ -18,7 +18,7 @@ import pytest
 if TYPE_CHECKING:
     from kvclient import Client
 
-    from kvstore.testing.base import TestCluster
+    from kvstore.testing.cluster import TestCluster
 
 
 _DEFAULT_NODES = 3
@@ -34,8 +34,8 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.fixture(scope="session")
 def kv_cluster_class() -> "type[TestCluster]":
-    """Choose `ProcessCluster` for the other fixtures. Override this fixture to get `InProcessCluster`."""
-    from kvstore.testing.base import ProcessCluster  # noqa: PLC0415
+    """Choose `ProcessCluster` for the other fixtures. Override this fixture to get a subclass."""
+    from kvstore.testing.cluster import ProcessCluster  # noqa: PLC0415
 
     return ProcessCluster
 

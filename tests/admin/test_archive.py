@@ -130,7 +130,7 @@ def test_random_revisions_after_random_kills_equal_the_cluster(tmp_path, object_
                     cluster.kill(victim)
                     wait_until_archived()
                     cluster.restart(victim)
-                    cluster.wait_serving()
+                    cluster.wait_settled()
                 wait_until_archived()
         cluster.add(learner=True)  # configurations count toward the state hash
         client.auth.add_role("auditor")

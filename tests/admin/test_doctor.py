@@ -97,7 +97,7 @@ def test_upgraded_node_with_other_settings_and_clock_that_then_stops(tmp_path):
         assert not re.search("differs|clock|not checked", doctor(*endpoints))
 
         cluster.restart(3, environment=environment)
-        cluster.wait_serving()
+        cluster.wait_settled()
         block_until(lambda: releases() == [__version__, __version__, "9.8.7"])
         assert re.findall(r"starting .*release=(\S+)", read_output(cluster, 3)) == [__version__, "9.8.7"]
         output = doctor(*endpoints, f"--bundle={bundle}")

@@ -18,8 +18,8 @@ from kvclient import Client
 from kvstore.admin import check
 from kvstore.admin.restore import restore
 from kvstore.cli.admin import cli
-from kvstore.testing.cluster import InProcessCluster
 from tests.storage.helpers import flip_bit
+from tests.virtual.threaded import InProcessCluster
 
 
 def admin(*arguments: object) -> Result:

@@ -4,11 +4,11 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from kvstore.testing.cluster import InProcessCluster
 from tests.client.cli.runner import CliRunner
 from tests.client.clients import client_factory
 from tests.client.etcd import EtcdProcess, etcd
 from tests.client.servers import ApiServer, EventLoop, api_server, shared_loop
+from tests.virtual.threaded import InProcessCluster
 
 
 @pytest.fixture(scope="package", autouse=True)

@@ -24,10 +24,10 @@ from kvclient import (
 )
 
 import kvstore
-from kvstore.testing.cluster import InProcessCluster
 from tests.client.clients import BlockingProxy
 from tests.client.servers import shared_loop
 from tests.docs.pages import ROOT
+from tests.virtual.threaded import InProcessCluster
 from tests.waiting import WAIT_S
 
 MINUTE = timedelta(minutes=1)

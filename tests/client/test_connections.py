@@ -14,11 +14,11 @@ from kvclient import AsyncClient, Client, KvError, _grpc
 from kvstore.devcluster.cluster import LocalCluster
 from kvstore.frontend import Frontend
 from kvstore.net.ports import free_base_port
-from kvstore.testing.cluster import InProcessCluster
 from tests.api.fake_replica import etcd_methods
 from tests.client.etcd import etcd
 from tests.client.servers import Reject, api_server, scripted_server, unused_endpoint
 from tests.tcp_proxy import TcpProxy
+from tests.virtual.threaded import InProcessCluster
 from tests.waiting import WAIT_S
 
 

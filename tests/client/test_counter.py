@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from kvclient import AsyncClient, Client, FailedPrecondition, InvalidArgument, OutOfRange
 
-from kvstore.testing.cluster import InProcessCluster
+from tests.virtual.threaded import InProcessCluster
 from tests.waiting import WAIT_S, block_until
 
 INT64_MAX = 2**63 - 1

@@ -20,10 +20,10 @@ from kvclient._credentials import Credentials
 from kvstore.devcluster.cluster import LocalCluster
 from kvstore.net.ports import free_base_port
 from kvstore.net.tls.authority import Authority, ensure_certificates
-from kvstore.testing.cluster import InProcessCluster
 from tests.client.etcd import etcd
 from tests.client.servers import expect_error_at_deadline, shared_loop, unused_endpoint
 from tests.tcp_proxy import TcpProxy
+from tests.virtual.threaded import InProcessCluster
 from tests.waiting import WAIT_S
 
 

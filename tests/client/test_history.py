@@ -20,8 +20,8 @@ from kvclient import (
 )
 from kvclient.history import History, format_time, parse_moment
 
-from kvstore.testing.cluster import InProcessCluster
 from tests.client.cli.runner import CliRunner
+from tests.virtual.threaded import InProcessCluster
 from tests.waiting import WAIT_S, block_until
 
 

@@ -3,7 +3,7 @@
 import pytest
 from kvclient import Compare, Delete, Get, Put
 
-from kvstore.testing.cluster import InProcessCluster
+from tests.virtual.threaded import InProcessCluster
 from tests.waiting import WAIT_S
 
 

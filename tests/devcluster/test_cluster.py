@@ -39,7 +39,7 @@ def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
     cluster = make_cluster(tmp_path / "data")
     cluster.start()
     try:
-        cluster.wait_ready()
+        cluster.wait_started()
         yield cluster
     finally:
         cluster.stop()
@@ -66,7 +66,7 @@ def test_start_and_stop(tmp_path: Path) -> None:
     cluster = make_cluster(tmp_path / "data")
 
     cluster.start()
-    cluster.wait_ready()
+    cluster.wait_started()
     processes = [cluster.process(i) for i in cluster.node_ids]
     assert process_states(cluster) == [ProcessState.RUNNING] * 3
     assert (tmp_path / "data").stat().st_mode & 0o777 == 0o700
@@ -86,7 +86,7 @@ def test_kill_and_restart(cluster: LocalCluster) -> None:
     assert cluster.exit_code(2) == -signal.SIGKILL
 
     cluster.restart(2)
-    cluster.wait_ready(2)
+    cluster.wait_started(2)
     assert process_states(cluster) == [ProcessState.RUNNING] * 3
     assert cluster.process(2) != before
     assert cluster.log_path(2).read_text().count("accepting client") == 2, "one log per node, not per process"
@@ -95,14 +95,14 @@ def test_kill_and_restart(cluster: LocalCluster) -> None:
 def test_readiness_ignores_earlier_log_lines(tmp_path: Path) -> None:
     cluster = make_cluster(tmp_path / "data", nodes=1)
     cluster.start()
-    cluster.wait_ready()
+    cluster.wait_started()
     cluster.stop()
     silent = make_cluster(tmp_path / "data", "--never-ready", nodes=1)
 
     silent.start()
     try:
         with pytest.raises(ClusterError, match=r"node 1 is not ready after 0\.5 s"):
-            silent.wait_ready(timeout_s=0.5)
+            silent.wait_started(timeout_s=0.5)
     finally:
         silent.stop()
 
@@ -154,7 +154,7 @@ def test_paused_node_can_be_killed_or_stopped(cluster: LocalCluster) -> None:
 def test_stop_kills_node_that_ignores_sigterm(tmp_path: Path) -> None:
     cluster = make_cluster(tmp_path / "data", "--ignore-sigterm", nodes=1)
     cluster.start()
-    cluster.wait_ready()
+    cluster.wait_started()
 
     killed_node_ids = cluster.stop(timeout_s=0.2)
     assert killed_node_ids == (1,)
@@ -184,7 +184,7 @@ def test_startup_failure_includes_log_tail(tmp_path: Path) -> None:
 
     cluster.start()
     with pytest.raises(ClusterError, match=r"node 1 exited with code 2; its log ends:\ninjected failure"):
-        cluster.wait_ready()
+        cluster.wait_started()
     cluster.stop()
 
 
@@ -214,7 +214,7 @@ def test_attach_controls_same_nodes(cluster: LocalCluster) -> None:
 
     other.restart(1)
     assert cluster.is_alive(1)
-    cluster.wait_ready(1)
+    cluster.wait_started(1)
 
 
 def test_attach_requires_running_cluster(tmp_path: Path) -> None:
@@ -243,7 +243,7 @@ def test_stale_state_file_does_not_block_start(cluster: LocalCluster) -> None:
     new_cluster = make_cluster(cluster.data_dir)
     new_cluster.start()
 
-    new_cluster.wait_ready()
+    new_cluster.wait_started()
     assert process_states(new_cluster) == [ProcessState.RUNNING] * 3
     new_cluster.stop()
 

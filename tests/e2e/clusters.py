@@ -62,7 +62,7 @@ def run_cluster(
     cluster = LocalCluster(data_dir, nodes=nodes, base_port=free_base_port(nodes=nodes), server_flags=flags, **options)
     try:
         cluster.start()
-        cluster.wait_serving()
+        cluster.wait_settled()
         yield cluster
     finally:
         for node_id in cluster.node_ids:

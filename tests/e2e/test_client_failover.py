@@ -30,7 +30,7 @@ def kill_leaders(cluster: LocalCluster, progress) -> None:
         cluster.kill(leader)
         wait_for_progress()
         cluster.restart(leader)
-        cluster.wait_serving()
+        cluster.wait_settled()
 
 
 def test_watch_delivers_each_event_once_across_leader_kills(cluster):
@@ -96,7 +96,7 @@ def test_writes_apply_exactly_once_across_leader_kills(cluster, kills):
             leader = leader_of(cluster)
             cluster.kill(leader)
             cluster.restart(leader)
-            cluster.wait_serving()
+            cluster.wait_settled()
     assert not load.errors
     # Read the writes back, then kill the nodes and check that their stored data agrees and matches the writes.
     check_writes_and_disks(cluster, load.writes)

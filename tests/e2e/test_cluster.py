@@ -76,7 +76,7 @@ def test_five_nodes_tolerate_two_failures(tmp_path: Path) -> None:
 
         for node_id in down:
             cluster.restart(node_id)
-        cluster.wait_serving()
+        cluster.wait_settled()
         for node_id in down:
             assert get_value(clients[node_id], "during") == b"three"
 
@@ -88,7 +88,7 @@ def test_full_restart_keeps_data_revisions_and_ballots(cluster: LocalCluster, cl
 
     assert cluster.stop() == (), "these nodes did not stop gracefully and were killed"
     cluster.start()
-    cluster.wait_serving()
+    cluster.wait_settled()
 
     for client in clients.values():
         for number in clients:
@@ -126,7 +126,7 @@ def test_quorum_loss_allows_only_serializable_reads(cluster: LocalCluster, clien
     assert get_value(client, "key", serializable=True) == b"old"
 
     cluster.restart(down[0])
-    cluster.wait_serving(survivor, down[0])
+    cluster.wait_settled(survivor, down[0])
     assert get_value(client, "key") in {b"old", b"new"}  # "new" had an unknown outcome; "newer" was rejected
     client.put("key", "newest")
     assert get_value(clients[down[0]], "key") == b"newest"
@@ -146,7 +146,7 @@ def test_rolling_restart_causes_no_write_errors(stable_cluster: LocalCluster) ->
                 assert leader_of(cluster) != leader
             load.wait_for_progress()
             cluster.restart(node_id)
-            cluster.wait_serving(node_id)
+            cluster.wait_settled(node_id)
             load.reconnect(node_id)  # moves the writers that failed over back to this node
         load.wait_for_progress()
 
@@ -215,7 +215,7 @@ def test_killed_leader_rejoins_as_follower(cluster: LocalCluster) -> None:
     # Write "1" to each of `TEST_KEY_COUNT` keys under key/.
     set_test_keys_to(cluster, 1)
     cluster.restart(leader)
-    cluster.wait_serving(leader)
+    cluster.wait_settled(leader)
 
     assert leader_of(cluster) != leader
     with connect(cluster, leader) as client:

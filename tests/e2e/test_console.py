@@ -10,9 +10,9 @@ from kvclient.history import format_time
 from playwright.sync_api import Error, Page, expect
 
 from kvstore.storage.space import DirectoryVolume, Usage
-from kvstore.testing.cluster import InProcessCluster
 from tests.browser import chromium, page_failing_on_errors
 from tests.http_client import fetch_status_and_body
+from tests.virtual.threaded import InProcessCluster
 from tests.waiting import block_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs("chromium")]

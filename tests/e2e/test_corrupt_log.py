@@ -65,7 +65,7 @@ def copy_data_dir(cluster: LocalCluster, node_id: int, copy: Path) -> None:
     cluster.terminate(node_id)
     shutil.copytree(cluster.node_dir(node_id), copy)
     cluster.restart(node_id)
-    cluster.wait_ready(node_id)
+    cluster.wait_started(node_id)
 
 
 def restart_from_copy(cluster: LocalCluster, node_id: int, copy: Path) -> None:
@@ -91,7 +91,7 @@ def test_node_votes_again_after_log_corruption(cluster: LocalCluster, tmp_path: 
         cluster.terminate(other)  # every quorum now needs the recovered node
         put_keys(cluster, victim, value=100 + round_)
         cluster.restart(other)
-        cluster.wait_ready(other)
+        cluster.wait_started(other)
         with client_per_node(cluster) as clients:
             for client in clients.values():
                 assert {kv.value for kv in retry(client.get_prefix, "key/")} == {b"%d" % (100 + round_)}

@@ -77,7 +77,7 @@ def test_leader_with_minority_state_hash_is_rebuilt(cluster: LocalCluster) -> No
         progress = read_progress(connection)  # the row that records how much of the log has been applied
         write_progress(connection, progress._replace(state_hash=progress.state_hash[::-1]))
     cluster.restart(victim)
-    cluster.wait_serving(victim)
+    cluster.wait_settled(victim)
     with connect(cluster, leader_of(cluster)) as client:
         client.maintenance.move_leader(victim)
     # Each value takes one log entry per test key. Write enough values to reach the next comparison of hashes.

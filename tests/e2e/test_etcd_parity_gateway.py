@@ -6,9 +6,9 @@ from urllib.request import urlopen
 
 import pytest
 
-from kvstore.testing.cluster import InProcessCluster
 from tests.client.etcd import etcd
 from tests.http_client import fetch_status_and_body
+from tests.virtual.threaded import InProcessCluster
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs("etcd")]
 

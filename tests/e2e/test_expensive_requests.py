@@ -71,7 +71,7 @@ def test_cluster_survives_expensive_requests(tmp_path: Path) -> None:
 
         cluster.kill(follower)
         cluster.restart(follower)
-        cluster.wait_serving()
+        cluster.wait_settled()
         with connect(cluster, follower) as client:
             client.put("after", "1")
         check_replicas_agree(cluster)

@@ -91,7 +91,7 @@ def test_io_error_stops_node(
     cluster = short_log_retention_cluster
     victim = leader_of(cluster)
     cluster.restart(victim, environment=disk.environment)
-    cluster.wait_serving()
+    cluster.wait_settled()
     acknowledged = 0
     disk.fail(failure)
     with connect(cluster) as client:

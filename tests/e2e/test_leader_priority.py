@@ -12,9 +12,9 @@ pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 def test_leadership_moves_to_the_node_with_the_highest_priority(cluster: LocalCluster) -> None:
     preferred, distant = peers_of(cluster, leader_of(cluster))
     cluster.restart(distant, environment={"KV_LEADER_PRIORITY": "0"})
-    cluster.wait_serving()
+    cluster.wait_settled()
     cluster.restart(preferred, environment={"KV_LEADER_PRIORITY": "2"})
-    cluster.wait_serving()
+    cluster.wait_settled()
     block_until(lambda: cluster.leader() == preferred)
     cluster.kill(preferred)
     with connect(cluster, distant) as client:

@@ -24,7 +24,7 @@ def restart_cluster(cluster: LocalCluster, _client: Client) -> None:
     kill_simultaneously(cluster, cluster.node_ids)
     for node_id in cluster.node_ids:
         cluster.restart(node_id)
-    cluster.wait_ready()
+    cluster.wait_started()
 
 
 @pytest.mark.parametrize("disturb", [move_leader, restart_cluster])

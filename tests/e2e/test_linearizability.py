@@ -34,7 +34,7 @@ def test_history_is_linearizable_under_kills_and_pauses(cluster: LocalCluster, t
             cluster.kill(killed)
             load.wait_for_progress()
             cluster.restart(killed)
-            cluster.wait_serving(killed)
+            cluster.wait_settled(killed)
             load.wait_for_progress()
             paused = leader_of(cluster)
             cluster.pause(paused)
@@ -45,7 +45,7 @@ def test_history_is_linearizable_under_kills_and_pauses(cluster: LocalCluster, t
             cluster.kill(follower)
             load.wait_for_progress()
             cluster.restart(follower)
-            cluster.wait_serving()
+            cluster.wait_settled()
 
     history = load.recorder.history()
     history.save(tmp_path / "history.txt")

@@ -82,7 +82,7 @@ async def test_lock_service_is_exclusive_across_leader_kills(cluster: LocalClust
         cluster.kill(leader)
         await wait_for_progress()
         await asyncio.to_thread(cluster.restart, leader)
-        await asyncio.to_thread(cluster.wait_serving)
+        await asyncio.to_thread(cluster.wait_settled)
     acknowledged = count_increments()
     for task in tasks:
         task.cancel()

@@ -112,7 +112,7 @@ def test_cluster_grows_and_shrinks_until_no_original_node_is_left(tmp_path: Path
             for _ in range(2):
                 check_progress()
                 for node_id in [cluster.add(), cluster.add()]:  # two nodes join at once
-                    cluster.wait_joined(node_id)
+                    cluster.wait_settled(node_id)
             check_progress()
             cluster.remove(1)
             check_progress()
@@ -148,8 +148,8 @@ def replace_with_kill(cluster: LocalCluster, node_id: int, victim: str, rng: Ran
     for i in killed:
         assert cluster.exit_code(i) == -signal.SIGKILL
         cluster.restart(i)
-    cluster.wait_joined(node_id)
-    cluster.wait_serving()
+    cluster.wait_settled(node_id)
+    cluster.wait_settled()
     return point
 
 

@@ -99,7 +99,7 @@ async def proxied_cluster(data_dir: Path) -> AsyncIterator[ProxiedCluster]:
         cluster.start()
         for node, proxy in proxies.items():
             await stack.enter_async_context(proxy.listening(base + (node - 1) * PORTS_PER_NODE + 1))
-        await asyncio.to_thread(cluster.wait_serving, timeout_s=WAIT_S)
+        await asyncio.to_thread(cluster.wait_settled, timeout_s=WAIT_S)
         yield ProxiedCluster(cluster, proxies)
 
 

@@ -56,7 +56,7 @@ def power_cycle(cluster: LocalCluster, node_ids: Sequence[int], load: WriteLoad,
         blocks_lost += drop_unsynced_blocks(cluster.node_dir(node_id), shadow_dir / str(node_id), rng)
         cluster.restart(node_id)
     for node_id in node_ids:
-        cluster.wait_serving(node_id)
+        cluster.wait_settled(node_id)
         load.reconnect(node_id)
     targets = {node_id: load.acknowledged_by_node[node_id] + 20 for node_id in node_ids}
     block_until(lambda: all(load.acknowledged_by_node[i] >= target for i, target in targets.items()))

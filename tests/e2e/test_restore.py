@@ -51,7 +51,7 @@ def restore_all(cluster: LocalCluster, backup: Path) -> None:
         shutil.rmtree(cluster.node_dir(node_id))
         restore(backup, cluster.node_dir(node_id))
         cluster.restart(node_id)
-    cluster.wait_serving()
+    cluster.wait_settled()
 
 
 def test_restored_cluster_keeps_history_and_revisions(tmp_path: Path) -> None:

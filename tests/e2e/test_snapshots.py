@@ -221,7 +221,7 @@ def test_crash_during_log_truncation(cluster: LocalCluster, point: str) -> None:
     cluster.kill(victim)
     # The node crashes the second time that it reaches the failpoint.
     cluster.restart(victim, environment=crash_at_failpoint(point, hit=2))
-    cluster.wait_serving(victim)  # otherwise the node catches up in one batch and truncates only once
+    cluster.wait_settled(victim)  # otherwise the node catches up in one batch and truncates only once
 
     def crashes_after_writes() -> bool:
         set_test_keys_to(cluster, 0)

@@ -189,7 +189,7 @@ def test_data_dir_of_another_cluster_with_same_peers(cluster: LocalCluster, tmp_
     for node_id in cluster.node_ids:
         cluster.node_dir(node_id).rename(tmp_path / f"old{node_id}")
     cluster.start()
-    cluster.wait_serving()
+    cluster.wait_settled()
     cluster.terminate(3)
 
     line = startup_error("--id", "3", "--peers", peers_flag(cluster), "--data-dir", str(tmp_path / "old3"))

@@ -32,7 +32,7 @@ _LOG_PAGE_BYTES = 1 << 24
 def check_writes_and_disks(cluster: LocalCluster, writes: Sequence[Write]) -> None:
     """Run every check in this module, which kills the nodes. They must be running and have untruncated logs."""
     check_revision_order(writes)
-    cluster.wait_serving()
+    cluster.wait_settled()
     wait_converged(cluster)
     with ThreadPoolExecutor() as pool:
         shares = [writes[index :: len(cluster.endpoints)] for index in range(len(cluster.endpoints))]

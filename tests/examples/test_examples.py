@@ -16,8 +16,8 @@ from kvclient import Client, KeyValue
 
 from examples import demo, fibonacci, leader_election
 from examples.leader_election import ELECTION, JOURNAL, append_entry, verify_journal
-from kvstore.testing.cluster import InProcessCluster
 from tests.http_client import fetch_status_and_body
+from tests.virtual.threaded import InProcessCluster
 from tests.waiting import block_until
 
 

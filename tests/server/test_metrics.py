@@ -15,9 +15,9 @@ from kvstore.net.ports import free_base_port
 from kvstore.server.server import Server
 from kvstore.state import Store
 from kvstore.storage import SqliteAcceptorLog
-from kvstore.testing.cluster import InProcessCluster
 from tests.metrics import scrape
 from tests.server.helpers import node_config
+from tests.virtual.threaded import InProcessCluster
 from tests.waiting import WAIT_S, block_until, start_task
 
 # The client sends either etcd's unary RPCs, or all its requests over one stream (the session stream).

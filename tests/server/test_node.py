@@ -1,7 +1,6 @@
-"""The node's event loop, tested below the API on the nodes of an in-process cluster."""
+"""The node's event loop, tested below the API on the nodes of a virtual cluster."""
 
 import asyncio
-from collections.abc import Iterator
 from contextlib import AsyncExitStack, aclosing
 from dataclasses import replace
 from unittest.mock import AsyncMock
@@ -16,25 +15,16 @@ from kvstore.replica.messages import Forward
 from kvstore.server.advertise import publish_member
 from kvstore.server.node import _BACKUPS_MAX, Node
 from kvstore.storage.errors import DiskFull
-from kvstore.testing.cluster import InProcessCluster, NodeFailed
-from tests.waiting import WAIT_S, start_task, until
+from tests.virtual.cluster import VirtualCluster
+from tests.waiting import start_task, until
 
 
-def node_of(cluster: InProcessCluster, node_id: int) -> Node:
-    return cluster._servers[node_id]._started_node()
+def nodes_of(cluster: VirtualCluster) -> list[Node]:
+    return [cluster.node(node_id) for node_id in cluster.node_ids]
 
 
-def nodes_of(cluster: InProcessCluster) -> list[Node]:
-    return [node_of(cluster, node_id) for node_id in cluster.node_ids]
-
-
-def follower_of(cluster: InProcessCluster) -> Node:
-    return node_of(cluster, min(set(cluster.node_ids) - {cluster.leader()}))
-
-
-def run(cluster: InProcessCluster, coroutine):
-    """Run a coroutine on the nodes' event loop and return its result."""
-    return cluster._run(asyncio.wait_for(coroutine, WAIT_S))
+def follower_of(cluster: VirtualCluster) -> Node:
+    return cluster.node(cluster.followers[0])
 
 
 def has_pending_requests(node: Node) -> bool:
@@ -45,228 +35,185 @@ def put(key: bytes, value: bytes = b"value") -> Entry:
     return Entry(put=PutRequest(key=key, value=value))
 
 
-def isolate_all(cluster: InProcessCluster) -> None:
+async def isolate_all(cluster: VirtualCluster) -> None:
     cluster.partition(1, 2, 3)
-    run(cluster, until(lambda: all(node.status().leader is None for node in nodes_of(cluster))))
+    await until(lambda: all(node.status().leader is None for node in nodes_of(cluster)))
 
 
 @pytest.fixture
-def cluster(request: pytest.FixtureRequest) -> Iterator[InProcessCluster]:
-    """Start a cluster and wait until its nodes have finished their own start-up writes."""
-    size = getattr(request, "param", 3)
-    with InProcessCluster(nodes=size, election_timeout_ms=500) as cluster:
-        nodes = nodes_of(cluster)
-        run(
-            cluster,
-            until(lambda: all(len(n.store.members.all()) == size and not has_pending_requests(n) for n in nodes)),
-        )
-        yield cluster
+def cluster(virtual_cluster: VirtualCluster) -> VirtualCluster:
+    return virtual_cluster
 
 
-single_node = pytest.mark.parametrize("cluster", [1], indirect=True)
+single_node = pytest.mark.kv_cluster(nodes=1)
 
 
-def test_write_is_applied_locally_before_it_is_acknowledged(cluster: InProcessCluster) -> None:
-    async def check() -> None:
-        for node in nodes_of(cluster):
-            result = await node.write(put(b"key"))
-            assert node.store.range(RangeRequest(key=b"key")).kvs[0].mod_revision == result.header.revision
-        await until(lambda: len({node.store.state_hash for node in nodes_of(cluster)}) == 1)
-
-    run(cluster, check())
+async def test_write_is_applied_locally_before_it_is_acknowledged(cluster: VirtualCluster) -> None:
+    for node in nodes_of(cluster):
+        result = await node.write(put(b"key"))
+        assert node.store.range(RangeRequest(key=b"key")).kvs[0].mod_revision == result.header.revision
+    await until(lambda: len({node.store.state_hash for node in nodes_of(cluster)}) == 1)
 
 
-def test_acknowledged_write_is_on_a_majority_of_disks(cluster: InProcessCluster) -> None:
+async def test_acknowledged_write_is_on_a_majority_of_disks(cluster: VirtualCluster) -> None:
     def count_copies() -> int:
         logs = cluster.data_dir.glob("*/acceptor.db*")
         return len({file.parent for file in logs if b"unique marker" in file.read_bytes()})
 
-    async def check() -> None:
-        await node_of(cluster, 1).write(put(b"unique marker"))
-        assert count_copies() >= 2
-
-    run(cluster, check())
+    await cluster.node(1).write(put(b"unique marker"))
+    assert count_copies() >= 2
 
 
-def test_linearizable_read_on_any_node_sees_acknowledged_writes(cluster: InProcessCluster) -> None:
-    async def check() -> None:
-        for number, writer in enumerate(nodes_of(cluster) * 5):
-            await writer.write(put(b"key", b"%d" % number))
-            for reader in nodes_of(cluster):
-                await reader.wait_for_read_index()
-                assert reader.store.range(RangeRequest(key=b"key")).kvs[0].value == b"%d" % number
-
-    run(cluster, check())
+async def test_linearizable_read_on_any_node_sees_acknowledged_writes(cluster: VirtualCluster) -> None:
+    for number, writer in enumerate(nodes_of(cluster) * 5):
+        await writer.write(put(b"key", b"%d" % number))
+        for reader in nodes_of(cluster):
+            await reader.wait_for_read_index()
+            assert reader.store.range(RangeRequest(key=b"key")).kvs[0].value == b"%d" % number
 
 
-def test_rejection_by_the_state_machine_is_raised(cluster: InProcessCluster) -> None:
+async def test_rejection_by_the_state_machine_is_raised(cluster: VirtualCluster) -> None:
     with pytest.raises(ApiError, match="etcdserver: key not found"):
-        run(cluster, follower_of(cluster).write(Entry(put=PutRequest(key=b"key", ignore_value=True))))
+        await follower_of(cluster).write(Entry(put=PutRequest(key=b"key", ignore_value=True)))
 
 
 @single_node
-def test_batch_beyond_the_pending_limit_is_rejected_whole(cluster: InProcessCluster) -> None:
-    async def check(node: Node) -> None:
-        # The default limit on pending writes from plain etcd clients. The two arguments do not affect it.
-        limit = ReplicaConfig(acceptor_id=1, incarnation=1).sessionless_writes_max
-        with pytest.raises(TooManyRequests):
-            await node.write_all([put(b"key") for _ in range(limit + 1)])
-        results = await node.write_all([put(b"a"), put(b"b")])
-        assert [result.header.revision for result in results] == [2, 3]  # the rejected puts took no revision
-
-    run(cluster, check(node_of(cluster, 1)))
+async def test_batch_beyond_the_pending_limit_is_rejected_whole(cluster: VirtualCluster) -> None:
+    node = cluster.node(1)
+    # The default limit on pending writes from plain etcd clients. The two arguments do not affect it.
+    limit = ReplicaConfig(acceptor_id=1, incarnation=1).sessionless_writes_max
+    with pytest.raises(TooManyRequests):
+        await node.write_all([put(b"key") for _ in range(limit + 1)])
+    results = await node.write_all([put(b"a"), put(b"b")])
+    assert [result.header.revision for result in results] == [2, 3]  # the rejected puts took no revision
 
 
 @single_node
-def test_partly_proposed_batch_has_an_unknown_outcome(cluster: InProcessCluster, monkeypatch) -> None:
+async def test_partly_proposed_batch_has_an_unknown_outcome(cluster: VirtualCluster, monkeypatch) -> None:
     """The request is cancelled as soon as the first of its 50 puts is applied."""
 
-    async def check(node: Node) -> None:
-        monkeypatch.setattr(node.replica._node_session, "_window", 1)  # one write in flight at a time
-        task = await start_task(node.write_all([put(b"key") for _ in range(50)]))
-        node.add_apply_listener(task.cancel)
-        await asyncio.wait([task])
-        assert task.cancelled(), "the client must not be told that nothing was proposed"
-        assert 2 < (await node.write(put(b"later"))).header.revision < 50
-
-    run(cluster, check(node_of(cluster, 1)))
+    node = cluster.node(1)
+    monkeypatch.setattr(node.replica._node_session, "_window", 1)  # one write in flight at a time
+    task = await start_task(node.write_all([put(b"key") for _ in range(50)]))
+    node.add_apply_listener(task.cancel)
+    await asyncio.wait([task])
+    assert task.cancelled(), "the client must not be told that nothing was proposed"
+    assert 2 < (await node.write(put(b"later"))).header.revision < 50
 
 
-def test_write_that_times_out_without_a_leader_fails_definitely(cluster: InProcessCluster) -> None:
-    async def check(node: Node) -> None:
-        with pytest.raises(NoLeader):
-            async with asyncio.timeout(0.1):
-                await node.write(put(b"key"))
-        assert not has_pending_requests(node)
-
-    isolate_all(cluster)
-    run(cluster, check(node_of(cluster, 1)))
+async def test_write_that_times_out_without_a_leader_fails_definitely(cluster: VirtualCluster) -> None:
+    await isolate_all(cluster)
+    node = cluster.node(1)
+    with pytest.raises(NoLeader):
+        async with asyncio.timeout(0.1):
+            await node.write(put(b"key"))
+    assert not has_pending_requests(node)
 
 
-def test_write_cancelled_after_forwarding_has_an_unknown_outcome(cluster: InProcessCluster, monkeypatch) -> None:
-    async def check(follower: Node) -> None:
-        send = follower._transport.send
+async def test_write_cancelled_after_forwarding_has_an_unknown_outcome(cluster: VirtualCluster, monkeypatch) -> None:
+    follower = follower_of(cluster)
+    send = follower._transport.send
 
-        def cancel_on_forward(to, message) -> None:
-            send(to, message)
-            if isinstance(message, Forward):
-                task.cancel()
+    def cancel_on_forward(to, message) -> None:
+        send(to, message)
+        if isinstance(message, Forward):
+            task.cancel()
 
-        monkeypatch.setattr(follower._transport, "send", cancel_on_forward)
-        task = asyncio.create_task(follower.write(put(b"key")))
-        await asyncio.wait([task])
-        assert task.cancelled()
-        assert not has_pending_requests(follower)
-
-    run(cluster, check(follower_of(cluster)))
+    monkeypatch.setattr(follower._transport, "send", cancel_on_forward)
+    task = asyncio.create_task(follower.write(put(b"key")))
+    await asyncio.wait([task])
+    assert task.cancelled()
+    assert not has_pending_requests(follower)
 
 
-def test_leadership_transfer(cluster: InProcessCluster) -> None:
-    async def check(leader: Node) -> None:
-        await leader.transfer_leadership()
-        assert not leader.is_leader
-        await until(lambda: any(node.is_leader for node in nodes_of(cluster) if node is not leader))
-        assert isinstance(await leader.write(put(b"after")), PutResponse)
-
-    run(cluster, check(node_of(cluster, cluster.leader())))
+async def test_leadership_transfer(cluster: VirtualCluster) -> None:
+    leader = cluster.node(cluster.leader)
+    await leader.transfer_leadership()
+    assert not leader.is_leader
+    await until(lambda: any(node.is_leader for node in nodes_of(cluster) if node is not leader))
+    assert isinstance(await leader.write(put(b"after")), PutResponse)
 
 
-def test_leadership_transfer_returns_on_a_follower(cluster: InProcessCluster) -> None:
-    run(cluster, follower_of(cluster).transfer_leadership())
+async def test_leadership_transfer_returns_on_a_follower(cluster: VirtualCluster) -> None:
+    await follower_of(cluster).transfer_leadership()
 
 
 @single_node
-def test_leadership_transfer_returns_on_a_single_node(cluster: InProcessCluster) -> None:
-    run(cluster, node_of(cluster, 1).transfer_leadership())
+async def test_leadership_transfer_returns_on_a_single_node(cluster: VirtualCluster) -> None:
+    await cluster.node(1).transfer_leadership()
 
 
-def test_listeners_are_notified_of_leader_changes(cluster: InProcessCluster) -> None:
+async def test_listeners_are_notified_of_leader_changes(cluster: VirtualCluster) -> None:
     leaders: dict[Node, int | None] = {}
 
-    async def listen(node: Node) -> None:
+    def listen(node: Node) -> None:
         node.add_leader_listener(lambda: leaders.update({node: node.status().leader}))
 
     for node in nodes_of(cluster):
-        run(cluster, listen(node))
+        listen(node)
     cluster.partition(1, 2, 3)  # isolates every node
-    run(cluster, until(lambda: list(leaders.values()) == [None] * 3))
+    await until(lambda: list(leaders.values()) == [None] * 3)
     cluster.heal()
-    run(
-        cluster,
-        until(lambda: any(set(leaders.values()) == {i} and node_of(cluster, i).is_leader for i in cluster.node_ids)),
-    )
+    await until(lambda: any(set(leaders.values()) == {i} and cluster.node(i).is_leader for i in cluster.node_ids))
 
 
 @single_node
-def test_log_write_failure_stops_the_node_without_a_response(cluster: InProcessCluster, monkeypatch) -> None:
+async def test_log_write_failure_stops_the_node_without_a_response(cluster: VirtualCluster, monkeypatch) -> None:
     def fail(_write: object) -> None:
         raise DiskFull("acceptor.db", reason="injected")
 
-    async def check(node: Node) -> None:
-        monkeypatch.setattr(node._log, "append", fail)
-        task = await start_task(node.write(put(b"key")))
-        await until(lambda: not cluster.is_alive(1))
-        assert not task.done()
-        task.cancel()
-        await asyncio.gather(task, return_exceptions=True)
-
-    run(cluster, check(node_of(cluster, 1)))
-    with pytest.raises(NodeFailed) as failure:
-        cluster.stop()
-    assert isinstance(failure.value.__cause__, DiskFull)
+    node = cluster.node(1)
+    monkeypatch.setattr(node._log, "append", fail)
+    task = await start_task(node.write(put(b"key")))
+    assert isinstance(await cluster.failure(), DiskFull)
+    assert not task.done()
+    task.cancel()
+    await asyncio.gather(task, return_exceptions=True)
 
 
 @single_node
-def test_publishing_an_unchanged_member_writes_nothing(cluster: InProcessCluster, monkeypatch) -> None:
+async def test_publishing_an_unchanged_member_writes_nothing(cluster: VirtualCluster, monkeypatch) -> None:
     """A node publishes its name and URLs by writing them to the replicated member list."""
 
-    async def check(node: Node) -> None:
-        monkeypatch.setattr(node, "write_all", write_all := AsyncMock())
-        await publish_member(cluster._servers[1]._config, node)
-        write_all.assert_not_called()
-
-    run(cluster, check(node_of(cluster, 1)))
+    node = cluster.node(1)
+    monkeypatch.setattr(node, "write_all", write_all := AsyncMock())
+    await publish_member(cluster.config(1), node)
+    write_all.assert_not_called()
 
 
-def test_publishing_can_be_cancelled_without_a_leader(cluster: InProcessCluster, monkeypatch) -> None:
+async def test_publishing_can_be_cancelled_without_a_leader(cluster: VirtualCluster, monkeypatch) -> None:
     """A cancelled write raises a retryable error instead of CancelledError, and publish_member must not retry it."""
 
-    async def check(node: Node) -> None:
-        monkeypatch.setattr(node, "wait_for_read_index", AsyncMock())  # as if the leader was lost just after the read
-        task = await start_task(publish_member(replace(cluster._servers[1]._config, name="renamed"), node))
-        assert has_pending_requests(node)
-        task.cancel()
-        await until(task.done)
-        assert isinstance(task.exception(), NoLeader | NotProposed)
-        assert not has_pending_requests(node)
-
-    isolate_all(cluster)
-    run(cluster, check(node_of(cluster, 1)))
+    await isolate_all(cluster)
+    node = cluster.node(1)
+    monkeypatch.setattr(node, "wait_for_read_index", AsyncMock())  # as if the leader was lost just after the read
+    task = await start_task(publish_member(replace(cluster.config(1), name="renamed"), node))
+    assert has_pending_requests(node)
+    task.cancel()
+    await until(task.done)
+    assert isinstance(task.exception(), NoLeader | NotProposed)
+    assert not has_pending_requests(node)
 
 
 @single_node
-def test_concurrent_backups_are_limited(cluster: InProcessCluster) -> None:
-    async def check(node: Node) -> None:
-        async with AsyncExitStack() as downloads:
-            for _ in range(_BACKUPS_MAX):
-                await anext(await downloads.enter_async_context(aclosing(node.snapshot())))
-            with pytest.raises(SnapshotFailed, match="retry later"):
-                await anext(node.snapshot())
-        assert [chunk async for chunk in node.snapshot()]
-
-    run(cluster, check(node_of(cluster, 1)))
+async def test_concurrent_backups_are_limited(cluster: VirtualCluster) -> None:
+    node = cluster.node(1)
+    async with AsyncExitStack() as downloads:
+        for _ in range(_BACKUPS_MAX):
+            await anext(await downloads.enter_async_context(aclosing(node.snapshot())))
+        with pytest.raises(SnapshotFailed, match="retry later"):
+            await anext(node.snapshot())
+    assert [chunk async for chunk in node.snapshot()]
 
 
-def test_leader_sends_a_write_before_syncing_its_own_log(cluster: InProcessCluster, monkeypatch) -> None:
-    async def check(leader: Node) -> None:
-        append, queued = leader._log.append, []
+async def test_leader_sends_a_write_before_syncing_its_own_log(cluster: VirtualCluster, monkeypatch) -> None:
+    leader = cluster.node(cluster.leader)
+    append, queued = leader._log.append, []
 
-        def record_queues(write) -> None:
-            queued.append(sum(len(link.queue) for link in leader._transport.links if link.is_up))
-            append(write)
+    def record_queues(write) -> None:
+        queued.append(sum(len(link.queue) for link in leader._transport.links if link.is_up))
+        append(write)
 
-        monkeypatch.setattr(leader._log, "append", record_queues)
-        await leader.write(put(b"key"))
-        assert set(queued) == {0}, "no message may still be waiting to be sent when the log write begins"
-
-    run(cluster, check(node_of(cluster, cluster.leader())))
+    monkeypatch.setattr(leader._log, "append", record_queues)
+    await leader.write(put(b"key"))
+    assert set(queued) == {0}, "no message may still be waiting to be sent when the log write begins"

@@ -16,9 +16,9 @@ from kvproto import paxos_pb2 as pb
 
 from kvstore.configuration.versions import LATEST_CLUSTER_VERSION
 from kvstore.net.http2.frames import PREFACE, SETTINGS, frame
-from kvstore.testing.cluster import InProcessCluster
 from kvstore.transport import wire
 from tests.fuzzing import mutate, randomize
+from tests.virtual.threaded import InProcessCluster
 from tests.waiting import WAIT_S
 
 

@@ -20,10 +20,10 @@ from kvstore.server import server as server_module
 from kvstore.server.config import Address, ConfigError, ServerConfig
 from kvstore.server.process import serve
 from kvstore.server.server import Server
-from kvstore.testing.cluster import InProcessCluster
 from tests.api.auth.helpers import read_audit_log
 from tests.server.helpers import node_config, running_server
 from tests.storage.helpers import hide_rows
+from tests.virtual.threaded import InProcessCluster
 from tests.waiting import WAIT_S
 
 

@@ -16,8 +16,8 @@ from kvclient._session.pipeline import STREAM_METHOD
 from kvproto.session_pb2 import ClientBatch, Open, ServerBatch
 
 from kvstore.net.tls.authority import ensure_certificates
-from kvstore.testing.cluster import InProcessCluster
 from tests.fuzzing import KEYS, NUMBERS, randomize
+from tests.virtual.threaded import InProcessCluster
 from tests.waiting import WAIT_S
 
 
@@ -95,7 +95,7 @@ def test_random_session_messages_leave_every_node_serving(cluster: InProcessClus
             with ExitStack() as cleanup:
                 for _ in range(10):
                     fuzz_stream(rng.choice(channels), rng, sessions, cleanup)
-            cluster.wait_serving()
+            cluster.wait_settled()
     assert sessions
     for endpoint in cluster.endpoints:
         with Client(endpoint, pipelined=False, timeout=WAIT_S, **cluster.client_options) as client:

@@ -12,7 +12,6 @@ from kvproto import paxos_pb2 as pb
 from kvstore.configuration.changes import Join, next_configuration
 from kvstore.net.ports import PORTS_PER_NODE
 from kvstore.storage.types import STORAGE_ID_BYTES
-from kvstore.testing.cluster import InProcessCluster
 from kvstore.transport.codec import configuration_from_wire, join_to_wire
 from kvstore.transport.connector import Connector
 from kvstore.transport.snapshots import SnapshotTransferError
@@ -20,6 +19,7 @@ from kvstore.transport.wire import JOIN_METHOD
 from tests.net.tls.certificates import issue_for_host, logged_reasons, tls_credentials
 from tests.transport.peers import make_handshake, running_link
 from tests.transport.snapshot_fakes import MemoryDestination
+from tests.virtual.threaded import InProcessCluster
 from tests.waiting import WAIT_S, until
 
 pytestmark = pytest.mark.slow

@@ -11,7 +11,8 @@ from kvclient import Client, KvError
 
 from kvstore.devcluster.processes import http_get
 from kvstore.server.config import Address, ConfigError, ServerConfig
-from kvstore.testing.cluster import InProcessCluster, NodeFailed
+from kvstore.testing.cluster import NodeFailed
+from tests.virtual.threaded import InProcessCluster
 from tests.waiting import WAIT_S
 
 

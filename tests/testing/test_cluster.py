@@ -18,8 +18,9 @@ from kvstore.net.ports import is_free
 from kvstore.paxos.types import NodeId
 from kvstore.storage import SqliteAcceptorLog
 from kvstore.storage.errors import DirectoryLocked
-from kvstore.testing.cluster import ClusterError, InProcessCluster, NodeFailed
+from kvstore.testing.cluster import ClusterError, NodeFailed
 from tests.e2e.clusters import get_value, retry
+from tests.virtual.threaded import InProcessCluster
 from tests.waiting import WAIT_S, block_until
 
 
@@ -134,7 +135,7 @@ def test_acknowledged_write_survives_leader_crash(cluster: InProcessCluster) -> 
         assert get_value(client, "key") == b"before"
         retry(client.put, "key", "after")
         cluster.restart(first)
-        cluster.wait_serving(first)
+        cluster.wait_settled(first)
     with client_of(cluster, first) as client:
         assert get_value(client, "key") == b"after"
 
@@ -174,7 +175,7 @@ def test_data_survives_crash_of_all_nodes(cluster: InProcessCluster) -> None:
             cluster.kill(node_id)
         for node_id in cluster.node_ids:
             cluster.restart(node_id)
-        cluster.wait_serving()
+        cluster.wait_settled()
         assert get_value(client, "key") == b"value"
 
 
@@ -199,7 +200,7 @@ def test_writes_apply_once_across_failover(cluster: InProcessCluster) -> None:
 def test_restart_of_running_leader(cluster: InProcessCluster) -> None:
     leader = cluster.leader()
     cluster.restart(leader)
-    cluster.wait_serving()
+    cluster.wait_settled()
     assert cluster.is_alive(leader)
     with client_of(cluster) as client:
         retry(client.put, "key", "value")
@@ -284,9 +285,9 @@ def test_partition_survives_restart(cluster: InProcessCluster) -> None:
     cluster.kill(3)
     cluster.restart(3)
     with pytest.raises(ClusterError, match=r"node 3 is not serving after 0\.5 s"):
-        cluster.wait_serving(3, timeout_s=0.5)
+        cluster.wait_settled(3, timeout_s=0.5)
     cluster.heal()
-    cluster.wait_serving(3)
+    cluster.wait_settled(3)
 
 
 # Errors
@@ -296,7 +297,7 @@ def test_invalid_operations_raise(cluster: InProcessCluster) -> None:
     cluster.kill(1)
     for operation, message in (
         (lambda: cluster.kill(1), "node 1 is already dead"),
-        (lambda: cluster.wait_serving(1), "node 1 is dead"),
+        (lambda: cluster.wait_settled(1), "node 1 is dead"),
         (lambda: cluster.kill(4), "there is no node 4: this cluster has nodes 1, 2, 3"),
         (lambda: cluster.partition(1), "at least two groups"),
         (lambda: cluster.partition(1, {1, 2}), "node 1 is in two groups"),

@@ -125,7 +125,7 @@ def test_node_that_cannot_start_raises_node_failed() -> None:
 def test_nodes_end_with_a_killed_test_process(tmp_path: Path) -> None:
     program = f"""
 import os, pathlib
-from kvstore.testing.base import ProcessCluster
+from kvstore.testing.cluster import ProcessCluster
 cluster = ProcessCluster(pathlib.Path({str(tmp_path)!r}), nodes=1)
 cluster.start()
 os.kill(os.getpid(), 9)

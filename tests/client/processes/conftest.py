@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import pytest
 from kvclient import Client
 
-from kvstore.testing.cluster import InProcessCluster
+from tests.virtual.threaded import InProcessCluster
 from tests.waiting import WAIT_S
 
 

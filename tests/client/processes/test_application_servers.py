@@ -110,7 +110,7 @@ def test_eight_preloaded_workers_count_exactly_while_the_leader_is_killed(tmp_pa
             cluster.kill(leader)
             counts += [request.result() for request in requests]
             cluster.restart(leader)
-            cluster.wait_serving()
+            cluster.wait_settled()
         assert sorted(counts) == list(range(1, increments + 1))
         counter = client.get("counter")
         assert (int(counter.value), counter.version) == (increments, increments)

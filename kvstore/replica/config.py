@@ -72,3 +72,8 @@ class ReplicaConfig:
     index_quota_bytes: int | None = None
     apply_work_max: int = APPLY_WORK_MAX
     backlog_bytes_max: int = 32 << 20
+
+    @property
+    def first_message_id(self) -> int:
+        """Where the ids of requests to the leader start, so that a reply to an earlier process answers none of them."""
+        return (self.incarnation << 32) + 1

@@ -10,18 +10,19 @@ Content = TypeVar("Content")
 
 
 class LeaderRequests(Generic[Content]):
-    """The unanswered messages of one kind: forwarded writes, read indexes, lease renewals or membership changes.
+    """The unanswered messages of one kind: forwarded writes, lease renewals or membership changes.
 
     To retry a message is to forget it and pass its content to `requeue`. The owner then sends what its clients still
-    wait for in a new message, together with whatever has arrived since.
+    wait for in a new message, together with whatever has arrived since. Only the timeout is forgotten: the owner keeps
+    a record of each request, and accepts the answer to any message that carried it.
 
     Attributes:
-        next_message_id: Ids increase, even across restarts, so a reply to an earlier process matches no new message.
+        next_message_id: Ids increase, even across restarts.
         unanswered: Each message's send time and content, by id, oldest first. Do not modify it.
     """
 
     def __init__(self, config: ReplicaConfig, *, requeue: Callable[[Content], None]) -> None:
-        self.next_message_id = (config.incarnation << 32) + 1
+        self.next_message_id = config.first_message_id
         self._requeue = requeue
         self.unanswered: dict[int, tuple[float, Content]] = {}
 

@@ -1,18 +1,19 @@
 """Linearizable reads by read index (Ongaro, "Consensus: Bridging Theory and Practice", section 6.4).
 
-Reads that arrive in one iteration of the node's loop share one confirmation of leadership, which yields their read
-index. The leader gets the index from its `Paxos` instance; a follower sends `ReadIndex` to the leader. A read may be
-served once the local state has applied every slot below the read index. A retry starts a new confirmation.
+A read may be served once leadership has been confirmed after its arrival, and the local state has applied every slot
+below the *read index* that came with the confirmation. An *attempt* is one request for a confirmation: the leader asks
+its own `Paxos` instance, and a follower sends `ReadIndex`, with the attempt's number as the message id.
 
-A *request id* identifies a local read, and a *message id* identifies a `ReadIndex` message. A `ReadId` identifies one
-confirmation of leadership, which may serve many reads.
+Attempts are numbered in order, and a read remembers only the number of the first attempt after its arrival. That
+attempt and every later one count for it, however late the answer comes; no earlier one does (Linearizable reads). A
+retry is thus just a further attempt, which takes nothing away from those still under way.
 """
 
 from dataclasses import dataclass
+from math import inf
 
 from kvstore.paxos.types import AcceptorId, ReadId, Slot
 from kvstore.replica.config import Overloaded, ReplicaConfig
-from kvstore.replica.leader_requests import LeaderRequests
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,16 +25,22 @@ class RemoteReader:
 
 
 class LinearizableReads:
-    """Tracks up to `pending_requests_max` local reads from their arrival until the local state may serve them."""
+    """Tracks up to `pending_requests_max` local reads from their arrival until the local state may serve them.
+
+    Attributes:
+        sent_at: When the latest attempt was sent to the leader, or inf if no reply to it is awaited.
+    """
 
     def __init__(self, config: ReplicaConfig) -> None:
         self._pending_requests_max = config.pending_requests_max
-        self.sent: LeaderRequests[list[int]] = LeaderRequests(config, requeue=self._requeue)  # of request ids
         self._next_request_id = 1
-        self._pending: dict[int, None] = {}  # all reads that are neither served nor cancelled, at any stage
-        self._queued: dict[int, None] = {}  # an ordered set of the local reads that wait for a confirmation to start
-        self._confirming: dict[ReadId, list[int] | RemoteReader] = {}
-        self._awaiting_apply: list[tuple[Slot, list[int]]] = []  # (read index, request ids)
+        self._pending: dict[int, int] = {}  # each read's first attempt, by request id, in order of arrival
+        self._next_attempt = config.first_message_id
+        self._latest_attempt = 0  # 0 once it has failed or timed out
+        self._confirmed_attempt = 0  # the highest so far
+        self.sent_at = inf
+        self._confirming: dict[ReadId, int | RemoteReader] = {}  # a leader's own attempts, and those of its followers
+        self._awaiting_apply: list[tuple[Slot, int]] = []  # (read index, attempt)
 
     def add(self) -> int:
         """Queue a local read and return its request id. Raises `Overloaded` at the limit."""
@@ -41,70 +48,61 @@ class LinearizableReads:
             raise Overloaded
         request_id = self._next_request_id
         self._next_request_id += 1
-        self._pending[request_id] = self._queued[request_id] = None
+        self._pending[request_id] = self._next_attempt
         return request_id
 
     def cancel(self, request_id: int) -> None:
         """Drop a read, so that `take_ready_to_serve` never returns it."""
         self._pending.pop(request_id, None)
-        self._queued.pop(request_id, None)
 
     @property
-    def has_queued(self) -> bool:
-        """Whether local reads are waiting for a confirmation to start."""
-        return bool(self._queued)
+    def needs_attempt(self) -> bool:
+        """Whether a read is neither confirmed nor covered by the latest attempt."""
+        if not self._pending:
+            return False
+        return next(reversed(self._pending.values())) > max(self._latest_attempt, self._confirmed_attempt)
 
-    def take_queued(self) -> list[int]:
-        """Dequeue all local reads, to be confirmed together."""
-        queued, self._queued = self._queued, {}
-        return list(queued)
+    def start_attempt(self, *, sent_at: float = inf) -> int:
+        """Return the number of a new attempt. A leader's own have no `sent_at`, because they cannot be lost."""
+        self._latest_attempt, self.sent_at = self._next_attempt, sent_at
+        self._next_attempt += 1
+        return self._latest_attempt
 
-    def track_confirmation(self, read_id: ReadId, readers: list[int] | RemoteReader) -> None:
-        """Associate local reads or a follower's request with the id that `Paxos.confirm_leadership` returned."""
-        self._confirming[read_id] = readers
+    def retry(self) -> None:
+        """Stop relying on the latest attempt. Its answer still counts if it comes."""
+        self._latest_attempt, self.sent_at = 0, inf
 
-    def on_confirmed(self, read_id: ReadId, index: Slot) -> RemoteReader | None:
-        """Record the read index of local reads, or return the follower to notify."""
-        readers = self._confirming.pop(read_id)
-        if isinstance(readers, RemoteReader):
-            return readers
-        self._awaiting_apply.append((index, readers))
-        return None
+    def track_confirmation(self, read_id: ReadId, asker: int | RemoteReader) -> None:
+        """Associate a local attempt or a follower's request with the id that `Paxos.confirm_leadership` returned."""
+        self._confirming[read_id] = asker
 
-    def on_failed(self, read_id: ReadId) -> RemoteReader | None:
-        """Requeue local reads after leadership was lost, or return the follower to notify."""
-        readers = self._confirming.pop(read_id)
-        if isinstance(readers, RemoteReader):
-            return readers
-        self._requeue(readers)
-        return None
+    def pop_asker(self, read_id: ReadId) -> int | RemoteReader:
+        """Undo `track_confirmation`, and return its `asker`."""
+        return self._confirming.pop(read_id)
 
-    def start_read_index_request(self, now: float) -> int:
-        """Assign all queued local reads to a new `ReadIndex` message, and return the message id."""
-        return self.sent.track(self.take_queued(), now)
-
-    def on_reply(self, message_id: int, *, confirmed: bool, index: Slot) -> None:
-        """Handle a `ReadIndexReply`. Late and duplicate replies are ignored."""
+    def on_answer(self, attempt: int, *, confirmed: bool, index: Slot) -> None:
+        """Record the outcome of an attempt. Answers may be duplicated and come in any order."""
         if not confirmed:
-            self.sent.retry(message_id)
-        elif (request_ids := self.sent.pop(message_id)) is not None:
-            self._awaiting_apply.append((index, request_ids))
+            if attempt == self._latest_attempt:
+                self.retry()
+        elif self._confirmed_attempt < attempt < self._next_attempt:
+            self._confirmed_attempt = attempt
+            self._awaiting_apply.append((index, attempt))
+            if attempt == self._latest_attempt:
+                self.sent_at = inf
 
     def take_ready_to_serve(self, applied_end: Slot) -> list[int]:
-        """Remove and return the ids of the reads whose index is at most `applied_end`."""
+        """Remove and return the ids of the reads that have a read index of at most `applied_end`."""
         if not self._awaiting_apply:
             return []
-        ready = [
-            request_id
-            for index, request_ids in self._awaiting_apply
-            if index <= applied_end
-            for request_id in request_ids
-            if request_id in self._pending
-        ]
-        self._awaiting_apply = [(index, ids) for index, ids in self._awaiting_apply if index > applied_end]
+        attempt = max([attempt for index, attempt in self._awaiting_apply if index <= applied_end], default=0)
+        ready, oldest_waiting = [], self._next_attempt
+        for request_id, first_attempt in self._pending.items():
+            if first_attempt > attempt:
+                oldest_waiting = first_attempt
+                break
+            ready.append(request_id)
         for request_id in ready:
             del self._pending[request_id]
+        self._awaiting_apply = [(index, later) for index, later in self._awaiting_apply if later >= oldest_waiting]
         return ready
-
-    def _requeue(self, request_ids: list[int]) -> None:
-        self._queued = {request_id: None for request_id in request_ids if request_id in self._pending} | self._queued

@@ -12,7 +12,7 @@ from typing import Final
 
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.effects import Effects
-from kvstore.paxos.types import AcceptorId, Asker, Slot
+from kvstore.paxos.types import AcceptorId, Asker, ReadId, Slot
 from kvstore.replica.applier import Applier
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.leases import LeaseManager
@@ -71,7 +71,7 @@ class Router:
             case ReadIndex():
                 self._on_read_index(sender, message, now)
             case ReadIndexReply():
-                self._reads.on_reply(message.message_id, confirmed=message.confirmed, index=message.index)
+                self._reads.on_answer(message.message_id, confirmed=message.confirmed, index=message.index)
                 if not message.confirmed:
                     self._back_off(now)
             case RenewLeases():
@@ -119,7 +119,8 @@ class Router:
         self._expire_backoff(now)
         if self._awaits_reply:
             timeout_s = 0.0 if self._paxos.leadership_changed else self._retry_timeout_s
-            self._reads.sent.retry_overdue(now, timeout_s)
+            if self._reads.sent_at + timeout_s <= now:
+                self._reads.retry()
             self._renewals.sent.retry_overdue(now, timeout_s)
         # While decided slots wait to be applied, the overdue writes are probably among them and need no resending.
         if self._writes.forwards.unanswered and not self._applier.has_backlog:
@@ -128,7 +129,7 @@ class Router:
             leader = self._config.acceptor_id if self._paxos.is_leader else self._available_leader()
             if leader is not None:
                 self._leases.dispatch(leader, now)
-        if self._reads.has_queued:
+        if self._reads.needs_attempt:
             self._dispatch_reads(now)
         # A leader change requeues all writes in flight later in this loop iteration. Any sent now would go out twice.
         if not self._paxos.leadership_changed:
@@ -151,11 +152,16 @@ class Router:
     def on_read_index_results(self, effects: Effects) -> None:
         """Process Paxos's leadership confirmations and reply to the followers that requested them."""
         for ready in effects.reads_ready:
-            if reader := self._reads.on_confirmed(ready.read_id, ready.index):
-                self._send(reader.acceptor_id, ReadIndexReply(reader.message_id, confirmed=True, index=ready.index))
+            self._answer_read(ready.read_id, confirmed=True, index=ready.index)
         for read_id in effects.reads_failed:
-            if reader := self._reads.on_failed(read_id):
-                self._send(reader.acceptor_id, ReadIndexReply(reader.message_id, confirmed=False, index=Slot(0)))
+            self._answer_read(read_id, confirmed=False, index=Slot(0))
+
+    def _answer_read(self, read_id: ReadId, *, confirmed: bool, index: Slot) -> None:
+        asker = self._reads.pop_asker(read_id)
+        if isinstance(asker, RemoteReader):
+            self._send(asker.acceptor_id, ReadIndexReply(asker.message_id, confirmed=confirmed, index=index))
+        else:
+            self._reads.on_answer(asker, confirmed=confirmed, index=index)
 
     def next_deadline(self) -> float:
         """Return when to call `dispatch` next if no input arrives; -inf means immediately."""
@@ -164,9 +170,7 @@ class Router:
         deadline = self.next_forward_retry_at() if self._writes.forwards.unanswered else inf
         if self._awaits_reply:
             timeout_s = self._retry_timeout_s
-            deadline = min(
-                deadline, self._reads.sent.next_retry_at(timeout_s), self._renewals.sent.next_retry_at(timeout_s)
-            )
+            deadline = min(deadline, self._reads.sent_at + timeout_s, self._renewals.sent.next_retry_at(timeout_s))
         if (
             self._paxos.is_leader
             and (lease_due := self._leases.next_proposal_at()) < deadline
@@ -174,7 +178,7 @@ class Router:
         ):
             deadline = lease_due
         if self._backoff_until > -inf:
-            has_queued = self._writes.queued_count or self._reads.has_queued or self._renewals.has_queued
+            has_queued = self._writes.queued_count or self._reads.needs_attempt or self._renewals.has_queued
             return min(deadline, self._backoff_until) if has_queued else deadline
         return -inf if self._forward_is_due and self._available_leader() is not None else deadline
 
@@ -198,9 +202,9 @@ class Router:
 
     def _dispatch_reads(self, now: float) -> None:
         if self._paxos.is_leader:
-            self._reads.track_confirmation(self._paxos.confirm_leadership(now), self._reads.take_queued())
+            self._reads.track_confirmation(self._paxos.confirm_leadership(now), self._reads.start_attempt())
         elif (leader := self._available_leader()) is not None:
-            self._send(leader, ReadIndex(self._reads.start_read_index_request(now), self._paxos.latest_promise))
+            self._send(leader, ReadIndex(self._reads.start_attempt(sent_at=now), self._paxos.latest_promise))
 
     def _dispatch_writes(self, now: float) -> None:
         commands = self._maintenance.take_due_commands(now)
@@ -238,7 +242,7 @@ class Router:
 
     @property
     def _awaits_reply(self) -> bool:
-        return bool(self._reads.sent.unanswered or self._renewals.sent.unanswered)
+        return self._reads.sent_at < inf or bool(self._renewals.sent.unanswered)
 
     @property
     def _retry_timeout_s(self) -> float:

@@ -18,13 +18,17 @@ _request_count: Final = attrgetter("request_count")
 
 @dataclass(slots=True)
 class Submission:
-    """An entry with its frequently used fields cached. `sequence` is that of its first request."""
+    """A pending write: its entry, with frequently used fields cached. `sequence` is that of its first request.
+
+    `attempts` counts how often it was proposed or forwarded. Each of them may be applied at any later time.
+    """
 
     entry: Entry
     session: int
     sequence: int
     request_count: int
     size_bytes: int
+    attempts: int = 0
 
     @classmethod
     def of(cls, entry: Entry) -> Self:

@@ -41,8 +41,6 @@ class _AttachedSession:
     """A session whose client is connected to this node."""
 
     pending: dict[int, Submission] = field(default_factory=dict)  # by the sequence number of their first request
-    highest_sent: int = 0  # sequences up to and including this one may have been proposed
-    resent: set[int] = field(default_factory=set)  # sequences that may have been proposed more than once
     results: list[tuple[int, Result]] = field(default_factory=list)  # with their sequence numbers
 
 
@@ -128,21 +126,28 @@ class WritePipeline:
             raise Overloaded
         pending = self._attached[session].pending
         for submission in submissions:
-            previous = pending.get(submission.sequence)
-            self._pending_count += submission.request_count - (previous.request_count if previous is not None else 0)
+            if (previous := pending.get(submission.sequence)) is not None:
+                submission.attempts = previous.attempts
+                self._pending_count -= previous.request_count
+            self._pending_count += submission.request_count
             pending[submission.sequence] = submission
         self._local_queue.add(submissions)
 
     def cancel(self, session: int, sequence: int) -> bool:
-        """Drop a pending write, and return whether it is certain never to be proposed."""
+        """Drop a write whose result nobody waits for, and return whether it is certain never to be proposed."""
         attached = self._attached.get(session)
         submission = attached.pending.pop(sequence, None) if attached is not None else None
-        if attached is None or submission is None:
+        if submission is None:
             return False
         self._pending_count -= submission.request_count
-        attached.resent.discard(sequence)
         self._purge_cancelled()
-        return sequence > attached.highest_sent
+        return not submission.attempts
+
+    def withdraw(self, session: int, sequence: int) -> bool:
+        """Cancel a write only if it was never sent, and return whether it was cancelled. Otherwise it gets a result."""
+        attached = self._attached.get(session)
+        submission = attached.pending.get(sequence) if attached is not None else None
+        return submission is not None and not submission.attempts and self.cancel(session, sequence)
 
     def try_queue_forward(self, forwarded: ReceivedForward) -> bool:
         """Queue a forward, or return False if it does not fit. An empty queue takes any size, to avoid starvation."""
@@ -282,17 +287,11 @@ class WritePipeline:
     def _take_local(self, requests_max: int, bytes_max: int, *, at_least_one: bool) -> list[Submission]:
         taken = self._local_queue.take(requests_max=requests_max, bytes_max=bytes_max, at_least_one=at_least_one)
         for submission in taken:
-            if submission.session:
-                attached = self._attached[submission.session]
-                attached.highest_sent = max(attached.highest_sent, submission.sequence)
+            submission.attempts += 1
         return taken
 
     def _requeue(self, sent: Iterable[Submission]) -> None:
-        pending = [submission for submission in sent if self._is_pending(submission)]
-        for submission in pending:
-            if submission.session:
-                self._attached[submission.session].resent.add(submission.sequence)
-        self._local_queue.put_back(pending)
+        self._local_queue.put_back([submission for submission in sent if self._is_pending(submission)])
 
     def _purge_cancelled(self) -> None:
         """Keep the queue bounded while clients time out and retry without a leader."""
@@ -315,10 +314,8 @@ class WritePipeline:
         sequence = submission.sequence
         del attached.pending[sequence]
         self._pending_count -= submission.request_count
-        if attached.resent and sequence in attached.resent:
-            attached.resent.discard(sequence)
-            if isinstance(result, Rejection) and result.session_expired:
-                result = replace(result, outcome_unknown=True)  # an earlier copy may have been applied in time
+        if submission.attempts > 1 and isinstance(result, Rejection) and result.session_expired:
+            result = replace(result, outcome_unknown=True)  # an earlier copy may have been applied in time
         attached.results.append((sequence, result))
         self._sessions_with_results[submission.session] = attached
 

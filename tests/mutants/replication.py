@@ -176,9 +176,18 @@ MUTANTS: Final = (
     ),
     Mutant(
         "reports a sent write as not proposed",
-        # `attached` is this node's record of the session's pending writes.
-        Edit(WritePipeline.cancel, "sequence > attached.highest_sent", "True"),
+        Edit(WritePipeline.cancel, "not submission.attempts", "True"),
         test="tests/replica/test_node_session.py::test_write_cancelled_in_flight_is_applied_without_response",
+    ),
+    Mutant(
+        "forgets a sent write that cannot be withdrawn",
+        Edit(WritePipeline.withdraw, " and not submission.attempts", ""),
+        test="tests/replica/test_writes.py::test_only_a_write_that_was_never_sent_can_be_withdrawn",
+    ),
+    Mutant(
+        "forgets the attempts of a write that is submitted again",
+        Edit(WritePipeline.submit, "submission.attempts = previous.attempts", "pass"),
+        test="tests/replica/test_writes.py::test_only_a_write_that_was_never_sent_can_be_withdrawn",
     ),
     Mutant(
         "proposes a cancelled write",
@@ -204,51 +213,44 @@ MUTANTS: Final = (
         "reads without confirming leadership",
         Edit(
             Router._dispatch_reads,
-            "self._reads.track_confirmation(self._paxos.confirm_leadership(now), self._reads.take_queued())",
-            "self._reads._awaiting_apply.append((self._paxos.status().decided_end, self._reads.take_queued()))",
+            "self._reads.track_confirmation(self._paxos.confirm_leadership(now), self._reads.start_attempt())",
+            "index = self._paxos.status().decided_end\n"
+            "        self._reads.on_answer(self._reads.start_attempt(), confirmed=True, index=index)",
         ),
     ),
     Mutant(
         "adds a read to an earlier leadership confirmation",
         Edit(
             Router._dispatch_reads,
-            "self._reads.track_confirmation(self._paxos.confirm_leadership(now), self._reads.take_queued())",
-            "group = self._reads.take_queued()\n"
-            "        before = [readers for readers in self._reads._confirming.values() if isinstance(readers, list)]\n"
-            "        if before:\n"
-            "            before[-1].extend(group)\n"
-            "        else:\n"
-            "            self._reads.track_confirmation(self._paxos.confirm_leadership(now), group)",
+            "self._reads.track_confirmation(self._paxos.confirm_leadership(now), self._reads.start_attempt())",
+            "own = [read_id for read_id, asker in self._reads._confirming.items() if isinstance(asker, int)]\n"
+            "        read_id = own[-1] if own else self._paxos.confirm_leadership(now)\n"
+            "        self._reads.track_confirmation(read_id, self._reads.start_attempt())",
         ),
     ),
     Mutant(
         "reads after a failed leadership confirmation",
-        Edit(
-            LinearizableReads.on_failed,
-            "self._requeue(readers)",
-            "self._awaiting_apply.append((Slot(0), readers))",
-        ),
+        Edit(Router._answer_read, "on_answer(asker, confirmed=confirmed", "on_answer(asker, confirmed=True"),
     ),
     Mutant(
         "reads before applying up to the read index",
-        Edit(
-            LinearizableReads.on_reply,
-            "self._awaiting_apply.append((index, request_ids))",
-            "self._awaiting_apply.append((Slot(0), request_ids))",
-        ),
+        Edit(LinearizableReads.on_answer, "(index, attempt)", "(Slot(0), attempt)"),
         test="tests/replica/test_linearizable_reads.py::test_read_waits_until_index_is_applied",
     ),
     Mutant(
         "adds a read to an in-flight ReadIndex request",
-        Edit(
-            LinearizableReads.start_read_index_request,
-            "return self.sent.track",
-            "for message_id, (_, request_ids) in self.sent.unanswered.items():\n"
-            "        request_ids.extend(self.take_queued())\n"
-            "        return message_id\n"
-            "    return self.sent.track",
-        ),
+        Edit(LinearizableReads.add, "= self._next_attempt", "= self._next_attempt - (self.sent_at < inf)"),
         test="tests/replica/test_linearizable_reads.py::test_read_does_not_join_read_index_request_in_flight",
+    ),
+    Mutant(
+        "discards the late answer to a repeated ReadIndex request",
+        Edit(LinearizableReads.on_answer, "attempt < self._next_attempt", "attempt == self._latest_attempt"),
+        test="tests/sim/test_distant_node.py::test_every_request_takes_one_round_trip[0.35]",
+    ),
+    Mutant(
+        "counts a late answer for the reads that arrived after its request",
+        Edit(LinearizableReads.on_answer, "(index, attempt)", "(index, self._next_attempt - 1)"),
+        test="tests/sim/test_distant_node.py::test_late_confirmation_does_not_count_for_a_later_read",
     ),
     Mutant(
         "serves ReadIndex as a follower",
@@ -261,7 +263,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "treats a rejected ReadIndex as confirmed",
-        Edit(LinearizableReads.on_reply, "if not confirmed:", "if False:"),
+        Edit(LinearizableReads.on_answer, "if not confirmed:", "if False:"),
         test="tests/replica/test_linearizable_reads.py::test_non_leader_rejects_read_index_and_sender_backs_off",
     ),
     # MVCC

@@ -7,6 +7,9 @@ A read is *allowed* once the local state is recent enough to serve it. `allowed_
 `cluster.held` instead of being delivered.
 """
 
+from dataclasses import replace
+from itertools import permutations
+
 import pytest
 
 from kvstore.paxos.effects import Role
@@ -111,7 +114,7 @@ def test_earlier_heartbeat_reply_does_not_confirm_read(cluster: Cluster) -> None
     assert request_id in leader.allowed_reads
 
 
-def test_read_index_retry_ignores_reply_to_first_attempt(cluster: Cluster) -> None:
+def test_read_index_retry_accepts_reply_to_first_attempt(cluster: Cluster) -> None:
     _, follower, _ = cluster.elect()
     request_id = follower.replica.read()
     cluster.hold_if = lambda packet: isinstance(packet.message, ReadIndexReply)
@@ -123,9 +126,7 @@ def test_read_index_retry_ignores_reply_to_first_attempt(cluster: Cluster) -> No
     late = next(packet for packet in cluster.held if packet.message.message_id == first)
     follower.replica.receive(late.sender, late.message, cluster.now)
     cluster.run_loop_iteration(follower.node_id)
-    assert follower.allowed_reads == {}
-    cluster.release_held_messages()
-    cluster.run_until(lambda: request_id in follower.allowed_reads)
+    assert request_id in follower.allowed_reads
 
 
 def test_non_leader_rejects_read_index_and_sender_backs_off(cluster: Cluster) -> None:
@@ -215,29 +216,41 @@ def test_cancelled_read_is_never_allowed() -> None:
     reads = LinearizableReads(replica_config())
     queued, in_flight, survivor = reads.add(), reads.add(), reads.add()
     reads.cancel(queued)
-    request = reads.start_read_index_request(now=1.0)
+    attempt = reads.start_attempt(sent_at=1.0)
     reads.cancel(in_flight)
-    reads.on_reply(request, confirmed=True, index=Slot(5))
+    reads.on_answer(attempt, confirmed=True, index=Slot(5))
     # The argument is the node's `applied_end`, which must reach the read index.
     assert reads.take_ready_to_serve(Slot(4)) == []
     assert reads.take_ready_to_serve(Slot(5)) == [survivor]
     reads.cancel(survivor)
-    assert not reads.has_queued
+    assert not reads.needs_attempt
 
 
-def test_retried_reads_precede_newer_ones() -> None:
+@pytest.mark.parametrize("order", list(permutations(range(3))), ids=str)
+def test_answer_counts_for_exactly_the_reads_that_arrived_before_its_attempt(order: tuple[int, ...]) -> None:
     reads = LinearizableReads(replica_config())
-    older = [reads.add(), reads.add()]
-    request = reads.start_read_index_request(now=1.0)
-    newer = reads.add()
-    assert reads.sent.next_retry_at(timeout_s=0.5) == 1.5
-    reads.sent.retry_overdue(now=1.4, timeout_s=0.5)
-    assert reads.sent.next_retry_at(timeout_s=0.5) == 1.5
-    reads.sent.retry_overdue(now=1.4, timeout_s=0.3)
-    assert reads.sent.next_retry_at(timeout_s=0.3) == float("inf")
-    reads.on_reply(request, confirmed=True, index=Slot(0))
-    assert reads.take_ready_to_serve(Slot(9)) == [], "a reply to a request that has timed out is ignored"
-    assert reads.take_queued() == [*older, newer]
+    request_ids, attempts = [], []
+    for _ in order:
+        request_ids.append(reads.add())
+        attempts.append(reads.start_attempt(sent_at=1.0))
+        reads.retry()
+    served: list[int] = []
+    for answered, number in enumerate(order, start=1):
+        reads.on_answer(attempts[number], confirmed=True, index=Slot(0))
+        served += reads.take_ready_to_serve(Slot(0))
+        assert served == request_ids[: max(order[:answered]) + 1]
+        assert reads.needs_attempt == (served != request_ids)
+
+
+@pytest.mark.parametrize("incarnations", [-1, 1], ids=["earlier", "later, before a restore"])
+def test_answer_to_another_process_confirms_nothing(incarnations: int) -> None:
+    config = replace(replica_config(), incarnation=5)
+    foreign = LinearizableReads(replace(config, incarnation=5 + incarnations)).start_attempt()
+    reads = LinearizableReads(config)
+    reads.add()
+    reads.start_attempt()
+    reads.on_answer(foreign, confirmed=True, index=Slot(0))
+    assert reads.take_ready_to_serve(Slot(9)) == []
 
 
 def test_read_does_not_join_read_index_request_in_flight(cluster: Cluster) -> None:

@@ -292,7 +292,7 @@ def test_cancelled_requests_do_not_accumulate_without_leader(cluster: Cluster) -
     # Each queue is purged once it holds about a thousand cancelled requests.
     assert len(replica._node_session._queued) < 2_000
     assert replica.writes.queued_count < 2_000
-    assert not replica._reads._queued
+    assert not replica._reads.needs_attempt
 
 
 def test_cancelled_resends_do_not_accumulate() -> None:
@@ -303,8 +303,18 @@ def test_cancelled_resends_do_not_accumulate() -> None:
         pipeline.resend(proposals=())  # also requeues the forwards in flight
         assert not pipeline.cancel(SESSION, sequence), "it was sent"
     assert pipeline.queued_count < 2_000
-    assert not pipeline._attached[SESSION].resent, "the session no longer tracks any write as resent"
     assert not pipeline.forwards.unanswered
+
+
+def test_only_a_write_that_was_never_sent_can_be_withdrawn() -> None:
+    pipeline = make_pipeline()
+    pipeline.submit(SESSION, local_puts(1, 2))
+    list(pipeline.take_forwards(now=0.0))
+    pipeline.resend(proposals=())
+    pipeline.submit(SESSION, local_puts(2, 3))  # the client repeats a write
+
+    assert [pipeline.withdraw(SESSION, sequence) for sequence in (1, 2, 3, 4)] == [False, False, True, False]
+    assert [entry.sequence for _, batch in pipeline.take_forwards(now=1.0) for entry in batch.entries] == [1, 2]
 
 
 def test_open_session_is_resent_until_applied() -> None:

@@ -188,7 +188,6 @@ def _create_log(directory: Path, node_id: NodeId, configurations: tuple[Configur
             storage_ids={node_id: log.identity.storage_id},
             peers={node_id: old.addresses[member]},
             reconfig_delay_slots=DEFAULT_RECONFIG_DELAY_SLOTS,  # slots until a decided membership change takes effect
-            read_lease_ms=old.read_lease_ms,  # how long a leader may serve reads without asking a quorum
         )
         log.store_cluster_info(cluster)
 

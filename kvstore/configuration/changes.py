@@ -21,7 +21,7 @@ import itertools
 from dataclasses import dataclass, replace
 from typing import Final, assert_never
 
-from kvstore.configuration.versions import LATEST_CLUSTER_VERSION
+from kvstore.configuration.versions import LATEST_CLUSTER_VERSION, OLDEST_PEER_VERSION
 from kvstore.paxos.types import (
     NODE_ID_MAX,
     AcceptorId,
@@ -192,6 +192,11 @@ def reason_node_must_exit(
 
 def check_version(configuration: Configuration, node_id: NodeId, version: int) -> str | None:
     """Return an error message if a node that supports cluster versions up to `version` is too old."""
+    if version < OLDEST_PEER_VERSION:
+        return (
+            f"node {node_id} supports version {version}, but this release needs version {OLDEST_PEER_VERSION} of its "
+            "peers; upgrade all nodes together, keeping their data directories"
+        )
     if version >= configuration.version:
         return None
     return (

@@ -157,15 +157,13 @@ class Joiner:
                 RefusalReason.NOT_FOUND, f"node {identity.node_id} was removed or replaced while it was joining"
             )
         # `initial` is the configuration with which the cluster was founded. Each later one takes effect
-        # `reconfig_delay_slots` slots after it is decided. `read_lease_ms` is how long a leader may serve reads
-        # without contacting a quorum.
+        # `reconfig_delay_slots` slots after it is decided.
         self._log.store_cluster_info(
             ClusterInfo(
                 cluster_id=reply.cluster_id,
                 storage_ids={node_id_of(member): storage_id for member, storage_id in initial.storage_ids.items()},
                 peers={node_id_of(member): address for member, address in initial.addresses.items()},
                 reconfig_delay_slots=reply.reconfig_delay_slots,
-                read_lease_ms=initial.read_lease_ms,
                 version=initial.version,
                 generation=generation_of(member),
                 latest_configuration=configuration,

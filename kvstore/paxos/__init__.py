@@ -23,7 +23,6 @@ Lamport, "Paxos Made Simple" (2001):
 Chandra, Griesemer and Redstone, "Paxos Made Live" (2007):
 
     §5.1  disk corruption         make_acceptor_id (the node returns as a new acceptor)
-    §5.2  master leases           ReadLeaseGrants
 
 Ongaro, "Consensus: Bridging Theory and Practice" (2014), cited as the Raft thesis:
 

@@ -14,7 +14,6 @@ from kvstore.paxos.durability import (
     RecoveredState,
 )
 from kvstore.paxos.messages import Accept, Accepted, AcceptedEntry, DecidedEntry, Nack, Prepare, Promise
-from kvstore.paxos.read_lease import ReadLeaseGrants
 from kvstore.paxos.types import AcceptorId, Ballot, PaxosConfig, Payload, Slot, Value, WriteId
 
 
@@ -33,34 +32,22 @@ class Acceptor:
     """
 
     def __init__(
-        self,
-        config: PaxosConfig,
-        recovered: RecoveredState,
-        *,
-        barrier: DurabilityBarrier,
-        outbox: Outbox,
-        read_leases: ReadLeaseGrants,
+        self, config: PaxosConfig, recovered: RecoveredState, *, barrier: DurabilityBarrier, outbox: Outbox
     ) -> None:
         self._config = config
         self._barrier = barrier
         self._outbox = outbox
-        self._read_leases = read_leases
         self.promised = recovered.promised
         self.accepted = {slot: stored for slot, stored in recovered.accepted.items() if slot >= recovered.decided_end}
         self.first_slot = recovered.first_slot
         # Slots that may still hold a different value on disk, with the write that replaces it.
         self._pending_overwrites: dict[Slot, WriteId] = {}
 
-    def on_prepare(self, sender: AcceptorId, message: Prepare, *, decided_end: Slot, now: float) -> bool:
+    def on_prepare(self, sender: AcceptorId, message: Prepare, *, decided_end: Slot) -> bool:
         """Run phase 1b: promise the ballot and report one page of votes. Return False if no promise is made."""
         if message.ballot < self.promised:
             self._outbox.send(sender, Nack(self.promised))
             return False
-        if self._read_leases.blocks_candidate(
-            transferred_from=message.transferred_from, now=now, ballot=message.ballot
-        ):
-            return False  # The candidate will retry. A Nack would only make it raise its ballot.
-        self._read_leases.on_promise(message.ballot)  # lower ballots get no further read lease
         self._promise(message.ballot)
         entries, next_page_start = self._read_page(max(message.page_start, decided_end))
         self._outbox.send_when_durable(

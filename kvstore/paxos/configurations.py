@@ -1,6 +1,6 @@
 """Reconfiguration and quorums ("Paxos Made Simple", §3).
 
-A configuration holds the member list and the settings that all members share. Its *epoch* is its sequence number.
+A configuration is a list of members. Its *epoch* is its sequence number.
 
 A configuration decided in slot s takes effect at slot s + α. No slot ≥ s + α is proposed before s is decided, so the
 leader always knows the voters of a slot that it proposes in.
@@ -74,13 +74,6 @@ class ConfigurationSchedule:
         """Drop configurations that are no longer active."""
         while len(self._entries) > 1 and self._entries[1].from_slot <= decided_end:
             del self._entries[0]
-
-    def read_lease_s(self, decided_end: Slot) -> float:
-        """Return the shortest read lease that any active configuration sets.
-
-        A read lease lets the leader serve reads without asking a quorum. A duration of 0 disables such reads.
-        """
-        return min([configuration.read_lease_ms for configuration in self.active(decided_end)]) / 1000
 
     def is_joint_quorum(self, decided_end: Slot, nodes: Collection[AcceptorId]) -> bool:
         """Return whether `nodes` include a majority of every active configuration."""

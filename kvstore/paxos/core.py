@@ -32,7 +32,6 @@ from kvstore.paxos.messages import (
 )
 from kvstore.paxos.priority import LeaderPriority
 from kvstore.paxos.proposer import Proposer
-from kvstore.paxos.read_lease import ReadLeaseGrants
 from kvstore.paxos.step_aside import StepAside
 from kvstore.paxos.timeouts import AdaptiveTimeouts
 from kvstore.paxos.types import (
@@ -76,14 +75,7 @@ class Paxos:
         # The barrier collects log records, and holds back the messages that depend on them until they are durable.
         self._barrier = DurabilityBarrier(durable_promise=recovered.promised)
         self._outbox = Outbox(self._acceptor_id, self._barrier)
-        # A read lease is this node's pledge to elect no other leader for a while, which lets the leader read without
-        # asking a quorum. Grants are not stored, so assume that the longest possible one was made just before startup.
-        self._read_leases = ReadLeaseGrants(
-            self._barrier, pre_restart_grants_until=now + recovered.longest_read_lease_s
-        )
-        self._acceptor = Acceptor(
-            config, recovered, barrier=self._barrier, outbox=self._outbox, read_leases=self._read_leases
-        )
+        self._acceptor = Acceptor(config, recovered, barrier=self._barrier, outbox=self._outbox)
         self._learner = Learner(config, recovered, self._acceptor, self._barrier, self._on_slot_decided)
         self._timeouts = AdaptiveTimeouts(config)
         self._catch_up = CatchUpScheduler(config, self._timeouts)
@@ -108,7 +100,6 @@ class Paxos:
             config,
             outbox=self._outbox,
             acceptor=self._acceptor,
-            read_leases=self._read_leases,
             learner=self._learner,
             catch_up=self._catch_up,
             election=self._election,
@@ -429,7 +420,7 @@ class Paxos:
                 self._proposer.on_heartbeat_reply(sender, message, self._now)
             case Prepare():  # phase 1a
                 is_new = message.ballot > self._acceptor.promised
-                if self._acceptor.on_prepare(sender, message, decided_end=self._learner.decided_end, now=self._now):
+                if self._acceptor.on_prepare(sender, message, decided_end=self._learner.decided_end):
                     self._follower.on_promised(message.ballot, is_new=is_new, now=self._now)
             case Promise():  # phase 1b
                 self._catch_up.record_peer_progress(sender, message.decided_end)
@@ -467,7 +458,7 @@ class Paxos:
                 break
         self._learner.learn_from_shared_votes()
         self._learner.decide_learned()
-        self._proposer.release_confirmed_reads(self._now)
+        self._proposer.release_confirmed_reads()
         self._proposer.send_transfer_if_ready()
         # Fetch from the first slot not yet learned. Undecided slots below that one are only waiting for a log write.
         learned_end = self._learner.learned_end
@@ -497,10 +488,6 @@ class Paxos:
 
     def _on_slot_decided(self, slot: Slot, value: Value) -> None:
         self._proposer.on_decided(slot, value, self._now)
-        if isinstance(value, Configuration):
-            # The new configuration may set a longer read lease. After a restart, this node waits out its earlier grants
-            # using the durations that it finds on disk, so it must grant no lease until this configuration is there.
-            self._read_leases.suspend_grants_until_durable()
 
     def _on_catch_up(self, sender: AcceptorId, message: CatchUp) -> None:
         response = self._learner.serve_catch_up(sender, message)

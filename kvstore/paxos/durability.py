@@ -61,7 +61,7 @@ class AcceptedValue:
 
 @dataclass(frozen=True, slots=True)
 class EffectiveConfiguration:
-    """A configuration (the members and the cluster-wide read lease duration) and the slot at which it takes effect."""
+    """A configuration and the slot at which it takes effect."""
 
     from_slot: Slot
     configuration: Configuration
@@ -105,13 +105,6 @@ class RecoveredState:
             if not isinstance(record, PromiseRecord):
                 accepted[record.slot] = AcceptedValue(record.ballot, record.value, learned=is_learned)
         return cls(configurations, promised, accepted, Slot(first_slot), Slot(decided_end))
-
-    @property
-    def longest_read_lease_s(self) -> float:
-        """The longest read lease (a pledge to elect no other leader) that this node may have granted earlier."""
-        values: list[Value] = [entry.configuration for entry in self.configurations]
-        values += [accepted.value for accepted in self.accepted.values()]
-        return max(value.read_lease_ms for value in values if isinstance(value, Configuration)) / 1000
 
 
 class DurabilityBarrier:

@@ -17,7 +17,6 @@ from kvstore.paxos.messages import (
 )
 from kvstore.paxos.priority import LeaderPriority
 from kvstore.paxos.proposer import Proposer
-from kvstore.paxos.read_lease import ReadLeaseGrants
 from kvstore.paxos.step_aside import StepAside
 from kvstore.paxos.timeouts import AdaptiveTimeouts
 from kvstore.paxos.types import ZERO_BALLOT, AcceptorId, Ballot, PaxosConfig, Slot
@@ -32,7 +31,6 @@ class Follower:
         *,
         outbox: Outbox,
         acceptor: Acceptor,
-        read_leases: ReadLeaseGrants,
         learner: Learner,
         catch_up: CatchUpScheduler,
         election: Election,
@@ -45,7 +43,6 @@ class Follower:
         self._acceptor_id = config.acceptor_id
         self._outbox = outbox
         self._acceptor = acceptor
-        self._read_leases = read_leases
         self._learner = learner
         self._catch_up = catch_up
         self._election = election
@@ -90,7 +87,7 @@ class Follower:
             self._outbox.send(sender, HeartbeatReply(ballot, 0, 0.0, self._learner.decided_end))
 
     def on_heartbeat(self, sender: AcceptorId, message: Heartbeat, now: float) -> None:
-        """Learn which slots are decided, confirm the sender's leadership and grant a read lease if enabled."""
+        """Learn which slots are decided, and confirm the sender's leadership."""
         if message.ballot < self._acceptor.promised:
             self._outbox.send(sender, Nack(self._acceptor.promised))
             return
@@ -100,22 +97,13 @@ class Follower:
         self._step_aside.has_healthy_quorum = message.has_healthy_quorum
         if decided_end < message.decided_end:
             self._step_aside.on_lagging(now)
-        lease_s = self._learner.configurations.read_lease_s(decided_end)
-        if lease_s and not self._read_leases.grant(message.ballot, now=now, until=now + lease_s):
-            lease_s = 0.0
-        epoch, version = self._learner.durable_epoch, self._config.version
-        if self._read_leases.blocks_candidate(transferred_from=None, now=now, ballot=message.ballot):
-            # An earlier read lease makes this node ignore the leader's Prepare, so writes would stall if this node
-            # became a voter now. Report 0, because the leader promotes only non-voters that report the current epoch.
-            epoch = 0
         reply = HeartbeatReply(
             message.ballot,
             message.heartbeat_number,
             message.sent_at,
             decided_end,
-            lease_s,
-            epoch,
-            version,
+            self._learner.durable_epoch,
+            self._config.version,
             self._step_aside.impairment(now),
             self._priority.reported,
         )
@@ -176,19 +164,16 @@ class Follower:
         """Campaign at the leader's request, skipping the pre-vote (Raft thesis, §3.10)."""
         if message.ballot < self._acceptor.promised or self._proposer.role is not Role.FOLLOWER or not self._is_voter:
             return
-        self._campaign(now, transferred_from=message.ballot)
+        self._campaign(now)
 
     def _campaign_if_pre_vote_won(self, now: float) -> None:
         pre_votes = self._election.pre_votes
         if pre_votes is not None and self._learner.configurations.is_joint_quorum(self._learner.decided_end, pre_votes):
             self._campaign(now)
 
-    def _campaign(self, now: float, *, transferred_from: Ballot | None = None) -> None:
+    def _campaign(self, now: float) -> None:
         self._election.end_pre_vote()
-        if self._read_leases.blocks_candidate(transferred_from=transferred_from, now=now):
-            self._election.deadline = self._read_leases.until
-            return
-        self._proposer.campaign(transferred_from=transferred_from, now=now)
+        self._proposer.campaign(now)
 
     @property
     def _is_voter(self) -> bool:

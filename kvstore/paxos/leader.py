@@ -94,8 +94,6 @@ class LeaderState:
         self.elected_at = now
         self.health_check_at = now  # when to consider stepping aside next
         self._acked_heartbeats: dict[AcceptorId, float] = {}  # the highest heartbeat number acknowledged, per follower
-        # A follower grants a *read lease* by agreeing to ignore other candidates until this time on the leader's clock.
-        self._lease_expiries: dict[AcceptorId, float] = {}
         self.rtt_sampled_at = now  # send time of the last heartbeat used to measure the round trip to a quorum
         self.heartbeat_at = now  # the first heartbeat is due immediately
         self.announced_end = decided_end  # last decided_end sent to the followers
@@ -162,7 +160,6 @@ class LeaderState:
         self._next_slot = max(self._next_slot, Slot(slot + 1))
         self.last_decided_at = now
         if isinstance(value, Configuration):
-            self._lease_expiries.clear()  # The new configuration may specify shorter read leases.
             for member in value.members:
                 self._last_contact.setdefault(member, now)  # Give new members a full timeout to reply.
 
@@ -268,10 +265,9 @@ class LeaderState:
     # Quorum contact and linearizable reads
 
     def record_heartbeat_reply(
-        self, sender: AcceptorId, report: MemberReport, *, heartbeat_number: int, lease_until: float, now: float
+        self, sender: AcceptorId, report: MemberReport, *, heartbeat_number: int, now: float
     ) -> None:
         """Record a follower's acknowledgement. Replies may arrive out of order."""
-        self._lease_expiries[sender] = max(self._lease_expiries.get(sender, lease_until), lease_until)
         self._last_contact[sender] = max(self._last_contact.get(sender, report.sent_at), report.sent_at)
         self._last_arrival[sender] = now
         self._acked_heartbeats[sender] = max(self._acked_heartbeats.get(sender, 0), heartbeat_number)
@@ -316,18 +312,8 @@ class LeaderState:
     def _has_read_awaiting_heartbeat(self) -> bool:
         return bool(self.reads) and self.reads[-1].heartbeat_number > self.heartbeat_number
 
-    def holds_lease(self, decided_end: Slot, *, now: float) -> bool:
-        """Return whether a quorum's read leases rule out another leader. Starting a transfer gives up the lease.
-
-        The local acceptor counts without a lease, because the leader steps down when it promises a higher ballot.
-        """
-        if self.transfer is not None:
-            return False
-        expiries = self._lease_expiries | {self._acceptor_id: inf}
-        return now < self._configurations.highest_reached_by_quorum(decided_end, expiries)
-
-    def take_confirmed_reads(self, decided_end: Slot, *, now: float) -> list[ReadReady]:
-        """Remove and return the reads confirmed by a quorum or covered by the lease (Raft thesis, §6.4)."""
+    def take_confirmed_reads(self, decided_end: Slot) -> list[ReadReady]:
+        """Remove and return the reads confirmed by a quorum (Raft thesis, §6.4)."""
         assert self.reads, "no read is waiting"
         # Recovered slots may contain a configuration with new voters. Those voters may have chosen values in later
         # slots, which no promise has reported yet. Reads therefore wait until the recovered slots are decided and a
@@ -341,7 +327,7 @@ class LeaderState:
         ready, waiting = [], []
         for read in self.reads:
             if read.voucher not in confirmed_numbers:
-                confirmed_numbers[read.voucher] = self._confirmed_number(read.voucher, decided_end, now=now)
+                confirmed_numbers[read.voucher] = self._confirmed_number(read.voucher, decided_end)
             # The index may include shared votes. Those slots may change the voters too, or never be filled.
             if read.heartbeat_number <= confirmed_numbers[read.voucher] and read.index <= decided_end:
                 ready.append(ReadReady(read.read_id, max(read.index, end)))
@@ -350,11 +336,10 @@ class LeaderState:
         self.reads = waiting
         return ready
 
-    def _confirmed_number(self, voucher: AcceptorId, decided_end: Slot, *, now: float) -> float:
+    def _confirmed_number(self, voucher: AcceptorId, decided_end: Slot) -> float:
         """Return the latest heartbeat that a quorum has answered, if this leader and `voucher` need not answer."""
         acked_heartbeats = self._acked_heartbeats | {self._acceptor_id: inf, voucher: inf}
-        number = self._configurations.highest_reached_by_quorum(decided_end, acked_heartbeats)
-        return inf if number < self.reads[-1].heartbeat_number and self.holds_lease(decided_end, now=now) else number
+        return self._configurations.highest_reached_by_quorum(decided_end, acked_heartbeats)
 
     # Stepping aside
 

@@ -32,15 +32,10 @@ class PreVoteReply:
 
 @dataclass(frozen=True, slots=True)
 class Prepare:
-    """Phase 1a for all slots ≥ `page_start`. Also requests the page of accepted values that starts there.
-
-    In a leadership transfer, `transferred_from` is the ballot of the old leader. It releases the receiver from its
-    agreement with that leader to ignore other candidates (see `HeartbeatReply`).
-    """
+    """Phase 1a for all slots ≥ `page_start`. Also requests the page of accepted values that starts there."""
 
     ballot: Ballot
     page_start: Slot
-    transferred_from: Ballot | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,8 +117,6 @@ class HeartbeatReply:
     the leader is still arriving, which holds up the heartbeats.
 
     Attributes:
-        lease_s: How long the sender will ignore other candidates after receiving the heartbeat. This lets the leader
-            serve reads without contacting a quorum.
         durable_epoch: The epoch of the member list in effect in the sender's state machine on disk.
         version: The sender's `PaxosConfig.version`.
         priority: The sender's `PaxosConfig.priority`, or 0 if it declines leadership.
@@ -133,7 +126,6 @@ class HeartbeatReply:
     heartbeat_number: int
     sent_at: float
     decided_end: Slot
-    lease_s: float = 0.0
     durable_epoch: int = 0
     version: int = 0
     impairment: Impairment = Impairment.NONE

@@ -21,7 +21,6 @@ class PhaseOne:
     """Collects promises for all slots ≥ `from_slot` at once ("Paxos Made Simple", §3).
 
     Attributes:
-        transferred_from: Ballot of the leader that is handing its leadership to this node, if any.
         resend_at: When to retransmit Prepare to the voters that have not promised.
         arriving_until: Until when a page is assumed to be on its way from each voter, which is not asked again.
         promised_by: Nodes whose promise has arrived in full. A promise can span several pages.
@@ -32,10 +31,9 @@ class PhaseOne:
         adopted: The highest-ballot vote reported for each slot. The leader must propose its value (§2.2, P2c).
     """
 
-    def __init__(self, ballot: Ballot, from_slot: Slot, *, transferred_from: Ballot | None = None) -> None:
+    def __init__(self, ballot: Ballot, from_slot: Slot) -> None:
         self.ballot = ballot
         self.from_slot = from_slot
-        self.transferred_from = transferred_from
         self.resend_at = inf
         self.arriving_until: dict[AcceptorId, float] = {}
         self.promised_by: dict[AcceptorId, None] = {}

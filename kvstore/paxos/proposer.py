@@ -99,21 +99,21 @@ class Proposer:
 
     # Phase 1
 
-    def campaign(self, *, transferred_from: Ballot | None, now: float) -> None:
+    def campaign(self, now: float) -> None:
         """Run phase 1a in a ballot higher than any seen so far.
 
         The local acceptor promises first, and Prepare is sent only once that promise is durable. A restarted node
-        therefore never reuses a ballot. `transferred_from` is the ballot of a leader that is handing over to this node.
+        therefore never reuses a ballot.
         """
         highest = max(self._acceptor.promised, self._election.highest_seen)
         ballot = Ballot(highest.round + 1, self._acceptor_id)
         decided_end = self._learner.decided_end
         self.role = Role.CANDIDATE
-        self._candidacy = PhaseOne(ballot, decided_end, transferred_from=transferred_from)
+        self._candidacy = PhaseOne(ballot, decided_end)
         self._election.set_leader(None, ballot)
         self._election.reset_timer(now)
-        prepare = Prepare(ballot, decided_end, transferred_from)
-        self._acceptor.on_prepare(self._acceptor_id, prepare, decided_end=decided_end, now=now)
+        prepare = Prepare(ballot, decided_end)
+        self._acceptor.on_prepare(self._acceptor_id, prepare, decided_end=decided_end)
         self.send_prepares(now)
 
     def send_prepares(self, now: float) -> None:
@@ -130,9 +130,7 @@ class Proposer:
             if voter != self._acceptor_id and next_page_start is not None:
                 if now < phase_one.arriving_until.get(voter, now):
                     next_page_start = EMPTY_PAGE_START  # only keeps the voter from starting an election of its own
-                self._outbox.send_when_durable(
-                    voter, Prepare(phase_one.ballot, next_page_start, phase_one.transferred_from)
-                )
+                self._outbox.send_when_durable(voter, Prepare(phase_one.ballot, next_page_start))
 
     def on_partial_promise(self, sender: AcceptorId, now: float) -> None:
         """Keep waiting while a large page of a promise is arriving."""
@@ -153,7 +151,7 @@ class Proposer:
             assert self._barrier.durable_promise >= phase_one.ballot
             if self._candidacy:
                 self._election.reset_timer(now)  # Do not time out a campaign that is making progress.
-            self._outbox.send(sender, Prepare(phase_one.ballot, next_page_start, phase_one.transferred_from))
+            self._outbox.send(sender, Prepare(phase_one.ballot, next_page_start))
         elif self._candidacy and self._has_enough_promises(phase_one):
             self._become_leader(phase_one, now)
 
@@ -309,7 +307,7 @@ class Proposer:
 
     def send_heartbeat_if_due(self, now: float) -> None:
         """Send a heartbeat if one is due, or step down instead if this leader cannot make progress."""
-        self.release_confirmed_reads(now)
+        self.release_confirmed_reads()
         leader_state = self._leader_state
         if leader_state is None or not leader_state.is_heartbeat_due(now):
             return
@@ -347,17 +345,13 @@ class Proposer:
         )
 
     def on_heartbeat_reply(self, sender: AcceptorId, message: HeartbeatReply, now: float) -> None:
-        """Record a follower's confirmation of leadership and read lease, and sample the quorum's round-trip time."""
+        """Record a follower's confirmation of leadership, and sample the quorum's round-trip time."""
         leader_state = self._leader_state
         if leader_state is None or message.ballot != leader_state.ballot:
             return
         if not message.heartbeat_number:
             leader_state.record_contact(sender, now)
             return
-        # By granting a read lease, the follower undertakes to ignore other candidates for `message.lease_s`. A follower
-        # that restarts forgets the grant and waits for the duration in its configuration instead. A newer configuration
-        # may have shortened that duration, so rely only on the shorter of the two.
-        lease_s = min(message.lease_s, self._configurations.read_lease_s(self._learner.decided_end))
         lag_slots = max(0, self._learner.decided_end - message.decided_end)
         leader_state.record_heartbeat_reply(
             sender,
@@ -371,7 +365,6 @@ class Proposer:
                 message.priority,
             ),
             heartbeat_number=message.heartbeat_number,
-            lease_until=message.sent_at + lease_s * (1 - self._config.clock_drift_max),
             now=now,
         )
         for slot, value in leader_state.take_accepts_due(sender, message, now):
@@ -398,10 +391,10 @@ class Proposer:
         self._leader_state.add_read(read_id, decided_end=self._learner.decided_end, voucher=voucher)
         return read_id
 
-    def release_confirmed_reads(self, now: float) -> None:
+    def release_confirmed_reads(self) -> None:
         """Pass on the reads whose leadership check has succeeded, so that `take_reads_ready` returns them."""
         if self._leader_state is not None and self._leader_state.reads:
-            self._reads_ready += self._leader_state.take_confirmed_reads(self._learner.decided_end, now=now)
+            self._reads_ready += self._leader_state.take_confirmed_reads(self._learner.decided_end)
 
     def take_reads_ready(self) -> tuple[ReadReady, ...]:
         """Return the reads confirmed since the last call."""

@@ -92,17 +92,16 @@ class Payload:
 
 @dataclass(frozen=True, slots=True)
 class Configuration:
-    """The members of the cluster and the settings that they share.
+    """The members of the cluster.
 
     A configuration decided in slot s takes effect at slot s + `reconfig_delay_slots`. Paxos reads only
-    `epoch`, `voters`, `learners` and `read_lease_ms`. The other fields are optional bookkeeping for the driver.
+    `epoch`, `voters` and `learners`. The other fields are optional bookkeeping for the driver.
 
     Attributes:
         epoch: One more than the epoch of the configuration that this one was derived from.
         voters: Acceptors that count towards quorums.
         learners: Members that replicate the log without voting.
         addresses: Peer address (`host:port`) of each member.
-        read_lease_ms: Duration of the lease under which the leader serves reads without asking a quorum; 0 disables it.
         storage_ids: For each member that has started, the id generated when its log was created.
         promoting: Learners that become voters once they have caught up.
         leaving: Learners that were voters and are being removed.
@@ -110,19 +109,20 @@ class Configuration:
         version: The version of the driver's formats that every member supports.
         change_ids: Request ids of the most recent configuration changes, oldest first. The id is empty for a change
             that the leader made by itself, such as an automatic promotion.
+        unused: Means nothing. Older logs have a number here, which must be kept because the state hash covers it.
     """
 
     epoch: int
     voters: tuple[AcceptorId, ...]
     learners: tuple[AcceptorId, ...] = ()
     addresses: Mapping[AcceptorId, str] = field(default_factory=dict)
-    read_lease_ms: int = 0
     storage_ids: Mapping[AcceptorId, bytes] = field(default_factory=dict)
     promoting: tuple[AcceptorId, ...] = ()
     leaving: tuple[AcceptorId, ...] = ()
     removed: tuple[AcceptorId, ...] = ()
     version: int = 0
     change_ids: tuple[str, ...] = ()
+    unused: int = 0
 
     def __post_init__(self) -> None:
         assert self.voters, "a configuration needs at least one voter"
@@ -167,7 +167,6 @@ class PaxosConfig:
         heartbeat_s: Heartbeat interval.
         election_timeout_s: A follower starts a pre-vote after one to two times this long without leader contact.
         announce_delay_s: How long the leader waits to piggyback a decision on an Accept before it sends a heartbeat.
-        clock_drift_max: Assumed bound on the drift between two clocks, as a fraction of elapsed time.
         reconfig_delay_slots: Number of slots after which a decided configuration takes effect (α in "Paxos Made
             Simple", §3).
         inflight_slots_max: The leader's limit on proposed but undecided slots.
@@ -186,7 +185,6 @@ class PaxosConfig:
     heartbeat_s: float = 0.1
     election_timeout_s: float = 1.0
     announce_delay_s: float = 0.005
-    clock_drift_max: float = 0.1
     reconfig_delay_slots: int = DEFAULT_RECONFIG_DELAY_SLOTS
     inflight_slots_max: int = 16
     inflight_bytes_max: int = 32 << 20
@@ -203,8 +201,6 @@ class PaxosConfig:
                 f"the heartbeat ({self.heartbeat_s * 1000:g} ms) must be shorter than the election timeout "
                 f"({self.election_timeout_s * 1000:g} ms)"
             )
-        if not 0 <= self.clock_drift_max < 1:
-            raise ValueError(f"clock_drift_max ({self.clock_drift_max}) must be from 0 to less than 1")
         if not 1 <= self.inflight_slots_max <= self.reconfig_delay_slots:
             raise ValueError(
                 f"inflight_slots_max ({self.inflight_slots_max}) must be from 1 to "

@@ -64,7 +64,7 @@ class SnapshotNeeded(Exception):
         self.min_applied_end = min_applied_end
 
 
-def open_log(directory: Path, *, node_id: NodeId, has_peers: bool, read_lease_ms: int | None) -> SqliteAcceptorLog:
+def open_log(directory: Path, *, node_id: NodeId, has_peers: bool) -> SqliteAcceptorLog:
     """Open the acceptor log, resetting it if it is corrupt or was rolled back.
 
     A node with a reset log must join the cluster again as a new acceptor, because it has forgotten its promises and
@@ -74,8 +74,6 @@ def open_log(directory: Path, *, node_id: NodeId, has_peers: bool, read_lease_ms
         directory: The data directory.
         node_id: The node that must own the log.
         has_peers: Whether the command line names other nodes. This matters only if the log's member list is unreadable.
-        read_lease_ms: How long a leader may serve reads without contacting a quorum. It must match the cluster's
-            setting; None skips that check.
 
     Returns:
         The verified log, or an empty one after a reset.
@@ -94,7 +92,7 @@ def open_log(directory: Path, *, node_id: NodeId, has_peers: bool, read_lease_ms
         with translate_os_errors(marker):
             if marker.exists():
                 raise LogRollbackDetected(marker.read_text(errors="replace"))
-        return SqliteAcceptorLog.open(directory, node_id=node_id, read_lease_ms=read_lease_ms)
+        return SqliteAcceptorLog.open(directory, node_id=node_id)
     except StorageError as error:
         if not error.is_corruption:
             raise
@@ -108,7 +106,7 @@ def open_log(directory: Path, *, node_id: NodeId, has_peers: bool, read_lease_ms
             "reset the acceptor log; this node will join the cluster again as its own replacement",
             extra={"reason": error, "old_file": "acceptor.db.damaged"},
         )
-    return SqliteAcceptorLog.open(directory, node_id=node_id, read_lease_ms=read_lease_ms)
+    return SqliteAcceptorLog.open(directory, node_id=node_id)
 
 
 def reset_log_if_removed(directory: Path, *, node_id: NodeId) -> None:

@@ -268,13 +268,6 @@ class ServerConfig:
         "no other voter can.",
         type=click.IntRange(min=0, max=2**32 - 1),
     )
-    read_mode: str = setting(
-        "quorum",
-        "How the leader confirms its leadership for linearizable reads: by a quorum round trip, or by a lease of half "
-        "the election timeout, which is safe only if clock rates differ by less than 10%. Must be equal on all nodes, "
-        "and cannot be changed after the cluster is created.",
-        type=click.Choice(["quorum", "lease"]),
-    )
     log_retention_slots: int = setting(
         LOG_SLOTS_MAX,
         "Number of decided log slots kept so that lagging followers can catch up without a snapshot.",
@@ -417,11 +410,6 @@ class ServerConfig:
     extra_listen_client: tuple[Address, ...] = ()
     extra_listen_peer: tuple[Address, ...] = ()
     cluster_token: str = ""  # must be equal on all nodes
-
-    @property
-    def read_lease_ms(self) -> int:
-        """How long the leader may serve reads without asking a quorum again; 0 to always ask."""
-        return self.election_timeout_ms // 2 if self.read_mode == "lease" else 0
 
     @property
     def advertise_peer(self) -> Address:

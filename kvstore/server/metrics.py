@@ -171,7 +171,6 @@ def _cluster_wide_settings(config: ServerConfig) -> dict[str, object]:
         "--peer-tls-mode": tls_mode,
         "--heartbeat-ms": config.heartbeat_ms,
         "--election-timeout-ms": config.election_timeout_ms,
-        "--read-mode": config.read_mode,
         "--log-retention-slots": config.log_retention_slots,
         "--log-retention-mib": config.log_retention_mib,
         "--auto-compaction-mode": config.auto_compaction_mode,

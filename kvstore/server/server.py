@@ -177,7 +177,7 @@ class Server(PeerHandler):
             reset_log_if_removed(config.data_dir, node_id=config.node_id)
         if config.may_bootstrap:
             reassign_unused_log(config.data_dir, node_id=config.node_id)
-        log = open_log(config.data_dir, node_id=config.node_id, has_peers=has_peers, read_lease_ms=config.read_lease_ms)
+        log = open_log(config.data_dir, node_id=config.node_id, has_peers=has_peers)
         self._cleanup.callback(self._close_log, log)
         self._is_verified = consume_shutdown_marker(log.directory.state)
         connection, store = open_store(log, self._timers, after_crash=not self._is_verified)
@@ -666,11 +666,9 @@ def _check_listen_addresses(config: ServerConfig) -> None:
 
 def _describe_shared_settings(config: ServerConfig, *, restored_from: str) -> str:
     """Describe the settings that all nodes must share. Peers compare this text, so it is part of the protocol."""
-    # A read lease is the time for which the leader may serve reads without asking a quorum.
-    reads = f"reads by a lease of {config.read_lease_ms} ms" if config.read_lease_ms else ""
     token = f"the token {config.cluster_token!r}" if config.cluster_token else ""
     backup = f"the backup {restored_from}" if restored_from else ""
-    return " and ".join(filter(None, (reads, token, backup)))
+    return " and ".join(filter(None, (token, backup)))
 
 
 async def _cancel_task(task: asyncio.Task[None]) -> None:

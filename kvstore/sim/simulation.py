@@ -40,8 +40,6 @@ class Report:
         completed_operations: Number of client operations that got a response.
         membership_changes: Number of decided membership changes by kind.
         checks: Number of checks by invariant.
-        read_lease_ms: Duration of the lease that lets the leader serve reads without a quorum; 0 if disabled.
-        lease_reads: Number of reads confirmed by a read lease alone.
         recovery_s: Time from healing until the liveness conditions held.
     """
 
@@ -58,8 +56,6 @@ class Report:
     membership_changes: dict[str, int]
     checks: dict[str, int]
     simulated_s: float
-    read_lease_ms: int
-    lease_reads: int
     recovery_s: float
 
 
@@ -173,8 +169,6 @@ class Simulation:
             membership_changes=self.world.reconfiguration_checker.completed,
             checks=self.world.invariant_tracker.checks,
             simulated_s=self.world.scheduler.now,
-            read_lease_ms=self.config.world.read_lease_ms,
-            lease_reads=self.world.consensus_checker.read_leases.reads_served,
             recovery_s=self._recovery_s,
         )
 

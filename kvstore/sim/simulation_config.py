@@ -3,8 +3,8 @@
 The mutation tests save seeds that expose deliberately planted bugs. Changing the order of the draws, or a label passed
 to `seeded_rng`, changes what those seeds do.
 
-Some runs use read leases, which let the leader read without asking a quorum. Their safety depends on clocks, so in
-these runs clocks never jump, and drift as far as the configured bound allows.
+In some runs clocks never jump, and drift only as far as client leases allow for. These runs check lifetimes of leases
+in true time.
 """
 
 from collections.abc import Iterable, Sequence
@@ -26,7 +26,7 @@ from kvstore.sim.faults import (
 from kvstore.sim.world import WorldConfig
 from kvstore.state.limits import StateLimits
 
-_READ_LEASE_CHANCE: Final = 0.25
+_BOUNDED_DRIFT_CHANCE: Final = 0.25
 _LOG_TRUNCATION_CHANCE: Final = 0.5
 _HOST_MONITOR_CHANCE: Final = 0.3
 _THRIFTY_LEADER_CHANCE: Final = 0.5  # A thrifty leader, when busy, delays messages to its slower followers.
@@ -37,7 +37,7 @@ _MEMBERSHIP_CHANGES_CHANCE: Final = 0.3
 _CORRUPTION_CHANCE: Final = 0.4
 _IMPAIRMENT_CHANCE: Final = 0.25
 _CLOCK_DRIFT: Final = 0.1
-"""Relative drift between two clocks in runs with read leases: the most that the nodes tolerate."""
+"""Relative drift between two clocks in runs with bounded drift: the most that client leases allow for."""
 
 _LEASE_HOLDERS: Final = 2
 
@@ -95,9 +95,9 @@ class SimulationConfig:
         world = _draw_world(
             rng, rng.choice(list(nodes)), changes_members=changes_members, membership_profile=membership_profile
         )
-        # Read leases rule out clock jumps, so a run whose only faults are clock jumps must not use them.
-        world = _draw_features(seed, world, allow_read_leases=kinds != (FaultKind.CLOCK_JUMP,))
-        if world.read_lease_ms:
+        # Bounded drift rules out clock jumps, which must not be the only kind of fault then.
+        world = _draw_features(seed, world, may_bound_drift=kinds != (FaultKind.CLOCK_JUMP,))
+        if world.clock_drift:
             kinds = tuple(kind for kind in kinds if kind is not FaultKind.CLOCK_JUMP)
         safety_phase_s = world.election_timeout_s * rng.uniform(16.0, 24.0) * (0.6 if membership_profile else 1.0)
         clients = rng.randint(4, 10)
@@ -144,11 +144,10 @@ class SimulationConfig:
         return replace(config, plan=plan, heal_majority_only=heal_majority_only)
 
 
-def _draw_features(seed: int, world: WorldConfig, *, allow_read_leases: bool) -> WorldConfig:
+def _draw_features(seed: int, world: WorldConfig, *, may_bound_drift: bool) -> WorldConfig:
     """Enable optional features at random. Each has its own generator, so that adding one changes no other draw."""
-    if allow_read_leases and seeded_rng(seed, "leases").random() < _READ_LEASE_CHANCE:
-        # As in the server, the read lease lasts for half the election timeout.
-        world = replace(world, read_lease_ms=round(world.election_timeout_s * 1000) // 2, clock_drift=_CLOCK_DRIFT)
+    if may_bound_drift and seeded_rng(seed, "leases").random() < _BOUNDED_DRIFT_CHANCE:
+        world = replace(world, clock_drift=_CLOCK_DRIFT)
     retention_rng = seeded_rng(seed, "retention")
     if world.blocks_on_log_writes and retention_rng.random() < _LOG_TRUNCATION_CHANCE:
         world = replace(world, log_slots_max=retention_rng.choice((32, 48, 96)))

@@ -66,10 +66,8 @@ class WorldConfig:
         thrifty_leader: Whether a busy leader delays messages to members outside the majority that replies fastest.
         monitors_hosts: Whether followers detect a leader whose host has vanished, as they do on Linux.
         leader_priorities: The priorities of machines 1, 2 and so on. Further machines repeat them.
-        read_lease_ms: Duration of the lease under which a leader reads without asking a quorum; 0 disables it.
         clock_drift: Largest relative difference between two clocks' rates, even under injected faults. The value 0 is
             special: clocks are normally exact, but an injected fault may change them by any amount.
-        clock_drift_max: The drift that the nodes are configured to tolerate.
         wall_clock_errors_s: How far ahead each node's wall clock is, repeated as needed. Empty for no stamped times.
         state_checkpoint_chance: Probability that SQLite syncs the state database after a transaction.
         log_slots_max: Number of decided slots that a node keeps when truncating its log.
@@ -95,9 +93,7 @@ class WorldConfig:
     thrifty_leader: bool = False
     monitors_hosts: bool = False
     leader_priorities: tuple[int, ...] = (1,)
-    read_lease_ms: int = 0
     clock_drift: float = 0.0
-    clock_drift_max: float = 0.1
     wall_clock_errors_s: tuple[float, ...] = ()
     state_checkpoint_chance: float = 0.05
     log_slots_max: int = 1_000_000
@@ -107,13 +103,9 @@ class WorldConfig:
 
     @property
     def recovery_timeout_s(self) -> float:
-        """The time allowed for recovery: four maximal election timeouts and one read lease, on the slowest clock.
-
-        Acceptors ignore candidates until the old leader's read lease expires. The lease is shorter than the election
-        timeout, so it delays only the first election.
-        """
+        """The time allowed for recovery: four maximal election timeouts, on the slowest clock."""
         # Election timeouts are randomized, up to twice the configured value.
-        return (4 * 2 * self.election_timeout_s + self.read_lease_ms / 1000) / (1 - self.clock_drift / 2)
+        return 4 * 2 * self.election_timeout_s / (1 - self.clock_drift / 2)
 
     def lease_expiry_timeout_s(self, ttl_s: int) -> float:
         """Return the longest true time from the last renewal or election until a client lease is deleted.
@@ -139,7 +131,6 @@ class World:
         cluster = bootstrapped_cluster(
             {machine_id: disk_rngs[machine_id] for machine_id in self.initial_members},
             reconfig_delay_slots=config.reconfig_delay_slots,
-            read_lease_ms=config.read_lease_ms,
         )
         self.consensus_checker: ConsensusChecker = ConsensusChecker(
             self.invariant_tracker,
@@ -147,9 +138,6 @@ class World:
             cluster.initial_configuration,
             reconfig_delay_slots=config.reconfig_delay_slots,
             inflight_slots_max=config.inflight_slots_max,
-            elapsed_s=lambda acceptor: (
-                self.machines[self.consensus_checker.acceptor_log_checker.machine_of(acceptor)].clock.elapsed_s
-            ),
         )
         self.reconfiguration_checker = ReconfigurationChecker(
             self.invariant_tracker, self.consensus_checker.configurations
@@ -462,7 +450,6 @@ def _node_settings(config: WorldConfig, machine_id: MachineId) -> NodeSettings:
             inflight_slots_max=config.inflight_slots_max,
             page_entries_max=config.page_entries_max,
             cached_slots_max=config.cached_slots_max,
-            clock_drift_max=config.clock_drift_max,
             priority=config.leader_priorities[(machine_id - 1) % len(config.leader_priorities)],
         ),
         replica=ReplicaConfig(

@@ -39,17 +39,6 @@ class MixedFiles(StorageError):
         )
 
 
-class WrongReadMode(StorageError):
-    """The configured read mode (quorum check or leader lease) differs from the one fixed at cluster bootstrap."""
-
-    def __init__(self, directory: Path | str, *, stored_lease_ms: int, given_lease_ms: int) -> None:
-        old, new = (f"lease of {ms} ms" if ms else "quorum" for ms in (stored_lease_ms, given_lease_ms))
-        super().__init__(
-            f"read mode mismatch: {directory} was created with reads by {old}, not {new}; "
-            "nothing was touched; use the original --read-mode and --election-timeout-ms"
-        )
-
-
 class WrongCluster(StorageError):
     """The result of cluster bootstrap contradicts the stored metadata."""
 

@@ -110,7 +110,6 @@ def write_cluster_info(connection: sqlite3.Connection, cluster_info: ClusterInfo
         "storage_ids": {str(node): storage_id.hex() for node, storage_id in cluster_info.storage_ids.items()},
         "peers": {str(node): address for node, address in cluster_info.peers.items()},
         "reconfig_delay_slots": cluster_info.reconfig_delay_slots,  # slots until a membership change takes effect
-        "read_lease_ms": cluster_info.read_lease_ms,
         "version": cluster_info.version,  # the cluster's initial version of the message and command formats
         "generation": cluster_info.generation,  # how many times this node's log has been replaced
         "latest_configuration": cluster_info.latest_configuration
@@ -152,7 +151,6 @@ def _decode_cluster_info(fields: dict[str, Any]) -> ClusterInfo:
         },
         peers={NodeId(int(node)): address for node, address in fields["peers"].items()},
         reconfig_delay_slots=fields["reconfig_delay_slots"],
-        read_lease_ms=fields["read_lease_ms"],
         version=fields["version"],
         generation=fields["generation"],
         latest_configuration=fields["latest_configuration"] and configuration_from_json(fields["latest_configuration"]),

@@ -73,7 +73,7 @@ def configuration_to_json(configuration: Configuration) -> dict[str, Any]:
         "voters": configuration.voters,
         "learners": configuration.learners,
         "addresses": {str(member): address for member, address in configuration.addresses.items()},
-        "read_lease_ms": configuration.read_lease_ms,  # how long the leader may serve reads without a quorum
+        "read_lease_ms": configuration.unused,
         # The unique id of each member's log.
         "storage_ids": {str(member): storage_id.hex() for member, storage_id in configuration.storage_ids.items()},
         "promoting": configuration.promoting,  # learners that become voters once they have caught up
@@ -91,7 +91,7 @@ def configuration_from_json(fields: dict[str, Any]) -> Configuration:
         voters=tuple(AcceptorId(n) for n in fields["voters"]),
         learners=tuple(AcceptorId(n) for n in fields["learners"]),
         addresses={AcceptorId(n): fields["addresses"][str(n)] for n in sorted(map(int, fields["addresses"]))},
-        read_lease_ms=fields["read_lease_ms"],
+        unused=fields["read_lease_ms"],
         storage_ids={AcceptorId(int(n)): bytes.fromhex(text) for n, text in fields["storage_ids"].items()},
         promoting=tuple(fields["promoting"]),
         leaving=tuple(fields["leaving"]),

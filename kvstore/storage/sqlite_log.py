@@ -19,7 +19,7 @@ from kvstore.paxos.durability import LogWrite
 from kvstore.paxos.types import NodeId, Slot
 from kvstore.storage import schema
 from kvstore.storage.directory import DataDirectory, replace_database
-from kvstore.storage.errors import DiskFull, LogIntegrityError, LogWriteFailed, StorageError, WrongNode, WrongReadMode
+from kvstore.storage.errors import DiskFull, LogIntegrityError, LogWriteFailed, StorageError, WrongNode
 from kvstore.storage.high_water import HighWaterFile, read_mark
 from kvstore.storage.index import LogIndex
 from kvstore.storage.log import AcceptorLog
@@ -57,7 +57,7 @@ class SqliteAcceptorLog(AcceptorLog):
     """An `AcceptorLog` in a data directory. Create it with `open`, and use it only on the thread that opened it."""
 
     @classmethod
-    def open(cls, directory: Path, *, node_id: NodeId, read_lease_ms: int | None = None) -> Self:
+    def open(cls, directory: Path, *, node_id: NodeId) -> Self:
         """Lock the directory, initialize or verify its log, and increment the log's incarnation (count of opens).
 
         A log that fails these checks is left unchanged.
@@ -65,13 +65,9 @@ class SqliteAcceptorLog(AcceptorLog):
         Args:
             directory: The data directory, which is created if missing.
             node_id: The node that must own the log.
-            read_lease_ms: How long the leader's lease for serving reads lasts, or 0 if a quorum confirms each read.
-                If given, it must equal the stored duration. That is not checked on a node that joined an existing
-                cluster, because such a node takes the duration from the cluster.
 
         Raises:
             WrongNode: If the log belongs to another node.
-            WrongReadMode: If `read_lease_ms` differs from the stored duration.
             LogIntegrityError: If the database or some of its records are missing.
             StorageError: If the log is in use or otherwise corrupt.
         """
@@ -93,8 +89,6 @@ class SqliteAcceptorLog(AcceptorLog):
                 check_files_belong_to_same_log(directory, mark, meta.identity)
                 if meta.identity.node_id != node_id:
                     raise WrongNode(directory, stored=meta.identity.node_id, given=node_id)
-                if read_lease_ms is not None:
-                    _check_read_mode(directory, meta, read_lease_ms)
                 mark = mark or create_high_water_file(data, meta)
                 verify_identity_against_mark(meta.identity, mark)
                 rows = read_rows(connection, truncated_prefix=meta.truncated_prefix, path=data.acceptor_db)
@@ -340,9 +334,3 @@ class SqliteAcceptorLog(AcceptorLog):
         with translate_errors(self.directory.acceptor_db):
             found = self._connection.execute(_SELECT, (sequence,)).fetchall()
         return LogRow._make(found[0]) if found else None
-
-
-def _check_read_mode(directory: Path, meta: LogMetadata, read_lease_ms: int) -> None:
-    cluster = meta.cluster_info
-    if cluster and cluster.is_initial_member(meta.identity) and cluster.read_lease_ms != read_lease_ms:
-        raise WrongReadMode(directory, stored_lease_ms=cluster.read_lease_ms, given_lease_ms=read_lease_ms)

@@ -37,7 +37,6 @@ class ClusterInfo:
         peers: Peer address (`host:port`) of each initial member.
         storage_ids: The `Identity.storage_id` of each initial member.
         reconfig_delay_slots: Number of slots after which a decided configuration takes effect.
-        read_lease_ms: How long a quorum's heartbeat replies let the leader serve reads on its own; 0 disables this.
         version: The initial cluster version, which determines the commands and formats that members may use.
         generation: How many times this node's log has been replaced. The node votes under an *acceptor id* that
             combines its `--id` with this number, so that a new log is not mistaken for the one with the earlier votes.
@@ -49,7 +48,6 @@ class ClusterInfo:
     storage_ids: Mapping[NodeId, bytes]
     peers: Mapping[NodeId, str]
     reconfig_delay_slots: int
-    read_lease_ms: int = 0
     version: int = LATEST_CLUSTER_VERSION
     generation: int = 0
     latest_configuration: Configuration | None = None
@@ -62,7 +60,6 @@ class ClusterInfo:
             epoch=1,  # configurations are numbered from 1
             voters=tuple(sorted(acceptor_ids.values())),
             addresses={acceptor_ids[node_id]: address for node_id, address in self.peers.items()},
-            read_lease_ms=self.read_lease_ms,
             storage_ids={acceptor_ids[node_id]: storage_id for node_id, storage_id in self.storage_ids.items()},
             version=self.version,
         )

@@ -69,7 +69,7 @@ def allocate(fd: int, size_bytes: int) -> None:
 def monotonic_clock() -> float:
     """Return monotonic seconds, including any that the machine spent suspended.
 
-    `time.monotonic` stops during suspend, so a leader would wake up and serve reads under an expired leader lease.
+    `time.monotonic` stops during suspend, so leases and timeouts would outlast their duration.
     """
     return time.clock_gettime(_CLOCK)
 

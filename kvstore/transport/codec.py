@@ -373,7 +373,6 @@ def configuration_from_wire(wire: pb.Configuration) -> Configuration:
         learners=tuple(AcceptorId(learner) for learner in learners),
         # Protobuf maps are unordered, but every replica must store the same bytes for a configuration.
         addresses={AcceptorId(acceptor_id): wire.addresses[acceptor_id] for acceptor_id in sorted(wire.addresses)},
-        read_lease_ms=wire.read_lease_ms,
         storage_ids={
             AcceptorId(acceptor_id): wire.storage_ids[acceptor_id] for acceptor_id in sorted(wire.storage_ids)
         },
@@ -382,6 +381,7 @@ def configuration_from_wire(wire: pb.Configuration) -> Configuration:
         removed=tuple(map(AcceptorId, wire.removed)),
         version=wire.version,
         change_ids=tuple(wire.change_ids),
+        unused=wire.unused,
     )
 
 
@@ -407,7 +407,6 @@ _FIELD_TYPES: Final[dict[object, _Field]] = {
     ),
 }
 _FIELD_TYPES[Slot | None] = _optional(_FIELD_TYPES[Slot])
-_FIELD_TYPES[Ballot | None] = _optional(_FIELD_TYPES[Ballot])
 _FIELD_TYPES[tuple[AcceptedEntry, ...]] = _repeated(_by_fields(AcceptedEntry))
 _FIELD_TYPES[tuple[DecidedEntry, ...]] = _repeated(_by_fields(DecidedEntry))
 _HANDWRITTEN: Final[dict[type, _Codec]] = {

@@ -29,7 +29,7 @@ class Noop(_message.Message):
     def __init__(self) -> None: ...
 
 class Configuration(_message.Message):
-    __slots__ = ("epoch", "voters", "learners", "addresses", "read_lease_ms", "storage_ids", "promoting", "leaving", "removed", "version", "change_ids")
+    __slots__ = ("epoch", "voters", "learners", "addresses", "unused", "storage_ids", "promoting", "leaving", "removed", "version", "change_ids")
     class AddressesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -48,7 +48,7 @@ class Configuration(_message.Message):
     VOTERS_FIELD_NUMBER: _ClassVar[int]
     LEARNERS_FIELD_NUMBER: _ClassVar[int]
     ADDRESSES_FIELD_NUMBER: _ClassVar[int]
-    READ_LEASE_MS_FIELD_NUMBER: _ClassVar[int]
+    UNUSED_FIELD_NUMBER: _ClassVar[int]
     STORAGE_IDS_FIELD_NUMBER: _ClassVar[int]
     PROMOTING_FIELD_NUMBER: _ClassVar[int]
     LEAVING_FIELD_NUMBER: _ClassVar[int]
@@ -59,14 +59,14 @@ class Configuration(_message.Message):
     voters: _containers.RepeatedScalarFieldContainer[int]
     learners: _containers.RepeatedScalarFieldContainer[int]
     addresses: _containers.ScalarMap[int, str]
-    read_lease_ms: int
+    unused: int
     storage_ids: _containers.ScalarMap[int, bytes]
     promoting: _containers.RepeatedScalarFieldContainer[int]
     leaving: _containers.RepeatedScalarFieldContainer[int]
     removed: _containers.RepeatedScalarFieldContainer[int]
     version: int
     change_ids: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, epoch: _Optional[int] = ..., voters: _Optional[_Iterable[int]] = ..., learners: _Optional[_Iterable[int]] = ..., addresses: _Optional[_Mapping[int, str]] = ..., read_lease_ms: _Optional[int] = ..., storage_ids: _Optional[_Mapping[int, bytes]] = ..., promoting: _Optional[_Iterable[int]] = ..., leaving: _Optional[_Iterable[int]] = ..., removed: _Optional[_Iterable[int]] = ..., version: _Optional[int] = ..., change_ids: _Optional[_Iterable[str]] = ...) -> None: ...
+    def __init__(self, epoch: _Optional[int] = ..., voters: _Optional[_Iterable[int]] = ..., learners: _Optional[_Iterable[int]] = ..., addresses: _Optional[_Mapping[int, str]] = ..., unused: _Optional[int] = ..., storage_ids: _Optional[_Mapping[int, bytes]] = ..., promoting: _Optional[_Iterable[int]] = ..., leaving: _Optional[_Iterable[int]] = ..., removed: _Optional[_Iterable[int]] = ..., version: _Optional[int] = ..., change_ids: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Value(_message.Message):
     __slots__ = ("noop", "payload", "configuration")
@@ -107,14 +107,12 @@ class PreVoteReply(_message.Message):
     def __init__(self, pre_vote_id: _Optional[int] = ..., has_live_leader: bool = ..., promised: _Optional[_Union[Ballot, _Mapping]] = ..., decided_end: _Optional[int] = ...) -> None: ...
 
 class Prepare(_message.Message):
-    __slots__ = ("ballot", "page_start", "transferred_from")
+    __slots__ = ("ballot", "page_start")
     BALLOT_FIELD_NUMBER: _ClassVar[int]
     PAGE_START_FIELD_NUMBER: _ClassVar[int]
-    TRANSFERRED_FROM_FIELD_NUMBER: _ClassVar[int]
     ballot: Ballot
     page_start: int
-    transferred_from: Ballot
-    def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., page_start: _Optional[int] = ..., transferred_from: _Optional[_Union[Ballot, _Mapping]] = ...) -> None: ...
+    def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., page_start: _Optional[int] = ...) -> None: ...
 
 class Promise(_message.Message):
     __slots__ = ("ballot", "page_start", "accepted", "next_page_start", "decided_end", "first_slot")
@@ -177,12 +175,11 @@ class Heartbeat(_message.Message):
     def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., decided_end: _Optional[int] = ..., heartbeat_number: _Optional[int] = ..., sent_at: _Optional[float] = ..., round_trip_timeout_s: _Optional[float] = ..., has_healthy_quorum: bool = ...) -> None: ...
 
 class HeartbeatReply(_message.Message):
-    __slots__ = ("ballot", "heartbeat_number", "sent_at", "decided_end", "lease_s", "durable_epoch", "version", "impairment", "priority")
+    __slots__ = ("ballot", "heartbeat_number", "sent_at", "decided_end", "durable_epoch", "version", "impairment", "priority")
     BALLOT_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_NUMBER_FIELD_NUMBER: _ClassVar[int]
     SENT_AT_FIELD_NUMBER: _ClassVar[int]
     DECIDED_END_FIELD_NUMBER: _ClassVar[int]
-    LEASE_S_FIELD_NUMBER: _ClassVar[int]
     DURABLE_EPOCH_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     IMPAIRMENT_FIELD_NUMBER: _ClassVar[int]
@@ -191,12 +188,11 @@ class HeartbeatReply(_message.Message):
     heartbeat_number: int
     sent_at: float
     decided_end: int
-    lease_s: float
     durable_epoch: int
     version: int
     impairment: int
     priority: int
-    def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., heartbeat_number: _Optional[int] = ..., sent_at: _Optional[float] = ..., decided_end: _Optional[int] = ..., lease_s: _Optional[float] = ..., durable_epoch: _Optional[int] = ..., version: _Optional[int] = ..., impairment: _Optional[int] = ..., priority: _Optional[int] = ...) -> None: ...
+    def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., heartbeat_number: _Optional[int] = ..., sent_at: _Optional[float] = ..., decided_end: _Optional[int] = ..., durable_epoch: _Optional[int] = ..., version: _Optional[int] = ..., impairment: _Optional[int] = ..., priority: _Optional[int] = ...) -> None: ...
 
 class CatchUp(_message.Message):
     __slots__ = ("page_start", "entries_max", "bytes_max")

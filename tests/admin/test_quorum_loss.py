@@ -75,7 +75,7 @@ def test_interrupted_recovery_is_finished_by_another_run(kv_cluster, survivor, t
                 break
         if (survivor / "new-cluster").exists():  # exists while the command swaps the files
             with pytest.raises(DirectoryUnusable, match="run it again"):
-                open_log(survivor, node_id=1, has_peers=True, read_lease_ms=0)
+                open_log(survivor, node_id=1, has_peers=True)
         assert force_new_cluster(survivor).exit_code == 0
         kv_cluster.restart(1)
         with Client(kv_cluster.endpoint(1), timeout=WAIT_S, pipelined=False) as client:

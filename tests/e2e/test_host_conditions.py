@@ -1,17 +1,14 @@
-"""Real nodes with few file descriptors, and on a machine that is suspended."""
+"""Real nodes with few file descriptors."""
 
 import socket
 import sys
 from contextlib import ExitStack
 from pathlib import Path
 
-import grpc
 import pytest
-from kvproto.etcd.rpc_pb2 import RangeRequest
 
 from kvstore.net.http2.frames import PREFACE, SETTINGS, frame
-from tests.e2e.clusters import LONG_ELECTION_TIMEOUT, connect, leader_of, read_output, run_cluster
-from tests.waiting import WAIT_S
+from tests.e2e.clusters import connect, leader_of, read_output, run_cluster
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
@@ -44,29 +41,3 @@ def test_failover_and_rejoin_while_idle_connections_fill_both_ports(tmp_path: Pa
             assert "Traceback" not in log
             # The warning is rate-limited. The killed leader may have had no time to log it.
             assert 0 < log.count("connection limit reached") < 150 or node_id == leader
-
-
-def test_read_lease_expires_during_suspend(tmp_path: Path) -> None:
-    """A read lease lets the leader serve reads alone for a while after a quorum has answered a heartbeat.
-
-    Time spent suspended must count toward that period. CLOCK_BOOTTIME keeps running during a suspend, so the test
-    simulates one by making that clock jump ahead by an hour once the file `resumed` exists.
-    """
-    resumed = tmp_path / "resumed"
-    command = server_with_prelude(
-        "import os, time; real = time.clock_gettime\n"
-        f"time.clock_gettime = lambda c: real(c) + 3600 * (c == time.CLOCK_BOOTTIME and os.path.exists('{resumed}'))"
-    )
-    with run_cluster(
-        tmp_path / "data", flags=(*LONG_ELECTION_TIMEOUT, "--read-mode=lease"), server_command=command
-    ) as cluster:
-        leader = leader_of(cluster)
-        with grpc.insecure_channel(cluster.endpoint(leader)) as channel:
-            read = channel.unary_unary("/etcdserverpb.KV/Range", RangeRequest.SerializeToString)
-            read(RangeRequest(key=b"key"), timeout=WAIT_S)
-            for follower in set(cluster.node_ids) - {leader}:
-                cluster.kill(follower)
-            resumed.touch()
-
-            with pytest.raises(grpc.RpcError):
-                read(RangeRequest(key=b"key"), timeout=0.5)

@@ -1,4 +1,4 @@
-"""Client operations stay linearizable while real nodes are killed and paused, in both read modes."""
+"""Client operations stay linearizable while real nodes are killed and paused."""
 
 import asyncio
 from collections.abc import Iterator
@@ -20,9 +20,9 @@ pytestmark = pytest.mark.e2e
 CONCURRENT_READS = 32
 
 
-@pytest.fixture(params=["quorum", pytest.param("lease", marks=pytest.mark.slow)])
-def cluster(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[LocalCluster]:
-    with run_cluster(tmp_path / "cluster", flags=(*UNLIMITED_LOG_RETENTION, "--read-mode", request.param)) as cluster:
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
+    with run_cluster(tmp_path / "cluster", flags=UNLIMITED_LOG_RETENTION) as cluster:
         yield cluster
 
 

@@ -43,14 +43,13 @@ def opened_log(machine: Machine) -> Iterator[MemoryAcceptorLog]:
 class Cluster(World):
     """Five machines. The first `size` are members, led by node 1. `drop_if(sender, to, message)` loses messages."""
 
-    def __init__(self, size: int = 3, *, read_lease_ms: int = 0, start: bool = True) -> None:
+    def __init__(self, size: int = 3, *, start: bool = True) -> None:
         config = WorldConfig(
             nodes=5,
             initial_members=size,
             reconfig_delay_slots=8,  # a membership change takes effect this many slots after its own
             inflight_slots_max=4,
             state_checkpoint_chance=0.0,  # SQLite never syncs the state database of its own accord
-            read_lease_ms=read_lease_ms,
         )
         super().__init__(seed=1, config=config)
         self.drop_if: Callable[[int, int, PeerMessage], bool] = lambda *_: False

@@ -328,6 +328,7 @@ def set_supported_version(node: Machine, version: int) -> None:
 
 def test_cluster_version_rises_with_the_last_upgrade_and_excludes_older_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     old, new = LATEST_CLUSTER_VERSION - 1, LATEST_CLUSTER_VERSION
+    monkeypatch.setattr("kvstore.configuration.changes.OLDEST_PEER_VERSION", old)
     monkeypatch.setattr("kvstore.sim.engine.addresses.ClusterInfo", partial(ClusterInfo, version=old))
     cluster = Cluster(start=False)
     nodes = [cluster[1], cluster[2], cluster[3]]
@@ -347,4 +348,4 @@ def test_cluster_version_rises_with_the_last_upgrade_and_excludes_older_nodes(mo
 def test_formats_change_only_with_the_cluster_version() -> None:
     """If this fails, raise `LATEST_CLUSTER_VERSION` and use the new format only once the cluster has reached it."""
     field_counts = [len(message.DESCRIPTOR.fields) for message in (Entry, PeerMessage, WireConfiguration)]
-    assert (LATEST_CLUSTER_VERSION, FORMAT_VERSION, field_counts) == (6, 11, [20, 23, 11])
+    assert (LATEST_CLUSTER_VERSION, FORMAT_VERSION, field_counts) == (7, 11, [20, 23, 11])

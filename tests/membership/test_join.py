@@ -35,9 +35,8 @@ def assert_refused(cluster: Cluster, node: Machine, reason: RefusalReason, **opt
     return str(caught.value)
 
 
-@pytest.mark.parametrize("read_lease_ms", [0, 500])
-def test_data_and_settings_outlive_the_initial_member(read_lease_ms: int) -> None:
-    cluster = Cluster(1, read_lease_ms=read_lease_ms)
+def test_data_and_settings_outlive_the_initial_member() -> None:
+    cluster = Cluster(1)
     cluster.put()
     cluster.add_node(2)
     cluster.add_node(3)
@@ -48,19 +47,8 @@ def test_data_and_settings_outlive_the_initial_member(read_lease_ms: int) -> Non
     assert node.store.get(b"key")[0] == b"value"
     wait_until_caught_up(cluster)
     assert node.store.state_hash == cluster[2].store.state_hash
-    assert configuration_of(node).read_lease_ms == read_lease_ms
     # The new node also inherits the number of slots after which a decided membership change takes effect.
     assert node.process.log.cluster_info.reconfig_delay_slots == cluster.config.reconfig_delay_slots
-
-
-def test_promotion_does_not_stall_writes_for_a_read_lease() -> None:
-    cluster = Cluster(1, read_lease_ms=900)
-    cluster.admit(cluster.empty_node(2))
-    cluster[2].start()
-    wait(cluster, lambda: cluster.voters() == [1, 2])
-    started_at = cluster.scheduler.now
-    cluster.put()
-    assert cluster.scheduler.now - started_at < 0.3
 
 
 def test_joiner_starts_from_a_snapshot() -> None:

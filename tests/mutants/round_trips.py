@@ -15,15 +15,6 @@ MUTANTS: Final = (
         Edit(LeaderState.add_read, "max(decided_end, self.shared_end)", "decided_end"),
     ),
     Mutant(
-        "leaves shared votes out of the read index under a read lease",
-        Edit(
-            LeaderState.add_read,
-            "max(decided_end, self.shared_end)",
-            "decided_end if self._configurations.read_lease_s(decided_end) else max(decided_end, self.shared_end)",
-        ),
-        test=f"{_TESTS}::test_lease_read_waits_for_shared_votes_but_not_for_other_proposals",
-    ),
-    Mutant(
         "returns a read index before deciding the slots of its shared votes",
         Edit(LeaderState.take_confirmed_reads, " and read.index <= decided_end", ""),
         test=f"{_TESTS}::test_read_waits_for_shared_votes",

@@ -5,7 +5,7 @@ consensus checker observes every instance, and a violated safety invariant fails
 """
 
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 from random import Random
@@ -40,7 +40,6 @@ class Node:
     """One node. A crash keeps only the log on `disk` and the result of applying the slots below `synced_end`."""
 
     config: PaxosConfig
-    clock_rate: float
     disk: MemoryDisk = field(default_factory=MemoryDisk)
     synced_end: Slot = Slot(0)
     log: MemoryAcceptorLog = field(init=False)
@@ -66,8 +65,7 @@ class Node:
 class Cluster:
     """`Paxos` instances with in-memory logs. Messages wait in `network` until the test delivers them.
 
-    `non_members` run outside the initial configuration, `clock_rates` makes clocks run fast or slow, and `settings` go
-    to every node's `PaxosConfig`.
+    `non_members` run outside the initial configuration, and `settings` go to every node's `PaxosConfig`.
     """
 
     def __init__(
@@ -77,15 +75,12 @@ class Cluster:
         learners: Iterable[int] = (),
         non_members: Iterable[int] = (),
         seed: int = 0,
-        read_lease_ms: int = 0,
-        clock_rates: Mapping[int, float] | None = None,
         **settings: float,
     ) -> None:
         self.initial_configuration = Configuration(
             epoch=1,
             voters=tuple(map(AcceptorId, voters)),
             learners=tuple(map(AcceptorId, learners)),
-            read_lease_ms=read_lease_ms,
         )
         self.nodes: dict[AcceptorId, Node] = {}
         self.rng = Random(seed)
@@ -95,26 +90,18 @@ class Cluster:
         self.sent: list[Packet] = []
         for node_id in (*self.initial_configuration.members, *map(AcceptorId, non_members)):
             config = PaxosConfig(acceptor_id=node_id, **settings)  # type: ignore[arg-type]
-            self.nodes[node_id] = Node(config, clock_rate=(clock_rates or {}).get(node_id, 1.0))
+            self.nodes[node_id] = Node(config)
         self.checker = ConsensusChecker(
             InvariantTracker(),
             self.nodes,
             self.initial_configuration,
             reconfig_delay_slots=config.reconfig_delay_slots,
             inflight_slots_max=config.inflight_slots_max,
-            elapsed_s=self.clock,
         )
         for node_id in self.nodes:
             self.restart(node_id)
 
     # Inspection
-
-    def clock(self, node_id: int) -> float:
-        return self.now * self.nodes[AcceptorId(node_id)].clock_rate
-
-    def time_when_clock_reads(self, node_id: int, clock: float) -> float:
-        """Convert a reading of the node's clock to real time."""
-        return clock / self.nodes[AcceptorId(node_id)].clock_rate
 
     def paxos(self, node_id: int) -> Paxos:
         return self.nodes[AcceptorId(node_id)].paxos
@@ -160,7 +147,7 @@ class Cluster:
             node.config,
             state,
             rng=Random(self.rng.random()),
-            now=self.clock(node_id),
+            now=self.now,
             on_read_index_requested=partial(self.checker.on_read_index_requested, node_id),
             on_effects=partial(self._perform, node_id),
         )
@@ -195,7 +182,7 @@ class Cluster:
         write = node.pending_writes.popleft()
         self.checker.on_durable(node_id, write)
         node.log.append(write)
-        self.call(node_id, lambda paxos: paxos.on_persisted(write.write_id, self.clock(node_id)))
+        self.call(node_id, lambda paxos: paxos.on_persisted(write.write_id, self.now))
         return True
 
     def complete_one_log_write_per_node(self, *, among: Collection[AcceptorId] | None = None) -> bool:
@@ -226,7 +213,7 @@ class Cluster:
     def receive(self, sender: int, to: int, message: Message) -> None:
         """Hand a message to a node directly, bypassing the network."""
         self.checker.on_receive(AcceptorId(to), AcceptorId(sender), message)
-        self.call(AcceptorId(to), lambda paxos: paxos.receive(AcceptorId(sender), message, self.clock(to)))
+        self.call(AcceptorId(to), lambda paxos: paxos.receive(AcceptorId(sender), message, self.now))
 
     def install_snapshot(self, source: AcceptorId, target: AcceptorId) -> None:
         """Replace the state machine of `target` with a copy from `source`."""
@@ -241,7 +228,7 @@ class Cluster:
         node.applied_end = end
         self.checker.on_snapshot_installed(target, end)
         configurations = self._stored_configurations(node)
-        node.paxos.on_snapshot_installed(decided_end=end, configurations=configurations, now=self.clock(target))
+        node.paxos.on_snapshot_installed(decided_end=end, configurations=configurations, now=self.now)
         node.paxos.on_log_truncated(first_slot=end)
         self.perform_effects(target)
 
@@ -249,29 +236,27 @@ class Cluster:
         """Advance the clock and fire all expired timers."""
         self.now += seconds
         for node_id in self.up:
-            if self.paxos(node_id).next_deadline() <= self.clock(node_id):
+            if self.paxos(node_id).next_deadline() <= self.now:
                 self.tick(node_id)
 
     def tick(self, node_id: int) -> None:
-        self.call(AcceptorId(node_id), lambda paxos: paxos.tick(self.clock(node_id)))
+        self.call(AcceptorId(node_id), lambda paxos: paxos.tick(self.now))
 
     def propose(self, node_id: int, data: bytes) -> ProposalId:
-        return self.call(AcceptorId(node_id), lambda paxos: paxos.propose(data, self.clock(node_id)))
+        return self.call(AcceptorId(node_id), lambda paxos: paxos.propose(data, self.now))
 
     def propose_configuration(self, node_id: int, configuration: Configuration) -> ProposalId:
-        return self.call(
-            AcceptorId(node_id), lambda paxos: paxos.propose_configuration(configuration, self.clock(node_id))
-        )
+        return self.call(AcceptorId(node_id), lambda paxos: paxos.propose_configuration(configuration, self.now))
 
     def read(self, node_id: int) -> ReadId:
         """Begin a linearizable read."""
-        return self.call(AcceptorId(node_id), lambda paxos: paxos.confirm_leadership(self.clock(node_id)))
+        return self.call(AcceptorId(node_id), lambda paxos: paxos.confirm_leadership(self.now))
 
     def transfer_leadership(self, node_id: int, target: int) -> None:
-        self.call(AcceptorId(node_id), lambda paxos: paxos.transfer_leadership(AcceptorId(target), self.clock(node_id)))
+        self.call(AcceptorId(node_id), lambda paxos: paxos.transfer_leadership(AcceptorId(target), self.now))
 
     def link_lost(self, node_id: int, peer: int) -> None:
-        self.call(AcceptorId(node_id), lambda paxos: paxos.on_link_lost(AcceptorId(peer), self.clock(node_id)))
+        self.call(AcceptorId(node_id), lambda paxos: paxos.on_link_lost(AcceptorId(peer), self.now))
 
     def block(self, one: int, other: int) -> None:
         """Drop all messages between two nodes."""
@@ -313,7 +298,7 @@ class Cluster:
         end = self.now + seconds
         self.run_until_idle()
         while self.now < end:
-            deadlines = [self.time_when_clock_reads(n, self.paxos(n).next_deadline()) for n in self.up]
+            deadlines = [self.paxos(n).next_deadline() for n in self.up]
             soonest = min(deadlines, default=end)
             self.pass_time(min(max(soonest - self.now, time_step_min_s), max(end - self.now, 0.0) + _ROUNDING_MARGIN_S))
             self.run_until_idle()
@@ -330,7 +315,7 @@ class Cluster:
     def elect(self, node_id: int) -> None:
         """Make the node the leader of a healthy cluster that has none."""
         paxos = self.paxos(node_id)
-        self.now = max(self.now, self.time_when_clock_reads(node_id, paxos.next_deadline()) + _ROUNDING_MARGIN_S)
+        self.now = max(self.now, paxos.next_deadline() + _ROUNDING_MARGIN_S)
         self.tick(node_id)
         self.run_until_idle()
         assert paxos.status().role is Role.LEADER

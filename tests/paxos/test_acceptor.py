@@ -16,7 +16,6 @@ from kvstore.paxos.durability import (
     RecoveredState,
 )
 from kvstore.paxos.messages import DecidedEntry, Prepare, Promise
-from kvstore.paxos.read_lease import ReadLeaseGrants
 from kvstore.paxos.types import ZERO_BALLOT, Ballot, PaxosConfig, Slot, Value
 from tests.paxos.harness import ballot, make_accept, node, payload, slot
 
@@ -34,12 +33,11 @@ class AcceptorHarness:
             RecoveredState(configurations=(), promised=promised, accepted=accepted or {}),
             barrier=self.barrier,
             outbox=self.outbox,
-            read_leases=ReadLeaseGrants(self.barrier, pre_restart_grants_until=0.0),
         )
 
     def prepare(self, in_ballot: Ballot, page_start: int = 0) -> Promise | None:
         self.outbox.reset_mock()
-        self.acceptor.on_prepare(node(1), Prepare(in_ballot, slot(page_start)), decided_end=slot(0), now=0.0)
+        self.acceptor.on_prepare(node(1), Prepare(in_ballot, slot(page_start)), decided_end=slot(0))
         return self.outbox.send_when_durable.call_args[0][1] if self.outbox.send_when_durable.called else None
 
     def accept(self, in_ballot: Ballot, in_slot: Slot, value: Value) -> bool:

@@ -167,7 +167,7 @@ def answer_heartbeat(
     leader: LeaderState, sender: int, *, sent_at: float, decided_end: int = 0, round_trip_s: float = 0.0
 ) -> None:
     reply = report(sent_at=sent_at, decided_end=decided_end)
-    leader.record_heartbeat_reply(node(sender), reply, heartbeat_number=1, lease_until=0.0, now=sent_at + round_trip_s)
+    leader.record_heartbeat_reply(node(sender), reply, heartbeat_number=1, now=sent_at + round_trip_s)
 
 
 def test_latency_stretches_the_wait_for_a_reply_but_not_a_silence() -> None:
@@ -201,7 +201,7 @@ def test_read_index_covers_retired_configuration() -> None:
     # `epoch` numbers the configurations. One that is decided in slot 0 takes effect `reconfig_delay_slots` later.
     schedule.decide(slot(0), configuration_of(1, epoch=2))
     schedule.drop_superseded(decided_end=slot(9))
-    assert leader.take_confirmed_reads(decided_end=slot(9), now=0.0) == [ReadReady(ReadId(1), index=slot(8))]
+    assert leader.take_confirmed_reads(decided_end=slot(9)) == [ReadReady(ReadId(1), index=slot(8))]
 
 
 def test_best_successor_is_live_and_most_up_to_date() -> None:

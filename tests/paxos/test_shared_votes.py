@@ -1,12 +1,10 @@
 """One round trip from a follower: it decides with the leader's shared vote, and vouches for its own reads."""
 
-from dataclasses import replace
-
 import pytest
 
 from kvstore.paxos.durability import EffectiveConfiguration
 from kvstore.paxos.effects import ReadReady
-from kvstore.paxos.messages import Accepted, Envelope, Heartbeat, HeartbeatReply, Nack
+from kvstore.paxos.messages import Accepted, Envelope, Heartbeat, Nack
 from kvstore.paxos.types import Asker, Ballot, Configuration
 from tests.paxos.harness import (
     SingleNode,
@@ -18,7 +16,6 @@ from tests.paxos.harness import (
     payload,
     slot,
     start_read,
-    tick_and_collect_heartbeats,
 )
 
 BALLOT = ballot(2, by=1)
@@ -119,20 +116,6 @@ def test_read_waits_for_shared_votes() -> None:
     share_vote(leader)
     read_id, heartbeat = start_read(leader)
     assert leader.ack_heartbeat(3, heartbeat).reads_ready == ()
-    assert leader.receive_vote(2, own, 0).reads_ready == (ReadReady(read_id, slot(1)),)
-
-
-def test_lease_read_waits_for_shared_votes_but_not_for_other_proposals() -> None:
-    leader = node_in(replace(configuration_of(1, 2, 3), read_lease_ms=500), 1)
-    leader.now = 5.0  # any lease that it granted before starting has expired
-    own = leader.become_leader()
-    (heartbeat, _) = tick_and_collect_heartbeats(leader)
-    leader.receive(3, HeartbeatReply(own, heartbeat.heartbeat_number, heartbeat.sent_at, slot(0), lease_s=0.5))
-    share_vote(leader)
-    leader.propose("local")
-    leader.complete_log_writes()
-    read_id = leader.paxos.confirm_leadership(leader.now)
-    assert leader.take_effects().reads_ready == ()
     assert leader.receive_vote(2, own, 0).reads_ready == (ReadReady(read_id, slot(1)),)
 
 

@@ -110,7 +110,7 @@ def test_rolled_back_log_is_reset_once(tmp_path: Path) -> None:
     mark_log_rolled_back(tmp_path, "node 2 saw a higher sequence")
     storage_ids = []
     for _ in range(2):
-        log = open_log(tmp_path, node_id=NodeId(1), has_peers=True, read_lease_ms=0)
+        log = open_log(tmp_path, node_id=NodeId(1), has_peers=True)
         assert log.replaced_log is not None  # the new log keeps a description of the one that it replaced
         storage_ids.append(log.identity.storage_id)
         log.close()
@@ -123,7 +123,7 @@ def test_log_is_kept_if_the_others_cannot_admit_a_replacement(tmp_path: Path, cl
         store_initial_members(log, cluster_size)
     (tmp_path / "high-water").unlink()
     with pytest.raises(UnrecoverableLog, match=remedy):
-        open_log(tmp_path, node_id=NodeId(1), has_peers=True, read_lease_ms=0)
+        open_log(tmp_path, node_id=NodeId(1), has_peers=True)
 
 
 def test_initial_member_of_a_grown_cluster_knows_that_it_has_peers(tmp_path: Path) -> None:
@@ -142,7 +142,7 @@ def test_initial_member_of_a_grown_cluster_knows_that_it_has_peers(tmp_path: Pat
         assert log.cluster_info.configuration == grown
     (tmp_path / "high-water").unlink()
     # `has_peers` only says whether the command line names other nodes. The stored member list takes precedence.
-    with closing(open_log(tmp_path, node_id=NodeId(1), has_peers=False, read_lease_ms=0)) as log:
+    with closing(open_log(tmp_path, node_id=NodeId(1), has_peers=False)) as log:
         assert "node3:1" in log.replaced_log.addresses
 
 

@@ -268,7 +268,6 @@ class Cluster:
             self.initial_configuration,
             reconfig_delay_slots=paxos_config.reconfig_delay_slots,
             inflight_slots_max=paxos_config.inflight_slots_max,
-            elapsed_s=lambda _: self.now,
         )
         state_checker = StateChecker(
             InvariantTracker(),

@@ -26,9 +26,8 @@ def settle(world: World, *, on: int) -> None:
     world.run_for(0.5)
 
 
-@pytest.mark.parametrize("read_lease_ms", [0, 500])
-def test_leadership_settles_on_the_highest_priority_and_returns_to_it(read_lease_ms: int) -> None:
-    world = start_world(nodes=5, leader_priorities=(1, 2, 1, 3, 0), read_lease_ms=read_lease_ms)
+def test_leadership_settles_on_the_highest_priority_and_returns_to_it() -> None:
+    world = start_world(nodes=5, leader_priorities=(1, 2, 1, 3, 0))
     settle(world, on=4)
     world.crash(4)
     settle(world, on=2)

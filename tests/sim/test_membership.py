@@ -51,8 +51,8 @@ def test_data_outlives_all_initial_members_with_a_power_loss_after_each_removal(
     world.check_histories()
 
 
-def test_paused_leader_with_a_read_lease_serves_no_read_after_it_is_replaced() -> None:
-    world = start_with_spare_machines(read_lease_ms=500)
+def test_paused_leader_serves_no_read_after_it_is_replaced() -> None:
+    world = start_with_spare_machines()
     old = wait_for_election(world)
     world.pause(old)
     world.join(4, node_id=old, replace=True)
@@ -105,8 +105,5 @@ def test_membership_profile_completes_several_changes() -> None:
     assert statistics.median(sum(report.membership_changes.values()) for report in reports) >= 5
     for kind in MEMBERSHIP_CHANGE_KINDS:
         assert sum(report.membership_changes[kind] for report in reports) >= len(reports) / 2, kind
-    # Some run must combine reads under a leader lease, a join, and a node that discards its corrupt or stale log.
-    assert any(
-        report.lease_reads and report.membership_changes["joins"] and report.event_counts.get("LogReset")
-        for report in reports
-    )
+    # Some run must combine a join and a node that discards its corrupt or stale log.
+    assert any(report.membership_changes["joins"] and report.event_counts.get("LogReset") for report in reports)

@@ -1,8 +1,7 @@
 """Randomized runs: the invariants hold, and the runs exercise every fault and check.
 
 A *plan* is a run's list of faults. After them, either all nodes or only a majority are *healed*: running and connected
-again. Read leases are checked as part of the invariant "Clock independence". `Report.checks` counts how often each
-invariant was checked.
+again. `Report.checks` counts how often each invariant was checked.
 
 `SimulationConfig.from_seed` picks random settings, with one of the cluster sizes in `nodes`. The `world` field of the
 result configures the simulated cluster.
@@ -14,7 +13,6 @@ from itertools import cycle
 
 import pytest
 
-from kvstore.paxos.types import AcceptorId, PaxosConfig
 from kvstore.sim import FaultKind, Report, Simulation, SimulationConfig, WorldConfig
 from kvstore.state.resumable import finish
 from kvstore.state.store import Store
@@ -48,19 +46,10 @@ def test_median_run_has_enough_activity(reports: list[Report]) -> None:
 
 
 @pytest.mark.slow
-def test_some_runs_use_read_leases(reports: list[Report]) -> None:
-    runs_with_leases = [report for report in reports if report.read_lease_ms]
-    assert _SEEDS * 0.1 <= len(runs_with_leases) <= _SEEDS * 0.5
-    assert all(report.lease_reads > 0 for report in runs_with_leases)
-    assert statistics.median(report.lease_reads for report in runs_with_leases) >= 20
-    assert sum(report.lease_reads for report in reports if not report.read_lease_ms) == 0
-
-
-@pytest.mark.slow
-def test_read_lease_runs_keep_clock_drift_bounded() -> None:
-    seed = next(seed for seed in range(1, 100) if SimulationConfig.from_seed(seed).world.read_lease_ms)
+def test_some_runs_keep_clock_drift_bounded() -> None:
+    seed = next(seed for seed in range(1, 100) if SimulationConfig.from_seed(seed).world.clock_drift)
     simulation = Simulation(seed)
-    world, drift_max = simulation.world, PaxosConfig(acceptor_id=AcceptorId(1)).clock_drift_max
+    world, drift_max = simulation.world, simulation.config.world.clock_drift
     assert not any(fault.kind is FaultKind.CLOCK_JUMP for fault in simulation.config.plan)
     observed: dict[int, set[float]] = {node_id: set() for node_id in world.machine_ids}
     while simulation.step():
@@ -132,8 +121,8 @@ def test_single_node_and_even_sized_clusters(seed: int, nodes: int) -> None:
 
 
 @_TEN_SEEDS
-def test_lease_reads_while_leaders_and_configurations_change(seed: int) -> None:
-    """Leaders are cut off while they hold a lease, followers restart, and the members change."""
+def test_reads_while_leaders_and_configurations_change(seed: int) -> None:
+    """Leaders are cut off, followers restart, and the members change."""
     kinds = (FaultKind.MEMBERSHIP, FaultKind.LEADERSHIP_TRANSFER, FaultKind.ISOLATION, FaultKind.RESTART_LOOP)
     config = SimulationConfig.from_seed(seed, nodes=(3, 4, 5), kinds=(FaultKind.MEMBERSHIP,))
     # Keep the times of the planned faults, but cycle through `kinds`. Nodes detect broken connections at once.
@@ -143,12 +132,11 @@ def test_lease_reads_while_leaders_and_configurations_change(seed: int) -> None:
     )
     world = replace(
         config.world,
-        read_lease_ms=round(900 * config.world.election_timeout_s),  # 90% of the election timeout
         clock_drift=0.1,
         reconfig_delay_slots=2,  # a membership change takes effect two slots after the one that decides it
         inflight_slots_max=2,
     )
-    assert Simulation(seed, replace(config, world=world, plan=plan)).run().checks["Clock independence"] > 0
+    assert Simulation(seed, replace(config, world=world, plan=plan)).run().checks["Linearizable reads"] > 0
 
 
 @pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 8))])

@@ -113,10 +113,9 @@ def test_nospace_is_raised_while_no_quorum_has_room(second_fault: str) -> None:
     assert_recovers(world)
 
 
-@pytest.mark.parametrize("read_lease_ms", [0, 500])
 @pytest.mark.parametrize("nodes", [3, 5])
-def test_leader_that_gets_nothing_decided_hands_over(nodes: int, read_lease_ms: int) -> None:
-    world = start_world(nodes=nodes, read_lease_ms=read_lease_ms)
+def test_leader_that_gets_nothing_decided_hands_over(nodes: int) -> None:
+    world = start_world(nodes=nodes)
     leader = wait_for_election(world)
     assert_writable(world, leader)
     lose_accepts(world, leader)

@@ -37,16 +37,15 @@ def has_pre_vote(sent: list[MessageSent]) -> bool:
 
 @pytest.mark.parametrize("nodes", [3, 5])
 @pytest.mark.parametrize("fault", ["power", "outbound packets"])
-@pytest.mark.parametrize(("read_lease_ms", "within_s"), [(0, 0.4), (500, 0.7)])
-def test_waiting_requests_finish_soon(nodes: int, fault: str, read_lease_ms: int, within_s: float) -> None:
-    world, leader = start(nodes=nodes, read_lease_ms=read_lease_ms)
+def test_waiting_requests_finish_soon(nodes: int, fault: str) -> None:
+    world, leader = start(nodes=nodes)
     follower = any_follower(world)
     if fault == "power":
         world.crash(leader, power_lost=True)
     else:
         degrade(world, LinkFault(cut=True), senders=[leader], receivers=list(world.machine_ids))
     put, get = send(world, follower, Put(b"key", b"second")), send(world, follower, Range(b"key"))
-    assert world.run_until(lambda: bool(put.replies and get.replies), within_s=within_s)
+    assert world.run_until(lambda: bool(put.replies and get.replies), within_s=0.4)
     assert isinstance(put.reply, PutResponse)
     assert isinstance(get.reply, RangeResponse)
     world.check_histories()

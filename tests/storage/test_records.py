@@ -45,7 +45,7 @@ CONFIGURATION = Configuration(
     voters=(NodeId(1), NodeId(12)),
     learners=(NodeId(3),),
     addresses={NodeId(12): "b:2", NodeId(1): "a:1"},
-    read_lease_ms=500,
+    unused=500,
 )
 
 

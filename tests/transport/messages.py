@@ -74,7 +74,7 @@ def _configurations(draw: st.DrawFn) -> Configuration:
         voters=tuple(sorted(members[:voters])),
         learners=tuple(members[voters:]),
         addresses=addresses,
-        read_lease_ms=draw(st.integers(0, 2**32 - 1)),
+        unused=draw(st.integers(0, 2**32 - 1)),
         storage_ids={member: draw(st.binary(max_size=16)) for member in addresses},
         promoting=tuple(members[voters::2]),  # learners that await promotion
         leaving=tuple(members[voters + 1 :: 2]),  # learners that were voters and are being removed
@@ -164,7 +164,7 @@ BATCHES = _batches()
 STRATEGY_BY_TYPE: dict[Callable[..., PeerMessage], st.SearchStrategy[PeerMessage]] = {
     PreVote: st.builds(PreVote, UINT64S),
     PreVoteReply: st.builds(PreVoteReply, UINT64S, st.booleans(), BALLOTS | st.just(ZERO_BALLOT), SLOTS),
-    Prepare: st.builds(Prepare, BALLOTS, SLOTS, st.none() | BALLOTS),
+    Prepare: st.builds(Prepare, BALLOTS, SLOTS),
     Promise: _promises(),
     Accept: st.builds(Accept, BALLOTS, st.integers(0, SQLITE_INTEGER_MAX - 1).map(Slot), VALUES, SLOTS),
     Accepted: _accepted(),
@@ -176,7 +176,6 @@ STRATEGY_BY_TYPE: dict[Callable[..., PeerMessage], st.SearchStrategy[PeerMessage
         UINT64S,
         SECONDS,
         SLOTS,
-        SECONDS,
         UINT64S,
         VERSIONS,
         st.sampled_from(Impairment),

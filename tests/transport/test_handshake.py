@@ -39,7 +39,8 @@ CONTEXT = HandshakeContext(
 )
 
 MISMATCHES = [
-    ({"version": 2}, "node 2 supports version 2, but the cluster is at version"),
+    ({"version": 6}, "node 2 supports version 6, but this release needs version 7"),
+    ({"configuration": dataclasses.replace(MEMBERS, epoch=2, version=99)}, "but the cluster is at version 99"),
     ({"version": 99, "configuration": dataclasses.replace(MEMBERS, epoch=2, version=99)}, "node 1 supports version"),
     ({"cluster_id": b"\xdd" * 8}, f"cluster {'dd' * 8}, this node to cluster {CLUSTER_ID.hex()}"),
     ({"cluster_id": b""}, "belongs to cluster none"),

@@ -4,11 +4,10 @@ The checker observes durable writes and the messages that nodes send and receive
 internal state, it computes which values are chosen. It validates each message, decision and read index against the
 chosen values.
 
-A long promise is sent in several *pages*. A *read lease* lets a leader serve reads without a heartbeat round, because a
-quorum has agreed not to elect another leader for some time.
+A long promise is sent in several *pages*.
 """
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -30,7 +29,6 @@ from kvstore.paxos.types import ZERO_BALLOT, AcceptorId, Ballot, Configuration, 
 from kvstore.replica.messages import ReadIndex
 from kvstore.sim.checkers.invariants import InvariantTracker
 from kvstore.sim.checkers.membership import AcceptorLogChecker
-from kvstore.sim.checkers.read_leases import ReadLeaseChecker
 from kvstore.sim.engine.event_text import describe_value
 from kvstore.sim.engine.events import AnyMessage
 
@@ -104,7 +102,6 @@ class ConsensusChecker:
         initial: The configuration at slot 0.
         reconfig_delay_slots: Number of slots after which a chosen configuration takes effect.
         inflight_slots_max: The most undecided slots that a leader may have proposed.
-        elapsed_s: Returns the seconds that a node's clock has counted since the run began.
     """
 
     def __init__(
@@ -115,7 +112,6 @@ class ConsensusChecker:
         *,
         reconfig_delay_slots: int,
         inflight_slots_max: int,
-        elapsed_s: Callable[[AcceptorId], float],
     ) -> None:
         self._fail = tracker.fail
         self._checks = tracker.checks
@@ -137,7 +133,6 @@ class ConsensusChecker:
         """The highest `decided_end` that any node has reached."""
         self.logs: dict[AcceptorId, dict[Slot, Value]] = {acceptor_id: {} for acceptor_id in self._nodes}
         """The values that each node has decided, across restarts."""
-        self.read_leases = ReadLeaseChecker(tracker, elapsed_s=elapsed_s)
         self.acceptor_log_checker = AcceptorLogChecker(tracker)
         """Checks that each acceptor id stays bound to one disk, and never votes after its log has lost data."""
 
@@ -166,16 +161,6 @@ class ConsensusChecker:
         node.decided_end = decided_end
         node.acked_rounds.clear()
         node.reads.clear()
-        # A restarted node has forgotten the read leases that it granted. It honors them by ignoring candidates for one
-        # lease duration. Each configuration stores that duration along with the member list, and the node uses the
-        # current configuration's duration even if an earlier one was longer.
-        read_lease_ms = self.configuration_at(decided_end).read_lease_ms
-        if any(
-            entry.configuration.read_lease_ms > read_lease_ms
-            for entry in self.configurations
-            if entry.from_slot <= decided_end
-        ):
-            self.read_leases.shorten_grants(acceptor_id, lease_s=read_lease_ms / 1000)
 
     def on_durable(self, acceptor_id: AcceptorId, write: LogWrite) -> None:
         """Check a durable write. Its votes count from now on, even if they are never reported."""
@@ -264,7 +249,7 @@ class ConsensusChecker:
     ) -> None:
         """Check that a read index covers all earlier decisions, and that the node has confirmed its leadership.
 
-        Confirmation takes a read lease, or a quorum's replies to a heartbeat round that began after the read arrived.
+        Confirmation takes a quorum's replies to a heartbeat round that began after the read arrived.
         A follower that asked for the index need not reply, unless it had promised a higher ballot.
 
         Paxos returns its output in batches. The batch that contains `ready` may also contain decisions that change the
@@ -289,16 +274,8 @@ class ConsensusChecker:
             confirmed_by.add(acceptor_id)
         if voucher is not None:
             confirmed_by.add(voucher)
-
-        def is_quorum(nodes: Collection[AcceptorId]) -> bool:
-            return any(_is_quorum(configuration, nodes) for configuration in configurations)
-
-        if is_quorum(confirmed_by):
-            return
-        ballot = node.newest_round.ballot
-        if not self.read_leases.has_grants(ballot):
+        if not any(_is_quorum(configuration, confirmed_by) for configuration in configurations):
             self._fail("Linearizable reads", f"{node} confirms a read with only {sorted(confirmed_by)}")
-        self.read_leases.on_read_ready(acceptor_id, ballot, is_quorum=is_quorum)
 
     def on_receive(self, acceptor_id: AcceptorId, sender: AcceptorId, message: AnyMessage) -> None:
         """Record a promise, heartbeat acknowledgement or ReadIndex that a node takes from its inbox."""
@@ -308,7 +285,6 @@ class ConsensusChecker:
             node = self._nodes[acceptor_id]
             acked_round = _HeartbeatRound(message.ballot, message.heartbeat_number)
             node.acked_rounds[sender] = max(acked_round, node.acked_rounds.get(sender, acked_round))
-            self.read_leases.on_receive(sender, message)
             return
         if not isinstance(message, Promise) or message.ballot.acceptor_id != acceptor_id:
             return
@@ -321,7 +297,6 @@ class ConsensusChecker:
     def on_send(self, acceptor_id: AcceptorId, message: AnyMessage) -> None:
         """Check a message as it leaves a node."""
         node = self._nodes[acceptor_id]
-        self.read_leases.on_send(acceptor_id, message)
         self.acceptor_log_checker.on_send(acceptor_id, message)
         match message:
             case Accept():

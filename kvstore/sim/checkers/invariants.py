@@ -22,10 +22,6 @@ INVARIANTS: Final = {
     "Reconfiguration": "a membership change is durably in effect before it is acknowledged or followed by another",
     "Exactly once": "a retried request gets the first response and is never applied twice",
     "Bounded resources": "undecided proposals and the responses cached for retries stay within their limits",
-    "Clock independence": (
-        "clocks affect only liveness, except for the optional read lease, "
-        "which lets a leader serve reads without contacting a quorum until the lease expires"
-    ),
     "Assertions": "production code fails no assertion and raises no unexpected exception",
     "Linearizability": "the history of client operations is linearizable",
     "Watch delivery": "a watcher sees each event once, in order, across reconnects",

@@ -1,7 +1,4 @@
-"""Checks of client leases and of the lock built on them.
-
-The `read_leases` module checks the unrelated lease under which a leader serves reads locally.
-"""
+"""Checks of client leases and of the lock built on them."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, field

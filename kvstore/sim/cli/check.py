@@ -74,8 +74,6 @@ class _Coverage:
     faults: dict[str, int]
     checks: dict[str, int]
     changes: dict[str, int]  # membership changes, by kind
-    lease_seeds: int  # seeds with read leases, under which a leader serves reads without a quorum round trip
-    lease_reads: int
     medians: dict[str, float]
 
 
@@ -269,8 +267,6 @@ def _summarize(reports: list[Report], faults: tuple[FaultKind, ...]) -> _Coverag
         faults={common.FAULT_NAMES[kind]: sum(report.faults.get(kind, 0) for report in reports) for kind in faults},
         checks={name: sum(report.checks.get(name, 0) for report in reports) for name in INVARIANTS},
         changes={kind: sum(report.membership_changes[kind] for report in reports) for kind in MEMBERSHIP_CHANGE_KINDS},
-        lease_seeds=sum(report.read_lease_ms > 0 for report in reports),
-        lease_reads=sum(report.lease_reads for report in reports),
         medians={name: statistics.median(values) if values else 0.0 for name, values in samples.items()},
     )
 
@@ -294,7 +290,6 @@ def _print_coverage(coverage: _Coverage, *, wall_s: float, cpu_s: float) -> None
         medians.add_row(name, f"{value:,.3f}" if "seconds" in name else f"{value:,.0f}")
     common.make_console().print(faults, invariants, medians)
     click.echo(f"Membership changes: {', '.join(f'{count:,} {kind}' for kind, count in coverage.changes.items())}.")
-    click.echo(f"{coverage.lease_seeds:,} seeds used read leases and served {coverage.lease_reads:,} lease reads.")
     click.echo(
         f"{coverage.seeds:,} seeds, {coverage.events:,} events in {wall_s:.1f} s: "
         f"{coverage.seeds / wall_s:.2f} seeds/s, {coverage.events / cpu_s if cpu_s else 0:,.0f} events per CPU second"

@@ -19,23 +19,19 @@ def machine_of(address: str) -> MachineId:
     return int(address.removeprefix("node").partition(":")[0])
 
 
-def bootstrapped_cluster(
-    initial_members: Mapping[MachineId, Random], *, reconfig_delay_slots: int, read_lease_ms: int = 0
-) -> ClusterInfo:
+def bootstrapped_cluster(initial_members: Mapping[MachineId, Random], *, reconfig_delay_slots: int) -> ClusterInfo:
     """Return what the initial members agree on when they form a cluster.
 
     Args:
         initial_members: A random number generator for each initial member, used to draw the storage id that identifies
             the member's data directory.
         reconfig_delay_slots: Number of slots after which a decided membership change takes effect.
-        read_lease_ms: Duration of the lease under which a leader reads without asking a quorum; 0 disables it.
     """
     return ClusterInfo(
         cluster_id=b"simulate",
         storage_ids={NodeId(node_id): rng.randbytes(STORAGE_ID_BYTES) for node_id, rng in initial_members.items()},
         peers={NodeId(node_id): address_of(node_id) for node_id in initial_members},
         reconfig_delay_slots=reconfig_delay_slots,
-        read_lease_ms=read_lease_ms,
     )
 
 

@@ -136,11 +136,9 @@ def describe_message(message: events.AnyMessage) -> str:
         case paxos.Heartbeat():  # the "round" printed here counts heartbeats, and is unrelated to the ballot's round
             return f"Heartbeat {message.ballot} round {message.heartbeat_number}, decided below {message.decided_end}"
         case paxos.HeartbeatReply():
-            reply = (
+            return (
                 f"HeartbeatReply {message.ballot} round {message.heartbeat_number}, decided below {message.decided_end}"
             )
-            # Not an etcd lease: the follower ignores other candidates for this long.
-            return reply + (f", lease of {message.lease_s * 1000:g} ms" if message.lease_s else "")
         case paxos.CatchUp(page_start):
             return f"CatchUp from slot {page_start}"
         case paxos.Decided(entries, decided_end):

@@ -58,9 +58,8 @@ class Clock:
 
     def __init__(self, scheduler: Scheduler) -> None:
         self._scheduler = scheduler
-        self._since = 0.0  # the true time at which `_reading` and `_elapsed_s` were recorded
+        self._since = 0.0  # the true time at which `_reading` was recorded
         self._reading = 0.0
-        self._elapsed_s = 0.0
         self._gained_s = self._lost_s = 0.0
         self.rate = 1.0
         """Clock seconds per true second."""
@@ -68,11 +67,6 @@ class Clock:
     def now(self) -> float:
         """Return the current reading in seconds."""
         return self._reading + (self._scheduler.now - self._since) * self.rate
-
-    @property
-    def elapsed_s(self) -> float:
-        """Seconds counted since the run began, across restarts and excluding jumps."""
-        return self._elapsed_s + (self._scheduler.now - self._since) * self.rate
 
     @property
     def gained_s(self) -> float:
@@ -86,7 +80,7 @@ class Clock:
 
     def reset(self, reading: float) -> None:
         """Set the reading, as for a new process."""
-        self._elapsed_s, self._gained_s, self._lost_s = self.elapsed_s, self.gained_s, self.lost_s
+        self._gained_s, self._lost_s = self.gained_s, self.lost_s
         self._since, self._reading = self._scheduler.now, reading
 
     def set_rate(self, rate: float) -> None:

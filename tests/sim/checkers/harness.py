@@ -29,9 +29,8 @@ def heartbeat(ballot: Ballot, *, number: int) -> Heartbeat:
     return Heartbeat(ballot, decided_end=SLOT_0, heartbeat_number=number, sent_at=0.0)
 
 
-def heartbeat_reply(ballot: Ballot, *, number: int, lease_s: float = 0.0) -> HeartbeatReply:
-    """Return a reply whose sender agrees to ignore other candidates for `lease_s` seconds."""
-    return HeartbeatReply(ballot, heartbeat_number=number, sent_at=0.0, decided_end=SLOT_0, lease_s=lease_s)
+def heartbeat_reply(ballot: Ballot, *, number: int) -> HeartbeatReply:
+    return HeartbeatReply(ballot, heartbeat_number=number, sent_at=0.0, decided_end=SLOT_0)
 
 
 class CheckerHarness:
@@ -39,12 +38,9 @@ class CheckerHarness:
 
     def __init__(self) -> None:
         self.tracker = InvariantTracker()
-        self.elapsed_s = 0.0  # the time on every node's clock
         first = Configuration(epoch=1, voters=NODES)
         # A membership change takes effect `reconfig_delay_slots` after the slot in which it is decided.
-        self.consensus = ConsensusChecker(
-            self.tracker, NODES, first, reconfig_delay_slots=4, inflight_slots_max=2, elapsed_s=lambda _: self.elapsed_s
-        )
+        self.consensus = ConsensusChecker(self.tracker, NODES, first, reconfig_delay_slots=4, inflight_slots_max=2)
         self.state_checker = StateChecker(self.tracker, NODES, self.consensus)
         self._writes = 0
 

@@ -18,7 +18,6 @@ def test_passing_run_reports_coverage() -> None:
     output = kv_sim("check --seeds 3 --jobs 1")
     for row in (*INVARIANTS, *FAULT_NAMES.values(), "client operations", "leader changes"):
         assert f"│ {row} " in output
-    assert "lease reads" in output  # the count of reads served under a leader lease
 
 
 @pytest.mark.slow

@@ -9,6 +9,7 @@ export PATH := $(CURDIR)/.tools/bin:$(PATH)
 VENV := .venv
 BIN := $(VENV)/bin
 STAMP := $(VENV)/.set-up
+RUNTIME_STAMP := $(VENV)/.runtime-set-up
 # Interpreter for the virtual environment: make setup PYTHON=python3.12
 PYTHON ?=
 # Extra arguments for pytest, the simulator or the benchmarks: make test ARGS="-k quorum -x"
@@ -17,12 +18,18 @@ ARGS ?=
 WORKERS ?= 4
 
 PYTEST = $(BIN)/pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder
-# Prefer an older wheel to a newer source release, which might need a compiler.
-PIP_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --prefer-binary
-# Installs the project with the extras $(1) at the locked versions. Another platform or package index may lack one of
-# them, so outside CI it falls back to the ranges in pyproject.toml.
-install = $(PIP_INSTALL) --constraint requirements.lock -e '.[$(1)]' || { [ -z "$$CI" ] && \
-  echo "cannot install the versions in requirements.lock; trying others" >&2 && $(PIP_INSTALL) -e '.[$(1)]'; }
+# Prefer an older wheel to a newer source release, which might need a compiler. Most installed modules are never
+# imported, so leave compiling them to their first use.
+PIP_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --prefer-binary --no-compile
+# uv is several times faster than pip, but does not read pip's settings. Use it only if those name no other main index.
+UV_INSTALL := ! $(BIN)/python -m pip config list | grep -qE '\.(index-url|no-index)=' && \
+  { [ -x $(BIN)/uv ] || $(PIP_INSTALL) --constraint requirements.lock uv; } && \
+  $(BIN)/uv pip install --quiet --python $(BIN)/python
+# Installs the requirement $(1), such as .[dev], at the locked versions. Another platform or package index may lack one
+# of them, so outside CI it falls back to the ranges in pyproject.toml.
+install = { $(UV_INSTALL) --constraint requirements.lock -e '$(1)'; } 2>/dev/null || \
+  $(PIP_INSTALL) --constraint requirements.lock -e '$(1)' || { [ -z "$$CI" ] && \
+  echo "cannot install the versions in requirements.lock; trying others" >&2 && $(PIP_INSTALL) -e '$(1)'; }
 GENERATE_PROTOS := $(BIN)/uv run --quiet --no-project --isolated --python '>=3.11,<3.14' \
   --with $(shell grep -o 'grpcio-tools==[0-9.]*' pyproject.toml) protos/generate.py
 
@@ -33,7 +40,7 @@ help: ## List the targets
 .PHONY: setup
 setup: $(STAMP) ## Create .venv and install the project and its development tools
 
-$(STAMP): pyproject.toml requirements.lock Makefile
+$(RUNTIME_STAMP): pyproject.toml requirements.lock Makefile
 	@set -e; \
 	supported() { "$$1" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; }; \
 	python=""; \
@@ -48,7 +55,12 @@ $(STAMP): pyproject.toml requirements.lock Makefile
 	  "$$python" -m venv --clear $(VENV) || { \
 	    echo "make setup: $$python cannot create environments; on Debian and Ubuntu: apt-get install python3-venv" >&2; exit 1; }; \
 	fi
-	@$(call install,dev)
+	@$(call install,.)
+	@$(BIN)/python -c 'import kvclient.cli, kvstore.cli.server' # caches the bytecode that the commands need
+	@touch $@
+
+$(STAMP): $(RUNTIME_STAMP)
+	@$(call install,.[dev])
 	@if git rev-parse --git-dir >/dev/null 2>&1 && [ -z "$$CI" ]; then \
 	  $(BIN)/pre-commit install >/dev/null || echo "make setup: the pre-commit hook could not be installed; run make fmt before committing" >&2; \
 	fi
@@ -56,7 +68,7 @@ $(STAMP): pyproject.toml requirements.lock Makefile
 
 .PHONY: setup-fuzz
 setup-fuzz: setup ## Install the atheris fuzzer; needs clang on platforms without a wheel
-	@$(call install,fuzz)
+	@$(call install,.[fuzz])
 
 .PHONY: tools
 tools: ## Install the programs that the slow tests run: etcd, Kubernetes, Helm, Prometheus and Chromium
@@ -73,7 +85,7 @@ lock: ## Update requirements.lock after editing pyproject.toml; ARGS=--upgrade m
 	  --no-annotate --custom-compile-command "make lock" --output-file requirements.lock $(ARGS)
 
 .PHONY: demo
-demo: setup ## Start three nodes, write, kill the leader and keep writing
+demo: $(RUNTIME_STAMP) ## Start three nodes, write, kill the leader and keep writing
 	$(BIN)/python examples/demo.py
 
 .PHONY: fmt
@@ -131,7 +143,7 @@ docs: $(VENV)/.docs-set-up ## Build the documentation into build/site; warnings 
 	PATH="$(abspath $(BIN)):$$PATH" $(BIN)/mkdocs build --strict --config-file docs/config/mkdocs.yml
 
 $(VENV)/.docs-set-up: $(STAMP)
-	@$(call install,docs)
+	@$(call install,.[docs])
 	@touch $@
 
 .PHONY: dist

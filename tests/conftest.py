@@ -23,6 +23,8 @@ if TYPE_CHECKING:  # importing the server would slow down every run of a single 
 
 # Prefer the programs that `make tools` installed to those of the system, which may be too old.
 os.environ["PATH"] = f"{Path(__file__).parents[1] / '.tools/bin'}{os.pathsep}{os.environ['PATH']}"
+# sqlite-utils imports NumPy if it is installed, whose idle threads would spin at the start of every process.
+os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
 
 # Hypothesis measures wall-clock time by default, which fails correct tests on a busy machine.
 settings.register_profile("untimed", deadline=None, suppress_health_check=[HealthCheck.too_slow])

@@ -5,11 +5,13 @@ from urllib.request import ProxyHandler, build_opener
 
 from tests.waiting import WAIT_S
 
+_OPENER = build_opener(ProxyHandler({}))
+
 
 def fetch_status_and_body(url: str, body: str | None = None) -> str:
     """GET `url`, or POST `body` to it. Return a text such as "200 ok", or an empty string if nothing answers."""
     try:
-        response = build_opener(ProxyHandler({})).open(url, body and body.encode(), WAIT_S)
+        response = _OPENER.open(url, body and body.encode(), WAIT_S)
     except HTTPError as error:
         response = error
     except OSError:

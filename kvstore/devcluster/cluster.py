@@ -68,6 +68,8 @@ class LocalCluster(Cluster):
         server_command: The program that each node runs.
     """
 
+    _spawn = staticmethod(processes.spawn)
+
     def __init__(
         self,
         data_dir: Path,
@@ -197,7 +199,7 @@ class LocalCluster(Cluster):
         for name, value in self._settings(node_id).items():
             flag = "--" + name.replace("_", "-")
             flags += [flag] * value if isinstance(value, bool) else [flag, str(value)]
-        state.processes[node_id] = processes.spawn(
+        state.processes[node_id] = self._spawn(
             [*state.server_command, *flags, *state.server_flags],
             log=self.log_path(node_id),
             environment={"KV_PARTITIONS_FILE": str(self.data_dir / "partitions"), **state.environment, **environment},

@@ -20,10 +20,15 @@ from kvstore.devcluster.cluster import LocalCluster
 from kvstore.devcluster.processes import send_signal
 from kvstore.net.ports import free_base_port
 from kvstore.system import failpoints
+from tests.e2e import fork_server
 from tests.waiting import WAIT_S, block_until
 
 KV_SERVER = (sys.executable, "-m", "kvstore.cli.server")
-LONG_ELECTION_TIMEOUT = ("--election-timeout-ms", "5000")  # no spurious elections on a busy machine
+# The default in these tests, so that a busy machine causes no election. A killed leader is still replaced at once,
+# because its connections close.
+LONG_ELECTION_TIMEOUT = {"KV_ELECTION_TIMEOUT_MS": "5000"}
+# For tests that wait for this timeout, as after pausing the leader. They must tolerate an election at any moment.
+SHORT_ELECTION_TIMEOUT = ("--election-timeout-ms", "1000")
 # These flags keep the whole Paxos log.
 UNLIMITED_LOG_RETENTION = ("--log-retention-slots", "1000000000", "--log-retention-mib", "1000000")
 # These keep so little of the Paxos log that a lagging node soon needs a snapshot.
@@ -51,7 +56,15 @@ def environment_without_kv_settings() -> dict[str, str]:
 
 
 def kv_admin(*arguments: object) -> str:
-    return subprocess.check_output([script_path("kv-admin"), *map(str, arguments)], text=True, timeout=WAIT_S)
+    """Return the output of a `kv-admin` command, or raise `CalledProcessError`."""
+    result = fork_server.run([sys.executable, "-m", "kvstore.cli.admin", *arguments])
+    print(result.stderr, end="", file=sys.stderr)
+    result.check_returncode()
+    return result.stdout
+
+
+class _ForkedCluster(LocalCluster):
+    _spawn = staticmethod(fork_server.spawn)
 
 
 @contextmanager
@@ -59,7 +72,11 @@ def run_cluster(
     data_dir: Path, *, nodes: int = 3, flags: tuple[str, ...] = UNLIMITED_LOG_RETENTION, **options: Any
 ) -> Iterator[LocalCluster]:
     """Run a cluster on free ports. On exit, print the end of each node's output for pytest's failure report."""
-    cluster = LocalCluster(data_dir, nodes=nodes, base_port=free_base_port(nodes=nodes), server_flags=flags, **options)
+    options = {"server_command": KV_SERVER, **options}
+    options["environment"] = {**LONG_ELECTION_TIMEOUT, **options.get("environment", {})}
+    cluster = _ForkedCluster(
+        data_dir, nodes=nodes, base_port=free_base_port(nodes=nodes), server_flags=flags, **options
+    )
     try:
         cluster.start()
         cluster.wait_settled()

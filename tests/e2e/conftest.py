@@ -7,7 +7,14 @@ import pytest
 from kvclient import Client
 
 from kvstore.devcluster.cluster import LocalCluster
-from tests.e2e.clusters import LONG_ELECTION_TIMEOUT, SHORT_LOG_RETENTION, client_per_node, mounted_tmpfs, run_cluster
+from tests.e2e.clusters import (
+    SHORT_ELECTION_TIMEOUT,
+    SHORT_LOG_RETENTION,
+    UNLIMITED_LOG_RETENTION,
+    client_per_node,
+    mounted_tmpfs,
+    run_cluster,
+)
 from tests.e2e.nodes import Node, unstarted_nodes
 
 
@@ -24,10 +31,17 @@ def short_log_retention_cluster(tmp_path: Path) -> Iterator[LocalCluster]:
         yield cluster
 
 
+@pytest.fixture
+def short_election_timeout_cluster(tmp_path: Path) -> Iterator[LocalCluster]:
+    """A cluster that soon replaces a silent leader, and on a busy machine sometimes a healthy one."""
+    with run_cluster(tmp_path / "cluster", flags=(*UNLIMITED_LOG_RETENTION, *SHORT_ELECTION_TIMEOUT)) as cluster:
+        yield cluster
+
+
 @pytest.fixture(scope="module")
 def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     """One cluster for all tests of a module. The tests must not stop any node."""
-    with run_cluster(tmp_path_factory.mktemp("shared") / "cluster", flags=LONG_ELECTION_TIMEOUT) as cluster:
+    with run_cluster(tmp_path_factory.mktemp("shared") / "cluster", flags=()) as cluster:
         yield cluster
 
 

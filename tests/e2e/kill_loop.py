@@ -27,7 +27,15 @@ from kvstore.devcluster import processes
 from kvstore.devcluster.cluster import Health, LocalCluster
 from kvstore.devcluster.processes import wait_until
 from kvstore.system.failpoints import FAILPOINT_NAMES
-from tests.e2e.clusters import crash_at_failpoint, kill_simultaneously, leader_of, peers_of, run_cluster
+from tests.e2e.clusters import (
+    SHORT_ELECTION_TIMEOUT,
+    UNLIMITED_LOG_RETENTION,
+    crash_at_failpoint,
+    kill_simultaneously,
+    leader_of,
+    peers_of,
+    run_cluster,
+)
 from tests.e2e.load import WriteLoad
 from tests.e2e.verify import check_writes_and_disks
 from tests.waiting import WAIT_S
@@ -57,7 +65,7 @@ class Report:
 def run_kill_loop(directory: Path, *, kills: int, seed: int) -> Report:
     """Run the loop on a new cluster in `directory`, logging to `kill-loop.log`, and check the cluster's data."""
     assert kills % KILLS_PER_CYCLE == 0, f"kills must be a multiple of {KILLS_PER_CYCLE}, not {kills}"
-    with run_cluster(directory / "cluster") as cluster:
+    with run_cluster(directory / "cluster", flags=(*UNLIMITED_LOG_RETENTION, *SHORT_ELECTION_TIMEOUT)) as cluster:
         # Reading a write back takes time for each later version of its key, so the writes are spread widely.
         with WriteLoad(cluster, key_count=32_768) as load:
             loop = _KillLoop(cluster, load, seed=seed, log_path=directory / "kill-loop.log")

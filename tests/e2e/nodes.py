@@ -1,7 +1,7 @@
 """Nodes that a test starts one by one with their own command lines, as an operator would."""
 
 import shutil
-import subprocess
+import signal
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -11,8 +11,10 @@ from typing import Any
 import grpc
 from kvproto.etcd import rpc_pb2 as rpc
 
+from kvstore.devcluster import processes
 from kvstore.net.ports import HOST, PORTS_PER_NODE, free_base_port
-from tests.e2e.clusters import KV_SERVER, call_rpc, environment_without_kv_settings
+from tests.e2e import fork_server
+from tests.e2e.clusters import KV_SERVER, LONG_ELECTION_TIMEOUT, call_rpc
 from tests.http_client import fetch_status_and_body
 from tests.waiting import WAIT_S, block_until
 
@@ -25,7 +27,7 @@ class Node:
     def __init__(self, directory: Path, port: int) -> None:
         self.directory = directory
         self.client_address, self.peer_address = f"{HOST}:{port}", f"{HOST}:{port + 1}"
-        self.process: subprocess.Popen[bytes] | None = None
+        self.process: processes.Process | None = None
         self.command: Sequence[str] = ()
         self._output_path = directory.with_suffix(".log")
 
@@ -47,10 +49,10 @@ class Node:
         """Kill the current process, and start `command`. Its output replaces the previous `output`."""
         self.kill()
         self.command = command
-        with self._output_path.open("wb") as log:
-            self.process = subprocess.Popen(
-                command, stdout=log, stderr=log, env=environment_without_kv_settings() | environment
-            )
+        self._output_path.write_bytes(b"")
+        self.process = fork_server.spawn(
+            command, log=self._output_path, environment=LONG_ELECTION_TIMEOUT | environment
+        )
         return self
 
     def restart(self, *more_flags: str, **environment: str) -> "Node":
@@ -58,8 +60,16 @@ class Node:
 
     def kill(self) -> None:
         if self.process is not None:
-            self.process.kill()
-            self.process.wait()
+            processes.stop([self.process], timeout_s=0)
+
+    def stop(self, stop_signal: signal.Signals = signal.SIGTERM) -> None:
+        """Send a signal, and check that the process exits cleanly."""
+        processes.send_signal(self.process, stop_signal)
+        self.wait_exit(status=0)
+
+    @property
+    def has_exited(self) -> bool:
+        return self.process is not None and not processes.is_alive(self.process)
 
     def wipe(self) -> None:
         self.kill()
@@ -71,7 +81,7 @@ class Node:
 
     def wait_exit(self, *, status: int) -> str:
         """Check that the process exits with `status`, and return its output."""
-        assert self.process.wait(WAIT_S) == status
+        assert fork_server.wait_exit(self.process) == status
         assert "Traceback" not in self.output
         return self.output
 
@@ -79,7 +89,7 @@ class Node:
         """Wait until the response of a health endpoint contains `text`."""
 
         def has_text() -> bool:
-            assert self.process.poll() is None, "the node has exited"
+            assert not self.has_exited, "the node has exited"
             return text in self.http(path)
 
         block_until(has_text)

@@ -3,7 +3,7 @@
 import asyncio
 import threading
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -14,9 +14,7 @@ from kvproto.etcd import rpc_pb2 as rpc
 
 from kvstore.devcluster.cluster import Health, LocalCluster
 from tests.e2e.clusters import (
-    LONG_ELECTION_TIMEOUT,
     TEST_KEY_COUNT,
-    UNLIMITED_LOG_RETENTION,
     call_rpc,
     client_per_node,
     connect,
@@ -38,13 +36,6 @@ pytestmark = pytest.mark.e2e
 
 
 Clients = Mapping[int, Client]
-
-
-@pytest.fixture
-def stable_cluster(tmp_path: Path) -> Iterator[LocalCluster]:
-    """Run a cluster that never truncates its log, with an election timeout long enough to avoid spurious elections."""
-    with run_cluster(tmp_path / "cluster", flags=(*UNLIMITED_LOG_RETENTION, *LONG_ELECTION_TIMEOUT)) as cluster:
-        yield cluster
 
 
 def test_write_is_immediately_visible_on_every_node(clients: Clients) -> None:
@@ -133,8 +124,7 @@ def test_quorum_loss_allows_only_serializable_reads(cluster: LocalCluster, clien
 
 
 @pytest.mark.slow
-def test_rolling_restart_causes_no_write_errors(stable_cluster: LocalCluster) -> None:
-    cluster = stable_cluster
+def test_rolling_restart_causes_no_write_errors(cluster: LocalCluster) -> None:
     leader = leader_of(cluster)
     with WriteLoad(cluster, writers_per_node=8, timeout_s=WAIT_S) as load:
         for node_id in [leader, *peers_of(cluster, leader)]:
@@ -155,7 +145,7 @@ def test_rolling_restart_causes_no_write_errors(stable_cluster: LocalCluster) ->
     check_writes_and_disks(cluster, load.writes)
 
 
-def test_leadership_transfer_causes_no_client_errors(stable_cluster: LocalCluster) -> None:
+def test_leadership_transfer_causes_no_client_errors(cluster: LocalCluster) -> None:
     """Covers both kvclient, which retries writes, and plain gRPC clients, which never do."""
     moves = 6
     stop = threading.Event()
@@ -168,7 +158,6 @@ def test_leadership_transfer_causes_no_client_errors(stable_cluster: LocalCluste
                 count += 1
         return count
 
-    cluster = stable_cluster
     with (
         WriteLoad(cluster, writers_per_node=8, timeout_s=WAIT_S) as load,
         ThreadPoolExecutor() as pool,
@@ -189,24 +178,22 @@ def test_leadership_transfer_causes_no_client_errors(stable_cluster: LocalCluste
 
 
 @pytest.mark.slow
-def test_paused_follower_catches_up_without_election(tmp_path: Path) -> None:
+def test_paused_follower_catches_up_without_election(cluster: LocalCluster, clients: Clients) -> None:
     """Pre-vote keeps the resumed follower, whose election timer has expired, from deposing the leader."""
-    flags = ("--election-timeout-ms", "2000")
-    with run_cluster(tmp_path / "cluster", flags=flags) as cluster, client_per_node(cluster) as clients:
-        leader = leader_of(cluster)
-        follower = peers_of(cluster, leader)[0]
-        before = status_of(cluster, leader)
-
-        cluster.pause(follower)
-        for number in range(50):
-            clients[leader].put(f"key {number}", "value")
-        time.sleep(4.5)  # more than two election timeouts
-        cluster.resume(follower)
-
-        for number in range(50):
-            assert get_value(clients[follower], f"key {number}") == b"value"
-        after = status_of(cluster, leader)
-        assert (after.leader, after.raftTerm) == (leader, before.raftTerm)
+    leader = leader_of(cluster)
+    follower = peers_of(cluster, leader)[0]
+    before = status_of(cluster, leader)
+    cluster.restart(follower, environment={"KV_ELECTION_TIMEOUT_MS": "300"})
+    cluster.wait_serving(follower)
+    cluster.pause(follower)
+    for number in range(50):
+        clients[leader].put(f"key {number}", "value")
+    time.sleep(0.7)  # more than two of the follower's election timeouts
+    cluster.resume(follower)
+    for number in range(50):
+        assert get_value(clients[follower], f"key {number}") == b"value"
+    after = status_of(cluster, leader)
+    assert (after.leader, after.raftTerm) == (leader, before.raftTerm)
 
 
 def test_killed_leader_rejoins_as_follower(cluster: LocalCluster) -> None:

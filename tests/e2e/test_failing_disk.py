@@ -14,6 +14,7 @@ import pytest
 from kvstore.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import (
     PROMOTED_TO_VOTER,
+    SHORT_ELECTION_TIMEOUT,
     check_test_keys_on_all_nodes,
     compile_preload_library,
     connect,
@@ -183,7 +184,11 @@ def test_short_writes_are_completed(tmp_path: Path, disk: FailingDisk) -> None:
 
 
 def test_leader_with_a_slow_disk_steps_aside(tmp_path: Path, disk: FailingDisk) -> None:
-    with run_cluster(tmp_path / "cluster", environment=disk.environment) as cluster, connect(cluster) as client:
+    flags = SHORT_ELECTION_TIMEOUT  # which also sets how slow a disk may be
+    with (
+        run_cluster(tmp_path / "cluster", flags=flags, environment=disk.environment) as cluster,
+        connect(cluster) as client,
+    ):
         slow = leader_of(cluster)
 
         def put_and_probe() -> str:

@@ -9,7 +9,8 @@ from tests.waiting import block_until
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 
-def test_leadership_moves_to_the_node_with_the_highest_priority(cluster: LocalCluster) -> None:
+def test_leadership_moves_to_the_node_with_the_highest_priority(short_election_timeout_cluster: LocalCluster) -> None:
+    cluster = short_election_timeout_cluster
     preferred, distant = peers_of(cluster, leader_of(cluster))
     cluster.restart(distant, environment={"KV_LEADER_PRIORITY": "0"})
     cluster.wait_settled()

@@ -1,7 +1,6 @@
 """Client operations stay linearizable while real nodes are killed and paused."""
 
 import asyncio
-from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -10,7 +9,7 @@ from kvclient import AsyncClient, KeyValue, KvError
 
 from kvstore.devcluster.cluster import LocalCluster
 from kvstore.sim.linearizability import check
-from tests.e2e.clusters import UNLIMITED_LOG_RETENTION, connect, followers_of, leader_of, peers_of, retry, run_cluster
+from tests.e2e.clusters import connect, followers_of, leader_of, peers_of, retry
 from tests.e2e.mixed_load import MixedLoad, to_linearizability_log
 from tests.e2e.verify import check_disks_agree, kill_and_read_disks
 from tests.waiting import WAIT_S
@@ -21,9 +20,8 @@ CONCURRENT_READS = 32
 
 
 @pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
-    with run_cluster(tmp_path / "cluster", flags=UNLIMITED_LOG_RETENTION) as cluster:
-        yield cluster
+def cluster(short_election_timeout_cluster: LocalCluster) -> LocalCluster:
+    return short_election_timeout_cluster
 
 
 def test_history_is_linearizable_under_kills_and_pauses(cluster: LocalCluster, tmp_path: Path) -> None:

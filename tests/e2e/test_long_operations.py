@@ -44,7 +44,8 @@ def watch(channel: grpc.Channel, **options: Any) -> Iterator[rpc.WatchResponse]:
     ],
     ids=["delete", "revoke"],
 )
-def test_leader_and_locks_survive(cluster: LocalCluster, method: str, command: Any) -> None:
+def test_leader_and_locks_survive(short_election_timeout_cluster: LocalCluster, method: str, command: Any) -> None:
+    cluster = short_election_timeout_cluster
     with ExitStack() as stack:
         options = [("grpc.max_receive_message_length", -1)]
         channels = {

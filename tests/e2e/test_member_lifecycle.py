@@ -136,8 +136,7 @@ def test_initial_member_with_a_corrupt_log_replaces_itself_after_the_cluster_gre
     # After this, node 1's --peers flag has both an outdated member list and an outdated address for node 1.
     one.member_rpc("Update", ID=1, peerURLs=[f"http://{nodes[4].peer_address}"])
     one.put_test_key("second")
-    one.process.terminate()
-    one.wait_exit(status=0)
+    one.stop()
     (one.directory / "acceptor.db").write_bytes(b"garbage" * 1000)
 
     assert "joined the cluster" in one.restart("--listen-peer", nodes[4].peer_address).wait_voting().output

@@ -16,7 +16,7 @@ from kvclient import Client
 from kvstore.devcluster.processes import wait_until
 from kvstore.net.ports import free_base_port
 from tests.docs.pages import ROOT, Page
-from tests.e2e.clusters import fill_disk, kv_admin, run_cluster
+from tests.e2e.clusters import SHORT_ELECTION_TIMEOUT, fill_disk, kv_admin, run_cluster
 from tests.waiting import WAIT_S
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs("prometheus", "promtool", "mount")]
@@ -154,7 +154,9 @@ def test_prometheus_answers_every_query_and_fires_on_killed_node_and_full_disk(t
     (tmp_path / "cluster").mkdir()
     (tmp_path / "cluster" / "1").symlink_to(small_disk)
     with (
-        run_cluster(tmp_path / "cluster", secure=True, flags=("--disk-free-min-mib", "8")) as cluster,
+        run_cluster(
+            tmp_path / "cluster", secure=True, flags=("--disk-free-min-mib=8", *SHORT_ELECTION_TIMEOUT)
+        ) as cluster,
         run_prometheus(tmp_path, cluster) as query,
         Client(cluster.endpoints, timeout=WAIT_S, **cluster.client_options) as client,
     ):

@@ -50,8 +50,7 @@ def test_no_write_fails_while_peer_tls_is_turned_on(nodes: dict[int, Node], tmp_
                 cert, key = authority.directory.node(node_id)
                 # A caller that has not shown whether it speaks TLS must not keep the node from stopping.
                 with socket.create_connection(tuple(node.peer_address.split(":"))):
-                    node.process.terminate()
-                    node.wait_exit(status=0)
+                    node.stop()
                 node.start(
                     *("--id", node_id, "--peers", peers, "--peer-tls-mode", mode, "--peer-cert-file", cert),
                     *("--peer-key-file", key, "--peer-trusted-ca-file", authority.directory.ca.cert),

@@ -10,7 +10,6 @@ import pytest
 from kvclient import AsyncClient, Client, Get, InvalidArgument, Put, PutResult
 from kvproto.etcd import rpc_pb2 as rpc
 
-from tests.e2e.clusters import LONG_ELECTION_TIMEOUT
 from tests.e2e.nodes import Node, peer_list, unstarted_nodes
 from tests.waiting import WAIT_S
 
@@ -29,7 +28,7 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[int, Node]]
     with unstarted_nodes(tmp_path_factory.mktemp("limits"), count=3) as nodes:
         peers = peer_list(*nodes.values())
         for node_id, node in nodes.items():
-            node.start("--id", node_id, "--peers", peers, *LONG_ELECTION_TIMEOUT, *FLAGS[node_id])
+            node.start("--id", node_id, "--peers", peers, *FLAGS[node_id])
         yield {node_id: node.wait_voting() for node_id, node in nodes.items()}
 
 

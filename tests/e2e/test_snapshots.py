@@ -18,7 +18,6 @@ import pytest
 
 from kvstore.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import (
-    LONG_ELECTION_TIMEOUT,
     SHORT_LOG_RETENTION,
     check_test_keys_on_all_nodes,
     connect,
@@ -95,7 +94,7 @@ def test_backup_of_a_volume_that_is_more_than_half_full(tmp_path: Path) -> None:
     with ExitStack() as stack:
         for node_id in (1, 2, 3):
             stack.enter_context(mounted_tmpfs(tmp_path / "cluster" / str(node_id), size_mib=320))
-        cluster = stack.enter_context(run_cluster(tmp_path / "cluster", flags=LONG_ELECTION_TIMEOUT))
+        cluster = stack.enter_context(run_cluster(tmp_path / "cluster", flags=()))
         client = stack.enter_context(connect(cluster))
         for number in range(170):
             client.put(f"large/{number}", bytes([number]) * 1_000_000)

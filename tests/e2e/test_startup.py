@@ -11,7 +11,6 @@ import shutil
 import signal
 import socket
 import sqlite3
-import subprocess
 import sys
 from contextlib import closing
 from pathlib import Path
@@ -20,23 +19,17 @@ import pytest
 
 from kvstore.devcluster.cluster import LocalCluster
 from kvstore.net.ports import free_base_port
-from tests.e2e.clusters import KV_SERVER, connect, environment_without_kv_settings, run_cluster, set_test_keys_to
+from tests.e2e import fork_server
+from tests.e2e.clusters import KV_SERVER, connect, run_cluster, set_test_keys_to
 from tests.e2e.nodes import ETCD_COMPATIBLE_COMMAND, Node, peer_list
-from tests.waiting import WAIT_S, block_until
+from tests.waiting import block_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 
 def startup_error(*arguments: str, command: tuple[str, ...] = KV_SERVER) -> str:
     """Run a server that must fail to start, and return its error message."""
-    result = subprocess.run(
-        [*command, *arguments],
-        capture_output=True,
-        text=True,
-        env=environment_without_kv_settings(),
-        timeout=WAIT_S,
-        check=False,
-    )
+    result = fork_server.run([*command, *arguments])
     assert result.returncode == 2, f"status {result.returncode}:\n{result.stderr}"
     errors = [line for line in result.stderr.splitlines() if line.startswith("kv-server: ")]
     assert len(errors) == 1, result.stderr
@@ -263,16 +256,14 @@ def test_node_without_quorum_is_not_ready(data_dir: Path, nodes: dict[int, Node]
 def test_signal_stops_serving_node(nodes: dict[int, Node], stop_signal: signal.Signals) -> None:
     node = nodes[1].start("--id=1", "--peers", peer_list(nodes[1]))
     block_until(lambda: f"ready to serve client requests on {node.client_address}" in node.output)
-    node.process.send_signal(stop_signal)
-    node.wait_exit(status=0)
+    node.stop(stop_signal)
 
 
 @pytest.mark.parametrize("stop_signal", [signal.SIGTERM, signal.SIGINT])
 def test_signal_stops_bootstrapping_node(nodes: dict[int, Node], stop_signal: signal.Signals) -> None:
     node = nodes[1].start("--id=1", "--peers", peer_list(nodes[1], nodes[2]), "--log-level=debug")
     block_until(lambda: re.search(f"peer did not answer.*{nodes[2].peer_address}", node.output))
-    node.process.send_signal(stop_signal)
-    node.wait_exit(status=0)
+    node.stop(stop_signal)
 
 
 def test_open_file_limit_too_low(tmp_path: Path) -> None:

@@ -72,7 +72,8 @@ class ResumingWatcher:
         self.revision = response.header.revision
 
 
-async def test_resumed_watches_have_no_gaps_or_duplicates(cluster: LocalCluster) -> None:
+async def test_resumed_watches_have_no_gaps_or_duplicates(short_election_timeout_cluster: LocalCluster) -> None:
+    cluster = short_election_timeout_cluster
     endpoints = cluster.endpoints
     watchers = [
         ResumingWatcher(endpoints[first:] + endpoints[:first], prefix)

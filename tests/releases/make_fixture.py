@@ -51,9 +51,7 @@ def _write(node: Node, directory: Path) -> None:
         client.incr("app/count")
         kv_admin("archive", endpoint, directory / "archive", "--once", login)
         kv_admin("backup", endpoint, directory / "backup.db", login)
-        assert node.process is not None
-        node.process.terminate()  # while the client's session is open
-        node.wait_exit(status=0)
+        node.stop()  # while the client's session is open
 
 
 def _without_owner(member: tarfile.TarInfo) -> tarfile.TarInfo:

@@ -18,9 +18,9 @@ from kvclient import Client, KvError
 from benchmarks import ROOT, BenchmarkError, Json
 from kvstore.devcluster import processes
 from kvstore.devcluster.base import next_node_id
-from kvstore.devcluster.cluster import READY_LINE
 from kvstore.net.ports import HOST, PORTS_PER_NODE, free_base_port
 from kvstore.net.tls.authority import ensure_certificates
+from kvstore.system.node_output import READY_MESSAGE
 
 _START_TIMEOUT_S: Final = 120.0
 _STOP_TIMEOUT_S: Final = 15.0
@@ -237,7 +237,7 @@ class KvStoreCluster(Cluster):
         def is_voter() -> bool:
             self.check_alive(node_id)
             # Connecting earlier would add the client's reconnection delay to the measured time.
-            is_ready = READY_LINE in processes.read_output(self._processes[node_id])
+            is_ready = READY_MESSAGE.encode() in processes.read_output(self._processes[node_id])
             return is_ready and _has_joined(node_id, self.endpoint(node_id))
 
         others = ",".join(self.endpoint(i) for i in self.node_ids if i != node_id)

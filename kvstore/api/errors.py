@@ -10,7 +10,9 @@ from kvstore.state.errors import RequestRejected
 from kvstore.state.results import Rejection
 
 STEPPED_ASIDE = "this node has stepped aside: "
-"""Precedes the reason, in `StatusResponse.errors` and elsewhere."""
+"""Precedes the reason in messages."""
+STEPPED_ASIDE_TAG = "stepped_aside: "
+"""Precedes the reason in `StatusResponse.errors`. Like etcd's `alarm:` there, it is for programs, and cannot change."""
 
 
 class ApiError(Exception):

@@ -32,7 +32,7 @@ from kvproto.log_pb2 import LogReadRequest, LogReadResponse
 from kvproto.status import Code
 
 from kvstore.api.base import Service
-from kvstore.api.errors import STEPPED_ASIDE, ApiError, NoLeader, SnapshotFailed, TimedOut
+from kvstore.api.errors import STEPPED_ASIDE_TAG, ApiError, NoLeader, SnapshotFailed, TimedOut
 from kvstore.api.method import Context
 from kvstore.api.pacing import run_in_slices
 from kvstore.paxos.types import node_id_of
@@ -84,7 +84,7 @@ class MaintenanceService(Service):
             errors=[NoLeader().message] if status.leader is None else [],
         )
         if status.step_aside_reason:
-            response.errors.append(STEPPED_ASIDE + status.step_aside_reason)
+            response.errors.append(STEPPED_ASIDE_TAG + status.step_aside_reason)
         for alarm in store.alarms.all():  # in etcd's format, including the trailing space
             member = f"memberID:{alarm.memberID} " if alarm.memberID else ""
             response.errors.append(f"{member}alarm:{AlarmType.Name(alarm.alarm)} ")

@@ -17,10 +17,19 @@ from kvstore.server.startup import ClusterMismatch
 from kvstore.state.errors import StateUnusable
 from kvstore.storage.errors import StorageError
 from kvstore.system import platform
+from kvstore.system.node_output import JSON_START_ERROR_VARIABLE, encode_start_error
 
 _EXIT_CANNOT_START: Final = 2
 _OPEN_FILES_MIN: Final = 128  # a node with eight peers keeps about 70 files open
 HELP_SETTINGS: Final = {"help_option_names": ["-h", "--help"], "show_default": True}
+
+
+class InvalidSetting(click.ClickException):
+    """The configuration file `path` has an unknown key, or a value of the wrong type."""
+
+    def __init__(self, problem: str, path: str) -> None:
+        super().__init__(problem)
+        self.path = path
 
 
 def run_command(command: click.Command, name: str, arguments: Sequence[str] | None = None) -> NoReturn:
@@ -30,7 +39,7 @@ def run_command(command: click.Command, name: str, arguments: Sequence[str] | No
     try:
         sys.exit(command.main(arguments, prog_name=name, standalone_mode=False))
     except click.ClickException as error:
-        _exit_with_error(name, error.format_message() + _describe_source(error))
+        _exit_with_error(name, error.format_message(), _describe_source(error))
     except (ConfigError, TlsConfigError, StorageError, StateUnusable, ClusterMismatch) as error:
         _exit_with_error(name, str(error))
 
@@ -52,6 +61,8 @@ def run_node(node: Coroutine[Any, Any, None]) -> None:
 
 def _describe_source(error: click.ClickException) -> str:
     """Name the variable or file that supplied an invalid value, since click mentions only the flag."""
+    if isinstance(error, InvalidSetting):
+        return f" (set in --config {error.path})"
     if not isinstance(error, click.BadParameter) or error.ctx is None or error.param is None:
         return ""
     name = str(error.param.name)
@@ -61,6 +72,8 @@ def _describe_source(error: click.ClickException) -> str:
     return " (set in the --config file)" if source is ParameterSource.DEFAULT_MAP else ""
 
 
-def _exit_with_error(name: str, line: str) -> NoReturn:
-    click.echo(f"{name}: {line}", err=True)
+def _exit_with_error(name: str, problem: str, source: str = "") -> NoReturn:
+    # A program that asks for JSON has written the settings itself, so their source would mean nothing to its user.
+    is_json = JSON_START_ERROR_VARIABLE in os.environ
+    click.echo(encode_start_error(problem) if is_json else f"{name}: {problem}{source}", err=True)
     sys.exit(_EXIT_CANNOT_START)

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import click
 
-from kvstore.cli.node_command import HELP_SETTINGS, run_command, run_node
+from kvstore.cli.node_command import HELP_SETTINGS, InvalidSetting, run_command, run_node
 from kvstore.cli.tls_flags import TlsFlags
 from kvstore.server.config import ConfigError, ServerConfig, load_toml
 from kvstore.server.logs import configure_logging
@@ -45,9 +45,9 @@ def _load_config(context: click.Context, _parameter: click.Parameter, path: str 
     booleans = {option.name for option in context.command.params if option.type.name == "boolean"}
     for name, value in settings.items():
         if name not in valid_names:
-            raise ConfigError(f"--config {path}: unknown setting {name!r}; expected one of {', '.join(valid_names)}")
+            raise InvalidSetting(f"unknown setting {name!r}; expected one of {', '.join(valid_names)}", path)
         if (isinstance(value, bool) and name not in booleans) or not isinstance(value, str | int):
-            raise ConfigError(f"--config {path}: {name} is {value!r}; expected a string or an integer")
+            raise InvalidSetting(f"{name} is {value!r}; expected a string or an integer", path)
     context.default_map = {**settings, **(context.default_map or {})}
 
 

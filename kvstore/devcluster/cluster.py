@@ -14,15 +14,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import Any, Final, Self
+from typing import Any, Self
 
 from kvstore.devcluster import processes
 from kvstore.devcluster.base import TIMEOUT_S, Cluster, ClusterError
 from kvstore.devcluster.processes import KV_SERVER, Process, http_get, is_paused, send_signal, wait_until
 from kvstore.net.partitions import Partitions
-
-READY_LINE: Final = b"accepting client requests on "  # logged by kv-server, even if it has no quorum
-_JOINED_LINE: Final = b"ready to serve client requests"  # etcd's wording, which the tools that launch it wait for
+from kvstore.system.node_output import JOINED_MESSAGE, READY_MESSAGE
 
 
 class ProcessState(enum.Enum):
@@ -211,10 +209,13 @@ class LocalCluster(Cluster):
             processes.stop([process], timeout_s=TIMEOUT_S if gracefully else 0)
 
     def _has_started(self, node_id: int) -> bool:
-        return (process := self.process(node_id)) is not None and READY_LINE in processes.read_output(process)
+        return self._has_logged(node_id, READY_MESSAGE)
 
     def _has_joined(self, node_id: int) -> bool:
-        return (process := self.process(node_id)) is not None and _JOINED_LINE in processes.read_output(process)
+        return self._has_logged(node_id, JOINED_MESSAGE)
+
+    def _has_logged(self, node_id: int, message: str) -> bool:
+        return (process := self.process(node_id)) is not None and message.encode() in processes.read_output(process)
 
     def _serves_linearizable_reads(self, node_id: int) -> bool:
         return self._get(node_id, "/readyz/linearizable_read") == "ok\n"

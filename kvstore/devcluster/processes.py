@@ -112,7 +112,12 @@ def output_tail(process: Process) -> str:
 
 
 def http_get(endpoint: str, path: str, *, timeout_s: float, tls: ssl.SSLContext | None = None) -> str:
-    """Return the body of a node's response, whatever its status, or an empty string if there is none.
+    """Return the body from `http_exchange`."""
+    return http_exchange(endpoint, path, timeout_s=timeout_s, tls=tls)[1]
+
+
+def http_exchange(endpoint: str, path: str, *, timeout_s: float, tls: ssl.SSLContext | None = None) -> tuple[str, str]:
+    """Return the head and the body of a node's response, whatever its status, or empty strings if there is none.
 
     `endpoint` is `HOST:PORT` or `unix://PATH`. Tests often intercept HTTP libraries, so this uses a bare socket.
     """
@@ -125,8 +130,9 @@ def http_get(endpoint: str, path: str, *, timeout_s: float, tls: ssl.SSLContext 
         if tls is not None:
             sock = stack.enter_context(tls.wrap_socket(sock, server_hostname=host))
         sock.sendall(f"GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n".encode())
-        return stack.enter_context(sock.makefile("rb")).read().partition(b"\r\n\r\n")[2].decode()
-    return ""
+        head, _, body = stack.enter_context(sock.makefile("rb")).read().decode().partition("\r\n\r\n")
+        return head, body
+    return "", ""
 
 
 def find_process(pid: int) -> Process | None:

@@ -28,6 +28,7 @@ from typing import Any, Final, Self
 
 from kvstore.devcluster import processes
 from kvstore.devcluster.processes import KV_SERVER, Process, wait_until
+from kvstore.system.node_output import JSON_START_ERROR_VARIABLE, find_start_error
 from kvstore.system.owners import has_owners, hold_directory
 from kvstore.system.platform import monotonic_clock
 from kvstore.system.sqlite import APPLICATION_ID
@@ -40,7 +41,6 @@ _RESTART_DELAY_MAX_S: Final = 5.0
 _LOG_BYTES_MAX: Final = 10 << 20  # a larger log is renamed at the next start
 _SOCKET_PATH_BYTES_MAX: Final = 100  # the limit is 108 on Linux and 104 on macOS
 _OWN_SETTINGS: Final = ("data_dir", "owners_dir", "embedded_socket")
-_STILL_STARTING: Final = re.compile(r"^$|this node is (starting|joining|fetching)")
 # What a directory can hold before it has an acceptor log: a restored backup, or the beginnings of a first start.
 _EXPECTED_FILE: Final = re.compile(
     r"\..*|lost\+found|lock|reserve|audit\.log|embedded\.toml|node\.(log.*|sock)|state[.-].*"
@@ -99,20 +99,20 @@ class EmbeddedNode:
 
     def wait_started(self) -> None:
         """Wait until the node serves or waits for other nodes, then supervise it. Raise `OpenError` if it cannot."""
-        state = ""
+        head = ""  # of the last response to the readiness probe
 
         def has_started() -> bool:
-            nonlocal state
+            nonlocal head
             if self._child is None:  # a second start would lose what `__exit__` must restore
                 self._start_if_dead()
             elif not processes.is_alive(self._child):
                 raise OpenError(f"cannot open {self._directory}: {_explain_exit(self._child)}")
-            state = processes.http_get(self.endpoint, "/readyz/serializable_read", timeout_s=5)
-            return not _STILL_STARTING.search(state)
+            head, _ = processes.http_exchange(self.endpoint, "/readyz/serializable_read", timeout_s=5)
+            return bool(head) and "\r\nretry-after:" not in head.lower()  # the header of a node that is starting
 
         with self._reporting_os_errors():
             # A node that is still verifying or fetching its data after the timeout tells the client's calls so.
-            if not wait_until(has_started, timeout_s=_TIMEOUT_S) and not state:
+            if not wait_until(has_started, timeout_s=_TIMEOUT_S) and not head:
                 raise OpenError(f"the node of {self._directory} is silent after {_TIMEOUT_S:g} s; see {self._log}")
             self._adopt_settings(tomllib.loads(self._settings_file.read_text(encoding="utf-8")))
         _nodes.add(self)
@@ -207,7 +207,9 @@ class EmbeddedNode:
             if self._log.exists() and self._log.stat().st_size > _LOG_BYTES_MAX:
                 self._log.replace(f"{self._log}.1")
             command = [*KV_SERVER, "--config", str(self._settings_file)]
-            self._child = processes.spawn(command, log=self._log, environment={}, stdin=fd)
+            self._child = processes.spawn(
+                command, log=self._log, environment={JSON_START_ERROR_VARIABLE: "1"}, stdin=fd
+            )
 
     def _adopt_settings(self, running: dict[str, Any]) -> None:
         """Check this user's settings against the running node's, and keep the latter for restarts."""
@@ -310,9 +312,8 @@ def _overwrite(fd: int, content: bytes) -> None:
 
 def _explain_exit(child: Process) -> str:
     """Return a node's start-up error, or else the end of its log."""
-    output = processes.read_output(child).decode(errors="replace")
-    if error := re.search(r"^kv-server: (?:--config .*?embedded\.toml: )?(.*)", output, re.MULTILINE):
-        return error[1].removesuffix(" (set in the --config file)")
+    if (problem := find_start_error(processes.read_output(child))) is not None:
+        return problem
     return f"the node {processes.describe_exit(processes.reap(child))}; its log ends:\n{processes.output_tail(child)}"
 
 

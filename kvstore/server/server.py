@@ -78,6 +78,7 @@ from kvstore.storage.directory import DataDirectory
 from kvstore.storage.errors import LogRollbackDetected
 from kvstore.storage.opening import reassign_unused_log
 from kvstore.storage.space import DirectoryVolume, DiskSpace
+from kvstore.system.node_output import READY_MESSAGE
 from kvstore.system.platform import monotonic_clock, notify_systemd_ready
 from kvstore.system.release import RELEASE
 from kvstore.system.timing import StageTimers
@@ -269,7 +270,7 @@ class Server(PeerHandler):
         # An operator may have left a new root password in the data directory while the node was stopped.
         self._run_until_stop(apply_root_password_reset(config.data_dir, node, self._audit), name="root password")
         self._run_until_stop(warn_while_unreachable(config, transport), name="reachability")
-        logger.info("accepting client requests on %s", config.listen_client)  # `kvstore.devcluster` waits for this
+        logger.info("%s%s", READY_MESSAGE, config.listen_client)
 
     async def stop(self) -> None:
         """Transfer leadership, drain requests and release all resources. Calling it again does nothing."""

@@ -16,7 +16,7 @@ from kvproto.etcd.rpc_pb2 import MemberListRequest, RangeRequest, StatusRequest
 from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, generate_latest
 
 from kvstore.api import ETCD_API_VERSION, ApiError, Context, Method, NoLeader, NotReady
-from kvstore.api.errors import STEPPED_ASIDE, Quarantined
+from kvstore.api.errors import STEPPED_ASIDE, STEPPED_ASIDE_TAG, Quarantined
 from kvstore.state.auth import INTERNAL_CREDENTIAL
 
 PUBLIC_PATHS: Final = ("health", "livez", "readyz", "version", "metrics")
@@ -133,8 +133,8 @@ class Probes:
 
     async def _check_not_stepped_aside(self) -> None:
         for error in (await self._call("Maintenance/Status", StatusRequest())).errors:
-            if error.startswith(STEPPED_ASIDE):
-                raise _CheckFailed(error)
+            if error.startswith(STEPPED_ASIDE_TAG):
+                raise _CheckFailed(STEPPED_ASIDE + error.removeprefix(STEPPED_ASIDE_TAG))
 
     async def _check_not_learner(self) -> None:
         if (await self._call("Maintenance/Status", StatusRequest())).isLearner:

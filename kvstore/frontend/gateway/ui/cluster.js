@@ -24,7 +24,7 @@ export function renderCluster(status, members) {
 
   // Unlike Maintenance.Alarm, Maintenance.Status lists the alarms even when the cluster has no quorum.
   const alarms = (status.errors ?? []).map(text => /(?:memberID:(\d+) )?alarm:(\w+)/.exec(text)).filter(Boolean);
-  const reasons = (status.errors ?? []).map(text => /stepped aside: (.*)/.exec(text)).filter(Boolean);
+  const reasons = (status.errors ?? []).map(text => /^stepped_aside: (.*)/.exec(text)).filter(Boolean);
   render("alarms",
     reasons.map(([, reason]) => banner("warning", "This node has stepped aside",
       `Reason: ${reason}. The other members are serving, and this node returns by itself once that is over.`)),

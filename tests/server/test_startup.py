@@ -1,6 +1,7 @@
-"""Joining a cluster that requires passwords and has no TLS."""
+"""Joining a cluster that requires passwords and has no TLS, and restarting with flags that no longer apply."""
 
 import asyncio
+import logging
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import replace
@@ -55,3 +56,14 @@ async def test_auto_join_needs_no_password(tmp_path: Path) -> None:
         with pytest.raises(ClusterExists):  # kv-server reacts by starting again, as below
             await start_and_count_members(config)
         assert await start_and_count_members(replace(config, may_bootstrap=False)) == 2
+
+
+@pytest.mark.parametrize(("members", "auto_join", "is_warned"), [(1, False, False), (3, False, True), (3, True, False)])
+async def test_restart_warns_if_peers_lists_more_nodes_than_the_cluster_has(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, members: int, auto_join: bool, is_warned: bool
+) -> None:
+    base_port = free_base_port()
+    await start_and_count_members(node_config(tmp_path, base_port))
+    assert await start_and_count_members(node_config(tmp_path, base_port, members=members, auto_join=auto_join)) == 1
+    reasons = [str(getattr(record, "reason", "")) for record in caplog.records if record.levelno == logging.WARNING]
+    assert any("--peers lists 3 nodes" in reason and "--join" in reason for reason in reasons) == is_warned

@@ -13,6 +13,7 @@ from kvstore.net import is_wildcard
 from kvstore.paxos.types import AcceptorId, node_id_of
 from kvstore.server.config import DEFAULT_PEER, ServerConfig
 from kvstore.server.node import Node
+from kvstore.system.node_output import JOINED_MESSAGE
 from kvstore.transport.transport import PeerTransport
 
 logger = logging.getLogger(__name__)
@@ -49,8 +50,7 @@ async def announce_ready(config: ServerConfig, node: Node, acceptor_id: Acceptor
             await asyncio.sleep(_PROMOTION_POLL_S)
     finally:
         timer.cancel()
-    # Tools that launch etcd wait for this exact text.
-    logger.info("ready to serve client requests on %s", config.listen_client)
+    logger.info("%s on %s", JOINED_MESSAGE, config.listen_client)
 
 
 async def publish_member(config: ServerConfig, node: Node) -> None:

@@ -22,7 +22,7 @@ import hashlib
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from random import Random
-from typing import Final
+from typing import Any, Final
 
 from kvproto import paxos_pb2 as pb
 
@@ -70,8 +70,8 @@ def derive_cluster_id(storage_ids: Mapping[NodeId, bytes]) -> bytes:
     return cluster_id if any(cluster_id) else b"\x00" * 7 + b"\x01"
 
 
-def format_peers(peers: Mapping[NodeId, str]) -> str:
-    """Return the canonical form of a peer list: `1=host:port,2=host:port`, sorted by node id."""
+def _format_peers(peers: Mapping[Any, str]) -> str:
+    """Format addresses by node id as in `--peers`."""
     return ",".join(f"{node_id}={peers[node_id]}" for node_id in sorted(peers))
 
 
@@ -82,7 +82,8 @@ class ClusterBootstrap:
         node_id: This node.
         storage_id: The id of this node's acceptor log.
         peers: Addresses of all initial members, including this node.
-        settings: Description of further settings that must be equal on all members.
+        cluster_token: Must be equal on all members.
+        restored_from: Identifies the backup that the node was restored from, if any. It must be equal too.
         identity: The persisted result of an earlier bootstrap, if any.
         auto_join: Whether the node is to join any cluster that it finds, instead of waiting to form one.
         peers_flag: The flag that `peers` came from, for messages.
@@ -97,7 +98,8 @@ class ClusterBootstrap:
         node_id: NodeId,
         storage_id: bytes,
         peers: Mapping[NodeId, str],
-        settings: str = "",
+        cluster_token: str = "",
+        restored_from: str = "",
         identity: ClusterIdentity | None = None,
         auto_join: bool = False,
         peers_flag: str = "--peers",
@@ -109,7 +111,8 @@ class ClusterBootstrap:
         self.outcome: ClusterIdentity | BootstrapFailure | None = identity
         self.other_nodes = [peer for peer in self.peers if peer != node_id]
         self._storage_id = storage_id
-        self._peers_text = format_peers(peers) + (f" with {settings}" if settings else "")
+        self._settings = pb.InitialSettings(cluster_token=cluster_token, restored_from=restored_from)
+        self._settings.peers.update(peers.items())
         self._storage_ids: dict[NodeId, bytes] = {node_id: storage_id}
         self._ids_version = 0
         self._confirmed: set[NodeId] = set()
@@ -139,7 +142,7 @@ class ClusterBootstrap:
             node_id=self.node_id,
             storage_id=self._storage_id,
             known_storage_ids=_encode_storage_ids(self._storage_ids),
-            peers=self._peers_text,
+            settings=self._settings,
         )
         return HelloQuery(request, self._ids_version)
 
@@ -149,8 +152,8 @@ class ClusterBootstrap:
             return
         if reply.cluster_id:
             self._on_cluster_found(node_id, reply)
-        elif reply.peers != self._peers_text:
-            self._note(self._describe_mismatch(reply.node_id, reply.peers))
+        elif reply.settings != self._settings:
+            self._note(self._describe_mismatch(reply.node_id, reply.settings))
         elif reply.node_id != node_id:
             self._note(
                 f"{self.peers[node_id]} should be node {node_id}, but is node {reply.node_id}: "
@@ -164,15 +167,15 @@ class ClusterBootstrap:
     def handle_hello(self, request: pb.HelloRequest) -> pb.HelloReply:
         """Return this node's identity and known storage ids, with an error if it refuses the caller."""
         # A node with a mistake in its own address cannot be reached, so its requests are the only sign of it.
-        if self.outcome is None and request.peers and request.peers != self._peers_text:
-            self._note(self._describe_mismatch(request.node_id, request.peers))
+        if self.outcome is None and request.HasField("settings") and request.settings != self._settings:
+            self._note(self._describe_mismatch(request.node_id, request.settings))
         storage_ids = self._persisted.storage_ids if self._persisted else self._storage_ids
         return pb.HelloReply(
             node_id=self.node_id,
             storage_id=self._storage_id,
             known_storage_ids=_encode_storage_ids(storage_ids),
             cluster_id=self._persisted.cluster_id if self._persisted else b"",
-            peers=self._peers_text,
+            settings=self._settings,
             error=self._check_request(request) or "",
         )
 
@@ -206,7 +209,7 @@ class ClusterBootstrap:
         is_minority = reply.node_id in storage_ids and 2 * len(storage_ids) < len(self.peers)
         if is_foreign and is_minority and not self._auto_join:
             self._note(
-                f"the node at {self.peers[node_id]} has formed a cluster of {reply.peers.partition(' with ')[0]}: if "
+                f"the node at {self.peers[node_id]} has formed a cluster of {_format_peers(reply.settings.peers)}: if "
                 f"that was a mistake, restart it with the full {self._peers_flag} and an empty data directory; "
                 "otherwise add this node to that cluster as a new member"
             )
@@ -223,8 +226,8 @@ class ClusterBootstrap:
             self._fail(
                 _describe_non_member(self.node_id, self._storage_id, ClusterIdentity(reply.cluster_id, storage_ids))
             )
-        elif reply.peers.partition(" with ")[0] != format_peers(self.peers):
-            self._fail(self._describe_mismatch(reply.node_id, reply.peers))
+        elif reply.settings.peers != self._settings.peers:
+            self._fail(self._describe_mismatch(reply.node_id, reply.settings))
         else:
             self.outcome = ClusterIdentity(reply.cluster_id, storage_ids)
 
@@ -240,18 +243,16 @@ class ClusterBootstrap:
         if difference in self._differences or len(self._differences) < _DIFFERENCES_MAX:
             self._differences[difference] = _DIFFERENCE_LIFETIME_POLLS * len(self.other_nodes)
 
-    def _describe_mismatch(self, other: int, other_text: str) -> str:
-        addresses, _, settings = self._peers_text.partition(" with ")
-        other_addresses, _, other_settings = other_text.partition(" with ")
-        if addresses == other_addresses:
+    def _describe_mismatch(self, other: int, theirs: pb.InitialSettings) -> str:
+        ours = self._settings
+        if ours.peers == theirs.peers:
             return (
-                f"server or restore options differ: node {self.node_id} has {settings or 'the defaults'}, "
-                f"node {other} has {other_settings or 'the defaults'}; use the same on all nodes"
+                f"server or restore options differ: node {self.node_id} has {_describe_options(ours)}, "
+                f"node {other} has {_describe_options(theirs)}; use the same on all nodes"
             )
-        ours, theirs = addresses.split(","), other_addresses.split(",")
-        only_ours = ",".join(entry for entry in ours if entry not in theirs)
-        only_theirs = ",".join(entry for entry in theirs if entry not in ours)
-        address = next((entry.partition("=")[2] for entry in theirs if entry.startswith(f"{other}=")), "no address")
+        only_ours = _format_peers(dict(set(ours.peers.items()) - set(theirs.peers.items())))
+        only_theirs = _format_peers(dict(set(theirs.peers.items()) - set(ours.peers.items())))
+        address = theirs.peers.get(other, "no address")
         return (
             f"{self._peers_flag} differs: node {other} ({address}) has {only_theirs or 'no entry'} where this node has "
             f"{only_ours or 'no entry'}; correct the list that is wrong, and restart only that node"
@@ -269,6 +270,12 @@ class ClusterBootstrap:
         if self._persisted is not None and self._persisted.storage_ids.get(caller) != request.storage_id:
             return _describe_non_member(caller, request.storage_id, self._persisted)
         return None
+
+
+def _describe_options(settings: pb.InitialSettings) -> str:
+    token = f"the token {settings.cluster_token!r}" if settings.cluster_token else ""
+    backup = f"the backup {settings.restored_from}" if settings.restored_from else ""
+    return " and ".join(filter(None, (token, backup))) or "the defaults"
 
 
 def _describe_non_member(node_id: NodeId, storage_id: bytes, identity: ClusterIdentity) -> str:
@@ -332,7 +339,7 @@ async def bootstrap_cluster(
             # One unreachable peer keeps all the others from confirming. Therefore report the unreachable peers if
             # there are any, and otherwise those that have not confirmed.
             if missing := {peer: bootstrap.peers[peer] for peer in unreachable or bootstrap.waiting_for}:
-                report("; ".join([f"waiting for initial members {format_peers(missing)}", *bootstrap.differences]))
+                report("; ".join([f"waiting for initial members {_format_peers(missing)}", *bootstrap.differences]))
 
     tasks = [asyncio.create_task(poll(node_id)) for node_id in bootstrap.other_nodes]
     try:

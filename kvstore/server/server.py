@@ -201,7 +201,8 @@ class Server(PeerHandler):
             node_id=config.node_id,
             storage_id=log.identity.storage_id,
             peers=peers if cluster is None else cluster.peers,
-            settings=_describe_shared_settings(config, restored_from=describe_restored_backup(connection)),
+            cluster_token=config.cluster_token,
+            restored_from=describe_restored_backup(connection),
             identity=None if cluster is None else ClusterIdentity(cluster.cluster_id, cluster.storage_ids),
             auto_join=config.auto_join,
             peers_flag="--initial-cluster" if config.name else "--peers",  # only `kvstore-etcd` names its node
@@ -663,13 +664,6 @@ def _check_listen_addresses(config: ServerConfig) -> None:
                 raise ConfigError(f"{flag}: cannot listen on {address}; {problem}")
     if exposed := config.exposed_plaintext_addresses():
         logger.warning("listening without TLS; traffic can be read and forged", extra={"addresses": exposed})
-
-
-def _describe_shared_settings(config: ServerConfig, *, restored_from: str) -> str:
-    """Describe the settings that all nodes must share. Peers compare this text, so it is part of the protocol."""
-    token = f"the token {config.cluster_token!r}" if config.cluster_token else ""
-    backup = f"the backup {restored_from}" if restored_from else ""
-    return " and ".join(filter(None, (token, backup)))
 
 
 async def _cancel_task(task: asyncio.Task[None]) -> None:

@@ -560,35 +560,52 @@ class MemberStorageId(_message.Message):
     storage_id: bytes
     def __init__(self, node_id: _Optional[int] = ..., storage_id: _Optional[bytes] = ...) -> None: ...
 
+class InitialSettings(_message.Message):
+    __slots__ = ("peers", "cluster_token", "restored_from")
+    class PeersEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: str
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[str] = ...) -> None: ...
+    PEERS_FIELD_NUMBER: _ClassVar[int]
+    CLUSTER_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    RESTORED_FROM_FIELD_NUMBER: _ClassVar[int]
+    peers: _containers.ScalarMap[int, str]
+    cluster_token: str
+    restored_from: str
+    def __init__(self, peers: _Optional[_Mapping[int, str]] = ..., cluster_token: _Optional[str] = ..., restored_from: _Optional[str] = ...) -> None: ...
+
 class HelloRequest(_message.Message):
-    __slots__ = ("protocol_version", "node_id", "storage_id", "known_storage_ids", "peers")
+    __slots__ = ("protocol_version", "node_id", "storage_id", "known_storage_ids", "settings")
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     STORAGE_ID_FIELD_NUMBER: _ClassVar[int]
     KNOWN_STORAGE_IDS_FIELD_NUMBER: _ClassVar[int]
-    PEERS_FIELD_NUMBER: _ClassVar[int]
+    SETTINGS_FIELD_NUMBER: _ClassVar[int]
     protocol_version: int
     node_id: int
     storage_id: bytes
     known_storage_ids: _containers.RepeatedCompositeFieldContainer[MemberStorageId]
-    peers: str
-    def __init__(self, protocol_version: _Optional[int] = ..., node_id: _Optional[int] = ..., storage_id: _Optional[bytes] = ..., known_storage_ids: _Optional[_Iterable[_Union[MemberStorageId, _Mapping]]] = ..., peers: _Optional[str] = ...) -> None: ...
+    settings: InitialSettings
+    def __init__(self, protocol_version: _Optional[int] = ..., node_id: _Optional[int] = ..., storage_id: _Optional[bytes] = ..., known_storage_ids: _Optional[_Iterable[_Union[MemberStorageId, _Mapping]]] = ..., settings: _Optional[_Union[InitialSettings, _Mapping]] = ...) -> None: ...
 
 class HelloReply(_message.Message):
-    __slots__ = ("node_id", "storage_id", "known_storage_ids", "cluster_id", "peers", "error")
+    __slots__ = ("node_id", "storage_id", "known_storage_ids", "cluster_id", "error", "settings")
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     STORAGE_ID_FIELD_NUMBER: _ClassVar[int]
     KNOWN_STORAGE_IDS_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
-    PEERS_FIELD_NUMBER: _ClassVar[int]
     ERROR_FIELD_NUMBER: _ClassVar[int]
+    SETTINGS_FIELD_NUMBER: _ClassVar[int]
     node_id: int
     storage_id: bytes
     known_storage_ids: _containers.RepeatedCompositeFieldContainer[MemberStorageId]
     cluster_id: bytes
-    peers: str
     error: str
-    def __init__(self, node_id: _Optional[int] = ..., storage_id: _Optional[bytes] = ..., known_storage_ids: _Optional[_Iterable[_Union[MemberStorageId, _Mapping]]] = ..., cluster_id: _Optional[bytes] = ..., peers: _Optional[str] = ..., error: _Optional[str] = ...) -> None: ...
+    settings: InitialSettings
+    def __init__(self, node_id: _Optional[int] = ..., storage_id: _Optional[bytes] = ..., known_storage_ids: _Optional[_Iterable[_Union[MemberStorageId, _Mapping]]] = ..., cluster_id: _Optional[bytes] = ..., error: _Optional[str] = ..., settings: _Optional[_Union[InitialSettings, _Mapping]] = ...) -> None: ...
 
 class JoinRequest(_message.Message):
     __slots__ = ("join", "cluster_id")

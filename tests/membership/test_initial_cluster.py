@@ -7,6 +7,8 @@ None until its bootstrap has either failed or produced a `ClusterIdentity`.
 `new_node` derives the storage id from its `disk` argument, an arbitrary label that defaults to the node id.
 """
 
+import re
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -52,14 +54,19 @@ def bootstrapped_nodes(addresses: dict[NodeId, str]) -> list[ClusterBootstrap]:
     return nodes
 
 
-def test_different_restore_options_are_named_in_the_error() -> None:
-    # `settings` describes the options that all members must share, here one for restoring from a backup.
-    caller, callee = (
-        ClusterBootstrap(node_id=n, storage_id=make_storage_id(n), peers=peers(1, 2), settings=f"--bump-revision {n}")
-        for n in peers(1, 2)
-    )
+@pytest.mark.parametrize(("option", "noun"), [("restored_from", "backup"), ("cluster_token", "token")])
+def test_different_options_are_named_on_both_nodes(option: str, noun: str) -> None:
+    caller = ClusterBootstrap(node_id=NodeId(1), storage_id=make_storage_id(1), peers=peers(1, 2), **{option: "abc"})
+    callee = new_node(2, peers(1, 2))
     exchange(caller, callee)
-    assert "options differ: node 1 has --bump-revision 1, node 2 has --bump-revision 2" in difference(caller)
+    assert re.search(rf"options differ: node 1 has the {noun} '?abc'?, node 2 has the defaults", difference(caller))
+    assert re.search(rf"options differ: node 2 has the defaults, node 1 has the {noun} '?abc", difference(callee))
+
+
+def test_request_without_settings_is_no_difference() -> None:
+    node = new_node(1, peers(1, 2))
+    node.handle_hello(pb.HelloRequest(protocol_version=PROTOCOL_VERSION))
+    assert node.differences == []
 
 
 def test_bootstrap_needs_confirmation_from_every_peer() -> None:

@@ -329,13 +329,13 @@ async def test_hello_is_served_and_validated() -> None:
 
     def handle(request: pb.HelloRequest) -> pb.HelloReply:
         requests.append(request)
-        return pb.HelloReply(node_id=LISTENER_ID, peers="1=a:1")
+        return pb.HelloReply(node_id=LISTENER_ID, settings={"peers": {1: "a:1"}})
 
     async with running_listener(handle_hello=handle) as (receiver, address):
         async with grpc.aio.insecure_channel(address) as channel:
             hello = channel.unary_unary(HELLO_METHOD)
             raw = await hello(pb.HelloRequest(node_id=2).SerializeToString())
-            assert pb.HelloReply.FromString(raw) == pb.HelloReply(node_id=LISTENER_ID, peers="1=a:1")
+            assert pb.HelloReply.FromString(raw) == pb.HelloReply(node_id=LISTENER_ID, settings={"peers": {1: "a:1"}})
             with pytest.raises(grpc.aio.AioRpcError) as rejection:
                 await hello(b"\xff")
             assert rejection.value.code() is grpc.StatusCode.INVALID_ARGUMENT

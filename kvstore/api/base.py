@@ -25,7 +25,7 @@ from kvstore.api.errors import (
     TooManyRequests,
     write_rejection_to_error,
 )
-from kvstore.api.method import Context
+from kvstore.api.method import Context, Policy
 from kvstore.api.pacing import ReadPacer, run_in_slices
 from kvstore.callers import write_units
 from kvstore.state.errors import RequestRejected
@@ -295,11 +295,28 @@ class Service:
             except RequestRejected as error:
                 if is_last_attempt or self._backend.status().leader is None:
                     raise ApiError.from_rejection(error) from None
-            await self.wait_for_read_index(context)
+            await self._with_deadline(self._backend.wait_for_read_index(), context)
 
     async def wait_for_read_index(self, context: Context) -> None:
-        """Wait until a local read is linearizable, or raise `ApiError` at the call's deadline."""
+        """Wait until a local read is linearizable, and authorize the call against that state (Default deny).
+
+        The check at the call's arrival is not enough: it saw a state that may lack an acknowledged revocation.
+
+        Raises:
+            ApiError: At the call's deadline, or if the caller no longer satisfies the method's policy.
+        """
         await self._with_deadline(self._backend.wait_for_read_index(), context)
+        self._check_policy(context)
+
+    def _check_policy(self, context: Context) -> None:
+        """Raise `ApiError` unless the local state still lets the caller use the method."""
+        try:
+            if context.policy is Policy.ROOT:
+                self._backend.store.auth.check_root(context.credential)
+            elif context.policy is not Policy.PUBLIC:
+                self._backend.store.auth.permissions(context.credential)  # raises without a valid login
+        except RequestRejected as error:
+            raise ApiError.from_rejection(error) from None
 
     async def _with_deadline(self, awaitable: Awaitable[T], context: Context) -> T:
         """Await `awaitable`, raising `TimedOut` at the server's timeout or just before the client's."""

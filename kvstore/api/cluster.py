@@ -90,6 +90,7 @@ class ClusterService(Service):
             with suppress(ApiError):
                 timeout_s = min(context.timeout_s / 2, _CATCH_UP_TIMEOUT_S)
                 await self.wait_for_read_index(replace(context, timeout_s=timeout_s))
+            self._check_policy(context)  # a denial must not be suppressed
         if request.with_details:
             members = await self._detailed_members(context)
         else:
@@ -136,9 +137,6 @@ class ClusterService(Service):
         # A write's permissions are checked when it is applied. Those of a membership change are checked only here, so
         # this node's users and roles must be up to date.
         await self.wait_for_read_index(context)
-        await self._authorize_or_catch_up_and_retry(
-            lambda: self._backend.store.auth.check_root(context.credential), context
-        )
         outcome = await self._with_deadline(self._backend.change_members(change), context)
         if (refusal := outcome.refusal) is None:
             return self._members(outcome.configuration)

@@ -4,6 +4,7 @@ import asyncio
 import re
 from collections.abc import AsyncIterator
 from contextlib import aclosing
+from dataclasses import replace
 from hashlib import sha256
 
 from kvproto.command_pb2 import Entry
@@ -142,6 +143,7 @@ class MaintenanceService(Service):
         """Return the state hash, which is equal on all nodes that have applied the same slots."""
         await self._check_leader_and_cluster_id(context)
         await self._wait_for_slot_boundary()
+        self._check_policy(context)
         store = self._backend.store
         response = HashResponse(hash=int.from_bytes(store.state_hash[:4], "big"))
         response.header.revision = store.revision
@@ -151,6 +153,7 @@ class MaintenanceService(Service):
         """Hash the key history up to a revision. Hashes are comparable if their compact revisions are equal."""
         await self._check_leader_and_cluster_id(context)
         await self._delete_compacted_rows(context)  # the hash covers all stored rows; nodes delete at their own pace
+        self._check_policy(context)
         store = self._backend.store
         try:
             scan = store.begin_hash_kv(request.revision)
@@ -184,7 +187,9 @@ class MaintenanceService(Service):
         """Return a page of the log. A node that is cut off fails, so that an archiver moves on to another."""
         await self._check_leader_and_cluster_id(context)
         await self.wait_for_read_index(context)
-        return self._fill_header(await self._with_deadline(self._backend.read_log(request.first_slot), context))
+        page = await self._with_deadline(self._backend.read_log(request.first_slot), context)
+        self._check_policy(context)  # the page can end beyond the read index
+        return self._fill_header(page)
 
     async def move_leader(self, request: MoveLeaderRequest, context: Context) -> MoveLeaderResponse:
         """Transfer leadership to another voter and wait until it leads. Must be sent to the current leader.
@@ -213,7 +218,7 @@ class MaintenanceService(Service):
         if self._backend.status().leader is None:
             return
         try:
-            await self.wait_for_read_index(Context(timeout_s=context.timeout_s / 2))
+            await self.wait_for_read_index(replace(context, timeout_s=context.timeout_s / 2))
         except TimedOut:
             if self._backend.status().leader is not None:
                 raise SnapshotFailed("this node did not catch up with the leader; retry, or use another node") from None

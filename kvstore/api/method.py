@@ -19,6 +19,19 @@ BATCH_REQUESTS_MAX: Final = 256
 BATCH_BYTES_MAX: Final = 1 << 20
 
 
+class Policy(Enum):
+    """Who may call a method while authentication is enabled."""
+
+    PUBLIC = auto()
+    """Anyone who can connect."""
+    USER = auto()
+    """Any authenticated user. Access to keys also requires a permission for them."""
+    USER_OR_PEER = auto()
+    """Any authenticated user, or a node that presents its peer TLS certificate, as it does to join the cluster."""
+    ROOT = auto()
+    """Users with the root role."""
+
+
 class Caller(NamedTuple):
     """The identity of a client, as far as its connection shows it."""
 
@@ -40,6 +53,7 @@ class Context:
         account: Is charged for the call. Start the call's tasks with its `spawn`.
         credential: A number that identifies the user and whether they authenticated by password or by certificate.
         user: That user's name, for the audit log.
+        policy: What the credential must satisfy, also after the node has caught up with the leader.
         audit_denial: Writes an error message to the audit log. Streams call it when they deny a single request.
         consensus_s: How long the call has waited for replication or for the leader, for the slow-request log.
         parsed_bytes: Returns the estimated memory of a stream's latest request, for a handler that keeps it longer.
@@ -54,6 +68,7 @@ class Context:
     account: Account = UNMETERED
     credential: int = ANONYMOUS
     user: str = ""
+    policy: Policy = Policy.PUBLIC
     audit_denial: Callable[[str], None] = lambda _message: None
     consensus_s: float = 0.0
     parsed_bytes: Callable[[], int] = lambda: 0
@@ -119,19 +134,6 @@ class BatchHandler:
 
     accepts: Callable[[Any], bool]
     handle: Callable[[Sequence[Any], Context], Coroutine[Any, Any, BatchResponses]]
-
-
-class Policy(Enum):
-    """Who may call a method while authentication is enabled."""
-
-    PUBLIC = auto()
-    """Anyone who can connect."""
-    USER = auto()
-    """Any authenticated user. Access to keys also requires a permission for them."""
-    USER_OR_PEER = auto()
-    """Any authenticated user, or a node that presents its peer TLS certificate, as it does to join the cluster."""
-    ROOT = auto()
-    """Users with the root role."""
 
 
 class Authenticator(Protocol):

@@ -7,6 +7,7 @@ A *put batch* is one log entry with several independent puts.
 
 from typing import Final
 
+from kvstore.api.base import Service
 from kvstore.api.cluster import ClusterService
 from kvstore.api.session import SessionService
 from kvstore.api.session.stream import SessionStream
@@ -83,6 +84,11 @@ MUTANTS: Final = (
         "checks only the first key of an open-ended range",
         Edit(KeySet.covers, "if not range_end:", 'if range_end <= b"\\0":'),
         test=_CONFIDENTIALITY_TEST,
+    ),
+    Mutant(
+        "authorizes a read only before its read index",
+        Edit(Service.wait_for_read_index, "self._check_policy(context)", "pass"),
+        test="tests/api/auth/test_stale_permissions.py::test_read_is_authorized_after_its_read_index[AuthStatus]",
     ),
     Mutant(
         "authorizes a membership change on stale roles",

@@ -1,7 +1,8 @@
 """The check in front of every handler: identifies the caller, enforces the method's `Policy` and writes the audit log.
 
-It sets `Context.credential`, the number that stands for the caller (see `kvstore.state.auth`). Permissions for keys are
-checked later, against the very state that a request reads or changes.
+It sets `Context.credential`, the number that stands for the caller (see `kvstore.state.auth`), and `Context.policy`,
+which `Service.wait_for_read_index` enforces again on up-to-date state. Permissions for keys are checked later, against
+the very state that a request reads or changes.
 """
 
 from collections.abc import AsyncIterator, Sequence
@@ -158,7 +159,7 @@ class AuthInterceptor(Service):
         # A caller counts as a peer if its certificate is also valid for a server, as every node's is.
         if policy is Policy.USER_OR_PEER and context.caller.has_server_certificate:
             return
-        token = find_token(context)
+        token, context.policy = find_token(context), policy
         try:
             self._identify(policy, token, context)
             # While auth is off, `_identify` treats an unknown token as anonymous. Such a token is checked again below,
@@ -172,7 +173,7 @@ class AuthInterceptor(Service):
         if self._tokens.is_newer_than_local_state(token):
             # Fail early if the call's metadata requires a leader and there is none, or if it names another cluster.
             await self._check_leader_and_cluster_id(context)
-            await self.wait_for_read_index(context)
+            await self._with_deadline(self._backend.wait_for_read_index(), context)
         await self._authorize_or_catch_up_and_retry(lambda: self._identify(policy, token, context), context)
 
     def _identify(self, policy: Policy, token: str, context: Context) -> None:

@@ -107,7 +107,6 @@ class AuthService(Service):
     async def user_list(self, _request: rpc.AuthUserListRequest, context: Context) -> rpc.AuthUserListResponse:
         """List the users by name."""
         async with self._current_auth_state(context) as auth:
-            auth.check_root(context.credential)
             return rpc.AuthUserListResponse(header=self._header(), users=sorted(auth.users))
 
     async def role_get(self, request: rpc.AuthRoleGetRequest, context: Context) -> rpc.AuthRoleGetResponse:
@@ -124,7 +123,6 @@ class AuthService(Service):
     async def role_list(self, _request: rpc.AuthRoleListRequest, context: Context) -> rpc.AuthRoleListResponse:
         """List the roles by name."""
         async with self._current_auth_state(context) as auth:
-            auth.check_root(context.credential)
             return rpc.AuthRoleListResponse(header=self._header(), roles=sorted(auth.roles))
 
     @asynccontextmanager

@@ -1,0 +1,83 @@
+"""Calls every RPC at a node that has yet to apply a revocation, which it does only if the call waits for a read index.
+
+A new RPC fails these tests until it is known to wait, or is listed here.
+"""
+
+import pytest
+from kvproto.log_pb2 import LogReadResponse
+from kvproto.session_pb2 import ClientBatch
+
+from tests.api.auth.helpers import SecuredNode, secured_node
+from tests.api.auth.test_routes import ANY_USER, KEY, REQUESTS, store_secret
+from tests.state.accounts import DENIED, INVALID_TOKEN, auth_entry
+
+# The state machine authorizes a write when it applies it, which is after every earlier revocation.
+WRITES = {
+    *("Put", "DeleteRange", "Compact", "LeaseGrant", "LeaseRevoke", "Unlock", "Proclaim", "Resign"),
+    *("AuthEnable", "AuthDisable", "UserAdd", "UserDelete", "UserChangePassword", "UserGrantRole", "UserRevokeRole"),
+    *("RoleAdd", "RoleDelete", "RoleGrantPermission", "RoleRevokePermission"),
+}
+# These ask for no read index. They show only the node's own state, under the permissions in that state.
+LOCAL = {"Status", "Hash", "HashKV", "CallerList", "Defragment", "Downgrade", "MoveLeader", "Watch", "LeaseKeepAlive"}
+READS = {name: fields for name, fields in REQUESTS.items() if name not in {*WRITES, *LOCAL, "Stream"}} | {
+    "Alarm": {"action": "GET"},
+    "MemberList": {"linearizable": True},
+    "MemberAdd": {"peerURLs": ["http://host:1"]},
+    "MemberUpdate": {"ID": 1, "peerURLs": ["http://host:1"]},
+    **{name: {"ID": 1} for name in ("MemberRemove", "MemberPromote")},
+}
+LOSE_ROOT = auth_entry(user_revoke_role={"name": "nobody", "role": "root"})
+LOSE_LOGIN = auth_entry(user_delete={"name": "nobody"})
+
+
+def make_root(node: SecuredNode) -> None:
+    store_secret(node)
+    node.apply(auth_entry(user_grant_role={"user": "nobody", "role": "root"}))
+
+
+@pytest.mark.parametrize("name", READS)
+async def test_read_is_authorized_after_its_read_index(name):
+    async with secured_node() as node:
+        make_root(node)
+        node.unapplied_entries.append(LOSE_ROOT)
+        needs_no_role = name in {*ANY_USER, "Alarm"}
+        assert await node.outcome("nobody", name, **READS[name]) == ("ok" if needs_no_role else DENIED)
+        assert not node.unapplied_entries
+
+        node.apply(auth_entry(user_grant_role={"user": "nobody", "role": "root"}))
+        node.unapplied_entries.append(LOSE_LOGIN)
+        assert await node.outcome("nobody", name, **READS[name]) == INVALID_TOKEN
+
+
+@pytest.mark.parametrize(
+    "reads",
+    [
+        {"gets": {"read_ids": [1], "keys": [KEY["key"]]}},
+        {"reads": [{"range": KEY}]},
+        {"reads": [{"txn": {"compare": [KEY]}}]},
+    ],
+    ids=["get", "range", "txn"],
+)
+async def test_pipelined_read_is_authorized_after_its_read_index(reads):
+    async with secured_node() as node:
+        make_root(node)
+        stream = node.stream("nobody", "Stream")
+        await stream.write(ClientBatch(open={}))
+        await stream.read()
+        node.unapplied_entries.append(LOSE_ROOT)
+        await stream.write(ClientBatch(**reads))
+        assert [read.error.message for read in (await stream.read()).reads] == [DENIED]
+        stream.cancel()
+
+
+async def test_log_page_that_contains_the_revocation_is_withheld(monkeypatch):
+    """A node goes on applying slots between the read index and the reading of the page."""
+    async with secured_node() as node:
+        make_root(node)
+
+        async def read_log(_first_slot: int) -> LogReadResponse:
+            node.apply(LOSE_ROOT)
+            return LogReadResponse(values=[b"written after the revocation"])
+
+        monkeypatch.setattr(node, "read_log", read_log)
+        assert await node.outcome("nobody", "LogRead") == DENIED

@@ -12,18 +12,21 @@ import os
 import selectors
 import sys
 import threading
+import weakref
 from collections import deque
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, TypeVar
 
 from kvclient import _process
 from kvclient._clock import monotonic
 from kvclient._connection import ConnectionManager
+from kvclient._context import remaining_s
 from kvclient._process import reset_clients_if_forked, unpatched_by_gevent, uses_gevent
 from kvclient._retry import BACKOFF_MAX_S
 from kvclient._session.pending import PendingCall
 from kvclient._session.pipeline import StreamUnsupported
+from kvclient.arguments import Duration
 from kvclient.errors import ClientClosed, Code, KvError, UnknownOutcome
 
 T = TypeVar("T")
@@ -35,11 +38,37 @@ _new_reentrant_lock = unpatched_by_gevent("_thread", "RLock")
 _sleep = unpatched_by_gevent("time", "sleep")
 
 
-class Runner(Protocol):
-    """A function that runs a coroutine on a client's event loop."""
+class BlockingDispatcher:
+    """The `Dispatcher` of a blocking client. Its coroutines block the thread instead of suspending.
 
-    def __call__(self, coroutine: Coroutine[Any, Any, T], /) -> T:
-        """Block until `coroutine` finishes and return its result, or raise `ClientClosed`."""
+    Everything that a client creates refers to this object, but the background thread does not. So the connections
+    close when it is garbage collected.
+    """
+
+    def __init__(self, connections: ConnectionManager) -> None:
+        self._connections = connections
+        self._bridge = Bridge(connections)
+        weakref.finalize(self, self._bridge.close, wait=False).atexit = False
+
+    def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        return self._bridge.run(coroutine)
+
+    async def run_on_loop(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        return self._bridge.run(coroutine)
+
+    async def run_pipelined(self, call: PendingCall, timeout_s: Duration | None) -> Any:
+        connections = self._connections
+        call.deadline = monotonic() + connections.context.timeout_or_default(timeout_s)
+        if connections.can_pipeline(call):
+            with suppress(StreamUnsupported):
+                return self._bridge.execute(call)
+        return self._bridge.run(connections.run_unary(call.to_unary(), remaining_s(call.deadline, monotonic())))
+
+    def current_caller(self) -> object:
+        return threading.get_ident()
+
+    def close(self) -> None:
+        self._bridge.close(wait=True)
 
 
 class Bridge:

@@ -23,7 +23,7 @@ from kvclient._context import ClientContext, remaining_s
 from kvclient._pool import ConnectionPool, timeout_header
 from kvclient._process import objects_to_reset_after_fork, start_task
 from kvclient._retry import Attempt, Failure, is_stale_token, parse_new_cluster_id, to_error
-from kvclient._session.pending import PendingCall, can_pipeline
+from kvclient._session.pending import OVERHEAD_BYTES, PIPELINED_BYTES_MAX, PendingCall
 from kvclient._session.pipeline import Pipeline, StreamUnsupported
 from kvclient._update import Contention
 from kvclient.arguments import Duration
@@ -96,33 +96,46 @@ class ConnectionManager:
             pipeline = self._pipeline = Pipeline(self.context, self.pool())
         return pipeline if pipeline.is_supported else None
 
-    @property
-    def is_stream_open(self) -> bool:
-        """Whether the session stream is open. May be stale when read from another thread."""
+    def can_pipeline(self, call: PendingCall) -> bool:
+        """Return whether `call` should try the session stream. Thread-safe."""
         pipeline = self._pipeline
-        return pipeline is not None and pipeline.is_open
+        if not self._pipelined or (pipeline is not None and not pipeline.is_supported):
+            return False
+        if call.size_bytes > PIPELINED_BYTES_MAX + OVERHEAD_BYTES:
+            return False
+        # Opening a stream needs a leader, so a serializable read uses one only if it is open.
+        return call.unary_call is None or call.unary_call.needs_leader or (pipeline is not None and pipeline.is_open)
 
     async def run(self, call: Call[T], timeout_s: Duration | None) -> T:
         """Execute a key-value call, on the session stream if possible. A timeout of None means the client's default."""
-        timeout_s = self.context.timeout_or_default(timeout_s)
-        pipeline = self.pipeline()
-        if pipeline is None or not can_pipeline(call, is_stream_open=pipeline.is_open):
-            return await self.run_unary(call, timeout_s)
-        loop = pipeline.loop
-        pending = PendingCall.from_call(call, deadline=loop.time() + timeout_s, future=loop.create_future())
-        result: T = await self.run_pipelined(pipeline, pending)
+        result: T = await self.run_pipelined(PendingCall.from_call(call), timeout_s)
         return result
 
-    async def run_pipelined(self, pipeline: Pipeline, call: PendingCall) -> Any:
-        """Send `call` on the session stream, falling back to a unary RPC if the server lacks that stream."""
-        pipeline.submit(call)
-        try:
-            return await call.future
-        except asyncio.CancelledError:
-            pipeline.abandon(call)
-            raise
-        except StreamUnsupported:
-            return await self.run_unary(call.to_unary(), remaining_s(call.deadline, pipeline.loop.time()))
+    async def run_pipelined(self, call: PendingCall, timeout_s: Duration | None) -> Any:
+        """Do the same as `run` for a call that is already prepared for the stream."""
+        timeout_s = self.context.timeout_or_default(timeout_s)
+        pipeline = self.pipeline()
+        if pipeline is not None and self.can_pipeline(call):
+            loop = pipeline.loop  # much cheaper than asyncio.get_running_loop()
+            call.deadline, call.future = loop.time() + timeout_s, loop.create_future()
+            pipeline.submit(call)
+            try:
+                return await call.future
+            except asyncio.CancelledError:
+                pipeline.abandon(call)
+                raise
+            except StreamUnsupported:
+                timeout_s = remaining_s(call.deadline, loop.time())
+        return await self.run_unary(call.to_unary(), timeout_s)
+
+    async def run_on_loop(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        """Await `coroutine`: the caller is on the client's loop already."""
+        return await coroutine
+
+    def current_caller(self) -> object:
+        """Return the current task, and bind the client, with its `contended_keys`, to that task's loop."""
+        self.pool()
+        return asyncio.current_task()
 
     async def run_unary(
         self,

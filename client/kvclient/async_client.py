@@ -1,29 +1,31 @@
-"""The asyncio client. Its blocking counterpart, `kvclient.sync_client.Client`, documents each method in full."""
+"""The asyncio client, which also implements the blocking one.
+
+The blocking client runs these methods without an event loop, so they may await nothing but the `Dispatcher`.
+"""
 
 # ruff: noqa: SLF001  # a transaction is part of its client
 
-import asyncio
 import inspect
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
 from contextlib import suppress
 from functools import partial
 from os import PathLike
-from typing import Any, Generic, Self, TypeVar, Unpack, cast, overload
+from typing import Any, Generic, Protocol, Self, TypeVar, Unpack, cast, overload
 
 from kvclient import _calls, _counter
-from kvclient._calls import MultiGet, RangeOptions, Scan
+from kvclient._calls import Call, MultiGet, RangeOptions, Scan
 from kvclient._clock import monotonic
 from kvclient._connection import ConnectionManager
 from kvclient._context import DEFAULT_TIMEOUT_S, ClientContext, remaining_s
 from kvclient._credentials import Credentials
 from kvclient._endpoints import DEFAULT_ENDPOINT
-from kvclient._session.pending import PIPELINED_BYTES_MAX, PendingCall
+from kvclient._session.pending import PendingCall
 from kvclient._session.pipeline import StreamUnsupported
 from kvclient._update import ATTEMPTS_PER_READ, AsyncUpdater, UpdateState
 from kvclient.arguments import Duration, LeaseRef, to_lease_id, to_seconds, to_ttl_s
 from kvclient.auth import AsyncAuth
 from kvclient.concurrency import AsyncElection, AsyncLock
-from kvclient.errors import FailedPrecondition, OutOfRange
+from kvclient.errors import ClientClosed, FailedPrecondition, OutOfRange
 from kvclient.group import AsyncGroup
 from kvclient.history import Change, Diff, History, Moment, Rollback
 from kvclient.keys import KeyRange, Text, bounded_range, prefix_range, single_key, to_bytes, to_printable
@@ -51,7 +53,21 @@ from kvclient.work_queue import DEFAULT_ATTEMPTS, AsyncQueue
 
 __all__ = ["AsyncClient", "AsyncNamespace", "AsyncTransaction"]
 
+T = TypeVar("T")
 W = TypeVar("W")
+
+
+class Dispatcher(Protocol):
+    """Takes a client's work to its event loop: a `ConnectionManager`, or for `Client` a `BlockingDispatcher`."""
+
+    async def run_pipelined(self, call: PendingCall, timeout_s: Duration | None) -> Any:
+        """Execute a key-value call, on the session stream if possible."""
+
+    async def run_on_loop(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        """Execute a coroutine that uses the connections."""
+
+    def current_caller(self) -> object:
+        """Identify the task or thread that is making a call."""
 
 
 class AsyncClient(Generic[V]):
@@ -63,19 +79,6 @@ class AsyncClient(Generic[V]):
     The client connects on first use and is then bound to that event loop, until the loop closes or the process forks.
     Calls started in the same loop iteration are sent in one message. A call cancelled before it is sent is never sent;
     a write cancelled later may still be applied.
-
-    Args:
-        endpoints: Servers as `host:port`, in a comma-separated string or an iterable.
-        timeout: Default time limit per call in seconds, including retries.
-        values: The format of values: `TEXT`, `JSON` or another `Codec`. By default they are bytes.
-        pipelined: Whether to batch calls on one stream, a kvstore extension. See `Client`.
-        refresh_members: Seconds between updates of the endpoints from the member list. See `Client`.
-        ca_cert: PEM file with the CAs that sign the servers' certificates. Turns TLS on. Without it, `https://`
-            endpoints are verified against the system's CAs.
-        cert: PEM file with the client's certificate. Turns TLS on. Replaced files take effect at the next connection.
-        key: PEM file with the certificate's private key, unless `cert` contains it.
-        user: The user to authenticate as. The client logs in again whenever its token stops being valid.
-        password: The user's password.
     """
 
     def __init__(
@@ -99,16 +102,38 @@ class AsyncClient(Generic[V]):
         self._values = check_codec(values)
         self.prefix = b""  # of every key; see `namespace`
         self._connections = ConnectionManager(self._context, pipelined=pipelined)
+        self._dispatcher: Dispatcher = self._connections
 
     @classmethod
     def from_url(cls, url: str, **overrides: Unpack[ClientOptions]) -> Self:
-        """Create a client from a URL. See `Client.from_url`."""
+        """Create a client from a URL.
+
+            Client.from_url("https://app:secret@10.0.0.1:2379,10.0.0.2:2379?ca_cert=ca.crt&timeout=2")
+
+        Args:
+            url: `http[s]://[user[:password]@]host[:port][,...][?name=value&...]`, percent-encoded. The names are
+                `timeout`, `pipelined`, `refresh_members`, `ca_cert`, `cert`, `key` and `password_file`.
+            **overrides: Arguments of `Client`, which take precedence over the URL.
+
+        Raises:
+            ValueError: If the URL is invalid or a file cannot be read.
+        """
         endpoints, options = parse_url(url, overrides)
         return cls(endpoints, **options)
 
     @classmethod
     def from_env(cls, **overrides: Unpack[ClientOptions]) -> Self:
-        """Create a client from the environment variables of `kv-client`. See `Client.from_env`."""
+        """Create a client from the environment variables of `kv-client`.
+
+        These are `KV_ENDPOINTS`, `KV_TIMEOUT`, `KV_CACERT`, `KV_CERT`, `KV_KEY` and `KV_USER`. The password comes from
+        `KV_USER=name:password`, `KV_PASSWORD_FILE` or `KV_PASSWORD`, in that order. Empty variables are ignored.
+
+        Args:
+            **overrides: Arguments of `Client`, which take precedence over the environment.
+
+        Raises:
+            ValueError: If a variable is invalid or a file cannot be read.
+        """
         endpoints, options = parse_environment(overrides)
         return cls(endpoints, **options)
 
@@ -145,45 +170,82 @@ class AsyncClient(Generic[V]):
     async def get(
         self, key: Text, *, revision: int = 0, serializable: bool = False, timeout: Duration | None = None
     ) -> KeyValue[V] | None:
-        """Return one key, or None if it does not exist. See `Client.get`."""
-        # The pipeline batches calls on one stream. It is None if `pipelined` is off or the server lacks support.
-        pipeline = self._connections.pipeline()
+        """Read one key. By default the read is linearizable: it sees every write that completed before it started.
+
+        Args:
+            revision: Revision to read at; 0 for the latest.
+            serializable: Read the endpoint's local state, which needs no quorum but may be stale.
+
+        Returns:
+            The key with its value and metadata, or None if it does not exist.
+
+        Raises:
+            Compacted: If `revision` has been compacted.
+            FutureRevision: If `revision` is newer than the current revision.
+        """
         key = self._key(key)
-        if pipeline is None or revision or serializable or len(key) > PIPELINED_BYTES_MAX:
-            kv = await self._connections.run(_calls.get(key, revision=revision, serializable=serializable), timeout)
+        if revision or serializable:
+            kv = await self._run(_calls.get(key, revision=revision, serializable=serializable), timeout)
         else:
-            loop = pipeline.loop  # much cheaper than asyncio.get_running_loop()
-            deadline = loop.time() + self._context.timeout_or_default(timeout)
-            call = PendingCall.get(key, deadline=deadline, future=loop.create_future())
-            kv = await self._connections.run_pipelined(pipeline, call)
+            kv = await self._dispatcher.run_pipelined(PendingCall.get(key), timeout)
         return None if kv is None else decode_kv(self._values, _calls.strip_namespace(kv, self.prefix))
 
     async def get_many(
         self, keys: Iterable[Text], *, revision: int = 0, serializable: bool = False, timeout: Duration | None = None
     ) -> list[KeyValue[V] | None]:
-        """Read several keys at one revision. See `Client.get_many`."""
+        """Read several keys at one revision, and return them in the given order, with None for each missing key.
+
+        The other arguments and the errors are those of `get`. Each 128 keys take one request.
+        """
         reads = MultiGet(keys, self.prefix, revision=revision, serializable=serializable)
         deadline = monotonic() + self._context.timeout_or_default(timeout)
         while call := reads.next_call():
-            reads.consume(await self._connections.run(call, remaining_s(deadline, monotonic())))
+            reads.consume(await self._run(call, remaining_s(deadline, monotonic())))
         return [None if kv is None else decode_kv(self._values, kv) for kv in reads.kvs]
 
     async def range(
         self, start: Text, end: Text | None, *, timeout: Duration | None = None, **options: Unpack[RangeOptions]
     ) -> RangeResult[V]:
-        """Read the keys in [start, end). See `Client.range`."""
+        """Read the keys in [start, end), sorted by their bytes.
+
+        Args:
+            end: Exclusive upper bound, or None for no bound.
+            **options: See `RangeOptions`.
+
+        Raises:
+            ValueError: If `end` is empty or a single zero byte.
+            OutOfRange: If the requested revision is compacted or in the future.
+        """
         return await self._range(bounded_range(start, end, self.prefix), options, timeout)
 
     async def get_prefix(
         self, prefix: Text, *, timeout: Duration | None = None, **options: Unpack[RangeOptions]
     ) -> RangeResult[V]:
-        """Read the keys that start with `prefix`. See `Client.get_prefix`."""
+        """Read the keys that start with `prefix`, sorted by their bytes. Use `scan` for large results.
+
+        Args:
+            prefix: The key prefix; empty for all keys.
+            **options: See `RangeOptions`.
+
+        Raises:
+            OutOfRange: If the requested revision is compacted or in the future.
+        """
         return await self._range(prefix_range(self._key(prefix)), options, timeout)
 
     def scan(
         self, prefix: Text, *, revision: int = 0, keys_only: bool = False, timeout: Duration | None = None
     ) -> AsyncIterator[KeyValue[V]]:
-        """Iterate over the keys that start with `prefix`, fetching them in pages. See `Client.scan`."""
+        """Iterate over the keys that start with `prefix`, fetching them in pages at a single revision.
+
+        Args:
+            prefix: The key prefix; empty for all keys.
+            revision: Revision to read at; 0 for the latest when the first page is read.
+            keys_only: Omit the values.
+            timeout: Time limit per page in seconds.
+
+        Raises:
+            Compacted: If the revision is compacted before the iteration ends.
+        """
         return self._scan(Scan(prefix_range(self._key(prefix)), revision=revision, keys_only=keys_only), timeout)
 
     def watch(
@@ -197,7 +259,14 @@ class AsyncClient(Generic[V]):
         deletes: bool = True,
         timeout: Duration | None = None,
     ) -> AsyncWatch[V]:
-        """Create a watch on a key or prefix, for use with `async with`. See `Client.watch`."""
+        """Create a watch on a key or prefix. It starts when entered or first iterated.
+
+        Args:
+            prefix: Watch all keys that start with `key`.
+            start_revision: First revision to deliver; 0 for changes made after the watch starts.
+            prev_kv: Include the key's previous state in each event.
+            timeout: Time limit for starting the watch, in seconds.
+        """
         key_range = (prefix_range if prefix else single_key)(self._key(key))
         cursor = WatchCursor(
             key_range, start_revision=start_revision, prev_kv=prev_kv, puts=puts, deletes=deletes, namespace=self.prefix
@@ -209,7 +278,14 @@ class AsyncClient(Generic[V]):
     def mirror(
         self, prefix: Text, *, check_interval: Duration = CHECK_INTERVAL_S, timeout: Duration | None = None
     ) -> AsyncMirror[V]:
-        """Create a local, read-only mapping of a prefix, kept current by a watch. See `Client.mirror`."""
+        """Create a local, read-only mapping of a prefix, kept current by a watch.
+
+        Args:
+            prefix: The key prefix, which is removed from the mapping's keys.
+            check_interval: Seconds between checks that the mapping is up to date. `Mirror.staleness` normally stays
+                below twice this interval. Changes arrive independently of these checks.
+            timeout: Time limit for loading the keys, in seconds.
+        """
         timeout_s = self._context.timeout_or_default(timeout)
         updater = MirrorUpdater(
             self._connections,
@@ -231,37 +307,64 @@ class AsyncClient(Generic[V]):
         ttl: Duration | None = 0,
         timeout: Duration | None = None,
     ) -> PutResult:
-        """Set the value of a key. See `Client.put`."""
+        """Set the value of a key.
+
+        Args:
+            lease: A lease, or its id, whose end deletes the key.
+            ttl: Delete the key after this time, using a new lease; 0 for never.
+
+        Returns:
+            The revision at which the put was applied.
+
+        Raises:
+            ValueError: If both `lease` and `ttl` are given.
+            InvalidArgument: If the key is empty or the request is too large.
+            NotFound: If the lease does not exist.
+            UnknownOutcome: If the write may or may not have been applied.
+        """
         key, raw = self._key(key), encode_value(self._values, value)
         if ttl:
             if lease:
                 raise ValueError("lease and ttl are mutually exclusive")
-            write = partial(_calls.put, key, raw)
-            return await write_with_ttl(
-                self._connections, to_ttl_s(ttl), write, self._context.timeout_or_default(timeout)
-            )
+            return await self._write_with_ttl(partial(_calls.put, key, raw), to_ttl_s(ttl), timeout)
         if lease:
-            return await self._connections.run(_calls.put(key, raw, lease=to_lease_id(lease)), timeout)
-        timeout_s = self._context.timeout_or_default(timeout)
-        pipeline = self._connections.pipeline()
-        if pipeline is None or len(key) + len(raw) > PIPELINED_BYTES_MAX:
-            return await self._connections.run_unary(_calls.put(key, raw), timeout_s)
-        loop = pipeline.loop
-        call = PendingCall.put(key, raw, deadline=loop.time() + timeout_s, future=loop.create_future())
-        result: PutResult = await self._connections.run_pipelined(pipeline, call)
+            return await self._run(_calls.put(key, raw, lease=to_lease_id(lease)), timeout)
+        result: PutResult = await self._dispatcher.run_pipelined(PendingCall.put(key, raw), timeout)
         return result
 
     async def delete(self, key: Text, *, timeout: Duration | None = None) -> DeleteResult:
-        """Delete one key. See `Client.delete`."""
-        return await self._connections.run(_calls.delete(single_key(self._key(key))), timeout)
+        """Delete one key.
+
+        Returns:
+            The store's revision and the number of keys deleted, which is 0 if the key did not exist.
+
+        Raises:
+            UnknownOutcome: If the delete may or may not have been applied.
+        """
+        return await self._run(_calls.delete(single_key(self._key(key))), timeout)
 
     async def delete_prefix(self, prefix: Text, *, timeout: Duration | None = None) -> DeleteResult:
-        """Delete the keys that start with `prefix`. See `Client.delete_prefix`."""
-        return await self._connections.run(_calls.delete(prefix_range(self._key(prefix))), timeout)
+        """Atomically delete the keys that start with `prefix`.
+
+        Args:
+            prefix: The key prefix. An empty prefix deletes all keys.
+
+        Raises:
+            UnknownOutcome: If the delete may or may not have been applied.
+        """
+        return await self._run(_calls.delete(prefix_range(self._key(prefix))), timeout)
 
     async def delete_range(self, start: Text, end: Text | None, *, timeout: Duration | None = None) -> DeleteResult:
-        """Delete the keys in [start, end). See `Client.delete_range`."""
-        return await self._connections.run(_calls.delete(bounded_range(start, end, self.prefix)), timeout)
+        """Atomically delete the keys in [start, end).
+
+        Args:
+            end: Exclusive upper bound, or None for no bound.
+
+        Raises:
+            ValueError: If `end` is empty or a single zero byte.
+            UnknownOutcome: If the delete may or may not have been applied.
+        """
+        return await self._run(_calls.delete(bounded_range(start, end, self.prefix)), timeout)
 
     async def compare_and_swap(
         self,
@@ -272,17 +375,22 @@ class AsyncClient(Generic[V]):
         ttl: Duration | None = 0,
         timeout: Duration | None = None,
     ) -> bool:
-        """Set `key` to `new` if its value is `expected`, and return True if so. See `Client.compare_and_swap`."""
+        """Atomically set a key if it has the expected value.
+
+        Args:
+            expected: The required current value, or None if the key must not exist.
+            ttl: Delete the key after this time, using a new lease; 0 for never.
+
+        Raises:
+            UnknownOutcome: If the write may or may not have been applied.
+        """
         key, raw = self._key(key), encode_value(self._values, new)
         old = None if expected is None else encode_value(self._values, expected)
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + self._context.timeout_or_default(timeout)
-        while not await self._swap(key, old, raw, to_ttl_s(ttl), remaining_s(deadline, loop.time())):
+        deadline = monotonic() + self._context.timeout_or_default(timeout)
+        while not await self._swap(key, old, raw, to_ttl_s(ttl), remaining_s(deadline, monotonic())):
             if expected is None or has_one_encoding(self._values):
                 return False
-            kv = await self._connections.run(
-                _calls.get(key, revision=0, serializable=False), remaining_s(deadline, loop.time())
-            )
+            kv = await self._run(_calls.get(key, revision=0, serializable=False), remaining_s(deadline, monotonic()))
             if kv is None or not holds_value(self._values, kv, expected):
                 return False
             old = kv.value
@@ -290,48 +398,89 @@ class AsyncClient(Generic[V]):
 
     async def _swap(self, key: bytes, old: bytes | None, new: bytes, ttl_s: int, timeout_s: float) -> bool:
         write = partial(_calls.compare_and_swap, key, old, new)
-        if ttl_s:
-            return await write_with_ttl(self._connections, ttl_s, write, timeout_s)
-        return await self._connections.run(write(), timeout_s)
+        return await (self._write_with_ttl(write, ttl_s, timeout_s) if ttl_s else self._run(write(), timeout_s))
+
+    async def _write_with_ttl(self, write: Callable[[int], Call[T]], ttl_s: int, timeout: Duration | None) -> T:
+        timeout_s = self._context.timeout_or_default(timeout)
+        return await self._dispatcher.run_on_loop(write_with_ttl(self._connections, ttl_s, write, timeout_s))
 
     async def update(
         self, key: Text, function: AsyncUpdater[V], *, ttl: Duration | None = 0, timeout: Duration | None = None
     ) -> V | None:
-        """Atomically replace a key's value with `function(value)`, awaiting it if necessary. See `Client.update`."""
-        self._connections.pool()  # binds the client, and with it `contended_keys`, to this event loop
+        """Atomically replace a key's value with a function of that value.
+
+            client.update("tags", lambda value: json.dumps([*json.loads(value or "[]"), "new"]))
+
+        Args:
+            function: Takes the current value, or None if the key does not exist, and returns the new value, or None
+                to delete the key. It is called again if another client changes the key first, so it should have no
+                side effects. If it raises an exception, nothing is written. With `AsyncClient` it may be asynchronous.
+            ttl: Delete the key this long after the update. By default, the key keeps its lease.
+            timeout: Time limit for all attempts, in seconds.
+
+        Returns:
+            The value that was written, or None if the key was deleted.
+
+        Raises:
+            DeadlineExceeded: If time ran out, for example because of conflicts. Nothing was written.
+            UnknownOutcome: If the write may or may not have been applied.
+        """
+        return await self._update(key, function, ttl, timeout, can_await=True)
+
+    async def _update(
+        self, key: Text, function: AsyncUpdater[V], ttl: Duration | None, timeout: Duration | None, *, can_await: bool
+    ) -> V | None:
+        caller = self._dispatcher.current_caller()
         raw = self.namespace(b"", values=BYTES)
         state = UpdateState(
             key,
             self._context.timeout_or_default(timeout),
             self._connections.contended_keys,
             prefix=self.prefix,
-            caller=asyncio.current_task(),
+            caller=caller,
             endpoint_for_errors=self.endpoints[0],
             values=self._values,
             ttl=ttl,
         )
+        has_waited = False
         try:
             while True:
                 if state.is_contended:
-                    await state.wait_for_turn()
+                    has_waited = True
+                    await self._dispatcher.run_on_loop(state.wait_for_turn())
                 state.current = await raw.get(key, timeout=state.remaining_s())
                 # A transaction that meets a conflict returns the current value, so an immediate retry needs no read.
                 for _ in range(ATTEMPTS_PER_READ):
-                    value = function(state.value)
-                    new_value = await state.await_before_deadline(value) if inspect.isawaitable(value) else value
-                    txn = state.build_txn(raw.txn(), new_value)
+                    value: Any = function(state.value)
+                    if can_await and inspect.isawaitable(value):
+                        value = await state.await_before_deadline(value)
+                    txn = state.build_txn(raw.txn(), value)
                     if state.record_result(await txn.commit(timeout=state.remaining_s())):
                         return state.new_value
         finally:
-            await state.end_turn()
+            if has_waited:
+                with suppress(ClientClosed):
+                    await self._dispatcher.run_on_loop(state.end_turn())
 
     async def incr(self, key: Text, by: int = 1, *, timeout: Duration | None = None) -> int:
-        """Atomically add to a counter, and return its new value. See `Client.incr`."""
+        """Atomically add to a counter, and return its new value. The key keeps its lease.
+
+        The counter is stored as decimal text, and a missing key counts as 0. kvstore applies the increment itself,
+        exactly once. Against etcd, or with `pipelined=False`, this falls back to `update`, which is much slower.
+
+        Args:
+            by: The amount to add, which may be negative.
+
+        Raises:
+            FailedPrecondition: If the key holds anything but a signed 64-bit integer.
+            OutOfRange: If the sum would not fit in 64 bits.
+            UnknownOutcome: If the increment may or may not have been applied.
+        """
         call, endpoint = _counter.increment_call(self._key(key), by), self.endpoints[0]
         deadline = monotonic() + self._context.timeout_or_default(timeout)
         try:
             with suppress(StreamUnsupported):
-                value, would_overflow = await self._connections.run(call, timeout)
+                value, would_overflow = await self._run(call, timeout)
                 if would_overflow:
                     raise _counter.overflow_error(value, by, endpoint=endpoint)
                 return value
@@ -350,23 +499,48 @@ class AsyncClient(Generic[V]):
     def history(
         self, key: Text, *, prefix: bool = False, since: Moment | None = None, timeout: Duration | None = None
     ) -> AsyncIterator[Change[V]]:
-        """Iterate over the retained changes of a key or prefix, oldest first. See `Client.history`."""
+        """Iterate over the retained changes of a key or prefix, oldest first, fetching them in pages.
+
+        The iteration ends at the revision that was current when it began.
+
+        Args:
+            prefix: Include all keys that start with `key`.
+            since: Return only the changes after this moment.
+            timeout: Time limit per request in seconds.
+
+        Raises:
+            OutOfRange: If `since` is compacted or in the future, or a compaction overtakes the iteration.
+        """
         return self._changes(self._history(key, timeout, prefix=prefix), since)
 
     async def _changes(self, history: History[V], since: Moment | None) -> AsyncIterator[Change[V]]:
-        while (page := await history.next_page(since)) is not None:
+        while (page := await self._dispatcher.run_on_loop(history.next_page(since))) is not None:
             for change in page:
                 yield change
 
     async def revision_at(self, moment: Moment, *, timeout: Duration | None = None) -> int:
-        """Return the revision that was current at a moment. See `Client.revision_at`."""
-        return await self._history(b"", timeout).revision_at(moment)
+        """Return the revision that was current at a moment, such as `"15m"` ago, for the `revision` of a read.
+
+        Raises:
+            OutOfRange: If the moment is compacted or in the future. The message names the available span.
+            Unsupported: For a time or a duration, if the server is etcd.
+        """
+        return await self._dispatcher.run_on_loop(self._history(b"", timeout).revision_at(moment))
 
     async def diff(
         self, prefix: Text, since: Moment, until: Moment | None = None, *, timeout: Duration | None = None
     ) -> Diff[V]:
-        """Compare the keys under a prefix at two moments. See `Client.diff`."""
-        return await self._history(prefix, timeout).diff(since, until)
+        """Compare the keys under a prefix at two moments. A key that was changed and changed back does not differ.
+
+        Args:
+            prefix: The key prefix; empty for all keys.
+            until: The new moment; by default the latest.
+            timeout: Time limit per request in seconds.
+
+        Raises:
+            OutOfRange: If a moment is compacted or in the future. The message names the available span.
+        """
+        return await self._dispatcher.run_on_loop(self._history(prefix, timeout).diff(since, until))
 
     async def rollback(
         self,
@@ -377,8 +551,27 @@ class AsyncClient(Generic[V]):
         unchanged_since: int | None = None,
         timeout: Duration | None = None,
     ) -> Rollback:
-        """Atomically restore the keys under a prefix to their earlier values. See `Client.rollback`."""
-        return await self._history(prefix, timeout).rollback(to, unchanged_since=unchanged_since, dry_run=dry_run)
+        """Atomically restore the keys under a prefix to their earlier values, except for keys with a lease.
+
+        The rollback is a new write, so watchers see it and it can be rolled back too.
+
+        Args:
+            prefix: The key prefix; empty for all keys.
+            to: The moment whose values to restore.
+            dry_run: Write nothing, but let the server check the size and the permissions.
+            unchanged_since: The `base_revision` of a dry run, to write exactly what that showed or nothing.
+            timeout: Time limit per request in seconds.
+
+        Raises:
+            OutOfRange: If a moment is compacted or in the future. The message names the available span. Also if
+                `to` is a time before the cluster's first write; to delete all keys under the prefix, pass revision 1.
+            RollbackConflict: If the keys changed after `unchanged_since`, or during the call.
+            RollbackTooLarge: If the writes do not fit in one transaction.
+            UnknownOutcome: If the rollback may or may not have been applied.
+        """
+        return await self._dispatcher.run_on_loop(
+            self._history(prefix, timeout).rollback(to, unchanged_since=unchanged_since, dry_run=dry_run)
+        )
 
     # Leases and coordination
 
@@ -388,7 +581,12 @@ class AsyncClient(Generic[V]):
         return AsyncLeases(self._connections)
 
     def lease(self, ttl: Duration = DEFAULT_TTL_S, *, timeout: Duration | None = None) -> AsyncLease:
-        """Create an automatically renewed lease, for use with `async with`. See `Client.lease`."""
+        """Create an automatically renewed lease.
+
+        Args:
+            ttl: Time to live in seconds, at least 1.
+            timeout: Time limit for granting or revoking the lease, in seconds.
+        """
         return AsyncLease(self._connections, ttl_s=ttl, timeout_s=self._context.timeout_or_default(timeout))
 
     def lock(
@@ -399,7 +597,16 @@ class AsyncClient(Generic[V]):
         wait: Duration | None = None,
         timeout: Duration | None = None,
     ) -> AsyncLock:
-        """Create a distributed lock, for use with `async with`. See `Client.lock`."""
+        """Create a distributed lock.
+
+        Args:
+            name: The non-empty lock name. Keys under `name/` are reserved for the lock.
+            ttl: Seconds until the lock is released if its holder dies, at least 1.
+            wait: Maximum time to wait for other holders, after which `with` raises `NotAcquired`. It defaults to
+                `timeout` if that is given, and otherwise to no limit.
+            timeout: Time limit for joining or leaving the lock's queue, in seconds. Acquiring takes at most the longer
+                of `wait` and `timeout`.
+        """
         timeout_s = self._context.timeout_or_default(timeout)
         return AsyncLock(
             self._connections,
@@ -411,7 +618,13 @@ class AsyncClient(Generic[V]):
         )
 
     def election(self, name: Text, ttl: Duration = DEFAULT_TTL_S, *, timeout: Duration | None = None) -> AsyncElection:
-        """Create a handle for a leader election. See `Client.election`."""
+        """Create a handle for campaigning in or observing a leader election.
+
+        Args:
+            name: The non-empty election name. Keys under `name/` are reserved for the election.
+            ttl: Seconds until the leadership ends if the leader dies, at least 1.
+            timeout: Time limit per request. If given, it is also the default `wait` of `Election.campaign`.
+        """
         timeout_s = self._context.timeout_or_default(timeout)
         return AsyncElection(
             self._connections, name, ttl_s=ttl, timeout_s=timeout_s, wait_s=timeout, namespace=self.prefix
@@ -426,7 +639,15 @@ class AsyncClient(Generic[V]):
         wait: Duration | None = None,
         timeout: Duration | None = None,
     ) -> AsyncSemaphore:
-        """Create a distributed semaphore. See `Client.semaphore`."""
+        """Create a distributed semaphore.
+
+        Args:
+            name: The non-empty name. Keys under `name/` are reserved for the semaphore.
+            limit: How many may hold it at once. Each caller waits until fewer than its own `limit` are ahead of it.
+            ttl: Seconds until a permit is released if its holder dies.
+            wait: Maximum time to wait for other holders, as for `lock`.
+            timeout: Time limit for joining or leaving the wait queue, as for `lock`.
+        """
         timeout_s = self._context.timeout_or_default(timeout)
         return AsyncSemaphore(
             self._connections,
@@ -446,7 +667,14 @@ class AsyncClient(Generic[V]):
         wait: Duration | None = None,
         timeout: Duration | None = None,
     ) -> AsyncReadWriteLock:
-        """Create a distributed lock for many readers or one writer. See `Client.rwlock`."""
+        """Create a distributed lock for many readers or one writer.
+
+        Args:
+            name: The non-empty name. Keys under `name/` are reserved for the lock.
+            ttl: Seconds until the lock is released if its holder dies.
+            wait: Maximum time to wait for other holders, as for `lock`.
+            timeout: Time limit for joining or leaving the wait queue, as for `lock`.
+        """
         timeout_s = self._context.timeout_or_default(timeout)
         return AsyncReadWriteLock(
             self._connections,
@@ -458,7 +686,13 @@ class AsyncClient(Generic[V]):
         )
 
     def group(self, name: Text, ttl: Duration = DEFAULT_TTL_S, *, timeout: Duration | None = None) -> AsyncGroup[V]:
-        """Create a handle for joining or observing a group of live members. See `Client.group`."""
+        """Create a handle for joining or observing a group of live members.
+
+        Args:
+            name: The non-empty name. Keys directly under `name/` are reserved; `name/web` is a separate group.
+            ttl: Seconds until a member that has died is dropped.
+            timeout: Time limit per request in seconds. If given, it is also the default `timeout` of `Group.wait_for`.
+        """
         timeout_s = self._context.timeout_or_default(timeout)
         return AsyncGroup(
             self._connections,
@@ -478,7 +712,14 @@ class AsyncClient(Generic[V]):
         attempts: int = DEFAULT_ATTEMPTS,
         timeout: Duration | None = None,
     ) -> AsyncQueue[V]:
-        """Create a handle for a work queue. See `Client.queue`."""
+        """Create a handle for a work queue.
+
+        Args:
+            name: The non-empty name. Keys under `name/` are reserved for the queue.
+            ttl: Seconds until the job of a worker that has died returns to the queue.
+            attempts: How often a job is given to a worker before it is set aside as failed.
+            timeout: Time limit per request in seconds. If given, it is also the default `timeout` of `Queue.get`.
+        """
         timeout_s = self._context.timeout_or_default(timeout)
         return AsyncQueue(
             self._connections,
@@ -494,12 +735,24 @@ class AsyncClient(Generic[V]):
     # Cluster
 
     async def status(self, *, timeout: Duration | None = None) -> tuple[EndpointStatus, ...]:
-        """Return the status of every endpoint. See `Client.status`."""
-        return await self._connections.fetch_statuses(self._context.timeout_or_default(timeout))
+        """Ask every endpoint for its status.
+
+        Returns:
+            One entry per endpoint. A failure sets that entry's `error` instead of raising.
+        """
+        return await self._dispatcher.run_on_loop(
+            self._connections.fetch_statuses(self._context.timeout_or_default(timeout))
+        )
 
     async def members(self, *, serializable: bool = False, timeout: Duration | None = None) -> tuple[Member, ...]:
-        """Return the cluster members. See `Client.members`."""
-        return await self._connections.run_unary(_calls.members(serializable=serializable), timeout)
+        """List the cluster members.
+
+        Args:
+            serializable: Accept the endpoint's own list, which needs no quorum but may be stale.
+        """
+        return await self._dispatcher.run_on_loop(
+            self._connections.run_unary(_calls.members(serializable=serializable), timeout)
+        )
 
     @property
     def membership(self) -> AsyncMembership:
@@ -518,8 +771,20 @@ class AsyncClient(Generic[V]):
 
     # Helpers
 
+    async def _run(self, call: Call[T], timeout: Duration | None) -> T:
+        result: T = await self._dispatcher.run_pipelined(PendingCall.from_call(call), timeout)
+        return result
+
+    async def _commit(self, txn: TransactionBuilder[V], timeout: Duration | None) -> TxnResult[V]:
+        if ttls_in(txn.success + txn.failure):
+            timeout_s = self._context.timeout_or_default(timeout)
+            result = await self._dispatcher.run_on_loop(commit_with_ttls(self._connections, txn, timeout_s))
+        else:
+            result = await self._run(_calls.transaction(txn), timeout)
+        return decode_txn(txn.codec, result)
+
     async def _range(self, keys: KeyRange, options: RangeOptions, timeout: Duration | None) -> RangeResult[V]:
-        result = await self._connections.run(_calls.range_(keys, self.prefix, **options), timeout)
+        result = await self._run(_calls.range_(keys, self.prefix, **options), timeout)
         return decode_range(self._values, result, keys_only=options.get("keys_only", False))
 
     def _history(self, key: Text, timeout: Duration | None, *, prefix: bool = True) -> History[V]:
@@ -539,7 +804,7 @@ class AsyncClient(Generic[V]):
     async def _scan(self, scan: Scan, timeout: Duration | None) -> AsyncIterator[KeyValue[V]]:
         values = cast("Codec[V]", BYTES) if scan.keys_only else self._values
         while scan.next_page_call is not None:
-            page = await self._connections.run(scan.next_page_call, timeout)
+            page = await self._run(scan.next_page_call, timeout)
             for kv in scan.consume_page(page):
                 yield decode_kv(values, _calls.strip_namespace(kv, self.prefix))
 
@@ -562,10 +827,10 @@ class AsyncTransaction(TransactionBuilder[V]):
         self._client = client
 
     async def commit(self, *, timeout: Duration | None = None) -> TxnResult[V]:
-        """Execute the transaction atomically. See `Transaction.commit`."""
-        client = self._client
-        if ttls_in(self.success + self.failure):
-            result = await commit_with_ttls(client._connections, self, client._context.timeout_or_default(timeout))
-        else:
-            result = await client._connections.run(_calls.transaction(self), timeout)
-        return decode_txn(self.codec, result)
+        """Evaluate the comparisons and run one branch, atomically and at a single revision.
+
+        Raises:
+            InvalidArgument: If a branch writes a key twice or has too many operations.
+            UnknownOutcome: If the transaction contains writes and may or may not have been applied.
+        """
+        return await self._client._commit(self, timeout)

@@ -6,7 +6,7 @@ from typing import Any, Literal, get_args
 from google.protobuf.message import Message
 from kvproto.etcd import rpc_pb2 as rpc
 
-from kvclient._bridge import Runner
+from kvclient._blocking import Blocking, blocking
 from kvclient._calls import Call
 from kvclient._connection import ConnectionManager
 from kvclient.arguments import Duration
@@ -57,64 +57,111 @@ class AsyncAuth:
         self._connections = connections
 
     async def enable(self, *, timeout: Duration | None = None) -> None:
-        """Require authentication. See `Auth.enable`."""
+        """Require authentication.
+
+        Raises:
+            FailedPrecondition: Unless the user "root" exists and has the role "root".
+        """
         await self._call("AuthEnable", rpc.AuthEnableRequest(), timeout)
 
     async def disable(self, *, timeout: Duration | None = None) -> None:
-        """Stop requiring authentication. See `Auth.disable`."""
+        """Stop requiring authentication. Users and roles are kept."""
         await self._call("AuthDisable", rpc.AuthDisableRequest(), timeout)
 
     async def status(self, *, timeout: Duration | None = None) -> AuthStatus:
-        """Return whether authentication is enabled. See `Auth.status`."""
+        """Read the state of access control.
+
+        Returns:
+            Whether authentication is enabled, and the auth revision.
+        """
         response = await self._call("AuthStatus", rpc.AuthStatusRequest(), timeout, is_read=True)
         return AuthStatus(response.enabled, response.authRevision)
 
     async def add_user(self, user: str, password: str | None, *, timeout: Duration | None = None) -> None:
-        """Create a user without roles. See `Auth.add_user`."""
+        """Create a user without roles.
+
+        Args:
+            password: The password, or None if only a client certificate may identify the user.
+
+        Raises:
+            FailedPrecondition: If the user exists.
+        """
         options = rpc.UserAddOptions(no_password=password is None)
         await self._call("UserAdd", rpc.AuthUserAddRequest(name=user, password=password, options=options), timeout)
 
     async def delete_user(self, user: str, *, timeout: Duration | None = None) -> None:
-        """Delete a user. See `Auth.delete_user`."""
+        """Delete a user, which also invalidates the user's tokens.
+
+        Raises:
+            FailedPrecondition: If there is no such user.
+        """
         await self._call("UserDelete", rpc.AuthUserDeleteRequest(name=user), timeout)
 
     async def change_password(self, user: str, password: str, *, timeout: Duration | None = None) -> None:
-        """Set a user's password. See `Auth.change_password`."""
+        """Set a user's password. Clients that were created with the old one lose access.
+
+        Raises:
+            FailedPrecondition: If there is no such user.
+        """
         await self._call("UserChangePassword", rpc.AuthUserChangePasswordRequest(name=user, password=password), timeout)
 
     async def users(self, *, timeout: Duration | None = None) -> tuple[str, ...]:
-        """Return the names of all users. See `Auth.users`."""
+        """List all users."""
         response = await self._call("UserList", rpc.AuthUserListRequest(), timeout, is_read=True)
         return tuple(response.users)
 
     async def user_roles(self, user: str, *, timeout: Duration | None = None) -> tuple[str, ...]:
-        """Return the names of a user's roles. See `Auth.user_roles`."""
+        """List a user's roles.
+
+        Raises:
+            FailedPrecondition: If there is no such user.
+        """
         response = await self._call("UserGet", rpc.AuthUserGetRequest(name=user), timeout, is_read=True)
         return tuple(response.roles)
 
     async def grant_role(self, user: str, role: str, *, timeout: Duration | None = None) -> None:
-        """Give a role to a user. See `Auth.grant_role`."""
+        """Give a role to a user. The built-in role "root" may do everything.
+
+        Raises:
+            FailedPrecondition: If there is no such user or role.
+        """
         await self._call("UserGrantRole", rpc.AuthUserGrantRoleRequest(user=user, role=role), timeout)
 
     async def revoke_role(self, user: str, role: str, *, timeout: Duration | None = None) -> None:
-        """Take a role from a user. See `Auth.revoke_role`."""
+        """Take a role from a user.
+
+        Raises:
+            FailedPrecondition: If the user does not exist or lacks the role.
+        """
         await self._call("UserRevokeRole", rpc.AuthUserRevokeRoleRequest(name=user, role=role), timeout)
 
     async def add_role(self, role: str, *, timeout: Duration | None = None) -> None:
-        """Create a role without permissions. See `Auth.add_role`."""
+        """Create a role without permissions.
+
+        Raises:
+            FailedPrecondition: If the role exists.
+        """
         await self._call("RoleAdd", rpc.AuthRoleAddRequest(name=role), timeout)
 
     async def delete_role(self, role: str, *, timeout: Duration | None = None) -> None:
-        """Delete a role and take it from all users. See `Auth.delete_role`."""
+        """Delete a role and take it from all users.
+
+        Raises:
+            FailedPrecondition: If there is no such role.
+        """
         await self._call("RoleDelete", rpc.AuthRoleDeleteRequest(role=role), timeout)
 
     async def roles(self, *, timeout: Duration | None = None) -> tuple[str, ...]:
-        """Return the names of all roles. See `Auth.roles`."""
+        """List all roles."""
         response = await self._call("RoleList", rpc.AuthRoleListRequest(), timeout, is_read=True)
         return tuple(response.roles)
 
     async def role_permissions(self, role: str, *, timeout: Duration | None = None) -> tuple[Permission, ...]:
-        """Return a role's permissions. See `Auth.role_permissions`."""
+        """List a role's permissions.
+
+        Raises:
+            FailedPrecondition: If there is no such role.
+        """
         response = await self._call("RoleGet", rpc.AuthRoleGetRequest(role=role), timeout, is_read=True)
         return tuple(Permission(ACCESS_TYPES[perm.permType], perm.key, perm.range_end) for perm in response.perm)
 
@@ -128,7 +175,17 @@ class AsyncAuth:
         range_end: Text = b"",
         timeout: Duration | None = None,
     ) -> None:
-        """Give a role access to keys. See `Auth.grant_permission`."""
+        """Give a role access to keys. This replaces any permission that it has for exactly the same key or range.
+
+        Args:
+            access: "read", "write" or "readwrite".
+            key: The key, the prefix, or the start of the range.
+            prefix: Cover all keys that start with `key`.
+            range_end: Cover the keys in [key, range_end). A single zero byte means no upper bound.
+
+        Raises:
+            ValueError: If `access` is invalid, or both `prefix` and `range_end` are given.
+        """
         if access not in ACCESS_TYPES:
             raise ValueError(f"access must be one of {ACCESS_TYPES}, not {access!r}")
         start, end = _key_range(key, range_end, prefix=prefix)
@@ -138,7 +195,16 @@ class AsyncAuth:
     async def revoke_permission(
         self, role: str, key: Text, *, prefix: bool = False, range_end: Text = b"", timeout: Duration | None = None
     ) -> None:
-        """Remove a permission. See `Auth.revoke_permission`."""
+        """Remove a permission. Name its keys exactly as in `grant_permission`.
+
+        Args:
+            key: The key, the prefix or the start of the range.
+            prefix: Whether `key` was granted as a prefix.
+            range_end: The exclusive end of the granted range.
+
+        Raises:
+            FailedPrecondition: If the role does not exist or lacks the permission.
+        """
         start, end = _key_range(key, range_end, prefix=prefix)
         await self._call(
             "RoleRevokePermission", rpc.AuthRoleRevokePermissionRequest(role=role, key=start, range_end=end), timeout
@@ -150,7 +216,7 @@ class AsyncAuth:
         return await self._connections.run_unary(call, timeout)
 
 
-class Auth:
+class Auth(Blocking[AsyncAuth]):
     """User and role administration, available as `Client.auth`.
 
         client.auth.add_role("shop")
@@ -159,209 +225,22 @@ class Auth:
         client.auth.grant_role("web", "shop")
 
     Once authentication is enabled, the methods raise `PermissionDenied` unless the client has the role "root" or reads
-    its own user or roles.
+    its own user or roles. Timeouts and other errors are as for `Client`.
     """
 
-    def __init__(self, auth: AsyncAuth, run: Runner) -> None:
-        self._auth = auth
-        self._run = run
-
-    def enable(self, *, timeout: Duration | None = None) -> None:
-        """Require authentication.
-
-        Args:
-            timeout: Time limit in seconds.
-
-        Raises:
-            FailedPrecondition: Unless the user "root" exists and has the role "root".
-        """
-        self._run(self._auth.enable(timeout=timeout))
-
-    def disable(self, *, timeout: Duration | None = None) -> None:
-        """Stop requiring authentication. Users and roles are kept.
-
-        Args:
-            timeout: Time limit in seconds.
-        """
-        self._run(self._auth.disable(timeout=timeout))
-
-    def status(self, *, timeout: Duration | None = None) -> AuthStatus:
-        """Read the state of access control.
-
-        Args:
-            timeout: Time limit in seconds.
-
-        Returns:
-            Whether authentication is enabled, and the auth revision.
-        """
-        return self._run(self._auth.status(timeout=timeout))
-
-    def add_user(self, user: str, password: str | None, *, timeout: Duration | None = None) -> None:
-        """Create a user without roles.
-
-        Args:
-            user: The user's name.
-            password: The password, or None if only a client certificate may identify the user.
-            timeout: Time limit in seconds.
-
-        Raises:
-            FailedPrecondition: If the user exists.
-        """
-        self._run(self._auth.add_user(user, password, timeout=timeout))
-
-    def delete_user(self, user: str, *, timeout: Duration | None = None) -> None:
-        """Delete a user, which also invalidates the user's tokens.
-
-        Args:
-            user: The user's name.
-            timeout: Time limit in seconds.
-
-        Raises:
-            FailedPrecondition: If there is no such user.
-        """
-        self._run(self._auth.delete_user(user, timeout=timeout))
-
-    def change_password(self, user: str, password: str, *, timeout: Duration | None = None) -> None:
-        """Set a user's password. Clients that were created with the old one lose access.
-
-        Args:
-            user: The user's name.
-            password: The new password.
-            timeout: Time limit in seconds.
-
-        Raises:
-            FailedPrecondition: If there is no such user.
-        """
-        self._run(self._auth.change_password(user, password, timeout=timeout))
-
-    def users(self, *, timeout: Duration | None = None) -> tuple[str, ...]:
-        """List all users.
-
-        Args:
-            timeout: Time limit in seconds.
-        """
-        return self._run(self._auth.users(timeout=timeout))
-
-    def user_roles(self, user: str, *, timeout: Duration | None = None) -> tuple[str, ...]:
-        """List a user's roles.
-
-        Args:
-            user: The user's name.
-            timeout: Time limit in seconds.
-
-        Raises:
-            FailedPrecondition: If there is no such user.
-        """
-        return self._run(self._auth.user_roles(user, timeout=timeout))
-
-    def grant_role(self, user: str, role: str, *, timeout: Duration | None = None) -> None:
-        """Give a role to a user. The built-in role "root" may do everything.
-
-        Args:
-            user: The user's name.
-            role: The role's name.
-            timeout: Time limit in seconds.
-
-        Raises:
-            FailedPrecondition: If there is no such user or role.
-        """
-        self._run(self._auth.grant_role(user, role, timeout=timeout))
-
-    def revoke_role(self, user: str, role: str, *, timeout: Duration | None = None) -> None:
-        """Take a role from a user.
-
-        Args:
-            user: The user's name.
-            role: The role's name.
-            timeout: Time limit in seconds.
-
-        Raises:
-            FailedPrecondition: If the user does not exist or lacks the role.
-        """
-        self._run(self._auth.revoke_role(user, role, timeout=timeout))
-
-    def add_role(self, role: str, *, timeout: Duration | None = None) -> None:
-        """Create a role without permissions.
-
-        Args:
-            role: The role's name.
-            timeout: Time limit in seconds.
-
-        Raises:
-            FailedPrecondition: If the role exists.
-        """
-        self._run(self._auth.add_role(role, timeout=timeout))
-
-    def delete_role(self, role: str, *, timeout: Duration | None = None) -> None:
-        """Delete a role and take it from all users.
-
-        Args:
-            role: The role's name.
-            timeout: Time limit in seconds.
-
-        Raises:
-            FailedPrecondition: If there is no such role.
-        """
-        self._run(self._auth.delete_role(role, timeout=timeout))
-
-    def roles(self, *, timeout: Duration | None = None) -> tuple[str, ...]:
-        """List all roles.
-
-        Args:
-            timeout: Time limit in seconds.
-        """
-        return self._run(self._auth.roles(timeout=timeout))
-
-    def role_permissions(self, role: str, *, timeout: Duration | None = None) -> tuple[Permission, ...]:
-        """List a role's permissions.
-
-        Args:
-            role: The role's name.
-            timeout: Time limit in seconds.
-
-        Raises:
-            FailedPrecondition: If there is no such role.
-        """
-        return self._run(self._auth.role_permissions(role, timeout=timeout))
-
-    def grant_permission(
-        self,
-        role: str,
-        access: Access,
-        key: Text,
-        *,
-        prefix: bool = False,
-        range_end: Text = b"",
-        timeout: Duration | None = None,
-    ) -> None:
-        """Give a role access to keys. This replaces any permission that it has for exactly the same key or range.
-
-        Args:
-            role: The role's name.
-            access: "read", "write" or "readwrite".
-            key: The key, the prefix, or the start of the range.
-            prefix: Cover all keys that start with `key`.
-            range_end: Cover the keys in [key, range_end). A single zero byte means no upper bound.
-            timeout: Time limit in seconds.
-
-        Raises:
-            ValueError: If `access` is invalid, or both `prefix` and `range_end` are given.
-        """
-        self._run(self._auth.grant_permission(role, access, key, prefix=prefix, range_end=range_end, timeout=timeout))
-
-    def revoke_permission(
-        self, role: str, key: Text, *, prefix: bool = False, range_end: Text = b"", timeout: Duration | None = None
-    ) -> None:
-        """Remove a permission. Name its keys exactly as in `grant_permission`.
-
-        Args:
-            role: The role's name.
-            key: The key, the prefix or the start of the range.
-            prefix: Whether `key` was granted as a prefix.
-            range_end: The exclusive end of the granted range.
-            timeout: Time limit in seconds.
-
-        Raises:
-            FailedPrecondition: If the role does not exist or lacks the permission.
-        """
-        self._run(self._auth.revoke_permission(role, key, prefix=prefix, range_end=range_end, timeout=timeout))
+    enable = blocking(AsyncAuth.enable)
+    disable = blocking(AsyncAuth.disable)
+    status = blocking(AsyncAuth.status)
+    add_user = blocking(AsyncAuth.add_user)
+    delete_user = blocking(AsyncAuth.delete_user)
+    change_password = blocking(AsyncAuth.change_password)
+    users = blocking(AsyncAuth.users)
+    user_roles = blocking(AsyncAuth.user_roles)
+    grant_role = blocking(AsyncAuth.grant_role)
+    revoke_role = blocking(AsyncAuth.revoke_role)
+    add_role = blocking(AsyncAuth.add_role)
+    delete_role = blocking(AsyncAuth.delete_role)
+    roles = blocking(AsyncAuth.roles)
+    role_permissions = blocking(AsyncAuth.role_permissions)
+    grant_permission = blocking(AsyncAuth.grant_permission)
+    revoke_permission = blocking(AsyncAuth.revoke_permission)

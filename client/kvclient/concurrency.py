@@ -16,7 +16,7 @@ from typing import Self
 
 from kvproto.etcd import rpc_pb2 as rpc
 
-from kvclient._bridge import Runner
+from kvclient._blocking import Blocking, blocking, documented_by, wrapping
 from kvclient._calls import Call, parse_key_value, strip_namespace
 from kvclient._connection import ConnectionManager
 from kvclient._context import remaining_s
@@ -206,7 +206,14 @@ class AsyncLock(AsyncLeaseHolder):
 
     @property
     def fencing_token(self) -> int:
-        """See `Lock.fencing_token`. Raises `RuntimeError` if the lock has never been acquired."""
+        """A number that increases with each new holder.
+
+        Send it with every request to the protected resource. The resource should reject a token lower than the
+        highest it has seen, because the sender has lost the lock.
+
+        Raises:
+            RuntimeError: If the lock has never been acquired.
+        """
         if not self._create_revision:
             raise RuntimeError("the lock has not been acquired; use a with block or call acquire()")
         return self._create_revision
@@ -217,15 +224,36 @@ class AsyncLock(AsyncLeaseHolder):
         return self._is_acquired and super().is_held
 
     def locked(self) -> bool:
-        """Return whether this object has been acquired and not released. See `Lock.locked`."""
+        """Check the local state of the lock. `is_held` also checks its lease."""
         return self._is_acquired and self._pid == os.getpid()
 
     async def acquire(self, blocking: bool = True, timeout: Duration | None = -1) -> bool:
-        """Take the lock and return whether that succeeded. See `Lock.acquire`."""
+        """Take the lock, like `threading.Lock.acquire`. Threads or tasks may share one lock object.
+
+        Args:
+            blocking: If False, give up at once if the lock is taken.
+            timeout: Time limit in seconds, including the three round trips that even a free lock needs. 0 is the same
+                as `blocking=False`; -1 or None means the `wait` of `Client.lock`, which defaults to no limit.
+
+        Returns:
+            True if the lock is now held. False if it was still taken when last seen, or if `timeout` left the
+            server less than half a second and no answer came in that time.
+
+        Raises:
+            ValueError: If `timeout` is negative but not -1, or is combined with `blocking=False`.
+            NotAcquired: If no `timeout` was given and the `wait` limit passed to `Client.lock` expired.
+            LeaseLost: If the lock's lease was lost while waiting.
+            FailedPrecondition: If an ordinary key lies under the lock's name.
+            KvError: If a request fails, for example because the cluster is unreachable.
+        """
         return await self._acquire(object(), blocking=blocking, wait_s=to_seconds(timeout))
 
     async def release(self) -> None:
-        """Free the lock. See `Lock.release`."""
+        """Free the lock; call this even if it was lost. If the cluster is unreachable, the lock is left to expire.
+
+        Raises:
+            RuntimeError: If the lock has not been acquired, or has already been released.
+        """
         if not self._is_acquired:
             raise RuntimeError("cannot release a lock that has not been acquired")
         await self._release()
@@ -359,25 +387,8 @@ class Lock(LeaseHolder):
         self.acquire()
         return self
 
+    @documented_by(AsyncLock.acquire)
     def acquire(self, blocking: bool = True, timeout: Duration | None = -1) -> bool:
-        """Take the lock, like `threading.Lock.acquire`. Threads may share one lock object.
-
-        Args:
-            blocking: If False, give up at once if the lock is taken.
-            timeout: Time limit in seconds, including the three round trips that even a free lock needs. 0 is the same
-                as `blocking=False`; -1 or None means the `wait` of `Client.lock`, which defaults to no limit.
-
-        Returns:
-            True if the lock is now held. False if it was still taken when last seen, or if `timeout` left the
-            server less than half a second and no answer came in that time.
-
-        Raises:
-            ValueError: If `timeout` is negative but not -1, or is combined with `blocking=False`.
-            NotAcquired: If no `timeout` was given and the `wait` limit passed to `Client.lock` expired.
-            LeaseLost: If the lock's lease was lost while waiting.
-            FailedPrecondition: If an ordinary key lies under the lock's name.
-            KvError: If a request fails, for example because the cluster is unreachable.
-        """
         owner = object()
         try:
             return self._run(self._inner._acquire(owner, blocking=blocking, wait_s=to_seconds(timeout)))  # noqa: SLF001
@@ -386,16 +397,12 @@ class Lock(LeaseHolder):
                 self._run(self._inner._leave_queue(owner))  # noqa: SLF001
             raise
 
+    @documented_by(AsyncLock.release)
     def release(self) -> None:
-        """Free the lock; call this even if it was lost. If the cluster is unreachable, the lock is left to expire.
-
-        Raises:
-            RuntimeError: If the lock has not been acquired, or has already been released.
-        """
         super().release()
 
+    @documented_by(AsyncLock.locked)
     def locked(self) -> bool:
-        """Check the local state of the lock. `is_held` also checks its lease."""
         return self._inner.locked()
 
     @property
@@ -404,12 +411,8 @@ class Lock(LeaseHolder):
         return self._inner.key
 
     @property
+    @documented_by(AsyncLock.fencing_token)
     def fencing_token(self) -> int:
-        """A number that increases with each new holder.
-
-        Send it with every request to the protected resource. The resource should reject a token lower than the
-        highest it has seen, because the sender has lost the lock.
-        """
         return self._inner.fencing_token
 
 
@@ -435,7 +438,12 @@ class AsyncElection:
         self._namespace = namespace
 
     def campaign(self, value: Text, *, wait: Duration | None = None) -> "AsyncLeadership":
-        """Create a candidacy, for use with `async with`. See `Election.campaign`."""
+        """Create a candidacy. Entering it or calling `acquire` waits until this client is the leader.
+
+        Args:
+            value: The value that observers see while this client leads, such as its address.
+            wait: Maximum time to wait for the leadership. It defaults to the `timeout` of `Client.election`, if any.
+        """
         return AsyncLeadership(
             self._connections,
             self._name,
@@ -458,7 +466,13 @@ class AsyncElection:
         return leader and strip_namespace(leader, self._namespace)
 
     def observe(self) -> "AsyncLeaderObserver":
-        """Return an async iterator over the current leader and later ones. See `Election.observe`."""
+        """Follow the changes of leader.
+
+        A slow consumer may skip intermediate leaders but always receives the latest.
+
+        Returns:
+            An iterator over the current leader and then each change, with None for no leader.
+        """
         return AsyncLeaderObserver(self._connections, self._queue, timeout_s=self._timeout_s, namespace=self._namespace)
 
 
@@ -466,7 +480,14 @@ class AsyncLeadership(AsyncLock):
     """An `AsyncLock` that publishes a value, returned by `AsyncElection.campaign`."""
 
     async def proclaim(self, value: Text) -> None:
-        """Publish a new value without a new election. See `Leadership.proclaim`."""
+        """Publish a new value without a new election.
+
+        Args:
+            value: The value that observers see from now on.
+
+        Raises:
+            LeaseLost: If this client is no longer the leader.
+        """
         call = _proclaim_call(self._stored_key, to_bytes(value), self.lease_id, self.fencing_token)
         keep_alive = self._require_keep_alive()
         with suppress(ClusterChanged):  # another cluster now answers, so the leadership is lost
@@ -531,71 +552,16 @@ class AsyncLeaderObserver:
         return event is not None
 
 
-class Election:
-    """A leader election among clients, returned by `Client.election`.
-
-    Example:
-        ```python
-        with client.election("scheduler").campaign("10.0.0.7:8080") as leadership:
-            schedule(token=leadership.fencing_token)
-        ```
-    """
-
-    def __init__(self, election: AsyncElection, run: Runner) -> None:
-        self._election = election
-        self._run = run
-
-    def campaign(self, value: Text, *, wait: Duration | None = None) -> "Leadership":
-        """Create a candidacy. Entering it or calling `acquire` blocks until this client is the leader.
-
-        Args:
-            value: The value that observers see while this client leads, such as its address.
-            wait: Maximum time to wait for the leadership. It defaults to the `timeout` of `Client.election`, if any.
-        """
-        return Leadership(self._election.campaign(value, wait=wait), self._run)
-
-    def leader(self) -> KeyValue | None:
-        """Look up the current leader.
-
-        Returns:
-            The leader's key and value, or None if there are no candidates.
-        """
-        return self._run(self._election.leader())
-
-    def observe(self) -> "LeaderObserver":
-        """Follow the changes of leader.
-
-        A slow consumer may skip intermediate leaders but always receives the latest.
-
-        Returns:
-            An iterator over the current leader and then each change, with None for no leader.
-        """
-        return LeaderObserver(self._election.observe(), self._run)
-
-
 class Leadership(Lock):
     """A `Lock` that publishes a value, returned by `Election.campaign`. Releasing it resigns the leadership."""
 
     _inner: AsyncLeadership
 
-    def proclaim(self, value: Text) -> None:
-        """Publish a new value without a new election.
-
-        Args:
-            value: The value that observers see from now on.
-
-        Raises:
-            LeaseLost: If this client is no longer the leader.
-        """
-        self._run(self._inner.proclaim(value))
+    proclaim = blocking(AsyncLeadership.proclaim)
 
 
-class LeaderObserver:
+class LeaderObserver(Blocking[AsyncLeaderObserver]):
     """An iterator over an election's leaders. It runs until closed or garbage collected."""
-
-    def __init__(self, observer: AsyncLeaderObserver, run: Runner) -> None:
-        self._observer = observer
-        self._run = run
 
     def __iter__(self) -> Self:
         return self
@@ -609,9 +575,24 @@ class LeaderObserver:
     def close(self) -> None:
         """End the iteration, waking any thread that is waiting for the next leader."""
         with suppress(ClientClosed):
-            self._run(self._observer.close())
+            self._run(self._inner.close())
 
     async def _next(self) -> tuple[bool, KeyValue | None]:
-        async for leader in self._observer:
+        async for leader in self._inner:
             return True, leader
         return False, None
+
+
+class Election(Blocking[AsyncElection]):
+    """A leader election among clients, returned by `Client.election`.
+
+    Example:
+        ```python
+        with client.election("scheduler").campaign("10.0.0.7:8080") as leadership:
+            schedule(token=leadership.fencing_token)
+        ```
+    """
+
+    campaign = wrapping(AsyncElection.campaign, Leadership)
+    leader = blocking(AsyncElection.leader)
+    observe = wrapping(AsyncElection.observe, LeaderObserver)

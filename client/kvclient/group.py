@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import Any, Generic, Self
 
 from kvclient import _calls
-from kvclient._bridge import Runner
+from kvclient._blocking import Blocking, blocking, documented_by, wrapping
 from kvclient._connection import ConnectionManager
 from kvclient.arguments import Duration, to_seconds
 from kvclient.concurrency import reserved_range
@@ -52,15 +52,29 @@ class AsyncGroup(Generic[V]):
         return AsyncGroupMember(self, member_id or secrets.token_hex(8), encode_value(self._values, data))
 
     async def members(self) -> dict[str, V]:
-        """Return each member's data by its id. See `Group.members`."""
+        """Return each member's data by its id, in the order of joining.
+
+        Raises:
+            FailedPrecondition: If an ordinary key lies directly under the group's name.
+        """
         return (await self._read(revision=0))[0]
 
     def watch(self) -> "AsyncGroupWatch[V]":
-        """Return an async iterator over the members, now and after each change. See `Group.watch`."""
+        """Return an iterator over the result of `members`, now and after each change."""
         return AsyncGroupWatch(self, revision=0)
 
     async def wait_for(self, count: int, *, timeout: Duration | None = None) -> dict[str, V]:
-        """Wait until the group has at least `count` members, and return them. See `Group.wait_for`."""
+        """Wait until the group has at least `count` members, and return them.
+
+        After a thread or task has joined through this object, its first wait looks at every moment since the join. A
+        barrier thus opens for all who were there together, even if some have left before the others look.
+
+        Args:
+            timeout: Maximum time to wait. None means the group's `timeout` if it was given one, and otherwise no limit.
+
+        Raises:
+            DeadlineExceeded: If there are still too few members after `timeout`.
+        """
         return await self._wait_for(count, to_seconds(timeout), caller=asyncio.current_task())
 
     async def _wait_for(self, count: int, timeout_s: float | None, *, caller: object) -> dict[str, V]:
@@ -126,7 +140,7 @@ class AsyncGroupMember(AsyncLeaseHolder):
         return self
 
     async def acquire(self) -> bool:
-        """Join the group, unless this is a member already. See `GroupMember.acquire`."""
+        """Join the group again after leaving it or losing the lease. Does nothing while this is a member."""
         await self._join(asyncio.current_task())
         return True
 
@@ -195,83 +209,8 @@ class AsyncGroupWatch(Generic[V]):
             await self._watch.close()
 
 
-class Group(Generic[V]):
-    """A set of live members, each with some data such as its address. Returned by `Client.group`.
-
-    Example:
-        ```python
-        workers = client.group("workers")
-        with workers.join("10.0.0.7:8080"):
-            addresses = workers.wait_for(3).values()
-        ```
-    """
-
-    def __init__(self, inner: AsyncGroup[V], run: Runner) -> None:
-        self._inner = inner
-        self._run = run
-
-    def join(self, data: V | str = "", *, member_id: str | None = None) -> "GroupMember":
-        """Join the group now. The member leaves when it is released, its `with` block ends or its lease expires.
-
-        Args:
-            data: What the other members see, in the client's `values` format.
-            member_id: An id without `/`; random by default. A member with the same id is replaced, so that a restarted
-                process need not wait for its old lease to expire.
-        """
-        member = GroupMember(self._inner.join(data, member_id=member_id), self._run)
-        member.acquire()
-        return member
-
-    def members(self) -> dict[str, V]:
-        """Return each member's data by its id, in the order of joining.
-
-        Raises:
-            FailedPrecondition: If an ordinary key lies directly under the group's name.
-        """
-        return self._run(self._inner.members())
-
-    def watch(self) -> "GroupWatch[V]":
-        """Return an iterator over the result of `members`, now and after each change."""
-        return GroupWatch(self._inner.watch(), self._run)
-
-    def wait_for(self, count: int, *, timeout: Duration | None = None) -> dict[str, V]:
-        """Wait until the group has at least `count` members, and return them.
-
-        After a thread has joined through this object, its first wait looks at every moment since the join. A barrier
-        thus opens for all who were there together, even if some have left before the others look.
-
-        Args:
-            count: The number of members to wait for.
-            timeout: Maximum time to wait. None means the group's `timeout` if it was given one, and otherwise no limit.
-
-        Raises:
-            DeadlineExceeded: If there are still too few members after `timeout`.
-        """
-        return self._run(self._inner._wait_for(count, to_seconds(timeout), caller=threading.get_ident()))
-
-
-class GroupMember(LeaseHolder):
-    """A membership, returned by `Group.join`. Leaving its `with` block raises `LeaseLost` if it ended early."""
-
-    _inner: AsyncGroupMember
-
-    @property
-    def member_id(self) -> str:
-        """The id under which the group lists this member."""
-        return self._inner.member_id
-
-    def acquire(self) -> bool:
-        """Join the group again after leaving it or losing the lease. Does nothing while this is a member."""
-        self._run(self._inner._join(threading.get_ident()))
-        return True
-
-
-class GroupWatch(Generic[V]):
+class GroupWatch(Blocking[AsyncGroupWatch[V]]):
     """An iterator over a group's members, returned by `Group.watch`. It runs until closed or garbage collected."""
-
-    def __init__(self, inner: AsyncGroupWatch[V], run: Runner) -> None:
-        self._inner = inner
-        self._run = run
 
     def __iter__(self) -> Self:
         return self
@@ -288,3 +227,50 @@ class GroupWatch(Generic[V]):
 
     async def _next(self) -> dict[str, V] | None:
         return await anext(self._inner, None)
+
+
+class Group(Blocking[AsyncGroup[V]]):
+    """A set of live members, each with some data such as its address. Returned by `Client.group`.
+
+    Example:
+        ```python
+        workers = client.group("workers")
+        with workers.join("10.0.0.7:8080"):
+            addresses = workers.wait_for(3).values()
+        ```
+    """
+
+    def join(self, data: V | str = "", *, member_id: str | None = None) -> "GroupMember":
+        """Join the group now. The member leaves when it is released, its `with` block ends or its lease expires.
+
+        Args:
+            data: What the other members see, in the client's `values` format.
+            member_id: An id without `/`; random by default. A member with the same id is replaced, so that a restarted
+                process need not wait for its old lease to expire.
+        """
+        member = GroupMember(self._inner.join(data, member_id=member_id), self._run)
+        member.acquire()
+        return member
+
+    members = blocking(AsyncGroup.members)
+    watch = wrapping(AsyncGroup.watch, GroupWatch)
+
+    @documented_by(AsyncGroup.wait_for)
+    def wait_for(self, count: int, *, timeout: Duration | None = None) -> dict[str, V]:
+        return self._run(self._inner._wait_for(count, to_seconds(timeout), caller=threading.get_ident()))
+
+
+class GroupMember(LeaseHolder):
+    """A membership, returned by `Group.join`. Leaving its `with` block raises `LeaseLost` if it ended early."""
+
+    _inner: AsyncGroupMember
+
+    @property
+    def member_id(self) -> str:
+        """The id under which the group lists this member."""
+        return self._inner.member_id
+
+    @documented_by(AsyncGroupMember.acquire)
+    def acquire(self) -> bool:
+        self._run(self._inner._join(threading.get_ident()))
+        return True

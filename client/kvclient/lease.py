@@ -19,7 +19,7 @@ from typing import Any, Final, Self, TypeVar
 from kvproto.etcd import rpc_pb2 as rpc
 
 from kvclient import _calls
-from kvclient._bridge import Runner
+from kvclient._blocking import Blocking, blocking, documented_by
 from kvclient._calls import Call
 from kvclient._connection import ConnectionManager
 from kvclient._context import remaining_s
@@ -416,9 +416,11 @@ class AsyncLeaseHolder:
             raise keep_alive.lease_lost_error() from None
 
     async def acquire(self) -> bool:
-        """Grant the lease and start renewing it. See `Lease.acquire` for errors.
+        """Grant the lease and start renewing it. Unlike in `async with`, losing it later does not cancel the caller.
 
-        Losing the lease later does not cancel the calling task, as it would inside `async with`.
+        Raises:
+            RuntimeError: If the lease is already held.
+            KvError: If a request fails.
         """
         await self._start_lease(self._timeout_s)
         return True
@@ -461,12 +463,8 @@ class AsyncLease(AsyncLeaseHolder):
     """
 
 
-class LeaseHolder:
+class LeaseHolder(Blocking[AsyncLeaseHolder]):
     """Base class of `Lease` and `Lock`: a resource that is held while its lease is alive."""
-
-    def __init__(self, inner: AsyncLeaseHolder, run: Runner) -> None:
-        self._inner = inner
-        self._run = run
 
     @property
     def is_held(self) -> bool:
@@ -478,16 +476,7 @@ class LeaseHolder:
         """The lease id, for `put(..., lease=...)`. Available once acquired."""
         return self._inner.lease_id
 
-    def wait_until_lost(self, *, timeout: Duration | None = None) -> bool:
-        """Wait until the lease is lost or released.
-
-        Args:
-            timeout: Maximum seconds to wait; None for no limit.
-
-        Returns:
-            True once the lease is lost or released, or False on timeout.
-        """
-        return self._run(self._inner.wait_until_lost(timeout=timeout))
+    wait_until_lost = blocking(AsyncLeaseHolder.wait_until_lost)
 
     def __enter__(self) -> Self:
         try:
@@ -505,17 +494,10 @@ class LeaseHolder:
         if loss_error is not None and exc_type is None:
             raise loss_error
 
-    def acquire(self) -> bool:
-        """Grant the lease and start renewing it.
+    acquire = blocking(AsyncLeaseHolder.acquire)
 
-        Raises:
-            RuntimeError: If the lease is already held.
-            KvError: If a request fails.
-        """
-        return self._run(self._inner.acquire())
-
+    @documented_by(AsyncLeaseHolder.release)
     def release(self) -> None:
-        """Revoke the lease, which deletes its keys. On failure the lease is left to expire."""
         with suppress(ClientClosed):
             self._run(self._inner.release())
 
@@ -539,56 +521,19 @@ class AsyncLeases:
         self._connections = connections
 
     async def grant(self, ttl: Duration, *, lease_id: int = 0, timeout: Duration | None = None) -> LeaseStatus:
-        """Create a lease that is not renewed automatically. See `Leases.grant`."""
-        return await self._connections.run_unary(_grant_call(to_ttl_s(ttl), lease_id=lease_id), timeout)
-
-    async def revoke(self, lease_id: LeaseRef, *, timeout: Duration | None = None) -> int:
-        """Revoke a lease and delete its keys. See `Leases.revoke`."""
-        return await self._connections.run_unary(_revoke_call(to_lease_id(lease_id)), timeout)
-
-    async def keep_alive(self, lease_id: LeaseRef, *, timeout: Duration | None = None) -> int:
-        """Renew a lease once and return its new TTL in seconds, or 0 if it does not exist."""
-        return await self._connections.run_unary(
-            _keep_alive_call(to_lease_id(lease_id)), timeout, cluster_id=self._connections.context.cluster.id
-        )
-
-    async def time_to_live(
-        self, lease_id: LeaseRef, *, keys: bool = False, timeout: Duration | None = None
-    ) -> LeaseStatus | None:
-        """Return the status of a lease, or None if it does not exist. See `Leases.time_to_live`."""
-        return await self._connections.run_unary(_time_to_live_call(to_lease_id(lease_id), keys=keys), timeout)
-
-    async def all(self, *, timeout: Duration | None = None) -> tuple[int, ...]:
-        """Return the ids of all leases."""
-        return await self._connections.run_unary(_list_call(), timeout)
-
-
-class Leases:
-    """The RPCs of etcd's Lease service, available as `Client.leases`. Timeouts and errors are as for `Client`."""
-
-    def __init__(self, leases: AsyncLeases, run: Runner) -> None:
-        self._leases = leases
-        self._run = run
-
-    def grant(self, ttl: Duration, *, lease_id: int = 0, timeout: Duration | None = None) -> LeaseStatus:
         """Create a lease that is not renewed automatically.
 
         Args:
             ttl: Requested time to live in seconds. The server may grant more.
             lease_id: The id to use; 0 lets the server choose.
-            timeout: Time limit in seconds.
 
         Raises:
             FailedPrecondition: If `lease_id` is already in use.
         """
-        return self._run(self._leases.grant(ttl, lease_id=lease_id, timeout=timeout))
+        return await self._connections.run_unary(_grant_call(to_ttl_s(ttl), lease_id=lease_id), timeout)
 
-    def revoke(self, lease_id: LeaseRef, *, timeout: Duration | None = None) -> int:
+    async def revoke(self, lease_id: LeaseRef, *, timeout: Duration | None = None) -> int:
         """Revoke a lease and delete its keys atomically.
-
-        Args:
-            lease_id: The lease's id.
-            timeout: Time limit in seconds.
 
         Returns:
             The store's revision afterwards.
@@ -596,39 +541,41 @@ class Leases:
         Raises:
             NotFound: If the lease does not exist.
         """
-        return self._run(self._leases.revoke(lease_id, timeout=timeout))
+        return await self._connections.run_unary(_revoke_call(to_lease_id(lease_id)), timeout)
 
-    def keep_alive(self, lease_id: LeaseRef, *, timeout: Duration | None = None) -> int:
+    async def keep_alive(self, lease_id: LeaseRef, *, timeout: Duration | None = None) -> int:
         """Renew a lease once.
-
-        Args:
-            lease_id: The lease's id.
-            timeout: Time limit in seconds.
 
         Returns:
             Its new TTL in seconds, or 0 if it does not exist.
         """
-        return self._run(self._leases.keep_alive(lease_id, timeout=timeout))
+        return await self._connections.run_unary(
+            _keep_alive_call(to_lease_id(lease_id)), timeout, cluster_id=self._connections.context.cluster.id
+        )
 
-    def time_to_live(
+    async def time_to_live(
         self, lease_id: LeaseRef, *, keys: bool = False, timeout: Duration | None = None
     ) -> LeaseStatus | None:
         """Look up a lease without renewing it.
 
         Args:
-            lease_id: The lease's id.
             keys: Include the attached keys.
-            timeout: Time limit in seconds.
 
         Returns:
             Its status, or None if it does not exist.
         """
-        return self._run(self._leases.time_to_live(lease_id, keys=keys, timeout=timeout))
+        return await self._connections.run_unary(_time_to_live_call(to_lease_id(lease_id), keys=keys), timeout)
 
-    def all(self, *, timeout: Duration | None = None) -> tuple[int, ...]:
-        """List all leases.
+    async def all(self, *, timeout: Duration | None = None) -> tuple[int, ...]:
+        """List all leases."""
+        return await self._connections.run_unary(_list_call(), timeout)
 
-        Args:
-            timeout: Time limit in seconds.
-        """
-        return self._run(self._leases.all(timeout=timeout))
+
+class Leases(Blocking[AsyncLeases]):
+    """The RPCs of etcd's Lease service, available as `Client.leases`. Timeouts and errors are as for `Client`."""
+
+    grant = blocking(AsyncLeases.grant)
+    revoke = blocking(AsyncLeases.revoke)
+    keep_alive = blocking(AsyncLeases.keep_alive)
+    time_to_live = blocking(AsyncLeases.time_to_live)
+    all = blocking(AsyncLeases.all)

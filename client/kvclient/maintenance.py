@@ -13,7 +13,7 @@ from kvproto.callers_pb2 import CallerListRequest, CallerListResponse
 from kvproto.etcd import rpc_pb2 as rpc
 from kvproto.log_pb2 import LogReadRequest, LogReadResponse
 
-from kvclient._bridge import Runner
+from kvclient._blocking import Blocking, blocking
 from kvclient._calls import REQUIRE_LEADER, Call, range_
 from kvclient._clock import monotonic
 from kvclient._connection import ConnectionManager
@@ -136,24 +136,46 @@ class AsyncMaintenance:
         self._connections = connections
 
     async def compact(self, revision: int, *, physical: bool = False, timeout: Duration | None = None) -> None:
-        """Discard history older than `revision`. See `Maintenance.compact`."""
+        """Discard history older than `revision`. Reads and watches of older revisions then raise `Compacted`.
+
+        Args:
+            revision: Oldest revision that stays readable.
+            physical: Wait until the old versions have been deleted from the database.
+
+        Raises:
+            Compacted: If `revision` is not newer than the last compaction.
+            FutureRevision: If `revision` is newer than the current revision.
+        """
         request = rpc.CompactionRequest(revision=revision, physical=physical)
         call = Call("/etcdserverpb.KV/Compact", request, rpc.CompactionResponse, lambda _: None, is_read=False)
         await self._connections.run_unary(call, timeout)
 
     async def alarms(self, *, timeout: Duration | None = None) -> tuple[Alarm, ...]:
-        """Return the active alarms."""
+        """List the active alarms."""
         call = Call(f"{_SERVICE}/Alarm", rpc.AlarmRequest(action="GET"), rpc.AlarmResponse, _parse_alarms, is_read=True)
         return await self._connections.run_unary(call, timeout)
 
     async def disarm(self, alarm: Alarm, *, timeout: Duration | None = None) -> None:
-        """Clear an alarm returned by `alarms`. Fix its cause first."""
+        """Clear an alarm. Fix its cause first.
+
+        Args:
+            alarm: An alarm returned by `alarms`.
+        """
         request = rpc.AlarmRequest(action="DEACTIVATE", memberID=alarm.member_id, alarm=alarm.name)
         call = Call(f"{_SERVICE}/Alarm", request, rpc.AlarmResponse, _parse_alarms, is_read=False)
         await self._connections.run_unary(call, timeout)
 
     async def hash_kv(self, revision: int = 0, *, timeout: Duration | None = None) -> tuple[EndpointHash, ...]:
-        """Return each endpoint's hash of the key history. See `Maintenance.hash_kv`."""
+        """Hash the key history on every endpoint.
+
+        Hashes that differ at the same compact revision indicate corruption.
+
+        Args:
+            revision: The last revision to include; 0 for the latest.
+
+        Returns:
+            One entry per endpoint. A failure sets that entry's `error` instead of raising.
+        """
         timeout_s = self._connections.context.timeout_or_default(timeout)
         deadline = monotonic() + timeout_s
         if not revision:  # any read returns the current revision
@@ -174,7 +196,11 @@ class AsyncMaintenance:
         return tuple(await asyncio.gather(*map(fetch_hash, self._connections.context.endpoints)))
 
     async def callers(self, *, timeout: Duration | None = None) -> tuple[EndpointCallers, ...]:
-        """Return what each caller costs each endpoint. See `Maintenance.callers`."""
+        """List the time and memory that each caller costs each endpoint. This needs the root role, and etcd lacks it.
+
+        Returns:
+            One entry per endpoint. A failure sets that entry's `error` instead of raising.
+        """
         method, request = "/kvstore.callers.v1.Callers/CallerList", CallerListRequest()
         call = Call(method, request, CallerListResponse, lambda response: response, is_read=True, needs_leader=False)
         timeout_s = self._connections.context.timeout_or_default(timeout)
@@ -190,7 +216,11 @@ class AsyncMaintenance:
         return tuple(await asyncio.gather(*map(fetch, self._connections.context.endpoints)))
 
     async def move_leader(self, member_id: int, *, timeout: Duration | None = None) -> None:
-        """Transfer leadership to another member. See `Maintenance.move_leader`."""
+        """Transfer leadership to another voter.
+
+        Raises:
+            NoLeader: If the current leader is not among the client's endpoints.
+        """
         timeout_s = self._connections.context.timeout_or_default(timeout)
         deadline = monotonic() + timeout_s
         # One unresponsive node makes `fetch_statuses` use its whole timeout, so keep half of the time for the transfer.
@@ -205,14 +235,31 @@ class AsyncMaintenance:
         await self._call_endpoint(call, leader.endpoint, remaining_s(deadline, monotonic()))
 
     async def defragment(self, *, timeout: Duration | None = None) -> None:
-        """Release unused database space on every endpoint. See `Maintenance.defragment`."""
+        """Release unused database space on one endpoint at a time.
+
+        An etcd server blocks other requests while it defragments.
+
+        Args:
+            timeout: Time limit per endpoint in seconds.
+        """
         method, request = f"{_SERVICE}/Defragment", rpc.DefragmentRequest()
         call = Call(method, request, rpc.DefragmentResponse, lambda _: None, is_read=False, needs_leader=False)
         for endpoint in tuple(self._connections.context.endpoints):
             await self._call_endpoint(call, endpoint, self._connections.context.timeout_or_default(timeout))
 
     async def snapshot(self, path: str | os.PathLike[str], *, progress: Progress | None = None) -> int:
-        """Save a backup to `path` and return its size in bytes. See `Maintenance.snapshot`."""
+        """Save a consistent backup from the first endpoint that can provide one.
+
+        Args:
+            path: The file to write, readable only by its owner. It appears only after its checksum has been verified.
+            progress: Called on the client's event loop with the bytes received and the bytes remaining.
+
+        Returns:
+            The file size in bytes.
+
+        Raises:
+            OSError: If the file cannot be written.
+        """
         target = Path(path)
         part = target.with_name(f"{target.name}.part")
         with await run_in_thread(_create_private, part) as file:
@@ -226,7 +273,11 @@ class AsyncMaintenance:
         return size
 
     async def read_log(self, first_slot: int, *, timeout: Duration | None = None) -> LogReadResponse:
-        """Return a page of the log. See `Maintenance.read_log`."""
+        """Return a page of the log, for `kv-admin archive`. This needs the root role, and etcd lacks it.
+
+        Args:
+            first_slot: The position of the page's first value.
+        """
         method, request = "/kvstore.log.v1.Log/LogRead", LogReadRequest(first_slot=first_slot)
         call: Call[LogReadResponse] = Call(method, request, LogReadResponse, lambda page: page, is_read=True)
         return await self._connections.run_unary(call, timeout)
@@ -240,108 +291,15 @@ class AsyncMaintenance:
         return result
 
 
-class Maintenance:
+class Maintenance(Blocking[AsyncMaintenance]):
     """Operator calls, available as `Client.maintenance`. Timeouts and errors are as for `Client`."""
 
-    def __init__(self, maintenance: AsyncMaintenance, run: Runner) -> None:
-        self._maintenance = maintenance
-        self._run = run
-
-    def compact(self, revision: int, *, physical: bool = False, timeout: Duration | None = None) -> None:
-        """Discard history older than `revision`. Reads and watches of older revisions then raise `Compacted`.
-
-        Args:
-            revision: Oldest revision that stays readable.
-            physical: Wait until the old versions have been deleted from the database.
-            timeout: Time limit in seconds.
-
-        Raises:
-            Compacted: If `revision` is not newer than the last compaction.
-            FutureRevision: If `revision` is newer than the current revision.
-        """
-        self._run(self._maintenance.compact(revision, physical=physical, timeout=timeout))
-
-    def alarms(self, *, timeout: Duration | None = None) -> tuple[Alarm, ...]:
-        """List the active alarms.
-
-        Args:
-            timeout: Time limit in seconds.
-        """
-        return self._run(self._maintenance.alarms(timeout=timeout))
-
-    def disarm(self, alarm: Alarm, *, timeout: Duration | None = None) -> None:
-        """Clear an alarm. Fix its cause first.
-
-        Args:
-            alarm: An alarm returned by `alarms`.
-            timeout: Time limit in seconds.
-        """
-        self._run(self._maintenance.disarm(alarm, timeout=timeout))
-
-    def hash_kv(self, revision: int = 0, *, timeout: Duration | None = None) -> tuple[EndpointHash, ...]:
-        """Hash the key history on every endpoint.
-
-        Hashes that differ at the same compact revision indicate corruption.
-
-        Args:
-            revision: The last revision to include; 0 for the latest.
-            timeout: Time limit in seconds.
-
-        Returns:
-            One entry per endpoint. A failure sets that entry's `error` instead of raising.
-        """
-        return self._run(self._maintenance.hash_kv(revision, timeout=timeout))
-
-    def callers(self, *, timeout: Duration | None = None) -> tuple[EndpointCallers, ...]:
-        """List the time and memory that each caller costs each endpoint. This needs the root role, and etcd lacks it.
-
-        Returns:
-            One entry per endpoint. A failure sets that entry's `error` instead of raising.
-        """
-        return self._run(self._maintenance.callers(timeout=timeout))
-
-    def move_leader(self, member_id: int, *, timeout: Duration | None = None) -> None:
-        """Transfer leadership to another voter.
-
-        Args:
-            member_id: The new leader's id.
-            timeout: Time limit in seconds.
-
-        Raises:
-            NoLeader: If the current leader is not among the client's endpoints.
-        """
-        self._run(self._maintenance.move_leader(member_id, timeout=timeout))
-
-    def defragment(self, *, timeout: Duration | None = None) -> None:
-        """Release unused database space on one endpoint at a time.
-
-        An etcd server blocks other requests while it defragments.
-
-        Args:
-            timeout: Time limit per endpoint in seconds.
-        """
-        self._run(self._maintenance.defragment(timeout=timeout))
-
-    def read_log(self, first_slot: int, *, timeout: Duration | None = None) -> LogReadResponse:
-        """Return a page of the log, for `kv-admin archive`. This needs the root role, and etcd lacks it.
-
-        Args:
-            first_slot: The position of the page's first value.
-            timeout: Time limit in seconds.
-        """
-        return self._run(self._maintenance.read_log(first_slot, timeout=timeout))
-
-    def snapshot(self, path: str | os.PathLike[str], *, progress: Progress | None = None) -> int:
-        """Save a consistent backup from the first endpoint that can provide one.
-
-        Args:
-            path: The file to write, readable only by its owner. It appears only after its checksum has been verified.
-            progress: Called on the client's event loop with the bytes received and the bytes remaining.
-
-        Returns:
-            The file size in bytes.
-
-        Raises:
-            OSError: If the file cannot be written.
-        """
-        return self._run(self._maintenance.snapshot(path, progress=progress))
+    compact = blocking(AsyncMaintenance.compact)
+    alarms = blocking(AsyncMaintenance.alarms)
+    disarm = blocking(AsyncMaintenance.disarm)
+    hash_kv = blocking(AsyncMaintenance.hash_kv)
+    callers = blocking(AsyncMaintenance.callers)
+    move_leader = blocking(AsyncMaintenance.move_leader)
+    defragment = blocking(AsyncMaintenance.defragment)
+    read_log = blocking(AsyncMaintenance.read_log)
+    snapshot = blocking(AsyncMaintenance.snapshot)

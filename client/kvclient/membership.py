@@ -5,7 +5,7 @@ from typing import Final
 from google.protobuf.message import Message
 from kvproto.etcd import rpc_pb2 as rpc
 
-from kvclient._bridge import Runner
+from kvclient._blocking import Blocking, blocking
 from kvclient._calls import Call, parse_member
 from kvclient._connection import ConnectionManager
 from kvclient.arguments import Duration
@@ -35,7 +35,17 @@ class AsyncMembership:
     async def add(
         self, peer_address: str, *, learner: bool = False, member_id: int = 0, timeout: Duration | None = None
     ) -> Member:
-        """Register a member before starting its node. See `Membership.add`."""
+        """Register a member before starting its node. A node started with `kv-server --join` can register itself.
+
+        Args:
+            peer_address: The `host:port` or URL at which other members reach the node.
+            learner: Keep the member a non-voting replica. Otherwise it starts to vote once it has caught up.
+            member_id: The new member's id; 0 lets the cluster choose. An etcd server ignores this argument.
+
+        Raises:
+            InvalidArgument: If the address is malformed.
+            FailedPrecondition: If the id or the address is in use.
+        """
         url = _to_url(peer_address, self._connections)
         request = rpc.MemberAddRequest(peerURLs=[url], isLearner=learner, ID=member_id)
         method = f"{_SERVICE}/MemberAdd"
@@ -44,17 +54,36 @@ class AsyncMembership:
         return await self._connections.run_unary(call, timeout)
 
     async def promote(self, member_id: int, *, timeout: Duration | None = None) -> None:
-        """Make a learner a voter. See `Membership.promote`."""
+        """Make a learner a voter.
+
+        Raises:
+            NotFound: If there is no such member.
+            FailedPrecondition: If the member already votes or has not caught up.
+        """
         await self._change("MemberPromote", rpc.MemberPromoteRequest(ID=member_id), rpc.MemberPromoteResponse, timeout)
 
     async def update(self, member_id: int, peer_address: str, *, timeout: Duration | None = None) -> None:
-        """Change a member's peer address. See `Membership.update`."""
+        """Change the address at which other members reach a member. Restart its node on that address afterwards.
+
+        Args:
+            peer_address: The new address as `host:port`.
+
+        Raises:
+            NotFound: If there is no such member.
+            InvalidArgument: If the address is malformed.
+            FailedPrecondition: If the address is in use.
+        """
         url = _to_url(peer_address, self._connections)
         request = rpc.MemberUpdateRequest(ID=member_id, peerURLs=[url])
         await self._change("MemberUpdate", request, rpc.MemberUpdateResponse, timeout)
 
     async def remove(self, member_id: int, *, timeout: Duration | None = None) -> None:
-        """Remove a member. See `Membership.remove`."""
+        """Remove a member. Its node exits, after transferring leadership if it is the leader.
+
+        Raises:
+            NotFound: If there is no such member.
+            FailedPrecondition: If the member is the last voter.
+        """
         await self._change("MemberRemove", rpc.MemberRemoveRequest(ID=member_id), rpc.MemberRemoveResponse, timeout)
 
     async def _change(
@@ -66,71 +95,15 @@ class AsyncMembership:
         await self._connections.run_unary(call, timeout)
 
 
-class Membership:
+class Membership(Blocking[AsyncMembership]):
     """Membership changes, available as `Client.membership`. Each method returns once its change is in effect.
 
     A change raises `Unavailable` if it would leave no quorum of running voters, and `FailedPrecondition` if another
     change is in progress. After an `UnknownOutcome`, `Client.members` shows whether the change was made.
+    Timeouts are as for `Client`.
     """
 
-    def __init__(self, membership: AsyncMembership, run: Runner) -> None:
-        self._membership = membership
-        self._run = run
-
-    def add(
-        self, peer_address: str, *, learner: bool = False, member_id: int = 0, timeout: Duration | None = None
-    ) -> Member:
-        """Register a member before starting its node. A node started with `kv-server --join` can register itself.
-
-        Args:
-            peer_address: The `host:port` or URL at which other members reach the node.
-            learner: Keep the member a non-voting replica. Otherwise it starts to vote once it has caught up.
-            member_id: The new member's id; 0 lets the cluster choose. An etcd server ignores this argument.
-            timeout: Time limit in seconds.
-
-        Raises:
-            InvalidArgument: If the address is malformed.
-            FailedPrecondition: If the id or the address is in use.
-        """
-        return self._run(self._membership.add(peer_address, learner=learner, member_id=member_id, timeout=timeout))
-
-    def promote(self, member_id: int, *, timeout: Duration | None = None) -> None:
-        """Make a learner a voter.
-
-        Args:
-            member_id: The member's id.
-            timeout: Time limit in seconds.
-
-        Raises:
-            NotFound: If there is no such member.
-            FailedPrecondition: If the member already votes or has not caught up.
-        """
-        self._run(self._membership.promote(member_id, timeout=timeout))
-
-    def update(self, member_id: int, peer_address: str, *, timeout: Duration | None = None) -> None:
-        """Change the address at which other members reach a member. Restart its node on that address afterwards.
-
-        Args:
-            member_id: The member's id.
-            peer_address: The new address as `host:port`.
-            timeout: Time limit in seconds.
-
-        Raises:
-            NotFound: If there is no such member.
-            InvalidArgument: If the address is malformed.
-            FailedPrecondition: If the address is in use.
-        """
-        self._run(self._membership.update(member_id, peer_address, timeout=timeout))
-
-    def remove(self, member_id: int, *, timeout: Duration | None = None) -> None:
-        """Remove a member. Its node exits, after transferring leadership if it is the leader.
-
-        Args:
-            member_id: The member's id.
-            timeout: Time limit in seconds.
-
-        Raises:
-            NotFound: If there is no such member.
-            FailedPrecondition: If the member is the last voter.
-        """
-        self._run(self._membership.remove(member_id, timeout=timeout))
+    add = blocking(AsyncMembership.add)
+    promote = blocking(AsyncMembership.promote)
+    update = blocking(AsyncMembership.update)
+    remove = blocking(AsyncMembership.remove)

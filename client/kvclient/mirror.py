@@ -13,7 +13,7 @@ from copy import copy
 from typing import Final, Generic, Self
 
 from kvclient import _calls
-from kvclient._bridge import Runner
+from kvclient._blocking import Runner, documented_by
 from kvclient._connection import ConnectionManager
 from kvclient._context import remaining_s
 from kvclient.arguments import Duration, to_seconds
@@ -302,7 +302,16 @@ class AsyncMirror(_MirrorBase[V]):
         await self._updater.start()
 
     async def wait_for(self, revision: int, *, timeout: Duration | None = None) -> bool:
-        """Wait until the mirror reflects `revision`. See `Mirror.wait_for`."""
+        """Wait until the mirror reflects `revision`, for example to read your own write.
+
+        Args:
+            revision: The revision of a write. A write outside the prefix causes no watch event, so the mirror takes up
+                to `check_interval` to notice it.
+            timeout: Maximum seconds to wait; None for the mirror's timeout.
+
+        Returns:
+            Whether the revision was reached.
+        """
         return await self._updater.wait_for(revision, to_seconds(timeout))
 
     async def close(self) -> None:
@@ -330,8 +339,8 @@ class Mirror(_MirrorBase[V]):
     parent's contents and resumes updating at the first read. It runs until it or its client is closed.
     """
 
-    def __init__(self, updater: MirrorUpdater[V], run: Runner) -> None:
-        super().__init__(updater)
+    def __init__(self, inner: AsyncMirror[V], run: Runner) -> None:
+        super().__init__(inner._updater)  # noqa: SLF001  # same module
         self._run = run
 
     def __enter__(self) -> Self:
@@ -341,17 +350,8 @@ class Mirror(_MirrorBase[V]):
     def __exit__(self, *exc_info: object) -> None:
         self.close()
 
+    @documented_by(AsyncMirror.wait_for)
     def wait_for(self, revision: int, *, timeout: Duration | None = None) -> bool:
-        """Wait until the mirror reflects `revision`, for example to read your own write.
-
-        Args:
-            revision: The revision of a write. A write outside the prefix causes no watch event, so the mirror takes up
-                to `check_interval` to notice it.
-            timeout: Maximum seconds to wait; None for the mirror's timeout.
-
-        Returns:
-            Whether the revision was reached.
-        """
         return self._run(self._updater.wait_for(revision, to_seconds(timeout)))
 
     def close(self) -> None:

@@ -9,7 +9,7 @@ import threading
 from collections.abc import Callable, Sequence
 from typing import Any, Final, Generic, TypeVar
 
-from kvclient._bridge import Runner
+from kvclient._blocking import Blocking, Runner, documented_by, wrapping
 from kvclient._connection import ConnectionManager
 from kvclient.arguments import Duration
 from kvclient.concurrency import AsyncLock, Lock, reserved_range
@@ -90,19 +90,28 @@ class AsyncSemaphore:
         await self._held.take(is_block=True).__aexit__(exc_type)
 
     async def acquire(self, blocking: bool = True, timeout: Duration | None = -1) -> bool:
-        """Take a permit and return whether that succeeded. See `Semaphore.acquire`."""
+        """Take a permit and return whether that succeeded. The errors are those of `Lock.acquire`.
+
+        Args:
+            blocking: If False, give up at once if all permits are taken.
+            timeout: Time limit in seconds; -1 or None means the `wait` of `Client.semaphore`.
+        """
         permit = self._new_permit()
         if is_acquired := await permit.acquire(blocking, timeout):
             self._held.add(permit, is_block=False)
         return is_acquired
 
     async def release(self) -> None:
-        """Return a permit. See `Semaphore.release`."""
+        """Return the caller's newest permit or, if it has none, one that another thread or task has acquired.
+
+        Raises:
+            RuntimeError: If this object holds no permit from `acquire`.
+        """
         await self._held.take(is_block=False).release()
 
     @property
     def fencing_token(self) -> int:
-        """See `Semaphore.fencing_token`."""
+        """The token of the caller's newest permit. Tokens increase in the order of arrival."""
         return self._held.find().fencing_token
 
 
@@ -128,29 +137,20 @@ class Semaphore:
     def __exit__(self, exc_type: type[BaseException] | None, *exc_info: object) -> None:
         self._held.take(is_block=True).__exit__(exc_type)
 
+    @documented_by(AsyncSemaphore.acquire)
     def acquire(self, blocking: bool = True, timeout: Duration | None = -1) -> bool:
-        """Take a permit and return whether that succeeded. The errors are those of `Lock.acquire`.
-
-        Args:
-            blocking: If False, give up at once if all permits are taken.
-            timeout: Time limit in seconds; -1 or None means the `wait` of `Client.semaphore`.
-        """
         permit = self._new_permit()
         if is_acquired := permit.acquire(blocking, timeout):
             self._held.add(permit, is_block=False)
         return is_acquired
 
+    @documented_by(AsyncSemaphore.release)
     def release(self) -> None:
-        """Return the calling thread's newest permit or, if it has none, one that another thread has acquired.
-
-        Raises:
-            RuntimeError: If this object holds no permit from `acquire`.
-        """
         self._held.take(is_block=False).release()
 
     @property
+    @documented_by(AsyncSemaphore.fencing_token)
     def fencing_token(self) -> int:
-        """The token of the calling thread's newest permit. Tokens increase in the order of arrival."""
         return self._held.find().fencing_token
 
 
@@ -164,15 +164,15 @@ class AsyncReadWriteLock:
         self._options = lock_options
 
     def read(self) -> AsyncLock:
-        """Create a shared lock, for use with `async with`. See `ReadWriteLock.read`."""
+        """Create a lock that waits only for the writers that arrived before it."""
         return _ReadLock(self._connections, self._name, **self._options)
 
     def write(self) -> AsyncLock:
-        """Create an exclusive lock, for use with `async with`. See `ReadWriteLock.write`."""
+        """Create a lock that waits for all that arrived before it. `Client.lock` with the same name is a writer too."""
         return AsyncLock(self._connections, self._name, **self._options)
 
 
-class ReadWriteLock:
+class ReadWriteLock(Blocking[AsyncReadWriteLock]):
     """A fair distributed lock for many readers or one writer, returned by `Client.rwlock`.
 
         with client.rwlock("schema").read():
@@ -181,14 +181,5 @@ class ReadWriteLock:
     It is not reentrant: a second `read` inside the first waits for ever if a writer has arrived in between.
     """
 
-    def __init__(self, inner: AsyncReadWriteLock, run: Runner) -> None:
-        self._inner = inner
-        self._run = run
-
-    def read(self) -> Lock:
-        """Create a lock that waits only for the writers that arrived before it."""
-        return Lock(self._inner.read(), self._run)
-
-    def write(self) -> Lock:
-        """Create a lock that waits for all that arrived before it. `Client.lock` with the same name is a writer too."""
-        return Lock(self._inner.write(), self._run)
+    read = wrapping(AsyncReadWriteLock.read, Lock)
+    write = wrapping(AsyncReadWriteLock.write, Lock)

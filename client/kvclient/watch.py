@@ -17,7 +17,7 @@ from typing import Final, Generic, NamedTuple, Self
 from google.protobuf.message import DecodeError
 from kvproto.etcd import rpc_pb2 as rpc
 
-from kvclient._bridge import Runner
+from kvclient._blocking import Blocking, documented_by
 from kvclient._calls import REQUIRE_LEADER, parse_key_value, range_, status
 from kvclient._connection import ConnectionManager
 from kvclient._context import remaining_s
@@ -406,7 +406,10 @@ class AsyncWatch(Generic[V]):
 
     @property
     def revision(self) -> int:
-        """The revision up to which all events have been consumed. See `Watch.revision`."""
+        """The revision up to which all events have been consumed. To resume later, watch from `revision + 1`.
+
+        The events of a transaction share one revision, which counts only once the last of them has been consumed.
+        """
         return self._buffer.revision
 
     async def __aenter__(self) -> Self:
@@ -426,7 +429,21 @@ class AsyncWatch(Generic[V]):
         return event
 
     async def next(self, *, timeout: Duration | None = None) -> Event[V] | None:
-        """Return the next event, or None on timeout or if the watch is closed. See `Watch.next`."""
+        """Wait for the next event.
+
+        Args:
+            timeout: Maximum seconds to wait; None for no limit.
+
+        Returns:
+            The event, or None on timeout or if the watch is closed.
+
+        Raises:
+            Compacted: If undelivered events have been compacted.
+            ClusterChanged: If the cluster was restored from a backup or replaced.
+            PermissionDenied: If the user may not, or may no longer, read the keys.
+            ClientClosed: If the client was closed.
+            UndecodableValue: If the event's value is not in the client's format. The next call continues after it.
+        """
         event = self.next_nowait()
         with suppress(TimeoutError):
             async with asyncio.timeout(to_seconds(timeout)):
@@ -465,7 +482,7 @@ class AsyncWatch(Generic[V]):
         return None if event is None else decode_event(self._values, event)
 
 
-class Watch(Generic[V]):
+class Watch(Blocking[AsyncWatch[V]]):
     """An iterator over changes in revision order, returned by `Client.watch`.
 
         with client.watch("config/", prefix=True) as watch:
@@ -477,20 +494,13 @@ class Watch(Generic[V]):
     read at a time.
     """
 
-    def __init__(self, watch: AsyncWatch[V], run: Runner) -> None:
-        self._watch = watch
-        self._run = run
-
     @property
+    @documented_by(AsyncWatch.revision)
     def revision(self) -> int:
-        """The revision up to which all events have been consumed. To resume later, watch from `revision + 1`.
-
-        The events of a transaction share one revision, which counts only once the last of them has been consumed.
-        """
-        return self._watch.revision
+        return self._inner.revision
 
     def __enter__(self) -> Self:
-        self._run(self._watch.start())
+        self._run(self._inner.start())
         return self
 
     def __exit__(self, *exc_info: object) -> None:
@@ -505,28 +515,14 @@ class Watch(Generic[V]):
             raise StopIteration
         return event
 
+    @documented_by(AsyncWatch.next)
     def next(self, *, timeout: Duration | None = None) -> Event[V] | None:
-        """Wait for the next event.
-
-        Args:
-            timeout: Maximum seconds to wait; None for no limit.
-
-        Returns:
-            The event, or None on timeout or if the watch is closed.
-
-        Raises:
-            Compacted: If undelivered events have been compacted.
-            ClusterChanged: If the cluster was restored from a backup or replaced.
-            PermissionDenied: If the user may not, or may no longer, read the keys.
-            ClientClosed: If the client was closed.
-            UndecodableValue: If the event's value is not in the client's format. The next call continues after it.
-        """
-        return self._watch.next_nowait() or self._run(self._watch.next(timeout=timeout))
+        return self._inner.next_nowait() or self._run(self._inner.next(timeout=timeout))
 
     def close(self) -> None:
         """Cancel the watch, waking any thread that is waiting for an event."""
         with suppress(ClientClosed):
-            self._run(self._watch.close())
+            self._run(self._inner.close())
 
 
 def _cancel_threadsafe(loop: asyncio.AbstractEventLoop, task: _WatchTask) -> None:

@@ -22,7 +22,7 @@ from typing import Any, Final, Generic, NamedTuple, Self, TypeVar
 from kvproto.etcd import rpc_pb2 as rpc
 
 from kvclient import _calls
-from kvclient._bridge import Runner
+from kvclient._blocking import Blocking, blocking
 from kvclient._calls import Call, Scan
 from kvclient._connection import ConnectionManager
 from kvclient.arguments import Duration, to_seconds
@@ -112,7 +112,14 @@ class AsyncQueue(Generic[V]):
         self._dispatcher: asyncio.Task[None] | None = None
 
     async def put(self, value: V | str) -> int:
-        """Add a job and return its id. See `Queue.put`."""
+        """Add a job and return its id. Ids increase, but not by one.
+
+        Args:
+            value: The job, in the client's `values` format.
+
+        Raises:
+            UnknownOutcome: If the job may or may not have been added.
+        """
         raw = encode_value(self._values, value)
         while True:
             job_id = (await self._run(_calls.put(self._range.key + b"sequence", b""))).revision
@@ -131,7 +138,7 @@ class AsyncQueue(Generic[V]):
         return (await self._run(_calls.range_(prefix_range(self._range.key + b"jobs/"), count_only=True))).count
 
     async def failed(self) -> dict[int, V]:
-        """Return the values of the jobs that were set aside, by id. See `Queue.failed`."""
+        """Return the values of the jobs that have used up their attempts, by id."""
         scan, jobs = Scan(prefix_range(self._range.key + b"failed/"), revision=0, keys_only=False), {}
         while scan.next_page_call is not None:
             for kv in scan.consume_page(await self._run(scan.next_page_call)):
@@ -139,7 +146,7 @@ class AsyncQueue(Generic[V]):
         return jobs
 
     async def retry(self, job_id: int) -> bool:
-        """Return a failed job to its place in the queue. See `Queue.retry`."""
+        """Return a failed job to its place in the queue with new attempts. Return False if there is no such job."""
         key = self._key(b"failed", job_id)
         if (kv := await self._run(_calls.get(key, revision=0, serializable=False))) is None:
             return False
@@ -148,7 +155,7 @@ class AsyncQueue(Generic[V]):
         return (await self._run(_txn(rpc.TxnRequest(compare=[is_unchanged], success=move)))).succeeded
 
     async def discard(self, job_id: int) -> bool:
-        """Delete a failed job. See `Queue.discard`."""
+        """Delete a failed job. Return False if there is no such job."""
         request = rpc.TxnRequest(success=[_delete(self._key(b"failed", job_id))])
         return (await self._run(_txn(request))).responses[0].response_delete_range.deleted > 0
 
@@ -319,7 +326,12 @@ class AsyncJob(AsyncLeaseHolder, Generic[V]):
         return True
 
     async def finish(self) -> None:
-        """Remove the job from the queue. See `Job.finish`."""
+        """Remove the job from the queue.
+
+        Raises:
+            LeaseLost: If the job's lease has ended. The job then runs again.
+            UnknownOutcome: If the job may or may not have been removed.
+        """
         job_id, keep_alive = self.job_id, self._require_keep_alive()
         if self._is_over:
             raise RuntimeError(f"job {job_id} has already been finished or released")
@@ -385,7 +397,7 @@ class AsyncJob(AsyncLeaseHolder, Generic[V]):
         return self._claim
 
 
-class Queue(Generic[V]):
+class Queue(Blocking[AsyncQueue[V]]):
     """A first-in, first-out work queue, returned by `Client.queue`. Threads should share one object.
 
         jobs = client.queue("thumbnails")
@@ -396,20 +408,7 @@ class Queue(Generic[V]):
     A job is never lost, but it runs again if its worker dies or is cut off before finishing it.
     """
 
-    def __init__(self, inner: AsyncQueue[V], run: Runner) -> None:
-        self._inner = inner
-        self._run = run
-
-    def put(self, value: V | str) -> int:
-        """Add a job and return its id. Ids increase, but not by one.
-
-        Args:
-            value: The job, in the client's `values` format.
-
-        Raises:
-            UnknownOutcome: If the job may or may not have been added.
-        """
-        return self._run(self._inner.put(value))
+    put = blocking(AsyncQueue.put)
 
     def get(self, *, timeout: Duration | None = None) -> "Job[V]":
         """Take the oldest job that no worker has. Once it has reached the cluster, the call outlasts outages.
@@ -429,29 +428,10 @@ class Queue(Generic[V]):
             raise
         return job
 
-    def size(self) -> int:
-        """Return the number of jobs that are waiting or being worked on."""
-        return self._run(self._inner.size())
-
-    def failed(self) -> dict[int, V]:
-        """Return the values of the jobs that have used up their attempts, by id."""
-        return self._run(self._inner.failed())
-
-    def retry(self, job_id: int) -> bool:
-        """Return a failed job to its place in the queue with new attempts. Return False if there is no such job.
-
-        Args:
-            job_id: An id from `failed`.
-        """
-        return self._run(self._inner.retry(job_id))
-
-    def discard(self, job_id: int) -> bool:
-        """Delete a failed job. Return False if there is no such job.
-
-        Args:
-            job_id: An id from `failed`.
-        """
-        return self._run(self._inner.discard(job_id))
+    size = blocking(AsyncQueue.size)
+    failed = blocking(AsyncQueue.failed)
+    retry = blocking(AsyncQueue.retry)
+    discard = blocking(AsyncQueue.discard)
 
 
 class Job(LeaseHolder, Generic[V]):
@@ -478,14 +458,7 @@ class Job(LeaseHolder, Generic[V]):
         """How often the job has been given to a worker, including this time."""
         return self._inner.attempt
 
-    def finish(self) -> None:
-        """Remove the job from the queue.
-
-        Raises:
-            LeaseLost: If the job's lease has ended. The job then runs again.
-            UnknownOutcome: If the job may or may not have been removed.
-        """
-        self._run(self._inner.finish())
+    finish = blocking(AsyncJob.finish)
 
     def __exit__(self, exc_type: type[BaseException] | None, *exc_info: object) -> None:
         with suppress(*((ClientClosed,) if exc_type else ())):

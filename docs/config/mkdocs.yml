@@ -31,6 +31,7 @@ plugins:
         python:
           paths: [../.., ../../client, ../../protos]
           options:
+            extensions: [derived_methods.py]
             preload_modules: [kvproto]
             filters: ["!^_"]
             inherited_members: true

@@ -15,7 +15,8 @@ class EmbeddedClient(Client):
     def __init__(self, node: EmbeddedNode, options: dict[str, Any]) -> None:
         super().__init__(node.endpoint, **options)
         self._node = node
-        weakref.finalize(self, node.release).atexit = False
+        # Namespaces, watches and leases refer to the dispatcher, not to the client.
+        weakref.finalize(self._dispatcher, node.release).atexit = False
 
     def close(self) -> None:
         """Close the client. If it was the last user of the node, wait until the node has stopped."""

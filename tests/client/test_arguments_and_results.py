@@ -214,6 +214,10 @@ def takes_client(client: kvclient.Client) -> None:
     text = client.namespace("a/", values=kvclient.TEXT)
     assert_type(next(text.watch("k")).value, str | None)
     text.put("k", b"")  # type: ignore[arg-type]  # strict mode reports a needless ignore
+    client.auth.add_user("name", passwd="")  # type: ignore[call-arg]
+    assert_type(text.group("g").members(), dict[str, str])
+    assert_type(text.queue("q").get().wait_until_lost(timeout=1), bool)
+    assert_type(client.election("e").campaign("me"), kvclient.Leadership)
 
 takes_client(kvstore.open("data"))
 assert_type(kvstore.open("data", values=kvclient.TEXT).mirror("")["k"], str)

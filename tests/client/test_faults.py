@@ -225,7 +225,7 @@ def test_calls_fail_at_their_deadline(connect):
 
 def is_connected(client, endpoint: str) -> bool:
     """Inspect the channel state without making a call, which would itself detect a disconnect."""
-    pool = client._connections._pool
+    pool = getattr(client, "_inner", client)._connections._pool
     return any(connection.is_usable for connection in pool.channels[endpoint].connections)
 
 

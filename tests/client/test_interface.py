@@ -5,6 +5,9 @@ which the API reports as the Raft term.
 """
 
 import inspect
+import re
+import threading
+from unittest.mock import AsyncMock, Mock
 
 import kvclient
 import pytest
@@ -39,8 +42,9 @@ def client(connect, server):
 def public_signatures(cls: type) -> dict[str, str]:
     """Map each public method and property to its signature, with `Async` removed from type names."""
     members = {name: member for name, member in inspect.getmembers(cls) if not name.startswith("_")}
+    signatures = {name: inspect.signature(getattr(each, "fget", each), eval_str=True) for name, each in members.items()}
     return {
-        name: f"{type(member).__name__} {inspect.signature(getattr(member, 'fget', member))}".replace("Async", "")
+        name: re.sub(r"Async|a?sync_client", "", f"{type(member).__name__} {signatures[name]}")
         for name, member in members.items()
     }
 
@@ -66,6 +70,25 @@ def test_sync_and_async_signatures_match(module, name):
     if "update" in async_signatures:  # the async version also accepts a coroutine function as its callback
         async_signatures["update"] = async_signatures["update"].replace(str(AsyncUpdater), str(Updater))
     assert public_signatures(getattr(module, name)) == async_signatures
+    assert [member for member in async_signatures if not inspect.getdoc(getattr(getattr(module, name), member))] == []
+
+
+def test_mock_of_the_blocking_client_is_not_asynchronous():
+    assert not isinstance(Mock(spec=kvclient.Client).get, AsyncMock)
+
+
+def test_application_code_runs_on_the_calling_thread(server):
+    threads = []
+
+    def note_thread(value):
+        threads.append(threading.get_ident())
+        return value
+
+    with kvclient.Client(server.endpoint, values=kvclient.Codec(encode=note_thread, decode=note_thread)) as client:
+        client.put("a", b"1")
+        client.update("a", note_thread)
+        assert [kv.value for kv in (*client.get_many(map(note_thread, ["a"])), *client.scan(""))] == [b"1", b"1"]
+    assert set(threads) == {threading.get_ident()}
 
 
 def test_namespace_stands_in_for_a_client(client):

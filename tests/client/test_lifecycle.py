@@ -31,7 +31,7 @@ def test_threads_share_a_client(server, connect):
     with ThreadPoolExecutor(16) as pool:
         list(pool.map(work, range(16)))
     assert (server.proposed_writes, client.get_prefix("", count_only=True).count) == (160, 160)
-    assert len(client._connections._pool.channels) == 1
+    assert len(getattr(client, "_inner", client)._connections._pool.channels) == 1
 
 
 def test_concurrent_compare_and_swap_loses_no_increment(server, connect):
@@ -280,7 +280,7 @@ def test_process_exits_with_an_unclosed_client(server, program):
 def test_garbage_collection_closes_the_client(server):
     client = Client(server.endpoint)
     client.put("a", "1")
-    background_loop = client._bridge._loop  # the event loop on which the blocking client does its I/O
+    background_loop = client._dispatcher._bridge._loop  # on which the blocking client does its I/O
     del client
     block_until(background_loop.is_closed)
 

@@ -8,6 +8,7 @@ for its response.
 """
 
 import enum
+import math
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -60,6 +61,7 @@ class PendingCall:
 
     Attributes:
         unary_call: The request, or None for a plain put or get, which has only a `key` and `value`.
+        deadline: When the call times out, on the clock of its event loop. Must be set before submission.
         future: Receives the outcome through `set_result` or `set_exception`. Must be set before submission.
         sequence: Identifies the call to the server. Reads and writes are numbered separately. 0 until first sent.
         in_doubt: Whether an earlier attempt may have been applied.
@@ -109,19 +111,19 @@ class PendingCall:
         self.failure: Failure | None = None
 
     @classmethod
-    def put(cls, key: bytes, value: bytes, *, deadline: float, future: Any = None) -> "PendingCall":
+    def put(cls, key: bytes, value: bytes, *, deadline: float = math.inf, future: Any = None) -> "PendingCall":
         """Create a put without a lease."""
         return cls(
             Kind.PUT, key, value, None, parse_put, size_bytes=len(key) + len(value), deadline=deadline, future=future
         )
 
     @classmethod
-    def get(cls, key: bytes, *, deadline: float, future: Any = None) -> "PendingCall":
+    def get(cls, key: bytes, *, deadline: float = math.inf, future: Any = None) -> "PendingCall":
         """Create a linearizable read of one key at the latest revision."""
         return cls(Kind.GET, key, b"", None, parse_get, size_bytes=len(key), deadline=deadline, future=future)
 
     @classmethod
-    def from_call(cls, call: Call[Any], *, deadline: float, future: Any = None) -> "PendingCall":
+    def from_call(cls, call: Call[Any], *, deadline: float = math.inf, future: Any = None) -> "PendingCall":
         """Wrap a Range, Put, DeleteRange or Txn call."""
         kind = Kind.READ if call.is_read else Kind.WRITE
         size_bytes = call.request.ByteSize()
@@ -134,11 +136,6 @@ class PendingCall:
         if self.kind is Kind.GET:
             return _calls.get(self.key, revision=0, serializable=False)
         return _calls.put(self.key, self.value)
-
-
-def can_pipeline(call: Call[Any], *, is_stream_open: bool) -> bool:
-    """Return whether `call` may use the stream. Opening one needs a leader, so serializable reads never do so."""
-    return (is_stream_open or call.needs_leader) and call.request.ByteSize() <= PIPELINED_BYTES_MAX
 
 
 def _copy_request(call: PendingCall, target: Entry | Read) -> None:

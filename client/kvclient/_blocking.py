@@ -1,0 +1,110 @@
+"""Derives the methods of the blocking classes from their asyncio twins, which hold the signatures and docstrings.
+
+The API reference is built from the source text, so `docs/config/derived_methods.py` knows these functions by name.
+"""
+
+# the derived functions are methods of `Blocking`
+
+import inspect
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, get_args
+
+P = ParamSpec("P")
+A = TypeVar("A")
+A_co = TypeVar("A_co", covariant=True)
+F = TypeVar("F", bound=Callable[..., Any])
+R = TypeVar("R")
+T = TypeVar("T")
+
+
+class Runner(Protocol):
+    """Runs a coroutine on a client's event loop and returns its result, or raises `ClientClosed`."""
+
+    def __call__(self, coroutine: Coroutine[Any, Any, T], /) -> T: ...
+
+
+class Blocking(Generic[A]):
+    """Base class of the blocking classes. Holding `run` keeps the client open."""
+
+    def __init__(self, inner: A, run: Runner) -> None:
+        self._inner = inner
+        self._run = run
+
+
+class _Twin(Protocol[A_co]):
+    """A `Blocking` object. Unlike that class, this type follows a subclass that narrows `_inner`."""
+
+    _run: Runner
+
+    @property
+    def _inner(self) -> A_co: ...
+
+
+def blocking(method: Callable[Concatenate[A, P], Coroutine[Any, Any, T]]) -> Callable[Concatenate[_Twin[A], P], T]:
+    """Derive a method that runs `method` on the client's event loop."""
+    return _derive(method, lambda self, coroutine: self._run(coroutine))
+
+
+def inline(method: Callable[Concatenate[A, P], Coroutine[Any, Any, T]]) -> Callable[Concatenate[_Twin[A], P], T]:
+    """Derive a method that runs `method` on the caller's thread, with `run_inline`."""
+    return _derive(method, lambda _, coroutine: run_inline(coroutine))
+
+
+def inline_iterator(
+    method: Callable[Concatenate[A, P], AsyncIterator[T]],
+) -> Callable[Concatenate[_Twin[A], P], Iterator[T]]:
+    """Derive a method that iterates over the result of `method` on the caller's thread."""
+    return _derive(method, lambda _, iterator: _iterate_inline(iterator), returns=Iterator)
+
+
+def wrapping(
+    method: Callable[Concatenate[A, P], R], twin: Callable[[R, Runner], T]
+) -> Callable[Concatenate[_Twin[A], P], T]:
+    """Derive a method that returns the blocking `twin` of the object that `method` creates."""
+    return _derive(method, lambda self, inner: twin(inner, self._run), returns=twin)
+
+
+def documented_by(member: object) -> Callable[[F], F]:
+    """Give a method that needs a body of its own the docstring of its asyncio twin, a method or a property."""
+
+    def decorate(function: F) -> F:
+        function.__doc__ = member.__doc__
+        return function
+
+    return decorate
+
+
+def run_inline(coroutine: Coroutine[Any, Any, T]) -> T:
+    """Run a coroutine without an event loop. Whatever it awaits must block the thread instead of suspending."""
+    try:
+        coroutine.send(None)
+    except StopIteration as stop:
+        result: T = stop.value
+        return result
+    raise AssertionError(f"{coroutine!r} was suspended without an event loop")
+
+
+def _iterate_inline(iterator: AsyncIterator[T]) -> Iterator[T]:
+    async def next_item() -> T | None:
+        return await anext(iterator, None)
+
+    while (item := run_inline(next_item())) is not None:
+        yield item
+
+
+def _derive(method: Callable[..., Any], finish: Callable[[Any, Any], T], *, returns: Any = None) -> Callable[..., T]:
+    """Return a method that passes the result of `method` to `finish`. `returns` replaces the class of its result."""
+    name, signature = method.__name__, inspect.signature(method, eval_str=True)
+    if returns is not None:
+        parameters = get_args(signature.return_annotation)
+        signature = signature.replace(return_annotation=returns[parameters] if parameters else returns)
+
+    def derived(self: _Twin[Any], /, *args: Any, **kwargs: Any) -> T:
+        return finish(self, getattr(self._inner, name)(*args, **kwargs))  # by name, because subclasses override it
+
+    # Not `functools.wraps`: `unittest.mock` follows `__wrapped__`, and would take this for a coroutine function.
+    derived.__name__, derived.__qualname__ = name, method.__qualname__.removeprefix("Async")
+    derived.__module__, derived.__doc__ = method.__module__, method.__doc__
+    derived.__annotations__ = {**method.__annotations__, "return": signature.return_annotation}
+    derived.__signature__ = signature  # type: ignore[attr-defined]
+    return derived

@@ -16,10 +16,10 @@ import psutil
 from kvclient import Client, KvError
 
 from benchmarks import ROOT, BenchmarkError, Json
-from kvstore.devcluster import processes
 from kvstore.devcluster.base import next_node_id
 from kvstore.net.ports import HOST, PORTS_PER_NODE, free_base_port
 from kvstore.net.tls.authority import ensure_certificates
+from kvstore.system import processes
 from kvstore.system.node_output import READY_MESSAGE
 
 _START_TIMEOUT_S: Final = 120.0

@@ -6,8 +6,8 @@ from pathlib import Path
 from typing import Final
 
 from benchmarks import BenchmarkError
-from kvstore.devcluster import processes
 from kvstore.net.ports import HOST, PORTS_PER_NODE, free_base_port
+from kvstore.system import processes
 
 _SERVICES: Final = ("s3", "master", "volume", "filer")
 _PROBE: Final = "import s3fs; s = s3fs.S3FileSystem(); s.mkdirs('test', exist_ok=True); s.pipe('test/probe', b'x')"

@@ -15,8 +15,8 @@ from rich.table import Table
 
 from kvstore.devcluster.base import ClusterError
 from kvstore.devcluster.cluster import Health, LocalCluster, ProcessState
-from kvstore.devcluster.processes import describe_exit, is_alive, reap, send_signal, wait_until
 from kvstore.net.tls import TlsConfigError
+from kvstore.system.processes import describe_exit, is_alive, reap, send_signal, wait_until
 
 _STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _POLL_INTERVAL_S: Final = 0.2

@@ -10,11 +10,11 @@ from typing import Any, Final, Self
 
 from kvclient import Client, KvError, NotFound, Unavailable
 
-from kvstore.devcluster.processes import wait_until
 from kvstore.net.partitions import NODES_MAX, Partitions
 from kvstore.net.ports import HOST, PORTS_PER_NODE, is_free
 from kvstore.net.tls import CertsDirectory
 from kvstore.net.tls.authority import ensure_certificates
+from kvstore.system.processes import wait_until
 
 TIMEOUT_S: Final = 60.0  # starting or stopping takes a second or two, but far longer on a busy machine
 _CALL_TIMEOUT_S: Final = 30.0

@@ -16,11 +16,11 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, Self
 
-from kvstore.devcluster import processes
 from kvstore.devcluster.base import TIMEOUT_S, Cluster, ClusterError
-from kvstore.devcluster.processes import KV_SERVER, Process, http_get, is_paused, send_signal, wait_until
 from kvstore.net.partitions import Partitions
+from kvstore.system import processes
 from kvstore.system.node_output import JOINED_MESSAGE, READY_MESSAGE
+from kvstore.system.processes import KV_SERVER, Process, http_get, is_paused, send_signal, wait_until
 
 
 class ProcessState(enum.Enum):

@@ -26,11 +26,11 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any, Final, Self
 
-from kvstore.devcluster import processes
-from kvstore.devcluster.processes import KV_SERVER, Process, wait_until
+from kvstore.system import processes
 from kvstore.system.node_output import JSON_START_ERROR_VARIABLE, find_start_error
 from kvstore.system.owners import has_owners, hold_directory
 from kvstore.system.platform import monotonic_clock
+from kvstore.system.processes import KV_SERVER, Process, wait_until
 from kvstore.system.sqlite import APPLICATION_ID
 
 logger = logging.getLogger(__name__)

@@ -1,1 +1,1 @@
-"""What every layer needs from the process and the operating system: system calls, timers and failpoints."""
+"""What every layer needs from the process and the operating system: system calls, subprocesses, timers, failpoints."""

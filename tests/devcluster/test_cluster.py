@@ -14,8 +14,8 @@ import pytest
 
 from kvstore.devcluster.base import ClusterError
 from kvstore.devcluster.cluster import Health, LocalCluster, ProcessState
-from kvstore.devcluster.processes import Process, find_process, is_alive, reap, send_signal, spawn, wait_until
 from kvstore.net.ports import free_base_port, is_free
+from kvstore.system.processes import Process, find_process, is_alive, reap, send_signal, spawn, wait_until
 from tests.waiting import WAIT_S, block_until
 
 # The fake server logs its `KV_FAKE` environment variable. `-SE` makes Python skip `site` and ignore `PYTHON*`
@@ -101,7 +101,7 @@ def test_readiness_ignores_earlier_log_lines(tmp_path: Path) -> None:
 
     silent.start()
     try:
-        with pytest.raises(ClusterError, match=r"node 1 is not ready after 0\.5 s"):
+        with pytest.raises(ClusterError, match=r"node 1 has not started after 0\.5 s"):
             silent.wait_started(timeout_s=0.5)
     finally:
         silent.stop()

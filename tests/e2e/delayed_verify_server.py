@@ -8,9 +8,9 @@ from math import inf
 from pathlib import Path
 
 from kvstore.cli.server import main
-from kvstore.devcluster.processes import wait_until
 from kvstore.recovery import integrity
 from kvstore.state.database.verification import Verification
+from kvstore.system.processes import wait_until
 
 verify_step = integrity._verify_step
 

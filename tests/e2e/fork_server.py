@@ -22,8 +22,8 @@ from functools import cache
 from pathlib import Path
 from typing import NoReturn
 
-from kvstore.devcluster import processes
-from kvstore.devcluster.processes import Process
+from kvstore.system import processes
+from kvstore.system.processes import Process
 from tests.waiting import WAIT_S
 
 _MODULES = ("kvstore.cli.server", "kvstore.cli.etcd", "kvstore.cli.admin")

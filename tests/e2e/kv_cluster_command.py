@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from kvstore.devcluster.processes import wait_until
+from kvstore.system.processes import wait_until
 from tests.e2e.clusters import environment_without_kv_settings, script_path
 from tests.waiting import WAIT_S
 

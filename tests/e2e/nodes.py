@@ -11,8 +11,8 @@ from typing import Any
 import grpc
 from kvproto.etcd import rpc_pb2 as rpc
 
-from kvstore.devcluster import processes
 from kvstore.net.ports import HOST, PORTS_PER_NODE, free_base_port
+from kvstore.system import processes
 from tests.e2e import fork_server
 from tests.e2e.clusters import KV_SERVER, LONG_ELECTION_TIMEOUT, call_rpc
 from tests.http_client import fetch_status_and_body

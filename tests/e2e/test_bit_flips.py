@@ -6,7 +6,7 @@ import pytest
 
 from kvstore.admin.check import check_log, check_state
 from kvstore.devcluster.cluster import LocalCluster
-from kvstore.devcluster.processes import wait_until
+from kvstore.system.processes import wait_until
 from tests.e2e.clusters import PROMOTED_TO_VOTER, connect, read_local_test_keys, read_output
 from tests.storage.helpers import flip_bit, random_used_offset
 from tests.waiting import WAIT_S

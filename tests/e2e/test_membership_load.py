@@ -13,8 +13,8 @@ import pytest
 from kvclient import AsyncClient, Client
 
 from kvstore.devcluster.cluster import LocalCluster
-from kvstore.devcluster.processes import wait_until
 from kvstore.sim.linearizability import Put, Response
+from kvstore.system.processes import wait_until
 from tests.e2e.clusters import (
     connect,
     crash_at_failpoint,

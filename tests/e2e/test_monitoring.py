@@ -13,8 +13,8 @@ import pytest
 import yaml
 from kvclient import Client
 
-from kvstore.devcluster.processes import wait_until
 from kvstore.net.ports import free_base_port
+from kvstore.system.processes import wait_until
 from tests.docs.pages import ROOT, Page
 from tests.e2e.clusters import SHORT_ELECTION_TIMEOUT, fill_disk, kv_admin, run_cluster
 from tests.waiting import WAIT_S

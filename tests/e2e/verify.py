@@ -16,11 +16,11 @@ from kvproto.command_pb2 import CommandBatch
 from kvproto.etcd import rpc_pb2 as rpc
 
 from kvstore.devcluster.cluster import LocalCluster
-from kvstore.devcluster.processes import wait_until
 from kvstore.paxos.types import NodeId, Payload, Slot, Value
 from kvstore.state import Store, open_state
 from kvstore.state.database.schema import read_progress
 from kvstore.storage import SqliteAcceptorLog
+from kvstore.system.processes import wait_until
 from tests.e2e.clusters import call_rpc, connect, retry, status_of, wait_converged
 from tests.e2e.load import Outcome, Write
 from tests.waiting import WAIT_S

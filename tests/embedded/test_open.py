@@ -18,9 +18,9 @@ import pytest
 from kvclient import JSON, AsyncClient, Client
 
 import kvstore
-from kvstore.devcluster import processes
 from kvstore.net.ports import free_base_port
 from kvstore.net.tls.authority import ensure_certificates
+from kvstore.system import processes
 from tests.e2e.clusters import kv_admin
 from tests.waiting import WAIT_S, block_until
 

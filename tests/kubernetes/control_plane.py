@@ -11,9 +11,9 @@ from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from kvstore.devcluster.processes import wait_until
 from kvstore.net.ports import HOST, free_base_port
 from kvstore.net.tls.authority import ensure_certificates
+from kvstore.system.processes import wait_until
 from tests.waiting import WAIT_S
 
 TIMEOUT_S = 5 * WAIT_S

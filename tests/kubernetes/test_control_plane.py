@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.devcluster.processes import wait_until
+from kvstore.system.processes import wait_until
 from tests.deploy.hosts import NEEDS_NAMESPACES, private_network
 from tests.kubernetes.control_plane import TIMEOUT_S, ControlPlane, KubernetesError, control_plane
 from tests.kubernetes.members import KubeadmMembers

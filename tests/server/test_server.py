@@ -14,12 +14,12 @@ from pathlib import Path
 import pytest
 from kvclient import AsyncClient, KvError
 
-from kvstore.devcluster.processes import wait_until
 from kvstore.net.ports import free_base_port, is_free
 from kvstore.server import server as server_module
 from kvstore.server.config import Address, ConfigError, ServerConfig
 from kvstore.server.process import serve
 from kvstore.server.server import Server
+from kvstore.system.processes import wait_until
 from tests.api.auth.helpers import read_audit_log
 from tests.server.helpers import node_config, running_server
 from tests.storage.helpers import hide_rows

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 from kvclient import Client, KvError
 
-from kvstore.devcluster.processes import http_get
 from kvstore.server.config import Address, ConfigError, ServerConfig
+from kvstore.system.processes import http_get
 from kvstore.testing.cluster import NodeFailed
 from tests.virtual.threaded import InProcessCluster
 from tests.waiting import WAIT_S

@@ -127,9 +127,10 @@ test-soak: setup ## Run the soak tests: hundreds of kills, power cuts and bit fl
 
 # With --fired-min, the check also fails if some kind of fault was injected too rarely.
 .PHONY: sim
-sim: setup ## Simulate 5,000 seeds with faults, and every five-node network topology
+sim: setup ## Simulate 5,000 seeds and every five-node topology, and search the states of the core
 	$(BIN)/kv-sim check --seeds 5000 --fired-min 100 $(ARGS)
 	$(BIN)/kv-sim connectivity
+	$(BIN)/python -m tests.search run duel --seconds 600
 
 .PHONY: cover
 cover: setup ## Measure the branch coverage of test-full; writes htmlcov/

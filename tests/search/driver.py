@@ -1,0 +1,303 @@
+"""Three `Paxos` nodes with their disks and a network, moved one step at a time by the caller.
+
+Nothing happens by itself. A clock moves only in a `Timeout`, a write is durable only after a `Sync`, and a message
+arrives only in a `Deliver`. This module needs nothing but `kvstore.paxos` and the standard library.
+"""
+
+from dataclasses import dataclass
+from random import Random
+from typing import Any, Final, assert_never
+
+from kvstore.paxos import (
+    AcceptorId,
+    AcceptRecord,
+    Asker,
+    Ballot,
+    Configuration,
+    Decided,
+    DecidedEntry,
+    EffectiveConfiguration,
+    LogRead,
+    LogWrite,
+    Message,
+    Paxos,
+    PaxosConfig,
+    Payload,
+    ProposalId,
+    ReadId,
+    Record,
+    RecoveredState,
+    Role,
+    Slot,
+    Transfer,
+    Value,
+)
+
+NODES: Final = (AcceptorId(1), AcceptorId(2), AcceptorId(3))
+_CONFIGURATION: Final = Configuration(epoch=1, voters=NODES)
+
+
+@dataclass(frozen=True, slots=True)
+class ReadRequest:
+    """A follower's request for a read index.
+
+    Attributes:
+        promised: The follower's promise, with which it vouches for the leader.
+        required_index: How many slots any node had decided when the read arrived. Paxos is never told.
+    """
+
+    promised: Ballot
+    required_index: int
+
+
+# Steps. Each is taken by one `node`.
+
+
+@dataclass(frozen=True, slots=True)
+class Deliver:
+    """A message arrives. Sending it makes this step possible, any number of times."""
+
+    node: AcceptorId
+    sender: AcceptorId
+    message: Message | ReadRequest
+
+
+@dataclass(frozen=True, slots=True)
+class Sync:
+    """The oldest pending write becomes durable."""
+
+    node: AcceptorId
+
+
+@dataclass(frozen=True, slots=True)
+class Crash:
+    """The node loses its memory and pending writes, and restarts. Its state machine keeps `applied_end` slots."""
+
+    node: AcceptorId
+    applied_end: int
+
+
+@dataclass(frozen=True, slots=True)
+class Timeout:
+    """The node's clock jumps to its next timer."""
+
+    node: AcceptorId
+
+
+@dataclass(frozen=True, slots=True)
+class Campaign:
+    """A follower starts phase 1 at once, as it would after winning a pre-vote."""
+
+    node: AcceptorId
+
+
+@dataclass(frozen=True, slots=True)
+class HandOver:
+    """A leader starts to transfer its leadership."""
+
+    node: AcceptorId
+    target: AcceptorId
+
+
+@dataclass(frozen=True, slots=True)
+class Propose:
+    """A leader proposes `data`, and shares its vote with the followers in `awaited_by`."""
+
+    node: AcceptorId
+    data: bytes
+    awaited_by: tuple[AcceptorId, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Read:
+    """A linearizable read arrives at `node`, which asks `leader` for a read index. The two may be the same."""
+
+    node: AcceptorId
+    leader: AcceptorId
+
+
+Step = Deliver | Sync | Crash | Timeout | Campaign | HandOver | Propose | Read
+
+
+@dataclass(frozen=True, slots=True)
+class Vote:
+    """A vote has reached the disk of `node`."""
+
+    node: AcceptorId
+    slot: Slot
+    ballot: Ballot
+    value: Value
+
+
+@dataclass(frozen=True, slots=True)
+class Decision:
+    """A node has decided a slot."""
+
+    slot: Slot
+    value: Value
+
+
+@dataclass(frozen=True, slots=True)
+class ReadAnswer:
+    """A leader has returned `index` for a read that arrived when some node had decided `required_index` slots."""
+
+    index: int
+    required_index: int
+
+
+Event = Deliver | Vote | Decision | ReadAnswer
+"""What a step causes. A `Deliver` stands for a message that was sent."""
+
+
+class _NoJitter(Random):
+    """Draws the middle of every range. The caller chooses which timer fires first, so jitter would add nothing."""
+
+    def random(self) -> float:
+        return 0.5
+
+
+_NO_JITTER: Final = _NoJitter()
+
+
+class Node:
+    """One `Paxos` object with its clock, log and state machine.
+
+    Attributes:
+        log: The durable records, oldest first.
+        pending_writes: The writes that a crash would lose, oldest first.
+        applied_end: The first slot that the state machine has not applied.
+    """
+
+    def __init__(self, node_id: AcceptorId, **settings: Any) -> None:
+        """Start a node with an empty disk. `settings` are fields of `PaxosConfig`."""
+        self.id = node_id
+        # Without a delay, a leader announces its decisions although its clock stands still.
+        self._config = PaxosConfig(acceptor_id=node_id, **{"announce_delay_s": 0.0} | settings)
+        self.log: list[Record] = []
+        self._start(applied_end=0)
+
+    def can_take(self, step: Step) -> bool:
+        """Return whether this node's state allows `step`."""
+        match step:
+            case Deliver():
+                return True
+            case Sync():
+                return bool(self.pending_writes)
+            case Crash():
+                return self._recovered_end <= step.applied_end <= self.applied_end
+            case Timeout():
+                return self.paxos.next_deadline() < float("inf")
+            case Campaign():
+                return self.paxos.status().role is Role.FOLLOWER
+            case HandOver():
+                return self._is_leader
+            case Propose():
+                return self.paxos.status().proposal_capacity > 0
+            case Read():
+                return step.leader != self.id or self._is_leader
+            case _:
+                assert_never(step)
+
+    def take(self, step: Step, *, decided_end: int) -> list[Event]:
+        """Take a step that `can_take` allows. `decided_end` is how many slots any node has decided so far."""
+        events: list[Event] = []
+        match step:
+            case Deliver(message=ReadRequest() as request):
+                # Each copy would start another round of heartbeats, without end.
+                if self._is_leader and step not in self._read_requests:
+                    self._read_requests.append(step)
+                    read_id = self.paxos.confirm_leadership(self._now, Asker(step.sender, request.promised))
+                    self._required_indexes[read_id] = request.required_index
+            case Deliver():
+                self.paxos.receive(step.sender, step.message, self._now)
+            case Sync():
+                write = self.pending_writes.pop(0)
+                self.log += write.records
+                events += [
+                    Vote(self.id, r.slot, r.ballot, r.value) for r in write.records if isinstance(r, AcceptRecord)
+                ]
+                self.paxos.on_persisted(write.write_id, self._now)
+            case Crash():
+                self._start(applied_end=step.applied_end)
+            case Timeout():
+                self._now = max(self._now, self.paxos.next_deadline())
+                self.paxos.tick(self._now)
+            case Campaign():
+                peer = next(node for node in NODES if node != self.id)
+                self.paxos.receive(peer, Transfer(self.paxos.latest_promise), self._now)
+            case HandOver():
+                self.paxos.transfer_leadership(step.target, self._now)
+            case Propose():
+                proposal_id = self.paxos.propose(step.data, self._now, awaited_by=step.awaited_by)
+                self._proposals[proposal_id] = Payload(step.data)
+            case Read() if step.leader == self.id:
+                self._required_indexes[self.paxos.confirm_leadership(self._now)] = decided_end
+            case Read():
+                events.append(Deliver(step.leader, self.id, ReadRequest(self.paxos.latest_promise, decided_end)))
+            case _:
+                assert_never(step)
+        return events + self._carry_out_effects()
+
+    @property
+    def _is_leader(self) -> bool:
+        return self.paxos.status().role is Role.LEADER
+
+    def _start(self, *, applied_end: int) -> None:
+        self._now = 0.0
+        self.applied_end = self._recovered_end = applied_end
+        self.pending_writes: list[LogWrite] = []
+        self._proposals: dict[ProposalId, Value] = {}
+        self._required_indexes: dict[ReadId, int] = {}
+        self._read_requests: list[Deliver] = []
+        self.paxos = Paxos(self._config, self._read_log(), rng=_NO_JITTER, now=self._now)
+
+    def _read_log(self) -> RecoveredState:
+        configurations = (EffectiveConfiguration(Slot(0), _CONFIGURATION),)
+        return RecoveredState.from_records(self.log, configurations=configurations, decided_end=self.applied_end)
+
+    def _carry_out_effects(self) -> list[Event]:
+        effects = self.paxos.take_effects()
+        self.paxos.check_invariants()
+        if effects.log_write is not None:
+            self.pending_writes.append(effects.log_write)
+        events: list[Event] = [Deliver(envelope.to, self.id, envelope.message) for envelope in effects.messages]
+        for decided in effects.decided:
+            assert decided.slot == self.applied_end, f"slot {decided.slot} is decided out of order"
+            if decided.proposal_id is not None:
+                assert self._proposals.pop(decided.proposal_id) == decided.value, "a lost proposal is reported as won"
+            self.applied_end += 1
+            events.append(Decision(decided.slot, decided.value))
+        events += [Deliver(read.requester, self.id, self._read_decided(read)) for read in effects.log_reads]
+        events += [ReadAnswer(read.index, self._required_indexes.pop(read.read_id)) for read in effects.reads_ready]
+        for read_id in effects.reads_failed:
+            del self._required_indexes[read_id]
+        return events
+
+    def _read_decided(self, read: LogRead) -> Decided:
+        stored, entries = self._read_log().accepted, []
+        for slot in map(Slot, range(read.start, read.end)):
+            if slot not in stored:
+                break
+            entries.append(DecidedEntry(slot, stored[slot].ballot, stored[slot].value))
+        return Decided(tuple(entries), Slot(self.applied_end))
+
+
+class Cluster:
+    """The nodes and all `events` so far. The network never forgets a message: to lose one, do not deliver it."""
+
+    def __init__(self, **settings: Any) -> None:
+        self.nodes = {node_id: Node(node_id, **settings) for node_id in NODES}
+        self.events: list[Event] = []
+
+    def can_take(self, step: Step) -> bool:
+        """Return whether `step` is possible now."""
+        return step in self.events if isinstance(step, Deliver) else self.nodes[step.node].can_take(step)
+
+    def take(self, step: Step) -> list[Event]:
+        """Take a step and return what it caused. Raises ValueError if the step is not possible."""
+        if not self.can_take(step):
+            raise ValueError(f"{step} is not possible now")
+        decided_end = max((event.slot + 1 for event in self.events if isinstance(event, Decision)), default=0)
+        events = self.nodes[step.node].take(step, decided_end=decided_end)
+        self.events += events
+        return events

@@ -1,0 +1,46 @@
+"""Which deliberate bugs the search finds by itself."""
+
+from collections.abc import Iterable
+from typing import Final
+
+from tests.mutants import consensus, durability, membership, round_trips
+from tests.mutants.mutant import Mutant
+from tests.search.explorer import Counterexample, Explorer
+from tests.search.scopes import Scope
+
+# The other modules of the catalogue edit only the core's timers, flow control and choice of leader.
+_MODULES: Final = (consensus, durability, membership, round_trips)
+
+_SCOPE_CPU_S_MAX: Final = 60  # a mutant can make a scope infinite
+
+LIVENESS_MUTANTS: Final = frozenset(
+    {
+        "does not fill gaps below an adopted value",
+        "does not retransmit a lost Accept",
+        "never switches the catch-up source",
+        "does not extend phase 1 to new voters",
+        "does not pad the log after a change",
+        "delays an announcement that a follower's clients wait for",
+        "relies on a shared vote although the follower lacks an earlier decision",
+    }
+)
+"""The mutants of the core in those modules that can only delay or prevent progress."""
+
+
+def safety_mutants() -> list[Mutant]:
+    """Return the mutants that edit only `kvstore.paxos` and remove something that safety rests on."""
+    return [
+        mutant
+        for module in _MODULES
+        for mutant in module.MUTANTS
+        if all(edit.location.startswith("paxos.") for edit in mutant.edits)
+        and mutant.description not in LIVENESS_MUTANTS
+    ]
+
+
+def search_with(mutant: Mutant, scopes: Iterable[Scope]) -> Counterexample | None:
+    """Return a counterexample from the first scope that has one while `mutant` is active."""
+    mutant.validate()
+    with mutant.activate():
+        results = (Explorer(scope).run(cpu_s_max=_SCOPE_CPU_S_MAX) for scope in scopes)
+        return next((result.counterexample for result in results if result.counterexample), None)

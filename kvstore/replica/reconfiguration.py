@@ -102,19 +102,23 @@ class Membership:
         if len(self._requests) >= _REQUESTS_MAX:
             raise Overloaded
         self._request_count += 1
-        message = ChangeRequest(self.change_id(self._request_count), self.configuration.epoch, change, ZERO_BALLOT)
+        message = ChangeRequest(self._change_id(self._request_count), self.configuration.epoch, change, ZERO_BALLOT)
         self._requests[message.change_id] = _LocalRequest(self._request_count, message)
         self._queued.append(message.change_id)
         self.has_work = True
         return self._request_count
 
-    def change_id(self, request_id: int) -> str:
-        """Return the id under which configurations list a request. It is unique in the cluster."""
+    @property
+    def next_change_id(self) -> str:
+        """The id under which configurations will list the next request. It is unique in the cluster."""
+        return self._change_id(self._request_count + 1)
+
+    def _change_id(self, request_id: int) -> str:
         return f"{self._config.acceptor_id}.{self._config.incarnation}.{request_id}"
 
     def cancel(self, request_id: int) -> None:
         """Stop retrying a request. The change may still be made."""
-        self._requests.pop(self.change_id(request_id), None)
+        self._requests.pop(self._change_id(request_id), None)
 
     def learn(self, configuration: Configuration | None) -> None:
         """Adopt a decided configuration if it is newer than the known one."""

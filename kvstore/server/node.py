@@ -49,7 +49,7 @@ from kvstore.replica.steps import (
     Step,
     TruncateLog,
 )
-from kvstore.server.requests import ClientRequests
+from kvstore.requests import ClientRequests
 from kvstore.snapshot.send import SnapshotSender, between_iterations
 from kvstore.state.errors import StateCorrupt
 from kvstore.storage import SqliteAcceptorLog
@@ -513,9 +513,7 @@ class Node(ClientRequests):
                 self._send([self.replica.catch_up_reply(read, entries)])
             case Respond(responses):
                 self._notify_applied()
-                for response in responses:
-                    self._deliver_to_client(response)
-                self._may_have_write_capacity.set()  # wakes the writes that wait because too many were pending
+                self._deliver_to_clients(responses)
             case ReportLeadership(change):
                 self._handle_leadership_change(change)
             case MembershipChanged(configuration):

@@ -14,6 +14,7 @@ from kvstore.replica.node_session import NodeSession
 from kvstore.replica.router import Router
 from kvstore.replica.write_queue import RequestQueue
 from kvstore.replica.writes import Proposals, WritePipeline
+from kvstore.requests import ClientRequests
 from kvstore.state import txn
 from kvstore.state.apply import Executor
 from kvstore.state.cost_budget import CostBudget
@@ -188,6 +189,10 @@ MUTANTS: Final = (
         "forgets the attempts of a write that is submitted again",
         Edit(WritePipeline.submit, "submission.attempts = previous.attempts", "pass"),
         test="tests/replica/test_writes.py::test_only_a_write_that_was_never_sent_can_be_withdrawn",
+    ),
+    Mutant(
+        "tells the client of any cancelled write that it was not proposed",
+        Edit(ClientRequests.write_all, "if all(unproposed):", "if True:"),
     ),
     Mutant(
         "proposes a cancelled write",

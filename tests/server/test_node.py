@@ -28,7 +28,7 @@ def follower_of(cluster: VirtualCluster) -> Node:
 
 
 def has_pending_requests(node: Node) -> bool:
-    return bool(node._writes._futures or node._reads._futures)
+    return bool(node._writes or node._reads)
 
 
 def put(key: bytes, value: bytes = b"value") -> Entry:

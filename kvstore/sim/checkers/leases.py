@@ -57,7 +57,7 @@ class LeaseChecker:
         """The latest lease with each id, including expired ones."""
         self.active: dict[int, None] = {}
         """The ids of the leases that have neither expired nor been revoked, as an ordered set."""
-        self._requests: dict[int, tuple[int, float, _Lease | None]] = {}
+        self._requests: dict[object, tuple[int, float, _Lease | None]] = {}
         """By call id: the lease id, the arrival time, and the lease if it was active then."""
         self._served_s = 0.0
         """The time with a quorum on the slowest clock, less the allowance for elections."""
@@ -104,22 +104,22 @@ class LeaseChecker:
                     for requested_at in lease.renewals:
                         self._check(lease_id, lease, requested_at)
 
-    def on_request(self, call_id: int, lease_id: int) -> None:
+    def on_request(self, call: object, lease_id: int) -> None:
         """Record the arrival of a grant or renewal."""
         lease_at_arrival = self._leases.get(lease_id) if lease_id in self.active else None
-        self._requests[call_id] = lease_id, self._read_clocks().fastest, lease_at_arrival
+        self._requests[call] = lease_id, self._read_clocks().fastest, lease_at_arrival
 
-    def on_granted_or_renewed(self, call_id: int) -> None:
+    def on_granted_or_renewed(self, call: object) -> None:
         """Check a successful response, which a node may send when the lease has already expired."""
-        lease_id, requested_at, _ = self._requests.pop(call_id)
+        lease_id, requested_at, _ = self._requests.pop(call)
         lease = self._leases.get(lease_id)
         if lease is not None:  # else it was revoked meanwhile
             lease.renewals.append(requested_at)
             self._check(lease_id, lease, requested_at)
 
-    def on_not_found(self, call_id: int) -> None:
+    def on_not_found(self, call: object) -> None:
         """Check that a lease reported as missing was inactive at some point during the call."""
-        lease_id, _, lease_at_arrival = self._requests.pop(call_id)
+        lease_id, _, lease_at_arrival = self._requests.pop(call)
         self._tracker.checks["Lease lifetime"] += 1
         if lease_at_arrival is not None and lease_id in self.active and self._leases[lease_id] is lease_at_arrival:
             self._tracker.fail("Lease lifetime", f"active lease {lease_id} was reported as not found")

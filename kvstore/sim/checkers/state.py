@@ -38,7 +38,7 @@ class _Node:
     committed: dict[int, bytes] = field(default_factory=dict)
     """The hash of every state that this node committed, by `applied_end`."""
     sqlite_committed_end: int = 0
-    reads: dict[int, tuple[Slot, int]] = field(default_factory=dict)
+    reads: dict[object, tuple[Slot, int]] = field(default_factory=dict)
     """For each pending read: the `decided_end` at its arrival, and how many confirmations had started by then."""
     pending_confirmations: dict[ReadId, int] = field(default_factory=dict)
     """Pending leadership confirmations, numbered cluster-wide in starting order."""
@@ -249,7 +249,7 @@ class StateChecker:
 
     # Clients
 
-    def on_read_request(self, machine_id: MachineId, request_id: int) -> None:
+    def on_read_request(self, machine_id: MachineId, request_id: object) -> None:
         """Record the arrival of a linearizable read, which must see every slot decided so far."""
         self._nodes[machine_id].reads[request_id] = (self._consensus.decided_end, self._confirmations_started)
 
@@ -264,7 +264,7 @@ class StateChecker:
             self._latest_successful_confirmation, self._nodes[machine_id].pending_confirmations.pop(read_id)
         )
 
-    def on_read_allowed(self, machine_id: MachineId, request_id: int, *, applied_end: int) -> None:
+    def on_read_allowed(self, machine_id: MachineId, request_id: object, *, applied_end: int) -> None:
         """Check that a read sees a recent enough state, and that leadership was confirmed after the read arrived."""
         read = self._nodes[machine_id].reads.pop(request_id, None)
         self._checks["Linearizable reads"] += 1

@@ -11,7 +11,6 @@ from random import Random
 from typing import Any, Final
 
 from kvproto import paxos_pb2 as pb
-from kvproto.etcd.lock_pb2 import LockRequest, UnlockRequest
 
 from kvstore.configuration.changes import Change, ChangeOutcome, RefusalReason, reason_node_must_exit
 from kvstore.membership.handshaker import LogHandshaker
@@ -367,7 +366,6 @@ class Machine:
     def _stop(self, *, power_lost: bool) -> None:
         self.tasks.end()
         process, self._process, self._tasks, self.snapshot_problem = self._process, None, None, None
-        lock_calls = [] if process is None else process.locks.calls
         if process is not None:
             process.end()
         self.disk.crash(power_lost=power_lost)
@@ -381,9 +379,7 @@ class Machine:
         # Peers notice the closed connections soon, unless a power loss kept them from being closed.
         self._network.process_ended(self.id, detected_after_s=None if power_lost else self._rng.uniform(0.0, 0.01))
         if not power_lost:  # After a power loss, clients see no connection reset.
-            process.handler.process_ended()
-            for call in lock_calls:
-                call.respond(Unknown("the node's process ended"))
+            process.node.reset_connections()
 
     def intercept(self, _step: Step, /) -> bool:
         """Let a subclass see an I/O request of the replica before it is performed. Returning True skips it."""
@@ -394,7 +390,7 @@ class Machine:
         if self._tasks is not None:
             self._tasks.end()
         if self._process is not None:
-            self._process.locks.end()
+            self._process.node.end()
 
     def crash_at_failpoint(self, point: str, hits: int, *, then: Callable[[], None]) -> None:
         """Crash when the failpoint `point` has been reached `hits` times, and then call `then`."""
@@ -485,7 +481,7 @@ class Machine:
     @property
     def pending_requests(self) -> int:
         """The number of requests that the replica has accepted and not completed."""
-        return 0 if self._process is None else self._process.handler.pending_requests
+        return 0 if self._process is None else self._process.node.pending_requests
 
     # Inputs
 
@@ -606,21 +602,19 @@ class Machine:
 
     def change_membership(self, change: Change, respond: Callable[[ChangeOutcome | None], None]) -> None:
         """Request a change through this node, which must be up. `respond` gets None if the outcome is unknown."""
-        process = self.process
-        handler, acceptor_id = process.handler, process.log.acceptor_id
+        node, acceptor_id = self.process.node, self.process.log.acceptor_id
 
-        def answer(outcome: ChangeOutcome | None) -> None:
-            if outcome is not None:
-                change_id = process.replica.membership.change_id(request_id)
-                self._trace.emit(
-                    MembershipChangeAnswered(self._scheduler.now, self.id, acceptor_id, change, outcome, change_id)
-                )
-            respond(outcome)
+        async def serve() -> ChangeOutcome:
+            change_id = node.replica.membership.next_change_id
+            outcome = await node.change_members(change)
+            self._trace.emit(
+                MembershipChangeAnswered(self._scheduler.now, self.id, acceptor_id, change, outcome, change_id)
+            )
+            return outcome
 
         self._trace.emit(MembershipChangeRequested(self._scheduler.now, self.id, change))
-        request_id = handler.request_change(change, answer)
-        self._scheduler.after(self._rpc_timeout_s, partial(handler.cancel_change, request_id))
-        process.wake()
+        node.start(key := object(), serve, lambda outcome: respond(None if isinstance(outcome, Unknown) else outcome))
+        self._scheduler.after(self._rpc_timeout_s, partial(node.abandon, key, "timed out"))
 
     def run_on_replica(self, action: Callable[[Replica, float], object]) -> None:
         """Call `action(replica, now)` in the next iteration."""
@@ -630,16 +624,10 @@ class Machine:
 
     def call(self, call: Call) -> None:
         """Receive a client request."""
-        process = self._process
-        if process is None:
+        if self._process is None:
             call.respond(Failed("connection refused"))
-            return
-        handler, locks, request = process.handler, process.locks, call.request
-        if isinstance(request, LockRequest | UnlockRequest):
-            process.post(lambda _now: locks.start(call, request))
-            return
-        handler.register(call)  # so that the call fails if the process crashes before handling it
-        process.post(lambda _now: handler.handle(call))
+        else:
+            self._process.node.call(call)
 
     def call_watch_server(self, action: Callable[[WatchServer], None]) -> None:
         """Call `action` on the watch server between iterations, unless the process is paused or not up."""
@@ -650,10 +638,8 @@ class Machine:
 
     def cancel(self, call: Call) -> None:
         """Receive a client's cancellation of a call."""
-        process = self._process
-        if process is not None:
-            handler = process.locks if isinstance(call.request, LockRequest | UnlockRequest) else process.handler
-            process.post(lambda _now: handler.cancel(call))
+        if self._process is not None:
+            self._process.node.abandon(call, "cancelled")
 
 
 def _fail_on_corruption(error: StateCorrupt) -> None:

@@ -53,7 +53,7 @@ from kvstore.sim.engine.events import (
 from kvstore.sim.engine.instrumented import InstrumentedPaxos, InstrumentedStore
 from kvstore.sim.engine.network import Network
 from kvstore.sim.engine.scheduler import Clock, Scheduler, SimulatedEventLoop
-from kvstore.sim.engine.services import LockHandler, RequestHandler
+from kvstore.sim.engine.services import SimulatedNode
 from kvstore.sim.engine.state_file import StateFile
 from kvstore.sim.faults import Failpoint
 from kvstore.sim.workloads.watchers import WatchServer
@@ -184,10 +184,9 @@ class SimulatedProcess:
             clock=cluster_clock,
             make_paxos=self._make_paxos,
         )
-        self.handler = RequestHandler(machine_id, self.replica, self.store, state_checker)
         self.watch_server = WatchServer(machine_id, self.store, watch_rng)
         loop = SimulatedEventLoop(scheduler, clock, self.post)
-        self.locks = LockHandler(machine_id, self.store, self.handler, loop, self.post)
+        self.node = SimulatedNode(machine_id, self.replica, state_checker, loop, self.wake)
         # This verifies connecting peers against the cluster id and the members that are recorded in the log.
         self.handshaker = LogHandshaker(self.log, self.store, start_id=start_id, clock=cluster_clock)
         self._compared_run = self.handshaker.last_run
@@ -266,7 +265,7 @@ class SimulatedProcess:
     def end(self) -> None:
         """Stop permanently. Callbacks that are already scheduled become no-ops."""
         self._ended = True
-        self.locks.end()
+        self.node.end()
 
     def on_snapshot_installed(self) -> None:
         """Tell the checkers that the store has switched to a snapshot."""
@@ -337,7 +336,7 @@ class SimulatedProcess:
         if self._traced_durable_end != self._state_file.durable_end:
             end = self._traced_durable_end = Slot(self._state_file.durable_end)
             self._trace.emit(StateCheckpointed(self._scheduler.now, self._machine_id, self._acceptor_id, end))
-        if not self._inbox:
+        if not (self._inbox or self.node.has_work):
             self._trace.emit(TimerFired(self._scheduler.now, self._machine_id))
         causes: list[int] = []
         while self._inbox:
@@ -353,6 +352,7 @@ class SimulatedProcess:
             else:
                 item(now)
         self._causes = tuple(causes)
+        self.node.begin_iteration()
         self.replica.health.set_impairment(Impairment.LOW_DISK_SPACE, self._disk.space.check())
         self._steps = self.replica.run_loop_iteration(now)
         self._run_steps()
@@ -374,12 +374,12 @@ class SimulatedProcess:
             return
         self._steps = None
         self.watch_server.on_iteration_end()
-        self.locks.on_iteration_end()
+        self.node.respond(())
         self.paxos.check_invariants()
         deadline = self.replica.next_deadline()
         if self._thrifty:
             deadline = min(deadline, self._thrifty.deadline)
-        if self._inbox or deadline <= self._clock.now():
+        if self._inbox or self.node.has_work or deadline <= self._clock.now():
             self.wake()
         else:
             self._set_timer(deadline)
@@ -403,8 +403,7 @@ class SimulatedProcess:
                 self._send([self.replica.catch_up_reply(read, entries)])
             case Respond(responses):
                 self._hit_failpoint("apply.after")
-                for response in responses:
-                    self.handler.complete(response)
+                self.node.respond(responses)
             case ReportLeadership(change):
                 leader = (
                     None if change.leader is None else self._consensus.acceptor_log_checker.machine_of(change.leader)

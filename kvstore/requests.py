@@ -1,4 +1,7 @@
-"""Client requests on a node: each is passed to the replica, and waits until the node loop delivers its result."""
+"""Client requests on a node: each is passed to the replica, and waits until the node loop delivers its result.
+
+The server and the simulator both run this module, so it reads no clock and uses only the running event loop.
+"""
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
@@ -39,6 +42,9 @@ class _PendingRequests(Generic[T]):
     def __init__(self) -> None:
         self._futures: dict[int, asyncio.Future[T]] = {}
 
+    def __len__(self) -> int:
+        return len(self._futures)
+
     async def wait(self, request_id: int, *, cleanup: Callable[[int], object]) -> T:
         """Wait for a result, and call `cleanup` with the id however the wait ends."""
         self._futures[request_id] = asyncio.get_running_loop().create_future()
@@ -70,7 +76,7 @@ class _PendingRequests(Generic[T]):
 
 
 class ClientRequests:
-    """The request methods of `kvstore.api.backend.Backend`. The subclass `Node` runs the loop that answers them.
+    """The request methods of `kvstore.api.backend.Backend`. A subclass connects them to the node loop.
 
     Attributes:
         failed_writes: Number of proposals that were refused, withdrawn, or left with an unknown outcome.
@@ -87,7 +93,7 @@ class ClientRequests:
         self._member_changes: _PendingRequests[ChangeOutcome] = _PendingRequests()
         self._session_callbacks: dict[int, SessionResultsCallback] = {}
         self._request_count = 0  # only grows; the node loop uses it to see whether requests are still arriving
-        self._may_have_write_capacity = asyncio.Event()  # set by the node loop to make `submit_writes` try again
+        self._may_have_write_capacity = asyncio.Event()  # makes `submit_writes` try again
 
     async def write(self, entry: Entry) -> Response:
         """Replicate `entry` and return its etcd response, or raise `ApiError`."""
@@ -197,25 +203,27 @@ class ClientRequests:
         self._request_count += requests
         self._has_work.set()
 
-    def _deliver_to_client(self, response: ClientResponse) -> None:
-        match response:
-            case WriteApplied():  # the usual response; capturing its fields in the pattern is slower
-                self._writes.resolve(response.request_id, response.result)
-            case WriteFailed(request_id):  # the write may have been applied, but its result is lost
-                self.failed_writes += 1
-                lost = LeadershipLost()
-                self._writes.resolve(request_id, Rejection(lost.code, lost.message, outcome_unknown=True))
-            case ReadAllowed(request_id):
-                self._reads.resolve(request_id, None)
-            case LeasesRenewed(request_id, ttls_s):
-                self._renewals.resolve(request_id, ttls_s)
-            case MembershipResult(request_id, outcome):
-                self._member_changes.resolve(request_id, outcome)
-            case SessionReady(request_id, session):
-                self._session_opens.resolve(request_id, session)
-            case SessionResults(session, responses):
-                callback = self._session_callbacks.get(session)
-                if callback is not None:
-                    callback(responses)
-            case _:
-                assert_never(response)
+    def _deliver_to_clients(self, responses: Sequence[ClientResponse]) -> None:
+        for response in responses:
+            match response:
+                case WriteApplied():  # the usual response; capturing its fields in the pattern is slower
+                    self._writes.resolve(response.request_id, response.result)
+                case WriteFailed(request_id):  # the write may have been applied, but its result is lost
+                    self.failed_writes += 1
+                    lost = LeadershipLost()
+                    self._writes.resolve(request_id, Rejection(lost.code, lost.message, outcome_unknown=True))
+                case ReadAllowed(request_id):
+                    self._reads.resolve(request_id, None)
+                case LeasesRenewed(request_id, ttls_s):
+                    self._renewals.resolve(request_id, ttls_s)
+                case MembershipResult(request_id, outcome):
+                    self._member_changes.resolve(request_id, outcome)
+                case SessionReady(request_id, session):
+                    self._session_opens.resolve(request_id, session)
+                case SessionResults(session, results):
+                    callback = self._session_callbacks.get(session)
+                    if callback is not None:
+                        callback(results)
+                case _:
+                    assert_never(response)
+        self._may_have_write_capacity.set()

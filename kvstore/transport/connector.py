@@ -124,9 +124,11 @@ class Connector:
                     accepting.cancel()
                     await asyncio.gather(accepting, return_exceptions=True)
 
-    async def call_hello(self, address: str, request: pb.HelloRequest) -> pb.HelloReply | None:
-        """Call `Hello`. Return None if no valid reply arrives within `HELLO_TIMEOUT_S`."""
-        return await self.call_unary(address, HELLO_METHOD, request, pb.HelloReply, timeout_s=HELLO_TIMEOUT_S)
+    async def call_hello(
+        self, address: str, request: pb.HelloRequest, *, timeout_s: float = HELLO_TIMEOUT_S
+    ) -> pb.HelloReply | None:
+        """Call `Hello`. Return None if connecting and getting a valid reply take longer than `timeout_s`."""
+        return await self.call_unary(address, HELLO_METHOD, request, pb.HelloReply, timeout_s=timeout_s)
 
     async def call_unary(
         self, address: str, method: str, request: Message, reply_class: type[ReplyT], *, timeout_s: float

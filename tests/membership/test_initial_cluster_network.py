@@ -120,6 +120,19 @@ async def test_malformed_replies_and_errors_are_retried(addresses, caplog: pytes
     assert "malformed reply" in caplog.text
 
 
+async def test_bootstrap_waits_for_the_replies_of_distant_peers(addresses, monkeypatch: pytest.MonkeyPatch) -> None:
+    del addresses[THREE]
+    connect = Connector.connect
+
+    async def connect_slowly(*arguments) -> None:
+        await asyncio.sleep(1.4)  # the handshakes of TCP and TLS, at 350 ms each way
+        await connect(*arguments)
+
+    monkeypatch.setattr(Connector, "connect", connect_slowly)
+    async with serve_hello(ONE, addresses) as one, serve_hello(TWO, addresses) as two:
+        assert isinstance((await asyncio.gather(run_bootstrap(one), run_bootstrap(two)))[0], ClusterIdentity)
+
+
 async def test_cancellation_leaks_no_tasks(addresses) -> None:
     one = ClusterBootstrap(node_id=ONE, storage_id=make_storage_id(ONE), peers=addresses)
     before = asyncio.all_tasks()

@@ -151,9 +151,10 @@ class ClientRequests:
             self.replica.writes.detach(session)
 
     def withdraw_write(self, session: int, sequence: int) -> bool:
-        """Cancel the session's write number `sequence`. Return True if this node has not proposed it and never will."""
-        self.failed_writes += 1
-        return self.replica.writes.cancel(session, sequence)
+        """Cancel the session's write number `sequence` if it was never proposed, and return whether that is so."""
+        is_withdrawn = self.replica.writes.withdraw(session, sequence)
+        self.failed_writes += is_withdrawn
+        return is_withdrawn
 
     async def submit_writes(self, session: int, entries: Sequence[Entry]) -> None:
         """Queue the writes of an attached session, waiting while the replica is overloaded."""

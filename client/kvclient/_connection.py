@@ -12,6 +12,7 @@ import math
 from collections.abc import Coroutine
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import Any, TypeVar
 
 from kvproto.etcd.rpc_pb2 import LeaseRevokeResponse
@@ -143,18 +144,17 @@ class ConnectionManager:
         timeout_s: Duration | None,
         *,
         cluster_id: int = 0,
-        hedge: bool = False,
         is_idempotent: bool = False,
     ) -> T:
         """Execute a call as a unary RPC, with retries where they are safe.
+
+        A slow attempt that may be repeated keeps running while the next endpoint is tried, and its answer counts.
 
         Args:
             call: The request.
             timeout_s: Time for all attempts; None for the client's default.
             cluster_id: The only cluster that may execute the call. With 0, a write is restricted to the cluster that
                 the client saw last and a read is unrestricted.
-            hedge: For reads only. Keep a slow attempt running while the next endpoint is tried, and use whichever
-                response arrives first.
             is_idempotent: For writes only. Retry even after an attempt that may have been applied.
 
         Raises:
@@ -167,24 +167,19 @@ class ConnectionManager:
         required_id = cluster_id or (0 if call.is_read else cluster.id)
         retries = self.context.new_retry_state(is_read=call.is_read, is_idempotent=is_idempotent, timeout_s=timeout_s)
         attempt = retries.first_attempt()
-        running: dict[asyncio.Task[bytes | Failure], str] = {}  # the hedged attempts and their endpoints
+        running: dict[asyncio.Task[bytes | Failure], str] = {}  # the unanswered attempts and their endpoints
+        is_safe_to_retry = call.is_read or is_idempotent
+        send = partial(self._send, call, cluster_id=required_id, can_fail_over=True, is_safe_to_retry=is_safe_to_retry)
         try:
             while True:
                 if attempt.backoff_s:
                     await asyncio.sleep(attempt.backoff_s)
-                if hedge:
+                if running or (is_safe_to_retry and len(self.context.endpoints) > 1):
                     until_deadline = replace(attempt, timeout_s=remaining_s(retries.deadline, monotonic()))
-                    task = asyncio.create_task(self._send(call, until_deadline, cluster_id=required_id))
-                    running[task] = attempt.endpoint
+                    running[asyncio.create_task(send(until_deadline))] = attempt.endpoint
                     response, attempt = await _first_response(running, attempt)
-                else:
-                    response = await self._send(
-                        call,
-                        attempt,
-                        cluster_id=required_id,
-                        can_fail_over=True,
-                        is_safe_to_retry=call.is_read or is_idempotent,
-                    )
+                else:  # the attempt has all the remaining time
+                    response = await send(attempt)
                 result = _decode(call, response, attempt.endpoint)
                 if not isinstance(result, Failure):
                     if call.needs_leader and isinstance(response, bytes):

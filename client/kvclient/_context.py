@@ -129,6 +129,14 @@ class ClientContext:
             return [address for address in addresses if address in self.endpoints]
         return addresses
 
+    def stall_timeout_after(self, stalls: int) -> float:
+        """Return the stall timeout after that many in a row. It doubles each time that all endpoints have had a turn.
+
+        If every server is slower than the timeout, the client would otherwise abandon each attempt before its answer.
+        """
+        rounds = min(stalls // len(self.endpoints), 10)
+        return min(self.stall_timeout_s * 2.0**rounds, max(self.stall_timeout_s, STALL_TIMEOUT_SINGLE_S))
+
     def timeout_or_default(self, timeout_s: Duration | None) -> float:
         """Return the validated per-call timeout, or the client's default for None."""
         return self.timeout_s if timeout_s is None else validate_timeout(timeout_s)

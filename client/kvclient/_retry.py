@@ -230,8 +230,8 @@ class RetryState:
     """Schedules the attempts of one call, starting with the endpoint at `first_index`.
 
     A write attempt gets all the remaining time, because timing out early would make its outcome unknown. An attempt
-    of a read or an idempotent write gets only a share of that time, so that an unresponsive endpoint leaves time for
-    the others.
+    of a read or an idempotent write gets only a share of that time before the next one starts, so that an unresponsive
+    endpoint leaves time for the others.
     """
 
     def __init__(

@@ -307,10 +307,7 @@ class KeepAlive:
     async def _renew(self, now: float) -> None:
         try:
             call = _keep_alive_call(self.lease_id)
-            # With `hedge`, a slow attempt keeps running while the next endpoint is tried.
-            ttl_s = await self._connections.run_unary(
-                call, self._deadline.expires_at - now, cluster_id=self.cluster_id, hedge=True
-            )
+            ttl_s = await self._connections.run_unary(call, self._deadline.expires_at - now, cluster_id=self.cluster_id)
         except ClusterChanged:
             self._deadline.reset(0, requested_at=now)  # `_on_cluster_changed` has recorded the reason
         except KvError as error:

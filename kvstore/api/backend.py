@@ -113,7 +113,10 @@ class Backend(StateBackend, Protocol):
         """Queue writes of an attached session, waiting while the replica is overloaded."""
 
     def withdraw_write(self, session: int, sequence: int) -> bool:
-        """Try to withdraw a submitted write. Return True if this node has not proposed it and never will."""
+        """Withdraw a submitted write unless it may have been proposed, and return whether it was withdrawn.
+
+        A write that is not withdrawn stays pending, and gets its result once the node has a leader again.
+        """
 
     def leader(self) -> Leader:
         """Return the known leader, with its client URLs if it has published them."""

@@ -56,20 +56,17 @@ class SessionEngine:
 
     Args:
         endpoint: The initial server, used in error messages.
-        stall_timeout_s: How long a server with requests in flight may send nothing.
         single_endpoint: Whether there is no other server to fail over to.
         rng: Source of backoff jitter.
         can_log_in: Whether the client has a password with which to replace a rejected authentication token.
     """
 
-    def __init__(
-        self, *, endpoint: str, stall_timeout_s: float, single_endpoint: bool, rng: Random, can_log_in: bool = False
-    ) -> None:
+    def __init__(self, *, endpoint: str, single_endpoint: bool, rng: Random, can_log_in: bool = False) -> None:
         self._can_log_in = can_log_in
         self._needs_login = False
         self.endpoint = endpoint
         # Limits the requests and bytes in flight on the stream.
-        self._window = SendWindow(stall_timeout_s=stall_timeout_s)
+        self._window = SendWindow()
         # Holds calls that were rejected as UNAVAILABLE. If such rejections persist, the client tries another server.
         self._backoff = BackoffQueue(single_endpoint=single_endpoint, rng=rng)
         self._stream_failure: Failure | None = None  # why the last stream failed; None while one is open
@@ -127,9 +124,12 @@ class SessionEngine:
             batch.open.token = self._resume_token
         return batch
 
-    def on_opened(self, opened: Opened, *, endpoint: str, now: float) -> None:
-        """Start using a stream. If the server opened a different session, discard the old one."""
-        self._window.open(opened, now)
+    def on_opened(self, opened: Opened, *, endpoint: str, stall_timeout_s: float, now: float) -> None:
+        """Start using a stream. If the server opened a different session, discard the old one.
+
+        `stall_timeout_s` is how long this server may send nothing while it has requests in flight.
+        """
+        self._window.open(opened, now, stall_timeout_s=stall_timeout_s)
         if opened.session != self._writes.session:
             self._reset_session("the server no longer knows the session")
             self._writes.session = opened.session

@@ -28,9 +28,6 @@ class SendWindow:
     """Flow control for one stream: the number and total size of the requests in flight.
 
     A request counts until its response arrives or the stream ends, even if the call was abandoned.
-
-    Args:
-        stall_timeout_s: How long a server with requests in flight may send nothing.
     """
 
     __slots__ = (
@@ -44,8 +41,8 @@ class SendWindow:
         "requests_max",
     )
 
-    def __init__(self, *, stall_timeout_s: float) -> None:
-        self._stall_timeout_s = stall_timeout_s
+    def __init__(self) -> None:
+        self._stall_timeout_s = math.inf
         self._drain_deadline = math.inf
         self.is_open = False
         self.requests_max = 0
@@ -54,11 +51,12 @@ class SendWindow:
         self.bytes_in_flight = 0
         self.last_activity_at = 0.0
 
-    def open(self, opened: Opened, now: float) -> None:
+    def open(self, opened: Opened, now: float, *, stall_timeout_s: float) -> None:
         """Adopt the limits that the server announced for a new stream."""
         assert not self.is_open, "a stream is already open"
         assert not self.requests_in_flight, "requests are in flight without a stream"
         self.is_open = True
+        self._stall_timeout_s = stall_timeout_s
         self.requests_max = min(opened.requests_max or REQUESTS_MAX, REQUESTS_MAX)
         self.bytes_max = opened.bytes_max or DEFAULT_WINDOW_BYTES
         self.last_activity_at = now

@@ -29,7 +29,6 @@ from kvclient.errors import ClientClosed, Code, KvError
 logger = logging.getLogger(__name__)
 
 STREAM_METHOD: Final = "/kvstore.session.v1.Session/Stream"
-OPEN_TIMEOUT_S: Final = 2.0
 
 
 class StreamUnsupported(KvError):
@@ -53,7 +52,6 @@ class Pipeline:
         )
         self._engine = SessionEngine(
             endpoint=self._selector.endpoint,
-            stall_timeout_s=context.stall_timeout_s,
             # A host name may resolve to several servers.
             single_endpoint=context.single_endpoint and not is_host_name(context.endpoints[0]),
             can_log_in=bool(context.credentials.user),
@@ -65,6 +63,7 @@ class Pipeline:
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = math.inf
         self._closing_tasks: set[asyncio.Task[None]] = set()
+        self._stalls = 0  # streams that timed out since a call last succeeded
         self._has_connected = False
         self._flush_scheduled = False
         self.is_supported = True
@@ -164,6 +163,7 @@ class Pipeline:
             self._context.cluster.record_and_check_id(parse_new_cluster_id(failure), endpoint=stream.endpoint)
             if stream is not self._stream:  # a change of the cluster id drops all streams
                 return
+            self._stalls += stream.has_timed_out
             self._fail_over(failure)
             if stream.first_batch is None and failure.code is Code.NOT_FOUND:
                 self._engine.on_resume_rejected(failure)  # the server no longer knows the session
@@ -182,14 +182,13 @@ class Pipeline:
     def _open(self, endpoint: str) -> "_SessionStream":
         request = self._engine.open_request(self.loop.time())
         request.open.cluster_id = self._context.cluster.id
-        open_timeout_s = min(OPEN_TIMEOUT_S, self._context.stall_timeout_s)
         return _SessionStream(
             self,
             endpoint,
             self._pool,
             request,
             connect_timeout_s=self._context.connect_timeout_s,
-            open_timeout_s=open_timeout_s,
+            stall_timeout_s=self._context.stall_timeout_after(self._stalls),
         )
 
     def _activate(self, stream: "_SessionStream", first: ServerBatch) -> None:
@@ -197,7 +196,9 @@ class Pipeline:
         self._has_connected = True
         self._selector.on_connected(stream.endpoint)
         self._context.preferred_endpoint_index = self._selector.index
-        self._engine.on_opened(first.opened, endpoint=stream.endpoint, now=self.loop.time())
+        self._engine.on_opened(
+            first.opened, endpoint=stream.endpoint, stall_timeout_s=stream.stall_timeout_s, now=self.loop.time()
+        )
         if first.HasField("leader"):
             self._follow_leader(first.leader)
 
@@ -261,6 +262,7 @@ class Pipeline:
             engine.on_stream_lost(failure=None, now=now)
         elif reason is not None:
             assert self._stream is not None, "the engine is open without a stream"
+            self._stalls += reason is DisconnectReason.STALLED
             failure = Failure(Code.UNAVAILABLE, reason.value, engine.endpoint)
             self._fail_over(self._stream.discard_suspect_token_or_connection(failure))
         if self._leader_stream is not None and self._leader_stream.first_batch is not None and engine.is_drained(now):
@@ -271,7 +273,9 @@ class Pipeline:
         self._arm_timer()
 
     def _resolve_futures(self) -> None:
-        for call, result in self._engine.take_results():
+        if results := self._engine.take_results():
+            self._stalls = 0
+        for call, result in results:
             future = call.future
             if not future.done():
                 future.set_result(result)
@@ -305,14 +309,16 @@ class _SessionStream:
         open_request: ClientBatch,
         *,
         connect_timeout_s: float,
-        open_timeout_s: float,
+        stall_timeout_s: float,
     ) -> None:
         self.endpoint = endpoint
+        self.stall_timeout_s = stall_timeout_s
+        self.has_timed_out = False  # before the session was open
         self.first_batch: ServerBatch | None = None
         self._pipeline = pipeline
         self._pool = pool
         self._rpc: Stream  # set once connected
-        self._task = start_task(self._run(open_request, connect_timeout_s, open_timeout_s))
+        self._task = start_task(self._run(open_request, connect_timeout_s))
 
     def send(self, batch: ClientBatch) -> None:
         self._rpc.send(batch.SerializeToString())
@@ -330,7 +336,7 @@ class _SessionStream:
         self._task.cancel()
         return self._task
 
-    async def _run(self, open_request: ClientBatch, connect_timeout_s: float, open_timeout_s: float) -> None:
+    async def _run(self, open_request: ClientBatch, connect_timeout_s: float) -> None:
         with suppress(ClientClosed):
             rpc = await self._pool.open(
                 self.endpoint,
@@ -345,7 +351,7 @@ class _SessionStream:
                 return
             with rpc as self._rpc:
                 self.send(open_request)
-                self._pipeline.loop.call_later(open_timeout_s, self._check_opened)
+                self._pipeline.loop.call_later(self.stall_timeout_s, self._check_opened)
                 status = await rpc.read()  # waits for the RPC to end, since all messages go to `_on_message`
             if not isinstance(status, Failure):
                 status = Failure(Code.UNAVAILABLE, "the server ended the stream", self.endpoint)
@@ -353,6 +359,7 @@ class _SessionStream:
 
     def _check_opened(self) -> None:
         if self.first_batch is None:
+            self.has_timed_out = True
             self._rpc.fail(Code.UNAVAILABLE, "timed out opening a session")
 
     def _on_message(self, payload: bytes) -> None:

@@ -17,13 +17,12 @@ from kvproto.status import Code
 
 from kvstore.api.backend import Backend
 from kvstore.api.base import NoLeaderMonitor
-from kvstore.api.errors import ApiError, NoLeader, TimedOut
+from kvstore.api.errors import ApiError
 from kvstore.api.kv import KvService
 from kvstore.api.method import Context
 from kvstore.api.metrics import RequestMetrics
 from kvstore.api.session.stream import SessionStream
 
-_OPEN_TIMEOUT_S: Final = 1.0
 _TOKEN_BYTES: Final = 16
 
 
@@ -120,16 +119,9 @@ class SessionService(KvService):
         )
 
     async def _open_session(self, token: bytes, context: Context) -> int:
-        """Open a session with a short timeout, so that the client of a leaderless node can soon try another."""
-        if self.leader_monitor.is_leaderless:
-            raise NoLeader  # otherwise timed-out requests to open a session would pile up until there is a leader
-        opening = self._backend.open_session(_hash_token(token))
-        try:
-            return await self._with_deadline(opening, Context(timeout_s=min(context.timeout_s, _OPEN_TIMEOUT_S)))
-        except TimedOut:
-            if self._backend.status().leader is None:
-                raise NoLeader from None
-            raise
+        """Open a session, however slow the leader is. A node without one fails, so that the client can try another."""
+        with self.leader_monitor.fail_if_leaderless():
+            return await self._with_deadline(self._backend.open_session(_hash_token(token)), context)
 
 
 def _hash_token(token: bytes) -> bytes:

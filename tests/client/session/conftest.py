@@ -2,7 +2,6 @@
 
 import pytest
 from kvclient import _context
-from kvclient._session import pipeline
 
 from tests.client.session.driver import EngineDriver
 from tests.waiting import WAIT_S
@@ -17,6 +16,5 @@ def driver() -> EngineDriver:
 @pytest.fixture
 def no_stall_failover(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep a slow test machine from triggering failovers, which would change the request counts."""
-    # These limit how long the client waits for a session to open, and for a silent server, before it tries another.
-    monkeypatch.setattr(pipeline, "OPEN_TIMEOUT_S", WAIT_S)
+    # This limits how long the client waits for a session to open, and for a silent server, before it tries another.
     monkeypatch.setattr(_context, "STALL_TIMEOUT_MAX_S", WAIT_S)

@@ -60,9 +60,7 @@ class EngineDriver:
     """
 
     def __init__(self, *, single_endpoint: bool = False) -> None:
-        self.engine = SessionEngine(
-            endpoint=ENDPOINT, stall_timeout_s=STALL_TIMEOUT_S, single_endpoint=single_endpoint, rng=Random(1)
-        )
+        self.engine = SessionEngine(endpoint=ENDPOINT, single_endpoint=single_endpoint, rng=Random(1))
         self.now = 1000.0
 
     def submit(self, *pending: PendingCall) -> None:
@@ -76,7 +74,7 @@ class EngineDriver:
         request = self.engine.open_request(self.now)
         assert (request.HasField("open"), len(request.entries), len(request.reads)) == (True, 0, 0)
         opened = Opened(session=session, requests_max=requests_max, bytes_max=bytes_max)
-        self.engine.on_opened(opened, endpoint=ENDPOINT, now=self.now)
+        self.engine.on_opened(opened, endpoint=ENDPOINT, stall_timeout_s=STALL_TIMEOUT_S, now=self.now)
         self.resolve_futures()
         return request.open.session
 

@@ -21,12 +21,12 @@ import itertools
 from dataclasses import dataclass, replace
 from typing import Final, assert_never
 
+from kvstore.configuration.member_state import Impairment
 from kvstore.configuration.versions import LATEST_CLUSTER_VERSION, OLDEST_PEER_VERSION
 from kvstore.paxos.types import (
     NODE_ID_MAX,
     AcceptorId,
     Configuration,
-    Impairment,
     NodeId,
     generation_of,
     make_acceptor_id,

@@ -5,7 +5,7 @@ docs/guides/paxos-library.md lists the duties of its caller, the *driver*, and e
 Each log position, a `Slot`, is one instance of Paxos. A value is *chosen* once a quorum has accepted it in one
 `Ballot`. It is *decided* on a node once that node knows the chosen values of its slot and of all earlier slots.
 
-Read `messages`, `acceptor`, `phase_one` and `proposer` for the algorithm, then `follower` for elections.
+Read `messages`, `acceptor`, `phase_one` and `proposer` for the algorithm, then `election` and `follower`.
 
 Lamport, "Paxos Made Simple" (2001):
 
@@ -71,6 +71,7 @@ from kvstore.paxos.messages import (
     PreVote,
     PreVoteReply,
     Promise,
+    Receiving,
     SnapshotOffer,
     Transfer,
 )
@@ -80,7 +81,6 @@ from kvstore.paxos.types import (
     Asker,
     Ballot,
     Configuration,
-    Impairment,
     NodeId,
     Noop,
     NotLeader,
@@ -116,7 +116,6 @@ __all__ = [
     "Envelope",
     "Heartbeat",
     "HeartbeatReply",
-    "Impairment",
     "LeadershipChanged",
     "LearnRecord",
     "LogRead",
@@ -138,6 +137,7 @@ __all__ = [
     "ProposalId",
     "ReadId",
     "ReadReady",
+    "Receiving",
     "Record",
     "RecoveredState",
     "Role",

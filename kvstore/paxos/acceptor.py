@@ -9,10 +9,10 @@ from kvstore.paxos.durability import (
     AcceptRecord,
     DurabilityBarrier,
     LearnRecord,
-    Outbox,
     PromiseRecord,
     RecoveredState,
 )
+from kvstore.paxos.effects import Outbox
 from kvstore.paxos.messages import Accept, Accepted, AcceptedEntry, DecidedEntry, Nack, Prepare, Promise
 from kvstore.paxos.types import AcceptorId, Ballot, PaxosConfig, Payload, Slot, Value, WriteId
 

@@ -31,7 +31,6 @@ class CatchUpScheduler:
         self._round_trip_s = 0.0  # of the last page
         self.window = Window(config, bytes_max=config.page_bytes_max)
         self._empty_responses = 0
-        self._poll_count = 0
 
     def record_peer_progress(self, source: AcceptorId, decided_end: Slot) -> None:
         """Record that `source` has decided every slot below `decided_end`."""
@@ -97,8 +96,8 @@ class CatchUpScheduler:
     def next_peer_to_poll(self, peers: tuple[AcceptorId, ...]) -> AcceptorId | None:
         """Return the next peer, round-robin, to query when no slots are known to be missing."""
         # A non-voter that hears from no leader polls its peers to find out whether it has been promoted.
-        self._poll_count += 1
-        return peers[self._poll_count % len(peers)] if peers else None
+        self._rotate_source(peers)
+        return self._source
 
     def _reset_window(self) -> None:
         self.window = Window(self._config, bytes_max=self._config.page_bytes_max)

@@ -9,9 +9,9 @@ from typing import assert_never
 
 from kvstore.paxos.acceptor import Acceptor
 from kvstore.paxos.catch_up import CatchUpScheduler
-from kvstore.paxos.durability import DurabilityBarrier, EffectiveConfiguration, Outbox, RecoveredState
-from kvstore.paxos.effects import ClusterProgress, Effects, LeadershipChanged, LogRead, Role, Status
-from kvstore.paxos.election import Election
+from kvstore.paxos.durability import DurabilityBarrier, EffectiveConfiguration, RecoveredState
+from kvstore.paxos.effects import ClusterProgress, Effects, LeadershipChanged, LogRead, Outbox, Role, Status
+from kvstore.paxos.election import Delay, Election
 from kvstore.paxos.follower import Follower
 from kvstore.paxos.learner import Learner
 from kvstore.paxos.messages import (
@@ -27,12 +27,11 @@ from kvstore.paxos.messages import (
     PreVote,
     PreVoteReply,
     Promise,
+    Receiving,
     SnapshotOffer,
     Transfer,
 )
-from kvstore.paxos.priority import LeaderPriority
 from kvstore.paxos.proposer import Proposer
-from kvstore.paxos.step_aside import StepAside
 from kvstore.paxos.timeouts import AdaptiveTimeouts
 from kvstore.paxos.types import (
     ZERO_BALLOT,
@@ -40,8 +39,6 @@ from kvstore.paxos.types import (
     Asker,
     Ballot,
     Configuration,
-    Impairment,
-    Noop,
     PaxosConfig,
     Payload,
     ProposalId,
@@ -66,25 +63,35 @@ class Paxos:
         recovered: State read from disk at startup.
         rng: The only source of randomness.
         now: Current time in seconds. All calls must use the same monotonic clock.
+
+    Attributes:
+        context: Opaque bytes that this node's heartbeats and their replies carry. The driver may set them at any time,
+            for example to report its health, and the leader finds each member's in `progress`.
     """
 
     def __init__(self, config: PaxosConfig, recovered: RecoveredState, *, rng: Random, now: float) -> None:
         self.config = config
+        self.context = b""
         self._acceptor_id = config.acceptor_id
         self._now = now
         # The barrier collects log records, and holds back the messages that depend on them until they are durable.
         self._barrier = DurabilityBarrier(durable_promise=recovered.promised)
         self._outbox = Outbox(self._acceptor_id, self._barrier)
         self._acceptor = Acceptor(config, recovered, barrier=self._barrier, outbox=self._outbox)
-        self._learner = Learner(config, recovered, self._acceptor, self._barrier, self._on_slot_decided)
+        self._learner = Learner(
+            config,
+            recovered,
+            acceptor=self._acceptor,
+            barrier=self._barrier,
+            outbox=self._outbox,
+            on_decided=self._on_slot_decided,
+        )
         self._timeouts = AdaptiveTimeouts(config)
         self._catch_up = CatchUpScheduler(config, self._timeouts)
-        self._election = Election(config, self._timeouts, rng, highest_seen=recovered.promised, now=now)
-        self._election.set_first_election_timer(now)
+        self._election = Election(config, self._timeouts, rng, highest_seen=recovered.promised)
+        self._election.restart_timer(Delay.STARTED, now)
         if self._learner.configurations.voters_of_undecided_slots(self._learner.decided_end) == (config.acceptor_id,):
             self._election.deadline = now  # the only voter has no leader to wait for
-        self._step_aside = StepAside(self._timeouts)
-        self._priority = LeaderPriority(config.priority, self._timeouts)
         self._proposer = Proposer(
             config,
             timeouts=self._timeouts,
@@ -93,8 +100,6 @@ class Paxos:
             acceptor=self._acceptor,
             learner=self._learner,
             election=self._election,
-            step_aside=self._step_aside,
-            priority=self._priority,
         )
         self._follower = Follower(
             config,
@@ -105,10 +110,7 @@ class Paxos:
             election=self._election,
             proposer=self._proposer,
             timeouts=self._timeouts,
-            step_aside=self._step_aside,
-            priority=self._priority,
         )
-        self._log_reads: list[LogRead] = []
         self._leadership_reported: tuple[AcceptorId | None, Role, Ballot] = (None, Role.FOLLOWER, ZERO_BALLOT)
         self._learner.decide_learned()
 
@@ -120,26 +122,20 @@ class Paxos:
         self._dispatch(sender, message)
         self._make_progress()
 
-    def on_partial_message(self, sender: AcceptorId, *, may_be_decided: bool, now: float) -> None:
+    def heard_from(self, peer: AcceptorId, now: float, *, may_be_decided: bool = False) -> None:
         """Report that more of an incomplete message has arrived, so that a slow link is not taken for a dead one.
 
-        Call this about once per heartbeat interval while it holds. `may_be_decided` is for a connection that carries
-        `Decided` messages, as opposed to the one for Accepts and promises.
+        Call this about once per heartbeat interval while it holds. Set `may_be_decided` if the connection carries
+        `Decided` messages, which are then not requested again.
         """
         self._advance_clock(now)
+        self._on_sign_of_life(peer)
+        self._outbox.send(peer, Receiving())  # the peer gets no answers meanwhile, because its requests are held up
         if may_be_decided:
-            self._catch_up.on_partial_response(sender, self._now)
-        elif self._proposer.role is Role.FOLLOWER:
-            self._follower.on_partial_message(sender, self._now)
-        else:
-            self._proposer.on_partial_promise(sender, self._now)
+            self._catch_up.on_partial_response(peer, self._now)
 
-    def is_redundant_vote(self, vote: Accepted) -> bool:
-        """Return whether `vote` can be dropped because all its slots are already decided."""
-        return vote.end <= self._learner.decided_end
-
-    def propose(self, value: bytes, now: float, *, awaited_by: tuple[AcceptorId, ...] = ()) -> ProposalId:
-        """Propose `value` in the next free slot.
+    def propose(self, value: bytes | Value, now: float, *, awaited_by: tuple[AcceptorId, ...] = ()) -> ProposalId:
+        """Propose `value` in the next free slot. A `Configuration` takes effect `reconfig_delay_slots` after its slot.
 
         Values must be unique: if equal bytes are decided in the slot, they count as this proposal. The followers in
         `awaited_by` are sent this node's vote if that lets them decide the slot a round trip sooner, and are
@@ -152,15 +148,11 @@ class Paxos:
             NotLeader: If this node is not the leader or is transferring leadership.
             TooManySlotsInFlight: If `proposal_capacity` is 0.
         """
-        return self._propose(Payload(value), now, awaited_by)
-
-    def propose_configuration(self, configuration: Configuration, now: float) -> ProposalId:
-        """Like `propose`, but for a configuration, which takes effect `reconfig_delay_slots` after its own slot."""
-        return self._propose(configuration, now)
-
-    def propose_noop(self, now: float) -> ProposalId:
-        """Like `propose`, but only to keep any other value out of the slot."""
-        return self._propose(Noop(), now)
+        self._advance_clock(now)
+        value = Payload(value) if isinstance(value, bytes) else value
+        proposal_id = self._proposer.propose(value, self._now, awaited_by)
+        self._make_progress()
+        return proposal_id
 
     def pad_with_noops(self, now: float) -> None:
         """Propose no-ops up to the slot where a decided configuration takes effect ("Paxos Made Simple", §3)."""
@@ -181,30 +173,17 @@ class Paxos:
             NotLeader: If this node is not the leader.
         """
         self._advance_clock(now)
-        return self._proposer.confirm_leadership(asker)
+        return self._proposer.confirm_leadership(asker, self._now)
 
-    def announce_decided(self, now: float) -> None:
-        """Send `decided_end` to the followers in the next `take_effects`, instead of with a later message."""
-        self._advance_clock(now)
-        self._proposer.announce_decided(self._now)
-
-    def transfer_leadership(self, target: AcceptorId, now: float) -> None:
-        """Stop proposing, and make `target` campaign once all slots in flight are decided.
+    def transfer_leadership(self, target: AcceptorId, now: float, *, at_once: bool = False) -> None:
+        """Stop proposing, and make `target` campaign once all slots in flight are decided, or else `at_once`.
 
         Raises:
             NotLeader: If this node is not the leader.
         """
         self._advance_clock(now)
-        self._proposer.transfer_leadership(target, self._now)
+        self._proposer.transfer_leadership(target, self._now, at_once=at_once)
         self._make_progress()
-
-    def set_impairment(self, impairment: Impairment) -> None:
-        """Report why this node should not lead, or `NONE`. A leader then hands over once a healthy voter can lead."""
-        self._step_aside.reported = impairment
-
-    def decline_leadership(self) -> None:
-        """Report priority 0 from now on, so that a node that is about to stop is not handed leadership."""
-        self._priority.reported = 0
 
     def on_link_lost(self, acceptor_id: AcceptorId, now: float) -> None:
         """Report a broken connection. If `acceptor_id` is the leader, a pre-vote starts before the election timeout."""
@@ -240,10 +219,6 @@ class Paxos:
         self._learner.on_snapshot_installed(decided_end, configurations)
         self._make_progress()
 
-    def on_configuration_durable(self, epoch: int) -> None:
-        """Report that the state machine has durably applied all slots before configuration `epoch`'s first slot."""
-        self._learner.durable_epoch = epoch
-
     def on_log_truncated(self, *, first_slot: Slot) -> None:
         """Report that the log no longer contains the slots below `first_slot`."""
         assert self._acceptor.first_slot <= first_slot <= self._learner.decided_end
@@ -254,18 +229,13 @@ class Paxos:
 
     def take_effects(self) -> Effects:
         """Return and clear the work accumulated since the last call."""
-        self._proposer.send_heartbeat_if_due(self._now)
-        effects = Effects(
-            log_write=self._barrier.take_write(),
-            messages=self._outbox.take(),
-            decided=self._learner.take_decided(),
-            proposals_lost=self._learner.take_lost_proposals(),
-            reads_ready=self._proposer.take_reads_ready(),
-            reads_failed=self._proposer.take_reads_failed(),
-            log_reads=tuple(self._log_reads),
-            leadership_change=self._take_leadership_change(),
-        )
-        self._log_reads.clear()
+        self._proposer.send_heartbeat_if_due(self.context, self._now)
+        effects, self._outbox.effects = self._outbox.effects, Effects()
+        effects.log_write = self._barrier.take_write()
+        if self.leadership_changed:
+            leader, role, ballot = self._election.leader, self._proposer.role, self._election.ballot
+            self._leadership_reported = (leader, role, ballot)
+            effects.leadership_change = LeadershipChanged(leader, ballot, role)
         return effects
 
     def next_deadline(self) -> float:
@@ -298,24 +268,9 @@ class Paxos:
         return self._learner.decided_end
 
     @property
-    def is_catching_up(self) -> bool:
-        """Whether a peer is known to have decided slots that this node must still fetch."""
-        return self._catch_up.retry_at is not None
-
-    @property
     def leadership_changed(self) -> bool:
         """Whether the next effects will report a leadership change."""
         return self._leadership_reported != (self._election.leader, self._proposer.role, self._election.ballot)
-
-    @property
-    def made_no_progress(self) -> bool:
-        """Whether this node recently handed over because it got nothing decided, although a quorum answered it."""
-        return self._step_aside.made_no_progress(self._now)
-
-    @property
-    def has_healthy_quorum(self) -> bool:
-        """Whether the latest leader found a quorum of live voters that are not impaired."""
-        return self._step_aside.has_healthy_quorum
 
     @property
     def proposal_capacity(self) -> int:
@@ -349,6 +304,7 @@ class Paxos:
             first_slot=self._acceptor.first_slot,
             configuration_epoch=self._learner.configurations.at(decided_end).epoch,
             proposal_capacity=self._proposer.proposal_capacity,
+            is_catching_up=self._catch_up.retry_at is not None,
         )
 
     @property
@@ -377,11 +333,7 @@ class Paxos:
 
     def progress(self) -> ClusterProgress | None:
         """Return each member's progress as of its last heartbeat reply, or None if this node is not the leader."""
-        return self._proposer.progress(self._now)
-
-    def best_successor(self) -> AcceptorId | None:
-        """Return the best target for a leadership transfer; None if there is none or this node is not the leader."""
-        return self._proposer.best_successor(self._now)
+        return self._proposer.progress(self.context, self._now)
 
     def check_invariants(self) -> None:
         """Assert internal consistency. The simulator calls this after every input."""
@@ -398,12 +350,6 @@ class Paxos:
     def _advance_clock(self, now: float) -> None:
         self._now = max(self._now, now)
 
-    def _propose(self, value: Value, now: float, awaited_by: tuple[AcceptorId, ...] = ()) -> ProposalId:
-        self._advance_clock(now)
-        proposal_id = self._proposer.propose(value, self._now, awaited_by)
-        self._make_progress()
-        return proposal_id
-
     def _dispatch(self, sender: AcceptorId, message: Message) -> None:
         match message:
             case Accept():  # phase 2a
@@ -414,7 +360,7 @@ class Paxos:
             case Accepted():  # phase 2b
                 self._proposer.on_accepted(sender, message, self._now)
             case Heartbeat():
-                self._follower.on_heartbeat(sender, message, self._now)
+                self._follower.on_heartbeat(sender, message, self.context, self._now)
             case HeartbeatReply():
                 self._catch_up.record_peer_progress(sender, message.decided_end)
                 self._proposer.on_heartbeat_reply(sender, message, self._now)
@@ -432,6 +378,8 @@ class Paxos:
             case PreVoteReply():
                 self._catch_up.record_peer_progress(sender, message.decided_end)
                 self._follower.on_pre_vote_reply(sender, message, self._now)
+            case Receiving():
+                self._on_sign_of_life(sender)
             case CatchUp():
                 self._on_catch_up(sender, message)
             case Decided():
@@ -469,17 +417,26 @@ class Paxos:
                 missing = self._learner.count_missing(self._catch_up.peers_decided_end, ballot=ballot)
                 self._outbox.send(source, CatchUp(learned_end, missing, self._catch_up.window.bytes))
 
+    def _on_sign_of_life(self, peer: AcceptorId) -> None:
+        """Keep waiting for `peer`, because a large message to or from it is on its way."""
+        election = self._election
+        election.detector.heard_from(peer, self._now)
+        # Without a leader, the message is a promise, or the first Accept of the candidate that got one.
+        is_electing = self._proposer.role is Role.CANDIDATE or peer == self._acceptor.promised.acceptor_id
+        if election.leader == peer:
+            election.follow(election.ballot, self._now)
+        elif election.leader is None and is_electing:
+            election.restart_timer(Delay.CAMPAIGN, self._now)
+
     def _on_election_timeout(self) -> None:
         was_candidate = self._proposer.role is Role.CANDIDATE
         if was_candidate:
             self._proposer.step_down(self._now)
-        elif self._election.defer_campaign(self._now):
-            return
         if self._follower.start_pre_vote(self._now) or was_candidate:
             return
         # No pre-vote started, because this node is not a voter. It may have been promoted in a slot that it has not
         # learned yet, so it asks a peer for newer slots.
-        self._election.reset_timer(self._now)
+        self._election.restart_timer(Delay.CAMPAIGN, self._now)
         source = self._catch_up.next_peer_to_poll(self._catch_up_peers)
         if source is not None:
             self._outbox.send(source, CatchUp(self._learner.learned_end))
@@ -493,7 +450,7 @@ class Paxos:
         response = self._learner.serve_catch_up(sender, message)
         # Slots that are no longer cached in memory must be read from the log by the driver.
         if isinstance(response, LogRead):
-            self._log_reads.append(response)
+            self._outbox.effects.log_reads.append(response)
         else:
             self._outbox.send(sender, response)
 
@@ -514,10 +471,3 @@ class Paxos:
         if leader is None or leader == self._acceptor_id or leader in peers:
             return peers
         return (leader, *peers)
-
-    def _take_leadership_change(self) -> LeadershipChanged | None:
-        if not self.leadership_changed:
-            return None
-        leader, role, ballot = self._election.leader, self._proposer.role, self._election.ballot
-        self._leadership_reported = (leader, role, ballot)
-        return LeadershipChanged(leader, ballot, role)

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import Self
 
 from kvstore.paxos.messages import Accepted, Envelope, Message
-from kvstore.paxos.types import ZERO_BALLOT, AcceptorId, Ballot, Configuration, Slot, Value, WriteId
+from kvstore.paxos.types import ZERO_BALLOT, Ballot, Configuration, Slot, Value, WriteId
 
 
 @dataclass(frozen=True, slots=True)
@@ -181,39 +181,3 @@ class DurabilityBarrier:
             return False
         self._waiting[-1] = (write_id, Envelope(last.to, Accepted(previous.ballot, previous.start, new.end)))
         return True
-
-
-class Outbox:
-    """Outgoing messages. Those addressed to this node go to `to_self`, which `Paxos` handles as input."""
-
-    def __init__(self, acceptor_id: AcceptorId, barrier: DurabilityBarrier) -> None:
-        self._acceptor_id = acceptor_id
-        self._barrier = barrier
-        self._messages: list[Envelope[Message]] = []
-        self.to_self: deque[Message] = deque()
-
-    def send(self, to: AcceptorId, message: Message) -> None:
-        """Send `message` without waiting for the disk."""
-        self._post(Envelope(to, message))
-
-    def send_when_durable(self, to: AcceptorId, message: Message) -> None:
-        """Send `message` once all records so far are durable."""
-        envelope = self._barrier.send_when_durable(Envelope(to, message))
-        if envelope is not None:
-            self._post(envelope)
-
-    def on_persisted(self, write_id: WriteId) -> None:
-        """Release the messages that waited for writes up to `write_id`."""
-        for envelope in self._barrier.on_persisted(write_id):
-            self._post(envelope)
-
-    def take(self) -> tuple[Envelope[Message], ...]:
-        """Return and clear the messages that are ready for the network."""
-        messages, self._messages = self._messages, []
-        return tuple(messages)
-
-    def _post(self, envelope: Envelope[Message]) -> None:
-        if envelope.to == self._acceptor_id:
-            self.to_self.append(envelope.message)
-        else:
-            self._messages.append(envelope)

@@ -1,13 +1,14 @@
 """Outputs of the `Paxos` class: the node's status, and work for its *driver*, the caller that does all I/O."""
 
 import enum
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections import deque
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from kvstore.paxos.durability import LogWrite
+from kvstore.paxos.durability import DurabilityBarrier, LogWrite
 from kvstore.paxos.messages import Envelope, Message
-from kvstore.paxos.types import AcceptorId, Ballot, Impairment, ProposalId, ReadId, Slot, Value
+from kvstore.paxos.types import AcceptorId, Ballot, ProposalId, ReadId, Slot, Value, WriteId
 
 
 class Role(enum.Enum):
@@ -70,14 +71,45 @@ class Effects:
         reads_failed: Reads that no quorum confirmed before leadership was lost. Retry them with the new leader.
     """
 
-    log_write: LogWrite | None
-    messages: tuple[Envelope[Message], ...]
-    decided: tuple[DecidedValue, ...]
-    proposals_lost: tuple[ProposalId, ...]
-    reads_ready: tuple[ReadReady, ...]
-    reads_failed: tuple[ReadId, ...]
-    log_reads: tuple[LogRead, ...]
-    leadership_change: LeadershipChanged | None
+    log_write: LogWrite | None = None
+    messages: list[Envelope[Message]] = field(default_factory=list)
+    decided: list[DecidedValue] = field(default_factory=list)
+    proposals_lost: list[ProposalId] = field(default_factory=list)
+    reads_ready: list[ReadReady] = field(default_factory=list)
+    reads_failed: list[ReadId] = field(default_factory=list)
+    log_reads: list[LogRead] = field(default_factory=list)
+    leadership_change: LeadershipChanged | None = None
+
+
+class Outbox:
+    """Collects the next `effects`. Messages to this node go to `to_self` instead, which `Paxos` handles as input."""
+
+    def __init__(self, acceptor_id: AcceptorId, barrier: DurabilityBarrier) -> None:
+        self._acceptor_id = acceptor_id
+        self._barrier = barrier
+        self.effects = Effects()
+        self.to_self: deque[Message] = deque()
+
+    def send(self, to: AcceptorId, message: Message) -> None:
+        """Send `message` without waiting for the disk."""
+        self._post(Envelope(to, message))
+
+    def send_when_durable(self, to: AcceptorId, message: Message) -> None:
+        """Send `message` once all records so far are durable."""
+        envelope = self._barrier.send_when_durable(Envelope(to, message))
+        if envelope is not None:
+            self._post(envelope)
+
+    def on_persisted(self, write_id: WriteId) -> None:
+        """Release the messages that waited for writes up to `write_id`."""
+        for envelope in self._barrier.on_persisted(write_id):
+            self._post(envelope)
+
+    def _post(self, envelope: Envelope[Message]) -> None:
+        if envelope.to == self._acceptor_id:
+            self.to_self.append(envelope.message)
+        else:
+            self.effects.messages.append(envelope)
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,6 +120,7 @@ class Status:
         ballot: The leader's ballot or, without a leader, that of the latest leader or candidate.
         promised: The highest ballot whose promise is durable.
         proposal_capacity: How many more values this node can propose now.
+        is_catching_up: Whether a peer is known to have decided slots that this node must still fetch.
     """
 
     acceptor_id: AcceptorId
@@ -99,6 +132,7 @@ class Status:
     first_slot: Slot
     configuration_epoch: int
     proposal_capacity: int
+    is_catching_up: bool
 
 
 class MemberReport(NamedTuple):
@@ -107,18 +141,25 @@ class MemberReport(NamedTuple):
     sent_at: float  # when the leader sent the heartbeat
     decided_end: Slot
     lag_slots: int
-    durable_epoch: int  # epoch of the configuration in effect in the member's state machine, as saved on disk
-    version: int  # the member's `PaxosConfig.version`
-    impairment: Impairment = Impairment.NONE
-    priority: int = 1
+    context: bytes  # the member's `Paxos.context`
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterProgress:
-    """The leader's view of the cluster: a report for itself and for each member that has replied to a heartbeat."""
+    """The leader's view of the cluster.
+
+    Attributes:
+        reports: One for the leader, and one for each member that has replied to a heartbeat.
+        alive: The leader, and the members that it has heard from within the election timeout.
+        waiting_since: Since when the leader has had slots in flight without deciding one, or None if it has none.
+        election_timeout_s: The configured value, stretched on a slow network to cover two round trips.
+    """
 
     reports: Mapping[AcceptorId, MemberReport]
+    alive: Collection[AcceptorId]
     leader_since: float
+    waiting_since: float | None
+    is_transferring: bool
     election_timeout_s: float
 
     def replied_since(self, since: float) -> list[AcceptorId]:
@@ -126,6 +167,7 @@ class ClusterProgress:
         return [member for member, report in self.reports.items() if report.sent_at > since]
 
     def is_silent(self, member: AcceptorId, now: float) -> bool:
-        """Return whether `member` has not replied for an election timeout."""
-        report = self.reports.get(member)
-        return now - (self.leader_since if report is None else report.sent_at) >= self.election_timeout_s
+        """Return whether `member` has stopped answering, or has had an election timeout to begin."""
+        return member not in self.alive and (
+            member in self.reports or now - self.leader_since >= self.election_timeout_s
+        )

@@ -3,15 +3,69 @@
 A node campaigns only after a quorum of nodes confirm that they see no live leader (pre-vote; Raft thesis, §9.6). A
 node returning from a partition therefore cannot depose a healthy leader, and a flapping link cannot inflate ballots.
 This module affects only liveness: clocks decide when to campaign, never what is chosen.
-
-Failure detection uses the fixed `config.election_timeout_s`. Campaigns use `timeouts.election_timeout_s`, which grows
-with the measured round-trip time.
 """
 
+import enum
+from math import inf
 from random import Random
 
 from kvstore.paxos.timeouts import AdaptiveTimeouts
 from kvstore.paxos.types import ZERO_BALLOT, AcceptorId, Ballot, PaxosConfig
+
+
+class FailureDetector:
+    """Counts a peer as alive for one election timeout after each sign of life.
+
+    The signs are a message of the current ballot between a leader and its follower, and a large message that is on its
+    way. Other messages do not count: a deposed leader still sends PreVote, and so does a follower that hears nothing.
+
+    The timeout does not adapt to the round-trip time, because latency delays messages without spacing them out.
+    """
+
+    def __init__(self, config: PaxosConfig) -> None:
+        self._timeout_s = config.election_timeout_s
+        self._silent_at: dict[AcceptorId, float] = {}
+
+    def heard_from(self, peer: AcceptorId, now: float) -> None:
+        """Record a sign of life."""
+        self._silent_at[peer] = now + self._timeout_s
+
+    def expect(self, peer: AcceptorId, *, until: float) -> None:
+        """Count `peer` as alive for now, because its first reply takes a whole round trip."""
+        self._silent_at[peer] = until
+
+    def suspect(self, *peers: AcceptorId) -> None:
+        """Count these peers as silent until their next sign of life."""
+        for peer in peers:
+            self._silent_at.pop(peer, None)
+
+    def is_alive(self, peer: AcceptorId, now: float) -> bool:
+        """Return whether `peer` has given a recent sign of life."""
+        return now < self._silent_at.get(peer, -inf)
+
+    def alive(self, now: float) -> list[AcceptorId]:
+        """Return all peers that have."""
+        return [peer for peer, silent_at in self._silent_at.items() if now < silent_at]
+
+
+class Unit(enum.Enum):
+    """What a `Delay` is a multiple of."""
+
+    HEARTBEAT = enum.auto()
+    TIMEOUT = enum.auto()  # the configured election timeout
+    ADAPTIVE_TIMEOUT = enum.auto()  # the same, stretched on a slow network so that an election fits into it
+
+
+@enum.unique
+class Delay(enum.Enum):
+    """How long after each event a node starts a pre-vote: a random multiple of a unit, between two factors."""
+
+    STARTED = 1.5, 3.0, Unit.HEARTBEAT  # time for a heartbeat to arrive; an early pre-vote is harmless
+    LEADER_HEARD = 1.0, 2.0, Unit.TIMEOUT
+    LEADER_DISCONNECTED = 0.1, 1.0, Unit.HEARTBEAT  # only so that the followers do not all start at once
+    PRE_VOTE = 0.5, 1.0, Unit.ADAPTIVE_TIMEOUT  # time for a pre-vote, this node's or a peer's, to be answered
+    CAMPAIGN = 1.0, 2.0, Unit.ADAPTIVE_TIMEOUT  # time for a candidate, this node or a peer, to win
+    PREEMPTED = 0.1, 0.6, Unit.ADAPTIVE_TIMEOUT  # so that duelling candidates stop preempting each other
 
 
 class Election:
@@ -26,35 +80,40 @@ class Election:
         deadline: When to start a pre-vote, abandoning any campaign in progress.
     """
 
-    def __init__(
-        self, config: PaxosConfig, timeouts: AdaptiveTimeouts, rng: Random, *, highest_seen: Ballot, now: float
-    ) -> None:
+    def __init__(self, config: PaxosConfig, timeouts: AdaptiveTimeouts, rng: Random, *, highest_seen: Ballot) -> None:
         self._config = config
         self._timeouts = timeouts
         self._rng = rng
+        self.detector = FailureDetector(config)
         self.leader: AcceptorId | None = None
         self.ballot = ZERO_BALLOT
         self.highest_seen = highest_seen
-        self._leader_contact_at = float("-inf")
         self.pre_vote_id = 0
         self.pre_votes: dict[AcceptorId, None] | None = None  # used as an ordered set
         self.rejected_pre_votes: dict[AcceptorId, int] = {}
         self._has_postponed_pre_vote = False
-        self._has_deferred = False  # since the last contact with a leader
-        self.deadline = now
-        self.reset_timer(now)
+        self.deadline = inf
 
-    # Leader tracking
+    def restart_timer(self, delay: Delay, now: float) -> None:
+        """Cancel any pre-vote of this node, and schedule the next one."""
+        self.pre_votes = None
+        self.deadline = now + self._draw_s(delay)
+
+    def _draw_s(self, delay: Delay) -> float:
+        lowest, highest, unit = delay._value_  # `value` is a Python-level descriptor, and this runs for each Accept
+        factor: float = self._rng.uniform(lowest, highest)
+        if unit is Unit.ADAPTIVE_TIMEOUT:  # an election is under way, so the others have had their head start
+            return factor * self._timeouts.election_timeout_s
+        unit_s = self._config.heartbeat_s if unit is Unit.HEARTBEAT else self._config.election_timeout_s
+        return factor * unit_s + self._config.campaign_delay_s
+
+    # The leader
 
     def set_leader(self, leader: AcceptorId | None, ballot: Ballot) -> None:
         """Record the leader of `ballot`, or None if that ballot is still in phase 1."""
         self.leader = leader
         self.ballot = ballot
-        self.observe_ballot(ballot)
-
-    def clear_leader(self) -> None:
-        """Forget the leader but keep its ballot."""
-        self.leader = None
+        self.highest_seen = max(self.highest_seen, ballot)
 
     def observe_ballot(self, ballot: Ballot) -> None:
         """Make the next campaign use a higher ballot than `ballot`."""
@@ -66,57 +125,30 @@ class Election:
         # following a leader does not change what this node has promised.
         if ballot >= self.ballot or not self.has_live_leader(now):
             self.set_leader(ballot.acceptor_id, ballot)
-            self.on_leader_contact(now)
-
-    def on_leader_contact(self, now: float) -> None:
-        """Restart the election timer and cancel any pre-vote."""
-        self._leader_contact_at = now
-        self.pre_votes = None
-        self.rejected_pre_votes.clear()
-        self._has_postponed_pre_vote = self._has_deferred = False
-        self.deadline = now + self._config.election_timeout_s * self._rng.uniform(1.0, 2.0)
+            self.detector.heard_from(ballot.acceptor_id, now)
+            self.rejected_pre_votes.clear()
+            self._has_postponed_pre_vote = False
+            self.restart_timer(Delay.LEADER_HEARD, now)
 
     def on_leader_disconnected(self, now: float) -> None:
-        """Schedule an early pre-vote, with jitter so that the followers do not all start at once."""
-        self._leader_contact_at = float("-inf")
-        self.deadline = now + self._config.heartbeat_s * self._rng.uniform(0.1, 1.0)
+        """Stop counting the leader as alive, and bring the next pre-vote forward."""
+        assert self.leader is not None
+        self.detector.suspect(self.leader)
+        self.deadline = min(self.deadline, now + self._draw_s(Delay.LEADER_DISCONNECTED))
 
     def has_live_leader(self, now: float) -> bool:
-        """Return whether a leader's message arrived within the election timeout."""
-        return now - self._leader_contact_at < self._config.election_timeout_s
-
-    # Election timer
-
-    def set_first_election_timer(self, now: float) -> None:
-        """At startup, wait just long enough for a heartbeat. Timing out early is harmless, thanks to pre-vote."""
-        self.deadline = now + self._config.heartbeat_s * self._rng.uniform(1.5, 3.0)
-
-    def reset_timer(self, now: float) -> None:
-        """Give the current candidate, local or remote, enough time to win."""
-        self.deadline = now + self._timeouts.election_timeout_s * self._rng.uniform(1.0, 2.0)
-
-    def back_off(self, now: float) -> None:
-        """Wait after a Nack, so that duelling candidates do not keep preempting each other."""
-        self.deadline = now + self._timeouts.election_timeout_s * self._rng.uniform(0.1, 0.6)
-
-    def defer_campaign(self, now: float) -> bool:
-        """If this node has priority 0, wait once until every other voter's timer has fired. Return whether it waits."""
-        if self._config.priority or self._has_deferred:
-            return False
-        self._has_deferred = True
-        self.clear_leader()
-        # Their timers do not adapt, so neither does this one: the estimate may date from a link that was slow earlier.
-        self.deadline = now + 1.5 * self._config.election_timeout_s
-        return True
+        """Return whether this node follows a leader that is alive."""
+        return self.leader is not None and self.detector.is_alive(self.leader, now)
 
     # Pre-vote
 
-    def start_pre_vote(self, acceptor_id: AcceptorId, now: float) -> int:
-        """Start a pre-vote that only the local `acceptor_id` has granted so far, and return `pre_vote_id`."""
+    def start_pre_vote(self, now: float) -> int:
+        """Give up on the leader, start a pre-vote that only this node has granted so far, and return its id."""
+        self.restart_timer(Delay.PRE_VOTE, now)
+        self.leader = None
         self.pre_vote_id += 1
+        self.pre_votes = {self._config.acceptor_id: None}
         self._has_postponed_pre_vote = False
-        self.pre_votes = {acceptor_id: None}
-        self.deadline = now + self._timeouts.election_timeout_s * self._rng.uniform(0.5, 1.0)
         return self.pre_vote_id
 
     def record_pre_vote(self, acceptor_id: AcceptorId, pre_vote_id: int) -> bool:
@@ -126,16 +158,11 @@ class Election:
         self.pre_votes[acceptor_id] = None
         return True
 
-    def end_pre_vote(self) -> None:
-        """Ignore further replies to the current pre-vote."""
-        self.pre_votes = None
-
     def on_pre_vote_granted(self, now: float) -> None:
         """Postpone the local pre-vote after granting a peer's, to give that peer time to win.
 
         Further grants do not postpone it again, because this node may be the only one that can reach a quorum.
         """
-        if self._has_postponed_pre_vote:
-            return
-        self._has_postponed_pre_vote = True
-        self.deadline = max(self.deadline, now + self._timeouts.election_timeout_s * self._rng.uniform(0.5, 1.0))
+        if not self._has_postponed_pre_vote:
+            self._has_postponed_pre_vote = True
+            self.deadline = max(self.deadline, now + self._draw_s(Delay.PRE_VOTE))

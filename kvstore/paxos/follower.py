@@ -2,9 +2,8 @@
 
 from kvstore.paxos.acceptor import Acceptor
 from kvstore.paxos.catch_up import CatchUpScheduler
-from kvstore.paxos.durability import Outbox
-from kvstore.paxos.effects import Role
-from kvstore.paxos.election import Election
+from kvstore.paxos.effects import Outbox, Role
+from kvstore.paxos.election import Delay, Election
 from kvstore.paxos.learner import Learner
 from kvstore.paxos.messages import (
     Accept,
@@ -15,9 +14,7 @@ from kvstore.paxos.messages import (
     PreVoteReply,
     Transfer,
 )
-from kvstore.paxos.priority import LeaderPriority
 from kvstore.paxos.proposer import Proposer
-from kvstore.paxos.step_aside import StepAside
 from kvstore.paxos.timeouts import AdaptiveTimeouts
 from kvstore.paxos.types import ZERO_BALLOT, AcceptorId, Ballot, PaxosConfig, Slot
 
@@ -36,8 +33,6 @@ class Follower:
         election: Election,
         proposer: Proposer,
         timeouts: AdaptiveTimeouts,
-        step_aside: StepAside,
-        priority: LeaderPriority,
     ) -> None:
         self._config = config
         self._acceptor_id = config.acceptor_id
@@ -48,9 +43,7 @@ class Follower:
         self._election = election
         self._proposer = proposer
         self._timeouts = timeouts
-        self._step_aside = step_aside
         self._announced = ZERO_BALLOT, Slot(0)  # a leader's ballot and its latest `decided_end`
-        self._priority = priority
 
     # Following
 
@@ -61,8 +54,7 @@ class Follower:
             self._election.set_leader(None, ballot)
         if self._election.leader is None:
             # Each Prepare asks for one page of the promise and so shows progress. Give the candidate more time.
-            self._election.end_pre_vote()
-            self._election.reset_timer(now)
+            self._election.restart_timer(Delay.CAMPAIGN, now)
 
     def follow(self, sender: AcceptorId, message: Accept | Heartbeat, now: float) -> None:
         """Follow a leader whose ballot is not below the promise, and learn which slots it has decided."""
@@ -79,14 +71,7 @@ class Follower:
         if ballot >= self._acceptor.promised:  # the same as receiving that message again now
             self._learner.decide_below(end, ballot=ballot)
 
-    def on_partial_message(self, sender: AcceptorId, now: float) -> None:
-        """Take a large Accept that is still arriving as a sign of the leader's life, and give one in return."""
-        ballot = max(self._election.ballot, self._acceptor.promised)
-        if ballot.acceptor_id == sender:
-            self._election.follow(ballot, now)
-            self._outbox.send(sender, HeartbeatReply(ballot, 0, 0.0, self._learner.decided_end))
-
-    def on_heartbeat(self, sender: AcceptorId, message: Heartbeat, now: float) -> None:
+    def on_heartbeat(self, sender: AcceptorId, message: Heartbeat, context: bytes, now: float) -> None:
         """Learn which slots are decided, and confirm the sender's leadership."""
         if message.ballot < self._acceptor.promised:
             self._outbox.send(sender, Nack(self._acceptor.promised))
@@ -94,19 +79,7 @@ class Follower:
         self.follow(sender, message, now)
         self._timeouts.adopt_leader_estimate(message.round_trip_timeout_s)
         decided_end = self._learner.decided_end
-        self._step_aside.has_healthy_quorum = message.has_healthy_quorum
-        if decided_end < message.decided_end:
-            self._step_aside.on_lagging(now)
-        reply = HeartbeatReply(
-            message.ballot,
-            message.heartbeat_number,
-            message.sent_at,
-            decided_end,
-            self._learner.durable_epoch,
-            self._config.version,
-            self._step_aside.impairment(now),
-            self._priority.reported,
-        )
+        reply = HeartbeatReply(message.ballot, message.heartbeat_number, message.sent_at, decided_end, context)
         self._outbox.send(sender, reply)
 
     # Pre-vote (Raft thesis, §9.6)
@@ -115,7 +88,7 @@ class Follower:
         """Reply whether this node has a live leader."""
         # A PreVote from the presumed leader means that it has stepped down.
         has_live_leader = self._proposer.role is Role.LEADER or (
-            self._election.leader not in (None, sender) and self._election.has_live_leader(now)
+            self._election.leader != sender and self._election.has_live_leader(now)
         )
         if has_live_leader:
             self._election.rejected_pre_votes[sender] = message.pre_vote_id
@@ -140,8 +113,7 @@ class Follower:
         """Send PreVote to the other voters. Return False if this node is not eligible to campaign."""
         if not self._is_voter:
             return False
-        self._election.clear_leader()
-        pre_vote_id = self._election.start_pre_vote(self._acceptor_id, now)
+        pre_vote_id = self._election.start_pre_vote(now)
         self._timeouts.on_pre_vote_sent(pre_vote_id, self._acceptor_id, now)
         for voter in self._other_voters:
             self._outbox.send(voter, PreVote(pre_vote_id))
@@ -164,16 +136,12 @@ class Follower:
         """Campaign at the leader's request, skipping the pre-vote (Raft thesis, §3.10)."""
         if message.ballot < self._acceptor.promised or self._proposer.role is not Role.FOLLOWER or not self._is_voter:
             return
-        self._campaign(now)
+        self._proposer.campaign(now)
 
     def _campaign_if_pre_vote_won(self, now: float) -> None:
         pre_votes = self._election.pre_votes
         if pre_votes is not None and self._learner.configurations.is_joint_quorum(self._learner.decided_end, pre_votes):
-            self._campaign(now)
-
-    def _campaign(self, now: float) -> None:
-        self._election.end_pre_vote()
-        self._proposer.campaign(now)
+            self._proposer.campaign(now)
 
     @property
     def _is_voter(self) -> bool:

@@ -8,11 +8,9 @@ The leader *announces* `decided_end` to its followers in Accepts and heartbeats.
 `phase_one.adopted` holds the highest-ballot vote that the promises reported for each slot.
 """
 
-from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from math import inf
-from typing import Final
 
 from kvstore.paxos.acceptor import size_of
 from kvstore.paxos.configurations import ConfigurationSchedule, is_quorum
@@ -21,8 +19,6 @@ from kvstore.paxos.flow_control import AcceptFlow
 from kvstore.paxos.messages import Accepted, HeartbeatReply
 from kvstore.paxos.phase_one import PhaseOne
 from kvstore.paxos.types import AcceptorId, Configuration, Noop, PaxosConfig, ReadId, Slot, Value
-
-SUCCESSOR_LAG_SLOTS_MAX: Final = 128  # a successor must fetch the slots that it lacks before it decides any
 
 
 @dataclass(slots=True)
@@ -41,6 +37,21 @@ class Proposal:
     resend_at: dict[AcceptorId, float] = field(default_factory=dict)
     accepted_by: dict[AcceptorId, None] = field(default_factory=dict)  # used as an ordered set
     chosen: bool = False
+
+
+@dataclass(slots=True)
+class FollowerProgress:
+    """What the leader knows about one follower, like `Progress` in etcd's raft library.
+
+    Attributes:
+        flow: The Accepts that are on their way to it.
+        acked_heartbeat: The number of the latest heartbeat that it has answered. Only this confirms reads.
+        report: What it said in that answer.
+    """
+
+    flow: AcceptFlow
+    acked_heartbeat: int = 0
+    report: MemberReport | None = None
 
 
 @dataclass(slots=True)
@@ -78,23 +89,15 @@ class LeaderState:
         self.phase_one = phase_one
         self.ballot = phase_one.ballot
         self._next_slot = decided_end
-        self.last_decided_at = now
-        self._busy_since = now  # when `in_flight` last stopped being empty
+        self.elected_at = now
+        self.progress_at = now  # when a slot was last decided, or the first of those in flight was proposed
         self.in_flight: dict[Slot, Proposal] = {}
-        self._flows: defaultdict[AcceptorId, AcceptFlow] = defaultdict(lambda: AcceptFlow(config))
+        self.followers: dict[AcceptorId, FollowerProgress] = {}
         self.shared_end = Slot(0)  # followers may decide the slots below this one before the leader does
         self.transfer: PendingTransfer | None = None
         self.heartbeat_number = 0  # number of the latest heartbeat
         self.reads: list[_WaitingRead] = []
-        # Per follower, the send time of the latest heartbeat that it acknowledged.
-        self._last_contact: dict[AcceptorId, float] = dict.fromkeys(phase_one.promised_by, now)
-        self._last_busy: dict[AcceptorId, float] = {}
-        self._last_arrival: dict[AcceptorId, float] = {}  # when each follower's latest reply or vote arrived
-        self.reports: dict[AcceptorId, MemberReport] = {}  # each follower's progress, from its latest heartbeat reply
-        self.elected_at = now
-        self.health_check_at = now  # when to consider stepping aside next
-        self._acked_heartbeats: dict[AcceptorId, float] = {}  # the highest heartbeat number acknowledged, per follower
-        self.rtt_sampled_at = now  # send time of the last heartbeat used to measure the round trip to a quorum
+        self._rtt_sampled_at = now  # send time of the last heartbeat used to measure the round trip to a quorum
         self.heartbeat_at = now  # the first heartbeat is due immediately
         self.announced_end = decided_end  # last decided_end sent to the followers
         self._announce_at = inf
@@ -130,7 +133,7 @@ class LeaderState:
         slot = self.next_slot
         assert slot not in self.in_flight
         if not self.in_flight:
-            self._busy_since = now
+            self.progress_at = now
         self.in_flight[slot] = Proposal(value, awaited_by)
         self.phase_one.adopted.pop(slot, None)
         self._next_slot = Slot(slot + 1)
@@ -153,15 +156,12 @@ class LeaderState:
             return entry.value != value
         return slot >= self.phase_one.recovered_end or not isinstance(value, Noop)
 
-    def on_decided(self, slot: Slot, value: Value, *, now: float) -> None:
+    def on_decided(self, slot: Slot, *, now: float) -> None:
         """Stop tracking a decided slot."""
         self.in_flight.pop(slot, None)
         self.phase_one.adopted.pop(slot, None)
         self._next_slot = max(self._next_slot, Slot(slot + 1))
-        self.last_decided_at = now
-        if isinstance(value, Configuration):
-            for member in value.members:
-                self._last_contact.setdefault(member, now)  # Give new members a full timeout to reply.
+        self.progress_at = now
 
     def record_votes(self, sender: AcceptorId, *, start: Slot, end: Slot) -> None:
         """Count the votes of `sender` for the slots [start, end), and mark those with a quorum as chosen."""
@@ -204,7 +204,8 @@ class LeaderState:
 
         A withheld Accept is sent later if the slot is still undecided. Otherwise the member fetches the slot.
         """
-        proposal, report, flow = self.in_flight[slot], self.reports.get(member), self._flows[member]
+        proposal, follower = self.in_flight[slot], self.followers.get(member) or self._add_follower(member)
+        report, flow = follower.report, follower.flow
         if report is not None and report.lag_slots >= self._config.lookahead_slots:
             return False
         if not flow.try_send(size_of(proposal.value)):
@@ -220,7 +221,6 @@ class LeaderState:
         A timer alone would repeat Accepts that still wait on a slow link. One counts as lost only if a later heartbeat
         has arrived, and the member has since had time to write its vote.
         """
-        self._flows[member].on_heartbeat_reply(reply.heartbeat_number, now - reply.sent_at)
         due = []
         for slot, proposal in self.in_flight.items():
             if member in proposal.accepted_by:
@@ -240,8 +240,8 @@ class LeaderState:
     def start_heartbeat(self) -> None:
         """Advance `heartbeat_number` for a heartbeat that is about to be sent."""
         self.heartbeat_number += 1
-        for flow in self._flows.values():
-            flow.on_heartbeat_sent(self.heartbeat_number)
+        for follower in self.followers.values():
+            follower.flow.on_heartbeat_sent(self.heartbeat_number)
 
     def schedule_announcement(self, deadline: float) -> None:
         """Schedule a heartbeat for `deadline`, unless an Accept carries `decided_end` to the followers first."""
@@ -262,46 +262,38 @@ class LeaderState:
         deadline = min(self.heartbeat_at, self._announce_at, self.phase_one.resend_at)
         return deadline if self.transfer is None else min(deadline, self.transfer.deadline)
 
-    # Quorum contact and linearizable reads
+    # Heartbeat replies
 
-    def record_heartbeat_reply(
-        self, sender: AcceptorId, report: MemberReport, *, heartbeat_number: int, now: float
-    ) -> None:
-        """Record a follower's acknowledgement. Replies may arrive out of order."""
-        self._last_contact[sender] = max(self._last_contact.get(sender, report.sent_at), report.sent_at)
-        self._last_arrival[sender] = now
-        self._acked_heartbeats[sender] = max(self._acked_heartbeats.get(sender, 0), heartbeat_number)
-        self.reports[sender] = max(self.reports.get(sender, report), report)  # Reports are ordered by `sent_at`.
+    def record_reply(self, sender: AcceptorId, reply: HeartbeatReply, *, decided_end: Slot, now: float) -> None:
+        """Record a follower's answer to a heartbeat. Answers may arrive out of order."""
+        follower = self.followers.get(sender) or self._add_follower(sender)
+        follower.flow.on_heartbeat_reply(reply.heartbeat_number, now - reply.sent_at)
+        if reply.heartbeat_number >= follower.acked_heartbeat:
+            follower.acked_heartbeat = reply.heartbeat_number
+            lag_slots = max(0, decided_end - reply.decided_end)
+            follower.report = MemberReport(reply.sent_at, reply.decided_end, lag_slots, reply.context)
 
-    def record_contact(self, sender: AcceptorId, now: float) -> None:
-        """Record that a follower is busy with this leader's data, which holds up heartbeats. This confirms no read."""
-        self._last_busy[sender] = self._last_arrival[sender] = now
+    def sample_round_trip(self, decided_end: Slot, now: float) -> float | None:
+        """Return the age of the newest heartbeat that a quorum has answered, at most once per heartbeat interval."""
+        due_at = self._rtt_sampled_at + self._config.heartbeat_s
+        if now < due_at:
+            return None
+        answered = {member: report.sent_at for member, report in self.reports().items()} | {self._acceptor_id: now}
+        sent_at = self._configurations.highest_reached_by_quorum(decided_end, answered)
+        if sent_at < due_at:
+            return None
+        self._rtt_sampled_at = sent_at
+        return now - sent_at
 
-    def has_lost_quorum(self, decided_end: Slot, *, now: float, timeout_s: float) -> bool:
-        """Return whether no quorum has answered a heartbeat, or been busy with an Accept, within `timeout_s`.
+    def reports(self) -> dict[AcceptorId, MemberReport]:
+        """Return the latest report of each follower that has answered a heartbeat."""
+        return {member: follower.report for member, follower in self.followers.items() if follower.report is not None}
 
-        Latency delays replies but does not space them out. Once they have begun to arrive, a silence therefore counts
-        after two configured election timeouts, a follower's longest wait, however far `timeout_s` has been stretched.
-        """
-        silence_max_s = 2 * self._config.election_timeout_s
-        if now - self.last_quorum_contact(decided_end, now=now) < min(timeout_s, silence_max_s):
-            return False
-        arrivals = self._last_arrival | {self._acceptor_id: now}
-        if -inf < self._configurations.highest_reached_by_quorum(decided_end, arrivals) <= now - silence_max_s:
-            return True
-        heard = [
-            member
-            for times in (self._last_contact, self._last_busy)
-            for member, at in times.items()
-            if now - at < timeout_s
-        ]
-        return not self._configurations.is_joint_quorum(decided_end, [self._acceptor_id, *heard])
+    def _add_follower(self, member: AcceptorId) -> FollowerProgress:
+        self.followers[member] = FollowerProgress(AcceptFlow(self._config))
+        return self.followers[member]
 
-    def last_quorum_contact(self, decided_end: Slot, *, now: float) -> float:
-        """Return the latest time at which a quorum was known to follow this leader."""
-        return self._configurations.highest_reached_by_quorum(
-            decided_end, self._last_contact | {self._acceptor_id: now}
-        )
+    # Linearizable reads
 
     def add_read(self, read_id: ReadId, *, decided_end: Slot, voucher: AcceptorId) -> None:
         """Queue a read for confirmation. A heartbeat sent before the read arrived cannot confirm it."""
@@ -338,35 +330,6 @@ class LeaderState:
 
     def _confirmed_number(self, voucher: AcceptorId, decided_end: Slot) -> float:
         """Return the latest heartbeat that a quorum has answered, if this leader and `voucher` need not answer."""
-        acked_heartbeats = self._acked_heartbeats | {self._acceptor_id: inf, voucher: inf}
-        return self._configurations.highest_reached_by_quorum(decided_end, acked_heartbeats)
-
-    # Stepping aside
-
-    def live_followers(self, *, now: float, timeout_s: float) -> dict[AcceptorId, MemberReport]:
-        """Return the reports of the followers that answered a heartbeat sent within `timeout_s`."""
-        return {member: report for member, report in self.reports.items() if now - report.sent_at <= timeout_s}
-
-    def has_waited_in_vain(self, decided_end: Slot, *, wait_s: float) -> bool:
-        """Return whether a quorum that could vote answered heartbeats `wait_s` after the last sign of progress.
-
-        A follower that lags may be unable to vote yet. Another leader would have to wait for it too.
-        """
-        if not self.in_flight:
-            return False
-        deadline = max(self._busy_since, self.last_decided_at) + wait_s
-        able = [m for m, r in self.reports.items() if r.sent_at >= deadline and r.decided_end >= decided_end]
-        return bool(able) and self._configurations.is_joint_quorum(decided_end, [self._acceptor_id, *able])
-
-    def best_successor(self, voters: tuple[AcceptorId, ...], *, now: float, timeout_s: float) -> AcceptorId | None:
-        """Return a voter that replied within `timeout_s`, if any. Rank by health, then priority, then progress."""
-
-        def rank(voter: AcceptorId) -> tuple[bool, int, int, int]:
-            report = self.reports.get(voter)
-            if report is None:
-                return True, 0, 0, -voter
-            priority = report.priority if report.lag_slots <= SUCCESSOR_LAG_SLOTS_MAX else 0
-            return not report.impairment, priority, report.decided_end, -voter
-
-        live = [v for v in voters if v != self._acceptor_id and now - self._last_contact.get(v, -inf) <= timeout_s]
-        return max(live, key=rank, default=None)
+        acked: dict[AcceptorId, float] = {member: each.acked_heartbeat for member, each in self.followers.items()}
+        acked[self._acceptor_id] = acked[voucher] = inf
+        return self._configurations.highest_reached_by_quorum(decided_end, acked)

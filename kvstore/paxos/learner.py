@@ -20,7 +20,7 @@ from collections.abc import Callable
 from kvstore.paxos.acceptor import Acceptor, size_of
 from kvstore.paxos.configurations import ConfigurationSchedule, is_quorum
 from kvstore.paxos.durability import DurabilityBarrier, EffectiveConfiguration, RecoveredState
-from kvstore.paxos.effects import DecidedValue, LogRead
+from kvstore.paxos.effects import DecidedValue, LogRead, Outbox
 from kvstore.paxos.messages import Accepted, CatchUp, Decided, DecidedEntry, SnapshotOffer
 from kvstore.paxos.types import AcceptorId, Ballot, Configuration, PaxosConfig, ProposalId, Slot, Value, WriteId
 
@@ -36,13 +36,16 @@ class Learner:
         self,
         config: PaxosConfig,
         recovered: RecoveredState,
+        *,
         acceptor: Acceptor,
         barrier: DurabilityBarrier,
+        outbox: Outbox,
         on_decided: Callable[[Slot, Value], None],
     ) -> None:
         self._config = config
         self._acceptor = acceptor
         self._barrier = barrier
+        self._outbox = outbox
         self._on_decided = on_decided
         # A decided configuration takes effect `reconfig_delay_slots` slots later.
         self.configurations = ConfigurationSchedule(
@@ -51,15 +54,11 @@ class Learner:
         self.configurations.drop_superseded(recovered.decided_end)
         self.decided_end = recovered.decided_end
         self.first_cached_slot = recovered.decided_end  # first decided slot still in memory
-        # The epoch of the configuration that is in effect in the state machine on disk.
-        self.durable_epoch = 0
         self._cached_bytes = 0
         self._snapshot_end = Slot(0)  # first slot after the last installed snapshot
         self._proposals: dict[Slot, list[tuple[ProposalId, Value]]] = {}
         # Values that are chosen as soon as the write with this node's vote is durable.
         self._chosen_once_durable: dict[Slot, tuple[WriteId, DecidedEntry]] = {}
-        self._decided: list[DecidedValue] = []
-        self._lost_proposals: list[ProposalId] = []
 
     # Deciding
 
@@ -75,8 +74,8 @@ class Learner:
             if proposed == value:
                 winning_id = proposal_id
             else:
-                self._lost_proposals.append(proposal_id)
-        self._decided.append(DecidedValue(slot, value, winning_id))
+                self._outbox.effects.proposals_lost.append(proposal_id)
+        self._outbox.effects.decided.append(DecidedValue(slot, value, winning_id))
         self.decided_end = Slot(slot + 1)
         if isinstance(value, Configuration):
             self.configurations.decide(slot, value)
@@ -173,21 +172,9 @@ class Learner:
                 end = Slot(end + 1)
         self.decide_learned()
 
-    # Outcomes
-
     def track_proposal(self, slot: Slot, proposal_id: ProposalId, value: Value) -> None:
         """Remember a local proposal until its slot is decided."""
         self._proposals.setdefault(slot, []).append((proposal_id, value))
-
-    def take_decided(self) -> tuple[DecidedValue, ...]:
-        """Return the slots decided since the last call."""
-        decided, self._decided = self._decided, []
-        return tuple(decided)
-
-    def take_lost_proposals(self) -> tuple[ProposalId, ...]:
-        """Return the local proposals whose slot another value won, or a snapshot skipped, since the last call."""
-        lost, self._lost_proposals = self._lost_proposals, []
-        return tuple(lost)
 
     # Serving lagging peers
 
@@ -223,12 +210,13 @@ class Learner:
 
     def on_snapshot_installed(self, decided_end: Slot, configurations: tuple[EffectiveConfiguration, ...]) -> None:
         """Skip to `decided_end` and report the local proposals below it as lost."""
+        effects = self._outbox.effects
         for slot in [s for s in self._acceptor.accepted if s < decided_end]:
             self._acceptor.evict(slot)
         for slot in [s for s in self._proposals if s < decided_end]:
-            self._lost_proposals += [proposal_id for proposal_id, _ in self._proposals.pop(slot)]
-        self._lost_proposals += [d.proposal_id for d in self._decided if d.proposal_id is not None]
-        self._decided.clear()
+            effects.proposals_lost += [proposal_id for proposal_id, _ in self._proposals.pop(slot)]
+        effects.proposals_lost += [d.proposal_id for d in effects.decided if d.proposal_id is not None]
+        effects.decided.clear()
         self.decided_end = self.first_cached_slot = self._snapshot_end = decided_end
         self._cached_bytes = 0
         self.configurations = ConfigurationSchedule(

@@ -5,12 +5,9 @@ sender's log is on disk; all other messages are sent immediately.
 """
 
 from dataclasses import dataclass
-from typing import Final, Generic, TypeVar
+from typing import Generic, TypeVar
 
-from kvstore.paxos.types import AcceptorId, Ballot, Impairment, Slot, Value
-
-EMPTY_PAGE_START: Final = Slot(2**62)
-"""A `Prepare.page_start` beyond all votes, with which a candidate shows that it is alive without asking for any."""
+from kvstore.paxos.types import AcceptorId, Ballot, Slot, Value
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,30 +103,23 @@ class Heartbeat:
     heartbeat_number: int
     sent_at: float
     round_trip_timeout_s: float = 0.0
-    has_healthy_quorum: bool = True  # whether the impaired members can be spared
+    context: bytes = b""  # the sender's `Paxos.context`
 
 
 @dataclass(frozen=True, slots=True)
 class HeartbeatReply:
-    """Confirms that the sender has promised no ballot above the leader's.
-
-    A reply with `heartbeat_number` 0 answers no heartbeat and confirms nothing. It only says that a large message from
-    the leader is still arriving, which holds up the heartbeats.
-
-    Attributes:
-        durable_epoch: The epoch of the member list in effect in the sender's state machine on disk.
-        version: The sender's `PaxosConfig.version`.
-        priority: The sender's `PaxosConfig.priority`, or 0 if it declines leadership.
-    """
+    """Confirms that the sender has promised no ballot above the leader's."""
 
     ballot: Ballot
     heartbeat_number: int
     sent_at: float
     decided_end: Slot
-    durable_epoch: int = 0
-    version: int = 0
-    impairment: Impairment = Impairment.NONE
-    priority: int = 1
+    context: bytes = b""  # the sender's `Paxos.context`
+
+
+@dataclass(frozen=True, slots=True)
+class Receiving:
+    """Says that a large message from the receiver is still arriving. It shows life, but confirms no leadership."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -183,6 +173,7 @@ Message = (
     | Nack
     | Heartbeat
     | HeartbeatReply
+    | Receiving
     | CatchUp
     | Decided
     | SnapshotOffer

@@ -22,7 +22,6 @@ class PhaseOne:
 
     Attributes:
         resend_at: When to retransmit Prepare to the voters that have not promised.
-        arriving_until: Until when a page is assumed to be on its way from each voter, which is not asked again.
         promised_by: Nodes whose promise has arrived in full. A promise can span several pages.
         reported_decided_end: One past the highest slot that the sender of any promise has decided or truncated from
             its log. That sender reports no votes for the slots below this bound, so the leader must learn their decided
@@ -35,7 +34,6 @@ class PhaseOne:
         self.ballot = ballot
         self.from_slot = from_slot
         self.resend_at = inf
-        self.arriving_until: dict[AcceptorId, float] = {}
         self.promised_by: dict[AcceptorId, None] = {}
         self.reported_decided_end = from_slot
         self.recovered_end = from_slot

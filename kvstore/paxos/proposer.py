@@ -5,17 +5,17 @@ recovered in phase 1, and then takes new proposals. It steps down when it sees a
 local acceptor gets the same messages as any other.
 """
 
+from collections.abc import Collection, Iterable
 from math import inf
 
 from kvstore.paxos.acceptor import Acceptor
 from kvstore.paxos.configurations import ConfigurationSchedule
-from kvstore.paxos.durability import DurabilityBarrier, Outbox
-from kvstore.paxos.effects import ClusterProgress, MemberReport, ReadReady, Role
-from kvstore.paxos.election import Election
-from kvstore.paxos.leader import SUCCESSOR_LAG_SLOTS_MAX, LeaderState, PendingTransfer
+from kvstore.paxos.durability import DurabilityBarrier
+from kvstore.paxos.effects import ClusterProgress, MemberReport, Outbox, Role
+from kvstore.paxos.election import Delay, Election
+from kvstore.paxos.leader import LeaderState, PendingTransfer
 from kvstore.paxos.learner import Learner
 from kvstore.paxos.messages import (
-    EMPTY_PAGE_START,
     Accept,
     Accepted,
     Heartbeat,
@@ -26,8 +26,6 @@ from kvstore.paxos.messages import (
     Transfer,
 )
 from kvstore.paxos.phase_one import PhaseOne
-from kvstore.paxos.priority import LeaderPriority
-from kvstore.paxos.step_aside import StepAside
 from kvstore.paxos.timeouts import AdaptiveTimeouts
 from kvstore.paxos.types import (
     AcceptorId,
@@ -58,8 +56,6 @@ class Proposer:
         acceptor: Acceptor,
         learner: Learner,
         election: Election,
-        step_aside: StepAside,
-        priority: LeaderPriority,
     ) -> None:
         self._config = config
         self._timeouts = timeouts
@@ -69,26 +65,23 @@ class Proposer:
         self._acceptor = acceptor
         self._learner = learner
         self._election = election
-        self._step_aside = step_aside
-        self._priority = priority
+        self._detector = election.detector
         self.role = Role.FOLLOWER
-        self._candidacy: PhaseOne | None = None
+        self._phase_one: PhaseOne | None = None  # of a candidate or a leader
         self._leader_state: LeaderState | None = None
         self._next_proposal_id = 1
         self._next_read_id = 1
-        self._reads_ready: list[ReadReady] = []
-        self._reads_failed: list[ReadId] = []
 
     @property
     def next_deadline(self) -> float:
         """Time of the next retransmission, heartbeat or transfer timeout."""
         if self._leader_state is not None:
             return self._leader_state.next_deadline
-        return self._candidacy.resend_at if self._candidacy is not None else inf
+        return self._phase_one.resend_at if self._phase_one is not None else inf
 
     def check_invariants(self, *, promised: Ballot) -> None:
         """Assert that the role, the ballot and the slots in flight agree with each other and with the local promise."""
-        assert (self._candidacy is not None) == (self.role is Role.CANDIDATE)
+        assert (self._phase_one is None) == (self.role is Role.FOLLOWER)
         assert (self._leader_state is not None) == (self.role is Role.LEADER)
         phase_one = self._phase_one
         assert phase_one is None or phase_one.ballot == self._election.ballot, "preempted but did not step down"
@@ -109,9 +102,10 @@ class Proposer:
         ballot = Ballot(highest.round + 1, self._acceptor_id)
         decided_end = self._learner.decided_end
         self.role = Role.CANDIDATE
-        self._candidacy = PhaseOne(ballot, decided_end)
+        self._phase_one = PhaseOne(ballot, decided_end)
         self._election.set_leader(None, ballot)
-        self._election.reset_timer(now)
+        self._election.restart_timer(Delay.CAMPAIGN, now)
+        self._detector.suspect(*self._detector.alive(now))  # only signs of life in the new ballot count
         prepare = Prepare(ballot, decided_end)
         self._acceptor.on_prepare(self._acceptor_id, prepare, decided_end=decided_end)
         self.send_prepares(now)
@@ -127,16 +121,9 @@ class Proposer:
         for voter in dict.fromkeys(v for c in lacking_promises for v in c.voters):
             # A long promise arrives in pages. This is the first slot of the next page, or None if all have arrived.
             next_page_start = phase_one.next_page_start(voter)
-            if voter != self._acceptor_id and next_page_start is not None:
-                if now < phase_one.arriving_until.get(voter, now):
-                    next_page_start = EMPTY_PAGE_START  # only keeps the voter from starting an election of its own
+            is_arriving = self.role is Role.CANDIDATE and self._detector.is_alive(voter, now)
+            if voter != self._acceptor_id and next_page_start is not None and not is_arriving:
                 self._outbox.send_when_durable(voter, Prepare(phase_one.ballot, next_page_start))
-
-    def on_partial_promise(self, sender: AcceptorId, now: float) -> None:
-        """Keep waiting while a large page of a promise is arriving."""
-        if self._candidacy is not None and sender not in self._candidacy.promised_by:
-            self._candidacy.arriving_until[sender] = now + self._timeouts.election_timeout_s
-            self._election.reset_timer(now)
 
     def on_promise(self, sender: AcceptorId, message: Promise, now: float) -> None:
         """Record a promise, and become leader if it completes a quorum.
@@ -149,23 +136,24 @@ class Proposer:
         next_page_start = phase_one.next_page_start(sender)
         if next_page_start is not None:
             assert self._barrier.durable_promise >= phase_one.ballot
-            if self._candidacy:
-                self._election.reset_timer(now)  # Do not time out a campaign that is making progress.
+            if self.role is Role.CANDIDATE:
+                self._election.restart_timer(Delay.CAMPAIGN, now)  # Do not time out a campaign that is making progress.
             self._outbox.send(sender, Prepare(phase_one.ballot, next_page_start))
-        elif self._candidacy and self._has_enough_promises(phase_one):
+        elif self.role is Role.CANDIDATE and self._is_quorum(phase_one.promised_by):
             self._become_leader(phase_one, now)
-
-    def _has_enough_promises(self, phase_one: PhaseOne) -> bool:
-        return self._configurations.is_joint_quorum(self._learner.decided_end, phase_one.promised_by)
 
     def _become_leader(self, phase_one: PhaseOne, now: float) -> None:
         self.role = Role.LEADER
-        self._candidacy = None
         self._leader_state = LeaderState(
             self._config, phase_one, self._configurations, decided_end=self._learner.decided_end, now=now
         )
         phase_one.resend_at = inf
         self._election.set_leader(self._acceptor_id, phase_one.ballot)
+        self._expect_replies(phase_one.promised_by, now)
+
+    def _expect_replies(self, members: Iterable[AcceptorId], now: float) -> None:
+        for member in members:
+            self._detector.expect(member, until=now + self._timeouts.election_timeout_s)
 
     # Phase 2
 
@@ -218,7 +206,7 @@ class Proposer:
         """Count the votes of `sender` if they are for the current ballot."""
         if self._leader_state is not None and message.ballot == self._leader_state.ballot:
             self._leader_state.record_votes(sender, start=message.start, end=message.end)
-            self._leader_state.record_contact(sender, now)
+            self._detector.heard_from(sender, now)
             if sender == self._acceptor_id:
                 for follower, votes in self._leader_state.share_votes(message):
                     self._outbox.send(follower, votes)
@@ -241,9 +229,12 @@ class Proposer:
         if self._leader_state is not None and self._leader_state.decision_implies_higher_ballot(slot, value):
             self.step_down(now)
         if self._leader_state is not None:
-            self._leader_state.on_decided(slot, value, now=now)
+            self._leader_state.on_decided(slot, now=now)
         if isinstance(value, Configuration) and (phase_one := self._phase_one) is not None:
             phase_one.resend_at = now  # Extend phase 1 to the new voters.
+            if self._leader_state is not None:
+                known = self._configurations.members_of_undecided_slots(slot)
+                self._expect_replies([member for member in value.members if member not in known], now)
 
     # Reconfiguration
 
@@ -274,21 +265,20 @@ class Proposer:
         while self._leader_state is not None and self.needs_noop_padding:
             self._send_accepts(self._leader_state, Noop(), now)
 
-    def progress(self, now: float) -> ClusterProgress | None:
-        """Return the members' progress as of their last heartbeat replies, or None if this node is not the leader."""
-        if self._leader_state is None:
+    def progress(self, context: bytes, now: float) -> ClusterProgress | None:
+        """Return the leader's view of the cluster, with `context` in its own report. None if it is not the leader."""
+        leader_state = self._leader_state
+        if leader_state is None:
             return None
-        own = MemberReport(
-            sent_at=inf,  # The leader's report on itself is never out of date.
-            decided_end=self._learner.decided_end,
-            lag_slots=0,
-            # Epochs number the configurations. This is the epoch in effect in the state saved on this node's disk.
-            durable_epoch=self._learner.durable_epoch,
-            version=self._config.version,
-            impairment=self._step_aside.impairment(now),
+        own = MemberReport(sent_at=inf, decided_end=self._learner.decided_end, lag_slots=0, context=context)
+        return ClusterProgress(
+            reports=leader_state.reports() | {self._acceptor_id: own},
+            alive={self._acceptor_id, *self._detector.alive(now)},
+            leader_since=leader_state.elected_at,
+            waiting_since=leader_state.progress_at if leader_state.in_flight else None,
+            is_transferring=leader_state.transfer is not None,
+            election_timeout_s=self._timeouts.election_timeout_s,
         )
-        reports = self._leader_state.reports | {self._acceptor_id: own}
-        return ClusterProgress(reports, self._leader_state.elected_at, self._timeouts.election_timeout_s)
 
     # Timers and heartbeats
 
@@ -300,12 +290,7 @@ class Proposer:
         if (phase_one := self._phase_one) is not None and now >= phase_one.resend_at:
             self.send_prepares(now)
 
-    def announce_decided(self, now: float) -> None:
-        """Schedule an immediate heartbeat if the followers have not been sent the current `decided_end`."""
-        if self._leader_state is not None and self._leader_state.announced_end < self._learner.decided_end:
-            self._leader_state.schedule_announcement(now)
-
-    def send_heartbeat_if_due(self, now: float) -> None:
+    def send_heartbeat_if_due(self, context: bytes, now: float) -> None:
         """Send a heartbeat if one is due, or step down instead if this leader cannot make progress."""
         self.release_confirmed_reads()
         leader_state = self._leader_state
@@ -313,8 +298,6 @@ class Proposer:
             return
         if self._is_stalled(leader_state, now):
             self.step_down(now)
-            return
-        if self._try_step_aside(leader_state, now):
             return
         decided_end = self._learner.decided_end
         leader_state.start_heartbeat()
@@ -324,7 +307,7 @@ class Proposer:
             leader_state.heartbeat_number,
             now,
             self._timeouts.round_trip_timeout_s,
-            self._step_aside.has_healthy_quorum,
+            context,
         )
         for member in self._configurations.members_of_undecided_slots(decided_end):
             if member != self._acceptor_id:
@@ -333,15 +316,14 @@ class Proposer:
         leader_state.mark_announced(decided_end)
 
     def _is_stalled(self, leader_state: LeaderState, now: float) -> bool:
-        decided_end, timeout_s = self._learner.decided_end, self._timeouts.election_timeout_s
-        if leader_state.has_lost_quorum(decided_end, now=now, timeout_s=timeout_s):
+        if not self._is_quorum([self._acceptor_id, *self._detector.alive(now)]):
             return True  # CheckQuorum (Raft thesis, §6.2)
         # The leader must fetch the slots that a promise reported as decided, but the only node that decided them may be
         # down. Stepping down leads to a new phase 1, which can recover those slots from the votes of the remaining
         # acceptors.
         return (
-            decided_end < leader_state.phase_one.reported_decided_end
-            and now - leader_state.last_decided_at >= 2 * timeout_s
+            self._learner.decided_end < leader_state.phase_one.reported_decided_end
+            and now - leader_state.progress_at >= 2 * self._timeouts.election_timeout_s
         )
 
     def on_heartbeat_reply(self, sender: AcceptorId, message: HeartbeatReply, now: float) -> None:
@@ -349,37 +331,17 @@ class Proposer:
         leader_state = self._leader_state
         if leader_state is None or message.ballot != leader_state.ballot:
             return
-        if not message.heartbeat_number:
-            leader_state.record_contact(sender, now)
-            return
-        lag_slots = max(0, self._learner.decided_end - message.decided_end)
-        leader_state.record_heartbeat_reply(
-            sender,
-            MemberReport(
-                message.sent_at,
-                message.decided_end,
-                lag_slots,
-                message.durable_epoch,
-                message.version,
-                message.impairment,
-                message.priority,
-            ),
-            heartbeat_number=message.heartbeat_number,
-            now=now,
-        )
+        decided_end = self._learner.decided_end
+        self._detector.heard_from(sender, now)
+        leader_state.record_reply(sender, message, decided_end=decided_end, now=now)
         for slot, value in leader_state.take_accepts_due(sender, message, now):
-            self._outbox.send(sender, Accept(leader_state.ballot, slot, value, self._learner.decided_end))
-        if now < leader_state.rtt_sampled_at + self._config.heartbeat_s:
-            return
-        # The time at which the newest heartbeat that a quorum has answered was sent.
-        contact_at = leader_state.last_quorum_contact(self._learner.decided_end, now=now)
-        if contact_at >= leader_state.rtt_sampled_at + self._config.heartbeat_s:
-            leader_state.rtt_sampled_at = contact_at
-            self._timeouts.add_sample(now - contact_at)
+            self._outbox.send(sender, Accept(leader_state.ballot, slot, value, decided_end))
+        if (round_trip_s := leader_state.sample_round_trip(decided_end, now)) is not None:
+            self._timeouts.add_sample(round_trip_s)
 
     # Linearizable reads (Raft thesis, §6.4)
 
-    def confirm_leadership(self, asker: Asker | None) -> ReadId:
+    def confirm_leadership(self, asker: Asker | None, now: float) -> ReadId:
         """Queue a read. See `Paxos.confirm_leadership` for the result and errors."""
         if self._leader_state is None:
             raise NotLeader
@@ -389,31 +351,27 @@ class Proposer:
         if asker is not None and asker.promised <= self._leader_state.ballot:
             voucher = asker.acceptor_id
         self._leader_state.add_read(read_id, decided_end=self._learner.decided_end, voucher=voucher)
+        if asker is not None and self._leader_state.announced_end < self._learner.decided_end:
+            self._leader_state.schedule_announcement(now)  # the asker cannot serve its reads until it knows of these
         return read_id
 
     def release_confirmed_reads(self) -> None:
-        """Pass on the reads whose leadership check has succeeded, so that `take_reads_ready` returns them."""
+        """Pass on the reads whose leadership check has succeeded."""
         if self._leader_state is not None and self._leader_state.reads:
-            self._reads_ready += self._leader_state.take_confirmed_reads(self._learner.decided_end)
-
-    def take_reads_ready(self) -> tuple[ReadReady, ...]:
-        """Return the reads confirmed since the last call."""
-        ready, self._reads_ready = self._reads_ready, []
-        return tuple(ready)
-
-    def take_reads_failed(self) -> tuple[ReadId, ...]:
-        """Return the reads that failed since the last call."""
-        failed, self._reads_failed = self._reads_failed, []
-        return tuple(failed)
+            self._outbox.effects.reads_ready += self._leader_state.take_confirmed_reads(self._learner.decided_end)
 
     # Leadership transfer (Raft thesis, §3.10)
 
-    def transfer_leadership(self, target: AcceptorId, now: float) -> None:
+    def transfer_leadership(self, target: AcceptorId, now: float, *, at_once: bool) -> None:
         """Stop proposing and start a transfer to `target`. See `Paxos.transfer_leadership` for errors."""
         if self._leader_state is None:
             raise NotLeader
         assert target != self._acceptor_id
-        self._leader_state.transfer = PendingTransfer(target, now + self._timeouts.election_timeout_s)
+        if at_once:
+            self._outbox.send(target, Transfer(self._leader_state.ballot))
+            self.step_down(now)
+        else:
+            self._leader_state.transfer = PendingTransfer(target, now + self._timeouts.election_timeout_s)
 
     def send_transfer_if_ready(self) -> None:
         """Send the pending Transfer once every proposal is decided."""
@@ -425,53 +383,6 @@ class Proposer:
         leader_state.transfer.sent = True
         self._outbox.send(leader_state.transfer.target, Transfer(leader_state.ballot))
 
-    def best_successor(self, now: float) -> AcceptorId | None:
-        """Return the fittest live voter; None if there is none or this node is not the leader."""
-        if self._leader_state is None:
-            return None
-        voters = self._configurations.at(self._learner.decided_end).voters
-        return self._leader_state.best_successor(voters, now=now, timeout_s=self._timeouts.election_timeout_s)
-
-    # Stepping aside
-
-    def _try_step_aside(self, leader_state: LeaderState, now: float) -> bool:
-        """Hand over if this leader is impaired or gets nothing decided, and return whether it did.
-
-        A healthy leader may instead start a transfer to a voter with a higher priority.
-        """
-        step_aside, decided_end = self._step_aside, self._learner.decided_end
-        if now < leader_state.health_check_at or leader_state.transfer is not None:
-            return False
-        leader_state.health_check_at = now + self._config.heartbeat_s / 2  # reads make heartbeats much more frequent
-        voters, timeout_s = self._configurations.at(decided_end).voters, self._timeouts.election_timeout_s
-        live = leader_state.live_followers(now=now, timeout_s=timeout_s)
-        healthy = [member for member, report in live.items() if not report.impairment]
-        presumed = [] if step_aside.impairment(now) else [self._acceptor_id]
-        if now - leader_state.elected_at < timeout_s:  # the first replies are still on their way
-            presumed += [voter for voter in voters if voter != self._acceptor_id and voter not in live]
-        step_aside.has_healthy_quorum = self._configurations.is_joint_quorum(decided_end, healthy + presumed)
-
-        is_stuck = leader_state.has_waited_in_vain(decided_end, wait_s=step_aside.wait_s(now))
-        candidates = tuple(
-            voter
-            for voter in voters
-            if voter in (live if is_stuck else healthy) and live[voter].lag_slots <= SUCCESSOR_LAG_SLOTS_MAX
-        )
-        if not is_stuck and not step_aside.wants_successor(now):
-            preferred = self._priority.poll(leader_state.ballot, {v: live[v].priority for v in candidates}, now)
-            if preferred is not None:
-                self.transfer_leadership(preferred, now)
-                self.send_transfer_if_ready()
-            return False
-        successor = leader_state.best_successor(candidates, now=now, timeout_s=timeout_s)
-        if successor is None:
-            return False
-        # Unlike a planned transfer, this does not wait for the slots in flight. The successor's phase 1 recovers them.
-        self.step_down(now)
-        self._outbox.send(successor, Transfer(leader_state.ballot))
-        step_aside.on_handover(now, made_no_progress=is_stuck)
-        return True
-
     # Stepping down
 
     def on_nack(self, message: Nack, now: float) -> None:
@@ -480,7 +391,7 @@ class Proposer:
         phase_one = self._phase_one
         if phase_one is not None and message.promised > phase_one.ballot:
             self.step_down(now)
-            self._election.back_off(now)
+            self._election.restart_timer(Delay.PREEMPTED, now)
 
     def step_down_if_preempted(self, ballot: Ballot, now: float) -> None:
         """Step down if another node's `ballot` is higher than this proposer's."""
@@ -491,17 +402,15 @@ class Proposer:
     def step_down(self, now: float) -> None:
         """Become a follower and fail pending reads. Proposals in flight may still be chosen under a later leader."""
         if self._leader_state is not None:
-            self._reads_failed += [read.read_id for read in self._leader_state.reads]
+            self._outbox.effects.reads_failed += [read.read_id for read in self._leader_state.reads]
         self.role = Role.FOLLOWER
-        self._candidacy = None
-        self._leader_state = None
+        self._phase_one = self._leader_state = None
         if self._election.leader == self._acceptor_id:
-            self._election.clear_leader()
-        self._election.reset_timer(now)
+            self._election.leader = None
+        self._election.restart_timer(Delay.CAMPAIGN, now)
 
-    @property
-    def _phase_one(self) -> PhaseOne | None:
-        return self._leader_state.phase_one if self._leader_state is not None else self._candidacy
+    def _is_quorum(self, nodes: Collection[AcceptorId]) -> bool:
+        return self._configurations.is_joint_quorum(self._learner.decided_end, nodes)
 
     @property
     def _configurations(self) -> ConfigurationSchedule:

@@ -3,8 +3,7 @@
 A fixed timeout shorter than the round trip would never elect a leader. The leader therefore times the replies to its
 heartbeats and shares the estimate with its followers. A node without a leader times the replies to its pre-votes.
 
-Failure detection does not adapt, because latency does not change the interval between heartbeats. Safety does not
-depend on any timeout.
+Safety does not depend on any timeout.
 """
 
 from collections import deque

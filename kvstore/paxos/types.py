@@ -3,7 +3,6 @@
 Slot ranges are half-open throughout: `decided_end` is the first slot that is not known to be decided.
 """
 
-import enum
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, NewType
@@ -45,16 +44,6 @@ def node_id_of(acceptor_id: AcceptorId) -> NodeId:
 def generation_of(acceptor_id: AcceptorId) -> int:
     """Return how many acceptors had this one's node id before it."""
     return acceptor_id >> _GENERATION_SHIFT
-
-
-class Impairment(enum.IntEnum):
-    """Why a node cannot do its job well. An impaired node still votes, but leads only if no healthy node can."""
-
-    NONE = 0
-    LOW_DISK_SPACE = 1
-    NO_ROOM_FOR_SNAPSHOT = 2
-    SLOW_DISK = 3
-    NO_PROGRESS = 4  # as leader, it was in touch with a quorum but got nothing decided
 
 
 class Ballot(NamedTuple):
@@ -166,6 +155,7 @@ class PaxosConfig:
     Attributes:
         heartbeat_s: Heartbeat interval.
         election_timeout_s: A follower starts a pre-vote after one to two times this long without leader contact.
+        campaign_delay_s: How much longer this node waits, so that other voters campaign first.
         announce_delay_s: How long the leader waits to piggyback a decision on an Accept before it sends a heartbeat.
         reconfig_delay_slots: Number of slots after which a decided configuration takes effect (α in "Paxos Made
             Simple", §3).
@@ -175,15 +165,12 @@ class PaxosConfig:
         page_bytes_max: Size limit of one Promise or Decided message.
         cached_slots_max: Number of decided slots kept in memory for lagging peers.
         cached_bytes_max: Size limit of that cache.
-        version: The newest version of the driver's formats that this node supports. Paxos only reports it to the
-            leader, in `Paxos.progress`.
-        priority: Leadership settles on the healthy, caught-up voter with the highest value. With 0, the node leads only
-            while no other voter can.
     """
 
     acceptor_id: AcceptorId
     heartbeat_s: float = 0.1
     election_timeout_s: float = 1.0
+    campaign_delay_s: float = 0.0
     announce_delay_s: float = 0.005
     reconfig_delay_slots: int = DEFAULT_RECONFIG_DELAY_SLOTS
     inflight_slots_max: int = 16
@@ -192,8 +179,6 @@ class PaxosConfig:
     page_bytes_max: int = 1 << 20
     cached_slots_max: int = 4096
     cached_bytes_max: int = 64 << 20
-    version: int = 0
-    priority: int = 1
 
     def __post_init__(self) -> None:
         if not 0 < self.heartbeat_s < self.election_timeout_s:

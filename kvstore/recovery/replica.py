@@ -23,6 +23,7 @@ from kvstore.paxos.types import AcceptorId, Configuration, NodeId, PaxosConfig, 
 from kvstore.recovery.integrity import check_pages
 from kvstore.replica.cluster_clock import ClusterClock
 from kvstore.replica.config import ReplicaConfig
+from kvstore.replica.handover import campaign_delay_s
 from kvstore.replica.replica import Replica
 from kvstore.state import Store, open_state
 from kvstore.state.database.tables import MEMBERS
@@ -301,7 +302,12 @@ def recover_replica(
     return Replica(
         replace(replica_config, acceptor_id=log.acceptor_id, incarnation=identity.incarnation),
         make_paxos(
-            replace(paxos_config, acceptor_id=log.acceptor_id, reconfig_delay_slots=cluster.reconfig_delay_slots),
+            replace(
+                paxos_config,
+                acceptor_id=log.acceptor_id,
+                reconfig_delay_slots=cluster.reconfig_delay_slots,
+                campaign_delay_s=campaign_delay_s(replica_config.leader_priority, paxos_config.election_timeout_s),
+            ),
             durable,
             rng=rng,
             now=now,

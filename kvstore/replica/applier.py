@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 
 from kvproto.command_pb2 import CommandBatch
 
+from kvstore.configuration.member_state import publish
 from kvstore.paxos.configurations import ConfigurationSchedule
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.durability import EffectiveConfiguration
@@ -85,13 +86,13 @@ class Applier:
         """The slot at which the newest configuration takes effect, or inf once all earlier slots are synced to disk."""
 
     def persist_configuration(self) -> None:
-        """Sync the store to disk up to the slot at which the newest configuration takes effect, and tell `Paxos`.
+        """Sync the store to disk up to the slot at which the newest configuration takes effect, and say so.
 
         The leader holds back the next membership change until a quorum reports having done this.
         """
         if self._store.durable_end < self.unpersisted_configuration_slot:
             self._store.checkpoint()
-        self._paxos.on_configuration_durable(self._schedule.newest.configuration.epoch)
+        publish(self._paxos, durable_epoch=self._schedule.newest.configuration.epoch)
         self.unpersisted_configuration_slot = inf
 
     @property

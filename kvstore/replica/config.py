@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass
 
+from kvstore.configuration.versions import LATEST_CLUSTER_VERSION
 from kvstore.paxos.types import AcceptorId
 from kvstore.replica.log_truncation import LOG_BYTES_MAX, LOG_SLOTS_MAX
 from kvstore.state.resumable import WORK_PER_ITERATION
@@ -39,6 +40,9 @@ class ReplicaConfig:
     Attributes:
         incarnation: Number that increases with every start of this node.
         start_id: A random 64-bit number for this start. Unlike `incarnation`, a restored directory cannot repeat it.
+        version: The highest cluster version that this node supports.
+        leader_priority: Leadership settles on the healthy, caught-up voter with the highest. With 0, the node leads
+            only while no other voter can.
         request_to_leader_retry_s: Minimum wait before an unanswered read index, lease or membership request is sent to
             the same leader again. It is also the backoff after the leader rejects a request.
         forwarded_write_timeout_s: How long to wait for the result of a write forwarded to the leader before resending.
@@ -58,6 +62,8 @@ class ReplicaConfig:
     acceptor_id: AcceptorId
     incarnation: int
     start_id: int = 0
+    version: int = LATEST_CLUSTER_VERSION
+    leader_priority: int = 1
     request_to_leader_retry_s: float = 0.3
     forwarded_write_timeout_s: float = 1.0
     session_ttl_s: float = 600.0

@@ -11,9 +11,11 @@ from typing import Final, NamedTuple
 
 from kvproto.command_pb2 import DiskAlarm, Entry
 
+from kvstore.configuration.member_state import Impairment, MemberState
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.effects import ClusterProgress
-from kvstore.paxos.types import Impairment, node_id_of
+from kvstore.paxos.types import node_id_of
+from kvstore.replica.handover import Handover
 from kvstore.state.store import Store
 
 _OUT_OF_DISK: Final = (Impairment.LOW_DISK_SPACE, Impairment.NO_ROOM_FOR_SNAPSHOT)
@@ -40,9 +42,10 @@ class HealthStatus(NamedTuple):
 class Health:
     """Collects this node's impairments in `status`. On the leader, it also uses `submit` to raise or end NOSPACE."""
 
-    def __init__(self, paxos: Paxos, store: Store, *, submit: Callable[[Entry], None]) -> None:
+    def __init__(self, paxos: Paxos, store: Store, handover: Handover, *, submit: Callable[[Entry], None]) -> None:
         self._paxos = paxos
         self._store = store
+        self._handover = handover
         self._submit = submit
         self._timeout_s = paxos.config.election_timeout_s
         self.status = HealthStatus()
@@ -59,7 +62,7 @@ class Health:
             self._reasons.pop(impairment, None)
         else:
             self._reasons[impairment] = reason
-        self._paxos.set_impairment(min(self._reasons, default=Impairment.NONE))
+        self._handover.impairment = min(self._reasons, default=Impairment.NONE)
 
     def on_log_write(self, duration_s: float, now: float) -> None:
         """Record how long a log write took. The node's loop waits for each one, so a slow leader delays everybody."""
@@ -85,9 +88,9 @@ class Health:
         if now >= self._slow_disk_until:
             self.set_impairment(Impairment.SLOW_DISK, None)
         reasons = dict(sorted(self._reasons.items()))
-        if paxos.made_no_progress:
+        if self._handover.made_no_progress(now):
             reasons[Impairment.NO_PROGRESS] = "as leader, it got nothing decided although a quorum answered heartbeats"
-        has_stepped_aside = bool(reasons) and paxos.has_healthy_quorum and not paxos.is_leader
+        has_stepped_aside = bool(reasons) and self._handover.has_healthy_quorum and not paxos.is_leader
         self.status = HealthStatus(tuple(reasons), "; ".join(reasons.values()), has_stepped_aside)
         if (progress := paxos.progress()) is not None:
             self._update_alarm(progress, now)
@@ -95,7 +98,8 @@ class Health:
     def _update_alarm(self, progress: ClusterProgress, now: float) -> None:
         configuration, reports = self._paxos.configurations()[0].configuration, progress.reports
         live = [voter for voter in configuration.voters if not progress.is_silent(voter, now)]
-        out_of_disk = [voter for voter in live if voter in reports and reports[voter].impairment in _OUT_OF_DISK]
+        impairments = {member: MemberState.decode(report.context).impairment for member, report in reports.items()}
+        out_of_disk = [voter for voter in live if impairments.get(voter) in _OUT_OF_DISK]
         # A new leader has yet to hear from some voters. It acts only if their state makes no difference.
         with_room = [voter for voter in live if voter not in out_of_disk]
         if sum(voter in reports for voter in with_room) >= configuration.quorum_size:

@@ -29,11 +29,6 @@ class ForwardRejected:
 
 
 @dataclass(frozen=True, slots=True)
-class ForwardArriving:
-    """Tells a follower that its `Forward` messages are slow, not lost: the leader has received a part of one."""
-
-
-@dataclass(frozen=True, slots=True)
 class ReadIndex:
     """A request for a read index. The follower may serve its pending reads once it has applied all lower slots.
 
@@ -109,7 +104,6 @@ class ChangeReply:
 ReplicaMessage = (
     Forward
     | ForwardRejected
-    | ForwardArriving
     | ReadIndex
     | ReadIndexReply
     | RenewLeases

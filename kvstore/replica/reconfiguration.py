@@ -39,11 +39,13 @@ from kvstore.configuration.changes import (
     next_configuration,
     next_epoch,
 )
+from kvstore.configuration.member_state import MemberState, publish
 from kvstore.paxos.configurations import is_quorum
 from kvstore.paxos.core import Paxos
-from kvstore.paxos.effects import ClusterProgress
-from kvstore.paxos.types import ZERO_BALLOT, AcceptorId, Configuration, node_id_of
+from kvstore.paxos.effects import ClusterProgress, MemberReport
+from kvstore.paxos.types import ZERO_BALLOT, AcceptorId, Configuration, Noop, node_id_of
 from kvstore.replica.config import Overloaded, ReplicaConfig
+from kvstore.replica.handover import best_successor
 from kvstore.replica.leader_requests import LeaderRequests
 from kvstore.replica.messages import ChangeReply, ChangeRequest
 from kvstore.replica.steps import MembershipResult
@@ -96,6 +98,7 @@ class Membership:
         self._request_count = 0
         self._results: list[MembershipResult] = []
         self._ballot = ZERO_BALLOT  # of the leader to which the requests were last sent
+        publish(paxos, version=config.version)
 
     def request(self, change: Change) -> int:
         """Start a change and return the request id of its `MembershipResult`. Raises `Overloaded`."""
@@ -248,7 +251,7 @@ class Coordinator:
             self._requests
             or current.leaving
             or any(member in current.storage_ids for member in current.promoting)
-            or current.version < self._paxos.config.version  # this node supports a newer cluster version
+            or current.version < self._config.version  # this node supports a newer cluster version
             or len(self._paxos.configurations()) > 1  # a decided change is not yet in effect
         )
 
@@ -267,12 +270,14 @@ class Coordinator:
             end = min(self._earlier_proposals_end, decided_end + self._paxos.config.reconfig_delay_slots)
             self._earlier_proposals_end = end
             for _ in range(min(self._paxos.proposal_capacity, int(end) - decided_end)):
-                self._paxos.propose_noop(now)
+                self._paxos.propose(Noop(), now)
         return decided_end >= self._earlier_proposals_end
 
     def _is_settled(self, current: Configuration, progress: ClusterProgress) -> bool:
         # In its heartbeat replies, each member reports the epoch that is in effect in the state on its disk.
-        durable = [member for member, report in progress.reports.items() if report.durable_epoch >= current.epoch]
+        durable = [
+            member for member, report in progress.reports.items() if _state(report).durable_epoch >= current.epoch
+        ]
         return self._paxos.status().configuration_epoch == current.epoch and is_quorum(current, durable)
 
     def _may_propose(self, current: Configuration, progress: ClusterProgress) -> bool:
@@ -282,7 +287,7 @@ class Coordinator:
     def _continue_changes(self, current: Configuration, progress: ClusterProgress, now: float) -> None:
         """Take the next step that needs no request: finish a removal or a promotion, or raise the cluster version."""
         if self._config.acceptor_id in current.leaving:
-            if (successor := self._paxos.best_successor()) is not None:
+            if (successor := best_successor(self._paxos)) is not None:
                 self._paxos.transfer_leadership(successor, now)
             return
         changes: list[Change] = [RemoveMember(node_id_of(member)) for member in current.leaving]
@@ -292,13 +297,13 @@ class Coordinator:
         for change in changes:
             target = next_configuration(current, change)
             if isinstance(target, Configuration) and _check_health(current, target, progress, since=since) is None:
-                self._paxos.propose_configuration(target, now)
+                self._paxos.propose(target, now)
                 return
         # Each member reports the highest cluster version that it supports.
         started = [progress.reports.get(member) for member in current.storage_ids]
-        version = min((0 if report is None else report.version for report in started), default=0)
+        version = min((0 if report is None else _state(report).version for report in started), default=0)
         if version > current.version:
-            self._paxos.propose_configuration(next_epoch(replace(current, version=version)), now)
+            self._paxos.propose(next_epoch(replace(current, version=version)), now)
 
     def _serve(self, request: _ReceivedRequest, current: Configuration, progress: ClusterProgress, now: float) -> None:
         """Answer a request, propose its change, or leave it waiting."""
@@ -323,7 +328,7 @@ class Coordinator:
             elif result is current:
                 self._answer(request, current, progress, now)
             elif result is not None:
-                self._paxos.propose_configuration(result, now)
+                self._paxos.propose(result, now)
 
     def _answer(
         self,
@@ -383,9 +388,15 @@ class Coordinator:
     def _member_progress(self, member: AcceptorId, progress: ClusterProgress, now: float) -> MemberProgress:
         report = progress.reports.get(member)
         if report is not None and not progress.is_silent(member, now):
-            return MemberProgress(member, is_reachable=True, lag_slots=report.lag_slots, impairment=report.impairment)
+            return MemberProgress(
+                member, is_reachable=True, lag_slots=report.lag_slots, impairment=_state(report).impairment
+            )
         lag_slots = 0 if report is None else self._paxos.status().decided_end - report.decided_end
         return MemberProgress(member, is_reachable=False, lag_slots=max(0, lag_slots))
+
+
+def _state(report: MemberReport) -> MemberState:
+    return MemberState.decode(report.context)
 
 
 def _check_health(
@@ -401,7 +412,7 @@ def _check_health(
                 RefusalReason.LEARNER_NOT_READY, f"node {node_id_of(voter)} is not responding; is it running?"
             )
         report = progress.reports[voter]
-        if report.lag_slots > PROMOTION_LAG_SLOTS_MAX or report.durable_epoch < current.epoch:
+        if report.lag_slots > PROMOTION_LAG_SLOTS_MAX or _state(report).durable_epoch < current.epoch:
             behind = f"node {node_id_of(voter)} is still catching up ({report.lag_slots} slots behind)"
             return Refusal(RefusalReason.LEARNER_NOT_READY, f"{behind}; retry later")
     for configuration in (target, current):

@@ -26,6 +26,7 @@ from kvstore.paxos.messages import (
     Heartbeat,
     HeartbeatReply,
     Message,
+    Receiving,
     SnapshotOffer,
 )
 from kvstore.paxos.types import AcceptorId, Ballot, Configuration, Payload, ProposalId, Slot, WriteId
@@ -33,6 +34,7 @@ from kvstore.replica.applier import Applier
 from kvstore.replica.cluster_clock import ClusterClock
 from kvstore.replica.config import Overloaded, ReplicaConfig
 from kvstore.replica.corruption import CorruptionCheck, corrupt_alarm_entry
+from kvstore.replica.handover import Handover, best_successor
 from kvstore.replica.health import Health
 from kvstore.replica.leases import LeaseManager
 from kvstore.replica.linearizable_reads import LinearizableReads
@@ -42,7 +44,6 @@ from kvstore.replica.messages import (
     ChangeReply,
     ChangeRequest,
     Forward,
-    ForwardArriving,
     ForwardRejected,
     ReadIndex,
     ReadIndexReply,
@@ -168,7 +169,8 @@ class Replica:
             maintenance=self._maintenance,
             send=self._send,
         )
-        self.health = Health(paxos, store, submit=self.writes.submit_without_deduplication)
+        self._handover = Handover(paxos, priority=config.leader_priority)
+        self.health = Health(paxos, store, self._handover, submit=self.writes.submit_without_deduplication)
         self._corrupt_alarm = corrupt_alarm_entry(config.acceptor_id)
         self._corruption: StateCorrupt | None = None  # set while quarantined
         self._quarantine_reported = self._alarm_decided = False
@@ -178,14 +180,18 @@ class Replica:
     def receive(self, sender: AcceptorId, message: Message | ReplicaMessage, now: float) -> None:
         """Handle a peer's message. Messages may be reordered or duplicated."""
         match message:
-            case Accepted() | Heartbeat() | HeartbeatReply():  # the most frequent cases come first
+            case Accepted() | HeartbeatReply():  # the most frequent cases come first
                 self._paxos.receive(sender, message, now)
+            case Heartbeat():
+                self._paxos.receive(sender, message, now)
+                self._handover.on_heartbeat(message, now)
             case Accept() | Decided():
                 if not self.is_backlogged:  # otherwise retransmission or catch-up brings these slots again
                     self._paxos.receive(sender, message, now)
             case Forward() | ForwardRejected() | ReadIndex() | ReadIndexReply() | RenewLeases() | RenewLeasesReply():
                 self._router.receive(sender, message, now)
-            case ForwardArriving():
+            case Receiving():
+                self._paxos.receive(sender, message, now)
                 self._router.on_slow_transfer(sender, now)
             case StateDigest():
                 self._check_digest(sender, message)
@@ -197,16 +203,14 @@ class Replica:
                     self._iteration.snapshot_source = sender
                 self._paxos.receive(sender, message, now)
 
-    def on_partial_message(self, sender: AcceptorId, now: float, *, is_bulk: bool) -> None:
+    def heard_from(self, sender: AcceptorId, now: float, *, is_bulk: bool) -> None:
         """Report that more of an incomplete message has arrived, on the bulk or the consensus channel."""
-        self._paxos.on_partial_message(sender, may_be_decided=is_bulk, now=now)
+        self._paxos.heard_from(sender, now, may_be_decided=is_bulk)
         self._router.on_slow_transfer(sender, now)
-        if is_bulk and self._paxos.is_leader:
-            self._send(sender, ForwardArriving())
 
     def is_redundant_vote(self, message: Message | ReplicaMessage) -> bool:
         """Return whether `message` is a vote only for slots already decided. Safe to call during an iteration."""
-        return isinstance(message, Accepted) and self._paxos.is_redundant_vote(message)
+        return isinstance(message, Accepted) and message.end <= self._paxos.decided_end
 
     def write(self, entry: Entry) -> int:
         """Start a sessionless write. The response is `WriteApplied` or `WriteFailed`."""
@@ -297,11 +301,11 @@ class Replica:
 
     def decline_leadership(self) -> None:
         """Keep leaders from choosing this node for its priority. Call this before stopping."""
-        self._paxos.decline_leadership()
+        self._handover.decline_leadership()
 
     def transfer_leadership(self, now: float, *, to: AcceptorId | None = None) -> AcceptorId | None:
         """Start a transfer to `to` or to the best successor. Return the target, or None if no transfer is possible."""
-        successor = self._paxos.best_successor()
+        successor = best_successor(self._paxos)
         if successor is not None:
             successor = to or successor
             self._paxos.transfer_leadership(successor, now)
@@ -311,6 +315,8 @@ class Replica:
         """Run one iteration. The driver must perform the steps in order and delay other inputs meanwhile."""
         iteration = self._iteration
         self._paxos.tick(now)
+        if now >= self._handover.check_at:
+            self._handover.run(now)
         try:
             if self._corruption is None:
                 self._dispatch(now)

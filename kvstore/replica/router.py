@@ -87,7 +87,6 @@ class Router:
             return
         read_id = self._paxos.confirm_leadership(now, Asker(sender, message.promised))
         self._reads.track_confirmation(read_id, RemoteReader(sender, message.message_id))
-        self._paxos.announce_decided(now)  # the follower cannot serve the reads until it knows of these decisions
 
     def on_slow_transfer(self, peer: AcceptorId, now: float) -> None:
         """Note that a message to or from `peer` has arrived in part."""
@@ -193,7 +192,7 @@ class Router:
         timeout_s = self._config.forwarded_write_timeout_s
         if now < self._writes.forwards.next_retry_at(timeout_s):
             return
-        if self._paxos.is_catching_up:
+        if self._paxos.status().is_catching_up:
             self._slow_link_until = max(self._slow_link_until, now + self._config.request_to_leader_retry_s)
         if now < self._slow_link_until:
             self._writes.forget_applied_forwards()

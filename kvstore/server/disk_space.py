@@ -7,7 +7,7 @@ from typing import Final
 from prometheus_client import CollectorRegistry
 
 from kvstore.api.errors import STEPPED_ASIDE
-from kvstore.paxos.types import Impairment
+from kvstore.configuration.member_state import Impairment
 from kvstore.server.config import ServerConfig
 from kvstore.server.metrics import NodeState, ServerMetrics
 from kvstore.server.node import Node

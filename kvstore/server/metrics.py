@@ -20,7 +20,8 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.registry import Collector
 
 from kvstore.api import ETCD_API_VERSION
-from kvstore.paxos.types import Impairment, node_id_of
+from kvstore.configuration.member_state import Impairment
+from kvstore.paxos.types import node_id_of
 from kvstore.replica.replica import Replica
 from kvstore.server.config import ServerConfig
 from kvstore.server.node import Node

@@ -30,10 +30,11 @@ from kvstore.api.errors import (
     SnapshotFailed,
 )
 from kvstore.api.pacing import yield_to_requests
+from kvstore.configuration.member_state import Impairment
 from kvstore.paxos.durability import LogWrite
 from kvstore.paxos.effects import LeadershipChanged, LogRead, Role
 from kvstore.paxos.messages import Decided, Envelope, Message
-from kvstore.paxos.types import AcceptorId, Ballot, Configuration, Impairment, NodeId, Slot, node_id_of
+from kvstore.paxos.types import AcceptorId, Ballot, Configuration, NodeId, Slot, node_id_of
 from kvstore.replica.health import HealthStatus
 from kvstore.replica.messages import ReplicaMessage
 from kvstore.replica.replica import Replica
@@ -205,9 +206,9 @@ class Node(ClientRequests):
             if not self.replica.is_redundant_vote(message):  # a vote beyond the quorum changes nothing
                 self._add_to_inbox(partial(self.replica.receive, sender, message))
 
-    def on_partial_message(self, sender: AcceptorId, channel: Channel) -> None:
+    def heard_from(self, sender: AcceptorId, channel: Channel) -> None:
         """Notify the replica that a large message is still arriving."""
-        self._add_to_inbox(partial(self.replica.on_partial_message, sender, is_bulk=channel is Channel.BULK))
+        self._add_to_inbox(partial(self.replica.heard_from, sender, is_bulk=channel is Channel.BULK))
 
     def link_up(self, peer: AcceptorId) -> None:
         """Notify the replica that the link to a peer is connected."""

@@ -31,7 +31,7 @@ from kvstore.api.auth.root_reset import apply_root_password_reset
 from kvstore.api.callers import CallerMetrics
 from kvstore.api.metrics import RequestMetrics
 from kvstore.callers import Scheduler
-from kvstore.configuration.versions import LATEST_CLUSTER_VERSION
+from kvstore.configuration.member_state import Impairment
 from kvstore.frontend import Frontend
 from kvstore.membership.divergence import Divergence
 from kvstore.membership.handshaker import LogHandshaker
@@ -41,7 +41,7 @@ from kvstore.net.http2 import CallRejected
 from kvstore.net.ports import check_bind
 from kvstore.net.tls import Certificate
 from kvstore.paxos.effects import Status
-from kvstore.paxos.types import AcceptorId, Configuration, Impairment, PaxosConfig
+from kvstore.paxos.types import AcceptorId, Configuration, PaxosConfig
 from kvstore.recovery.integrity import consume_shutdown_marker, mark_clean_shutdown, scrub, verify_state
 from kvstore.recovery.replica import (
     SnapshotNeeded,
@@ -430,16 +430,15 @@ class Server(PeerHandler):
         """Recover the replica, first fetching a snapshot if the node is new or has lost its state."""
         config = self._config
         timing = PaxosConfig(
-            version=LATEST_CLUSTER_VERSION,
             acceptor_id=log.acceptor_id,
             heartbeat_s=config.heartbeat_ms / 1000,
             election_timeout_s=config.election_timeout_ms / 1000,
-            priority=config.leader_priority,
         )
         settings = ReplicaConfig(
             acceptor_id=log.acceptor_id,
             incarnation=log.identity.incarnation,
             start_id=self._start_id,
+            leader_priority=config.leader_priority,
             request_to_leader_retry_s=3 * timing.heartbeat_s,
             forwarded_write_timeout_s=timing.election_timeout_s,
             log_slots_max=config.log_retention_slots,
@@ -537,8 +536,8 @@ class Server(PeerHandler):
     def on_messages(self, sender: AcceptorId, messages: list[PeerMessage]) -> None:
         self._started_node().receive(sender, messages)
 
-    def on_partial_message(self, sender: AcceptorId, channel: Channel) -> None:
-        self._started_node().on_partial_message(sender, channel)
+    def heard_from(self, sender: AcceptorId, channel: Channel) -> None:
+        self._started_node().heard_from(sender, channel)
 
     def on_link_up(self, peer: AcceptorId) -> None:
         self._started_node().link_up(peer)

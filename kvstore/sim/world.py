@@ -14,7 +14,6 @@ from random import Random
 from typing import Final
 
 from kvstore.configuration.changes import Change, ChangeOutcome
-from kvstore.configuration.versions import LATEST_CLUSTER_VERSION
 from kvstore.paxos.effects import Role
 from kvstore.paxos.types import AcceptorId, NodeId, PaxosConfig
 from kvstore.replica.config import APPLY_WORK_MAX, HistoryRetention, ReplicaConfig
@@ -442,7 +441,6 @@ def _node_settings(config: WorldConfig, machine_id: MachineId) -> NodeSettings:
     errors_s = config.wall_clock_errors_s
     return NodeSettings(
         paxos=PaxosConfig(
-            version=LATEST_CLUSTER_VERSION,
             acceptor_id=placeholder_id,
             heartbeat_s=config.heartbeat_s,
             election_timeout_s=config.election_timeout_s,
@@ -450,11 +448,11 @@ def _node_settings(config: WorldConfig, machine_id: MachineId) -> NodeSettings:
             inflight_slots_max=config.inflight_slots_max,
             page_entries_max=config.page_entries_max,
             cached_slots_max=config.cached_slots_max,
-            priority=config.leader_priorities[(machine_id - 1) % len(config.leader_priorities)],
         ),
         replica=ReplicaConfig(
             acceptor_id=placeholder_id,
             incarnation=1,  # This counts the node's starts, and is replaced at start-up too.
+            leader_priority=config.leader_priorities[(machine_id - 1) % len(config.leader_priorities)],
             request_to_leader_retry_s=3 * config.heartbeat_s,
             session_ttl_s=config.session_ttl_s,
             pending_requests_max=config.pending_requests_max,

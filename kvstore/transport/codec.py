@@ -30,6 +30,7 @@ from kvstore.configuration.changes import (
     RemoveMember,
     UpdateMember,
 )
+from kvstore.configuration.member_state import Impairment
 from kvstore.paxos.messages import (
     Accept,
     Accepted,
@@ -40,7 +41,7 @@ from kvstore.paxos.messages import (
     PreVoteReply,
     Promise,
 )
-from kvstore.paxos.types import AcceptorId, Ballot, Configuration, Impairment, Noop, Payload, Slot, Value
+from kvstore.paxos.types import AcceptorId, Ballot, Configuration, Noop, Payload, Slot, Value
 from kvstore.replica.messages import (
     ChangeReply,
     ChangeRequest,
@@ -398,7 +399,6 @@ _FIELD_TYPES: Final[dict[object, _Field]] = {
     **dict.fromkeys((bool, int, bytes, str), _Field(setattr, getattr)),
     float: _Field(setattr, _decode_seconds),
     Slot: _Field(setattr, _decode_slot),
-    Impairment: _Field(setattr, _decode_impairment),
     Ballot: _Field(_encode_ballot, _decode_ballot),
     Value: _Field(_encode_value, _decode_value),
     CommandBatch: _Field(lambda out, name, batch: getattr(out, name).CopyFrom(batch), getattr),

@@ -63,13 +63,13 @@ class ReplyStream(StreamWriter):
         self.send_nowait(message.SerializeToString())
         self.end()
 
-    def start_acknowledging(self, on_partial_message: Callable[[], None]) -> None:
+    def start_acknowledging(self, heard_from: Callable[[], None]) -> None:
         """Send an empty message whenever bytes arrive, at a limited rate, to show the peer that the connection works.
 
         This does not wait for a complete message, which could take long if it is large and the link is slow. If the
-        bytes leave a message incomplete, `on_partial_message` is called too.
+        bytes leave a message incomplete, `heard_from` is called too.
         """
-        self.connection.acknowledge_on(self._stream_id, on_partial_message)
+        self.connection.acknowledge_on(self._stream_id, heard_from)
 
     def end(self, status: Code = Code.OK, text: str = "") -> None:
         """End the call with a gRPC status."""
@@ -101,7 +101,7 @@ class InboundConnection(Http2Socket[ReplyStream]):
         self._handshake_timeout_s = handshake_timeout_s
         self._handlers: dict[int, CallHandler] = {}
         self._ack_stream_id = 0
-        self._on_partial_message: Callable[[], None] = lambda: None
+        self._heard_from: Callable[[], None] = lambda: None
         self._next_ack_at = inf
         self._last_checked_stream_id = 0
         self._calls_without_message: set[int] = set()  # as of the last idle check
@@ -116,10 +116,10 @@ class InboundConnection(Http2Socket[ReplyStream]):
         """Return None during a call. Otherwise return 0, so the connection counts as long idle and can be evicted."""
         return None if self._handlers else 0.0
 
-    def acknowledge_on(self, stream_id: int, on_partial_message: Callable[[], None]) -> None:
+    def acknowledge_on(self, stream_id: int, heard_from: Callable[[], None]) -> None:
         """Acknowledge this connection's incoming bytes on the given stream for as long as it is open."""
         self._ack_stream_id = stream_id
-        self._on_partial_message = on_partial_message
+        self._heard_from = heard_from
         self._next_ack_at = self._loop.time() + ACK_INTERVAL_S
 
     def end(self, stream_id: int, status: Code, text: str) -> None:
@@ -162,7 +162,7 @@ class InboundConnection(Http2Socket[ReplyStream]):
                 case _:
                     assert_never(event)
         if acknowledges and self._calls.has_incomplete_message(self._ack_stream_id):
-            self._on_partial_message()
+            self._heard_from()
         if self._connection.has_output:  # usually false, which saves the event loop pass that a flush takes
             self._flush_soon()
         else:

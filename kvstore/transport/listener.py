@@ -63,7 +63,7 @@ class PeerListener:
         on_handshake: Called with every accepted or refreshed handshake.
         scheduler: Charges a connection as an anonymous caller until its handshake is accepted.
         on_diverged: Called with a peer on another timeline, and a slot at or before which the two differ.
-        on_partial_message: Called at a limited rate while parts of an incomplete message arrive from a peer.
+        heard_from: Called at a limited rate while parts of an incomplete message arrive from a peer.
         on_lost: Called when a peer's consensus stream ends without being replaced.
     """
 
@@ -81,7 +81,7 @@ class PeerListener:
         on_handshake: Callable[[Handshake], None],
         on_messages: Callable[[AcceptorId, list[PeerMessage]], None],
         on_diverged: Callable[[AcceptorId, int], None],
-        on_partial_message: Callable[[AcceptorId, Channel], None],
+        heard_from: Callable[[AcceptorId, Channel], None],
         on_lost: Callable[[AcceptorId], None],
         open_snapshot: SnapshotProvider,
         scheduler: Scheduler | None = None,
@@ -100,7 +100,7 @@ class PeerListener:
         self._on_handshake = on_handshake
         self._on_messages = on_messages
         self._on_diverged = on_diverged
-        self._on_partial_message = on_partial_message
+        self._heard_from = heard_from
         self._on_lost = on_lost
         self._knows_members = self._accepts_cluster_calls = self._closing = False
         self.early_callers: dict[NodeId, str] = {}  # the addresses of members that were turned away during start-up
@@ -255,7 +255,7 @@ class PeerListener:
         self._register(stream, handshake)
         reply.connection.account.exempt()  # an accepted peer is trusted
         reply.send_nowait(response.SerializeToString())
-        reply.start_acknowledging(lambda: self._on_partial_message(handshake.acceptor_id, handshake.channel))
+        reply.start_acknowledging(lambda: self._heard_from(handshake.acceptor_id, handshake.channel))
         self._on_handshake(handshake)
 
     def _register(self, stream: "_LinkHandler", handshake: Handshake) -> None:

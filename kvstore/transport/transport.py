@@ -58,7 +58,7 @@ class PeerHandler(Protocol):
     def on_messages(self, sender: AcceptorId, messages: list[PeerMessage]) -> None:
         """Receive the messages of one frame, in the order in which they were sent."""
 
-    def on_partial_message(self, sender: AcceptorId, channel: Channel) -> None:
+    def heard_from(self, sender: AcceptorId, channel: Channel) -> None:
         """Note that parts of an incomplete message are arriving. Called at a limited rate."""
 
     def on_link_up(self, peer: AcceptorId) -> None:
@@ -142,7 +142,7 @@ class PeerTransport:
             on_handshake=self._on_handshake,
             on_messages=self._deliver,
             on_diverged=self._handle_divergence,
-            on_partial_message=self._report_partial_message,
+            heard_from=self._report_partial_message,
             on_lost=lambda peer: self._link_state.closed(peer, Direction.INBOUND, Channel.CONSENSUS),
             open_snapshot=handler.open_snapshot,
             scheduler=scheduler,
@@ -352,7 +352,7 @@ class PeerTransport:
 
     def _report_partial_message(self, sender: AcceptorId, channel: Channel) -> None:
         if self._allows(sender, self._acceptor_id):
-            self._handler.on_partial_message(sender, channel)
+            self._handler.heard_from(sender, channel)
 
     def _on_handshake(self, handshake: Handshake) -> None:
         self._handshaker.record_accepted_handshake(handshake)

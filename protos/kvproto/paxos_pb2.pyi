@@ -159,40 +159,52 @@ class Nack(_message.Message):
     def __init__(self, promised: _Optional[_Union[Ballot, _Mapping]] = ...) -> None: ...
 
 class Heartbeat(_message.Message):
-    __slots__ = ("ballot", "decided_end", "heartbeat_number", "sent_at", "round_trip_timeout_s", "has_healthy_quorum")
+    __slots__ = ("ballot", "decided_end", "heartbeat_number", "sent_at", "round_trip_timeout_s", "context")
     BALLOT_FIELD_NUMBER: _ClassVar[int]
     DECIDED_END_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_NUMBER_FIELD_NUMBER: _ClassVar[int]
     SENT_AT_FIELD_NUMBER: _ClassVar[int]
     ROUND_TRIP_TIMEOUT_S_FIELD_NUMBER: _ClassVar[int]
-    HAS_HEALTHY_QUORUM_FIELD_NUMBER: _ClassVar[int]
+    CONTEXT_FIELD_NUMBER: _ClassVar[int]
     ballot: Ballot
     decided_end: int
     heartbeat_number: int
     sent_at: float
     round_trip_timeout_s: float
-    has_healthy_quorum: bool
-    def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., decided_end: _Optional[int] = ..., heartbeat_number: _Optional[int] = ..., sent_at: _Optional[float] = ..., round_trip_timeout_s: _Optional[float] = ..., has_healthy_quorum: bool = ...) -> None: ...
+    context: bytes
+    def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., decided_end: _Optional[int] = ..., heartbeat_number: _Optional[int] = ..., sent_at: _Optional[float] = ..., round_trip_timeout_s: _Optional[float] = ..., context: _Optional[bytes] = ...) -> None: ...
 
 class HeartbeatReply(_message.Message):
-    __slots__ = ("ballot", "heartbeat_number", "sent_at", "decided_end", "durable_epoch", "version", "impairment", "priority")
+    __slots__ = ("ballot", "heartbeat_number", "sent_at", "decided_end", "context")
     BALLOT_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_NUMBER_FIELD_NUMBER: _ClassVar[int]
     SENT_AT_FIELD_NUMBER: _ClassVar[int]
     DECIDED_END_FIELD_NUMBER: _ClassVar[int]
-    DURABLE_EPOCH_FIELD_NUMBER: _ClassVar[int]
-    VERSION_FIELD_NUMBER: _ClassVar[int]
-    IMPAIRMENT_FIELD_NUMBER: _ClassVar[int]
-    PRIORITY_FIELD_NUMBER: _ClassVar[int]
+    CONTEXT_FIELD_NUMBER: _ClassVar[int]
     ballot: Ballot
     heartbeat_number: int
     sent_at: float
     decided_end: int
+    context: bytes
+    def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., heartbeat_number: _Optional[int] = ..., sent_at: _Optional[float] = ..., decided_end: _Optional[int] = ..., context: _Optional[bytes] = ...) -> None: ...
+
+class MemberState(_message.Message):
+    __slots__ = ("durable_epoch", "version", "impairment", "priority", "lacks_healthy_quorum")
+    DURABLE_EPOCH_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    IMPAIRMENT_FIELD_NUMBER: _ClassVar[int]
+    PRIORITY_FIELD_NUMBER: _ClassVar[int]
+    LACKS_HEALTHY_QUORUM_FIELD_NUMBER: _ClassVar[int]
     durable_epoch: int
     version: int
     impairment: int
     priority: int
-    def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., heartbeat_number: _Optional[int] = ..., sent_at: _Optional[float] = ..., decided_end: _Optional[int] = ..., durable_epoch: _Optional[int] = ..., version: _Optional[int] = ..., impairment: _Optional[int] = ..., priority: _Optional[int] = ...) -> None: ...
+    lacks_healthy_quorum: bool
+    def __init__(self, durable_epoch: _Optional[int] = ..., version: _Optional[int] = ..., impairment: _Optional[int] = ..., priority: _Optional[int] = ..., lacks_healthy_quorum: bool = ...) -> None: ...
+
+class Receiving(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
 
 class CatchUp(_message.Message):
     __slots__ = ("page_start", "entries_max", "bytes_max")
@@ -249,10 +261,6 @@ class ForwardRejected(_message.Message):
     MESSAGE_ID_FIELD_NUMBER: _ClassVar[int]
     message_id: int
     def __init__(self, message_id: _Optional[int] = ...) -> None: ...
-
-class ForwardArriving(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
 
 class ReadIndex(_message.Message):
     __slots__ = ("message_id", "promised")
@@ -411,7 +419,7 @@ class ChangeReply(_message.Message):
     def __init__(self, change_id: _Optional[str] = ..., configuration: _Optional[_Union[Configuration, _Mapping]] = ..., refusal: _Optional[_Union[Refusal, _Mapping]] = ..., progress: _Optional[_Iterable[_Union[MemberProgress, _Mapping]]] = ..., ballot: _Optional[_Union[Ballot, _Mapping]] = ...) -> None: ...
 
 class PeerMessage(_message.Message):
-    __slots__ = ("pre_vote", "pre_vote_reply", "prepare", "promise", "accept", "accepted", "nack", "heartbeat", "heartbeat_reply", "catch_up", "decided", "snapshot_offer", "transfer", "forward", "forward_rejected", "read_index", "read_index_reply", "renew_leases", "renew_leases_reply", "state_digest", "change_request", "change_reply", "forward_arriving")
+    __slots__ = ("pre_vote", "pre_vote_reply", "prepare", "promise", "accept", "accepted", "nack", "heartbeat", "heartbeat_reply", "catch_up", "decided", "snapshot_offer", "transfer", "forward", "forward_rejected", "read_index", "read_index_reply", "renew_leases", "renew_leases_reply", "state_digest", "change_request", "change_reply", "receiving")
     PRE_VOTE_FIELD_NUMBER: _ClassVar[int]
     PRE_VOTE_REPLY_FIELD_NUMBER: _ClassVar[int]
     PREPARE_FIELD_NUMBER: _ClassVar[int]
@@ -434,7 +442,7 @@ class PeerMessage(_message.Message):
     STATE_DIGEST_FIELD_NUMBER: _ClassVar[int]
     CHANGE_REQUEST_FIELD_NUMBER: _ClassVar[int]
     CHANGE_REPLY_FIELD_NUMBER: _ClassVar[int]
-    FORWARD_ARRIVING_FIELD_NUMBER: _ClassVar[int]
+    RECEIVING_FIELD_NUMBER: _ClassVar[int]
     pre_vote: PreVote
     pre_vote_reply: PreVoteReply
     prepare: Prepare
@@ -457,8 +465,8 @@ class PeerMessage(_message.Message):
     state_digest: StateDigest
     change_request: ChangeRequest
     change_reply: ChangeReply
-    forward_arriving: ForwardArriving
-    def __init__(self, pre_vote: _Optional[_Union[PreVote, _Mapping]] = ..., pre_vote_reply: _Optional[_Union[PreVoteReply, _Mapping]] = ..., prepare: _Optional[_Union[Prepare, _Mapping]] = ..., promise: _Optional[_Union[Promise, _Mapping]] = ..., accept: _Optional[_Union[Accept, _Mapping]] = ..., accepted: _Optional[_Union[Accepted, _Mapping]] = ..., nack: _Optional[_Union[Nack, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., heartbeat_reply: _Optional[_Union[HeartbeatReply, _Mapping]] = ..., catch_up: _Optional[_Union[CatchUp, _Mapping]] = ..., decided: _Optional[_Union[Decided, _Mapping]] = ..., snapshot_offer: _Optional[_Union[SnapshotOffer, _Mapping]] = ..., transfer: _Optional[_Union[Transfer, _Mapping]] = ..., forward: _Optional[_Union[Forward, _Mapping]] = ..., forward_rejected: _Optional[_Union[ForwardRejected, _Mapping]] = ..., read_index: _Optional[_Union[ReadIndex, _Mapping]] = ..., read_index_reply: _Optional[_Union[ReadIndexReply, _Mapping]] = ..., renew_leases: _Optional[_Union[RenewLeases, _Mapping]] = ..., renew_leases_reply: _Optional[_Union[RenewLeasesReply, _Mapping]] = ..., state_digest: _Optional[_Union[StateDigest, _Mapping]] = ..., change_request: _Optional[_Union[ChangeRequest, _Mapping]] = ..., change_reply: _Optional[_Union[ChangeReply, _Mapping]] = ..., forward_arriving: _Optional[_Union[ForwardArriving, _Mapping]] = ...) -> None: ...
+    receiving: Receiving
+    def __init__(self, pre_vote: _Optional[_Union[PreVote, _Mapping]] = ..., pre_vote_reply: _Optional[_Union[PreVoteReply, _Mapping]] = ..., prepare: _Optional[_Union[Prepare, _Mapping]] = ..., promise: _Optional[_Union[Promise, _Mapping]] = ..., accept: _Optional[_Union[Accept, _Mapping]] = ..., accepted: _Optional[_Union[Accepted, _Mapping]] = ..., nack: _Optional[_Union[Nack, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., heartbeat_reply: _Optional[_Union[HeartbeatReply, _Mapping]] = ..., catch_up: _Optional[_Union[CatchUp, _Mapping]] = ..., decided: _Optional[_Union[Decided, _Mapping]] = ..., snapshot_offer: _Optional[_Union[SnapshotOffer, _Mapping]] = ..., transfer: _Optional[_Union[Transfer, _Mapping]] = ..., forward: _Optional[_Union[Forward, _Mapping]] = ..., forward_rejected: _Optional[_Union[ForwardRejected, _Mapping]] = ..., read_index: _Optional[_Union[ReadIndex, _Mapping]] = ..., read_index_reply: _Optional[_Union[ReadIndexReply, _Mapping]] = ..., renew_leases: _Optional[_Union[RenewLeases, _Mapping]] = ..., renew_leases_reply: _Optional[_Union[RenewLeasesReply, _Mapping]] = ..., state_digest: _Optional[_Union[StateDigest, _Mapping]] = ..., change_request: _Optional[_Union[ChangeRequest, _Mapping]] = ..., change_reply: _Optional[_Union[ChangeReply, _Mapping]] = ..., receiving: _Optional[_Union[Receiving, _Mapping]] = ...) -> None: ...
 
 class Run(_message.Message):
     __slots__ = ("first_slot", "digest")

@@ -84,8 +84,8 @@ MUTANTS: Final = (
     Mutant(
         "ends phase 1 one promise short of a majority",
         Edit(
-            Proposer._has_enough_promises,
-            "self._configurations.is_joint_quorum(self._learner.decided_end, phase_one.promised_by)",
+            Proposer.on_promise,
+            "self._is_quorum(phase_one.promised_by)",
             "len(phase_one.promised_by) >= self._configurations.at(self._learner.decided_end).quorum_size - 1",
         ),
         Edit(

@@ -5,7 +5,6 @@ from typing import Final
 from kvstore.paxos.catch_up import CatchUpScheduler
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.flow_control import AcceptFlow
-from kvstore.paxos.follower import Follower
 from kvstore.paxos.leader import LeaderState
 from kvstore.paxos.learner import Learner
 from kvstore.paxos.proposer import Proposer
@@ -55,27 +54,32 @@ MUTANTS: Final = (
     ),
     Mutant(
         "suspects a leader whose Accept is still arriving",
-        Edit(Follower.on_partial_message, "self._election.follow(ballot, now)", "pass"),
+        Edit(Paxos._on_sign_of_life, "election.follow(election.ballot, self._now)", "pass"),
         test=f"{_SLOW_UPLINK}[large values-leader]",
     ),
     Mutant(
         "steps down while its Accepts are still arriving",
-        Edit(Proposer.on_heartbeat_reply, "leader_state.record_contact(sender, now)", "pass"),
+        Edit(Paxos.heard_from, "self._outbox.send(peer, Receiving())", "pass"),
         test=f"{_SLOW_UPLINK}[large values-leader]",
     ),
     Mutant(
         "requests a promise again while it is arriving",
-        Edit(Proposer.send_prepares, "now < phase_one.arriving_until.get(voter, now)", "False"),
+        Edit(Proposer.send_prepares, "self._detector.is_alive(voter, now)", "False"),
+        test=_ELECTION,
+    ),
+    Mutant(
+        "gives up an election while a promise is arriving",
+        Edit(Paxos._on_sign_of_life, "election.leader is None and is_electing", "False"),
         test=_ELECTION,
     ),
     Mutant(
         "repeats a forward that is still arriving",
-        Edit(Replica.on_partial_message, "self._send(sender, ForwardArriving())", "pass"),
+        Edit(Replica.receive, "self._router.on_slow_transfer(sender, now)", "pass"),
         test=f"{_TESTS}::test_writes_are_forwarded_once_over_a_slow_link",
     ),
     Mutant(
         "repeats a forward whose Accept is still arriving",
-        Edit(Replica.on_partial_message, "self._router.on_slow_transfer(sender, now)", "pass"),
+        Edit(Replica.heard_from, "self._router.on_slow_transfer(sender, now)", "pass"),
         test=f"{_SLOW_UPLINK}[large values-fast]",
     ),
 )

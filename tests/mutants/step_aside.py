@@ -3,10 +3,9 @@
 from typing import Final
 
 from kvstore.paxos.election import Election
-from kvstore.paxos.leader import LeaderState
-from kvstore.paxos.priority import LeaderPriority
-from kvstore.paxos.step_aside import StepAside
+from kvstore.paxos.proposer import Proposer
 from kvstore.replica import quota
+from kvstore.replica.handover import Handover, campaign_delay_s
 from kvstore.replica.health import Health
 from kvstore.replica.quota import Quota
 from kvstore.storage.space import DiskSpace
@@ -19,17 +18,17 @@ _PRIORITY: Final = "tests/sim/test_leader_priority.py"
 MUTANTS: Final = (
     Mutant(
         "keeps leading although nothing is decided",
-        Edit(LeaderState.has_waited_in_vain, "if not self.in_flight:", "if True:"),
+        Edit(Handover._is_stuck, "if progress.waiting_since is None:", "if True:"),
         test=f"{_SCENARIOS}::test_leader_that_gets_nothing_decided_hands_over",
     ),
     Mutant(
         "keeps leading with a slow disk",
-        Edit(StepAside.wants_successor, "bool(self.impairment(now))", "False"),
+        Edit(Handover._hand_over_if_due, "elif is_impaired:", "elif False:"),
         test=f"{_SCENARIOS}::test_leader_with_a_slow_disk_hands_over",
     ),
     Mutant(
         "hands over without backing off",
-        Edit(StepAside.on_handover, "2 * self._backoff", "self._backoff"),
+        Edit(Handover._hand_over_if_due, "2 * self._backoff", "self._backoff"),
         test=f"{_SCENARIOS}::test_handovers_slow_down_if_every_leader_is_stuck",
     ),
     Mutant(
@@ -44,7 +43,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "steps aside although it is needed",
-        Edit(Health.run_due, " and paxos.has_healthy_quorum", ""),
+        Edit(Health.run_due, " and self._handover.has_healthy_quorum", ""),
         test=f"{_SCENARIOS}::test_nospace_is_raised_while_no_quorum_has_room",
     ),
     Mutant(
@@ -75,32 +74,34 @@ MUTANTS: Final = (
     # Leader priority
     Mutant(
         "transfers leadership to a voter of equal priority",
-        Edit(LeaderPriority.poll, "value > self._priority", "value >= self._priority"),
+        Edit(Handover._hand_over_if_due, "priority > self._priority", "priority >= self._priority"),
         test=f"{_PRIORITY}::test_equal_priorities_cause_no_transfer",
     ),
     Mutant(
         "transfers leadership to a preferred voter as soon as it replies",
-        Edit(LeaderPriority.poll, "since + _FIT_TIMEOUTS *", "since + 0 *"),
+        Edit(Handover._hand_over_if_due, "self._preferred_since.get(v, now)", "-inf"),
         test=f"{_PRIORITY}::test_node_in_a_restart_loop_is_not_made_leader",
     ),
     Mutant(
         "repeats failing transfers to a preferred voter without backoff",
-        Edit(LeaderPriority.poll, "2 * self._backoff", "1"),
+        Edit(Handover._hand_over_if_due, "2 * self._backoff", "2 * self._backoff if is_stuck else 1"),
         test=f"{_PRIORITY}::test_priority_zero_leads_only_while_no_other_voter_can",
     ),
     Mutant(
-        "defers its campaign by the adapted timeout",
-        Edit(Election.defer_campaign, "1.5 * self._config.", "1.5 * self._timeouts."),
+        "waits for a silent leader by the adapted timeout",
+        Edit(Election.follow, "Delay.LEADER_HEARD", "Delay.CAMPAIGN"),
         test="tests/sim/test_slow_links.py::test_slow_link_does_not_delay_a_later_election",
     ),
     Mutant(
         "bears a quorum's silence for the adapted timeout",
-        Edit(LeaderState.has_lost_quorum, "2 * self._config.election_timeout_s", "timeout_s"),
+        Edit(
+            Proposer.on_heartbeat_reply, "self._detector.heard_from(sender, now)", "self._expect_replies([sender], now)"
+        ),
         test="tests/sim/test_slow_links.py::test_slow_link_does_not_keep_a_deaf_leader_in_place",
     ),
     Mutant(
         "campaigns at once with priority 0",
-        Edit(Election.defer_campaign, "self._config.priority or", "True or"),
+        Edit(campaign_delay_s, "if priority", "if True"),
         test=f"{_PRIORITY}::test_priority_zero_lets_the_others_campaign_first",
     ),
 )

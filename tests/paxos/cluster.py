@@ -246,7 +246,7 @@ class Cluster:
         return self.call(AcceptorId(node_id), lambda paxos: paxos.propose(data, self.now))
 
     def propose_configuration(self, node_id: int, configuration: Configuration) -> ProposalId:
-        return self.call(AcceptorId(node_id), lambda paxos: paxos.propose_configuration(configuration, self.now))
+        return self.call(AcceptorId(node_id), lambda paxos: paxos.propose(configuration, self.now))
 
     def read(self, node_id: int) -> ReadId:
         """Begin a linearizable read."""

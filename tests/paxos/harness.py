@@ -1,5 +1,6 @@
 """Message builders, and one Paxos instance for which the test plays the peers, the disk and the clock."""
 
+from dataclasses import fields, replace
 from random import Random
 from typing import TypeVar
 
@@ -132,7 +133,8 @@ class SingleNode:
         if effects.log_write is not None:
             self.write_id = effects.log_write.write_id
         self.paxos.check_invariants()
-        return effects
+        values = {field.name: getattr(effects, field.name) for field in fields(effects)}
+        return replace(effects, **{name: tuple(value) for name, value in values.items() if isinstance(value, list)})
 
     def receive(self, sender: int, message: Message) -> Effects:
         self.paxos.receive(AcceptorId(sender), message, self.now)

@@ -10,11 +10,11 @@ from kvstore.paxos.durability import (
     AcceptRecord,
     DurabilityBarrier,
     LearnRecord,
-    Outbox,
     PromiseRecord,
     Record,
     RecoveredState,
 )
+from kvstore.paxos.effects import Outbox
 from kvstore.paxos.messages import DecidedEntry, Prepare, Promise
 from kvstore.paxos.types import ZERO_BALLOT, Ballot, PaxosConfig, Slot, Value
 from tests.paxos.harness import ballot, make_accept, node, payload, slot

@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from kvstore.paxos.effects import Role
-from kvstore.paxos.election import Election
+from kvstore.paxos.election import Delay, Election
 from kvstore.paxos.messages import (
     Accept,
     AcceptedEntry,
@@ -411,31 +411,71 @@ def test_recovered_values_respect_limit_on_slots_in_flight() -> None:
     assert {e.message.slot for e in effects.messages if isinstance(e.message, Accept)} == {0, 1}
 
 
+# Failure detection
+
+
+def test_latency_stretches_the_wait_for_a_first_reply_but_not_a_silence() -> None:
+    leader = SingleNode(1)
+    leader.tick()
+    leader.now += 4.0  # the round trip
+    leader.receive(2, pre_vote_grant(pre_vote_id=1))
+    (prepare, _) = messages_of(leader.complete_log_writes(), Prepare)
+    leader.receive(2, make_promise(prepare.ballot))
+    (heartbeat, _) = messages_of(leader.tick(after_s=4.0), Heartbeat)  # the first replies are still on their way
+    for peer in leader.peers:
+        leader.ack_heartbeat(peer, heartbeat)
+    leader.tick(after_s=0.8)
+    assert leader.paxos.is_leader
+    leader.tick(after_s=0.3)
+    assert not leader.paxos.is_leader
+
+
+def test_large_message_keeps_the_leader_but_confirms_no_read() -> None:
+    leader, follower = SingleNode(1), SingleNode(2)
+    follower.receive(1, make_heartbeat(leader.become_leader()))
+    leader.paxos.confirm_leadership(leader.now)
+    for _ in range(10):
+        assert not messages_of(follower.tick(after_s=0.5), PreVote)
+        follower.paxos.heard_from(node(1), follower.now)
+        (sign_of_life,) = follower.take_effects().messages
+        assert not leader.receive(2, sign_of_life.message).reads_ready
+        assert not leader.tick(after_s=0.5).reads_ready
+    assert leader.paxos.is_leader
+
+
+def test_leader_that_only_gets_pre_votes_steps_down() -> None:
+    """Its followers are alive, but cannot hear it."""
+    leader = SingleNode(1)
+    leader.become_leader()
+    for pre_vote_id in range(3):
+        leader.receive(2, PreVote(pre_vote_id))
+        leader.tick(after_s=0.4)
+    assert not leader.paxos.is_leader
+
+
 # The Election class
 
 
-def make_election(seed: int = 1, timeouts: AdaptiveTimeouts | None = None) -> Election:
-    return Election(CONFIG, timeouts or AdaptiveTimeouts(CONFIG), Random(seed), highest_seen=ZERO_BALLOT, now=0.0)
+def make_election(seed: int = 1) -> Election:
+    return Election(CONFIG, AdaptiveTimeouts(CONFIG), Random(seed), highest_seen=ZERO_BALLOT)
 
 
-@pytest.mark.parametrize("seed", range(20))
-def test_timer_ranges(seed: int) -> None:
-    election = make_election(seed)
-    assert 1.0 <= election.deadline <= 2.0
-    election.set_first_election_timer(10.0)
-    assert 10.15 <= election.deadline <= 10.3
-    election.back_off(10.0)  # as a candidate does after a Nack
-    assert 10.1 <= election.deadline <= 10.6
-    election.on_leader_disconnected(10.0)
-    assert 10.0 < election.deadline <= 10.1
-    election.on_leader_contact(10.0)
-    assert 11.0 <= election.deadline <= 12.0
-    election.start_pre_vote(node(1), 20.0)
-    assert 20.5 <= election.deadline <= 21.0
+@pytest.mark.parametrize("delay", Delay)
+def test_timers_are_randomized(delay: Delay) -> None:
+    elections = [make_election(seed) for seed in range(50)]
+    for election in elections:
+        election.restart_timer(delay, 10.0)
+    deadlines = {election.deadline for election in elections}
+    assert len(deadlines) == 50
+    assert 10.0 < min(deadlines) < max(deadlines) <= 10.0 + 2 * CONFIG.election_timeout_s
 
 
-def test_timers_are_randomized() -> None:
-    assert len({make_election(seed).deadline for seed in range(50)}) == 50
+def test_repeated_disconnects_do_not_postpone_a_delayed_campaign() -> None:
+    follower = SingleNode(2, campaign_delay_s=1.5)
+    follower.receive(1, make_heartbeat(ballot(1, by=1)))
+    for now in (0.0, 0.5, 1.0):
+        follower.paxos.on_link_lost(node(1), now)
+    assert 1.5 < follower.paxos.next_deadline() <= 1.6
 
 
 def test_follows_highest_live_ballot() -> None:
@@ -467,43 +507,43 @@ def test_candidate_is_not_reported_as_leader() -> None:
 def test_leader_is_live_for_one_election_timeout() -> None:
     election = make_election()
     assert not election.has_live_leader(0.0)
-    election.on_leader_contact(5.0)
+    election.follow(ballot(1, by=2), 5.0)
     assert election.has_live_leader(5.9)
     assert not election.has_live_leader(6.0)
 
 
 def test_disconnected_leader_is_not_live() -> None:
     election = make_election()
-    election.on_leader_contact(5.0)
+    election.follow(ballot(1, by=2), 5.0)
     election.on_leader_disconnected(5.1)
     assert not election.has_live_leader(5.1)
 
 
 def test_leader_contact_cancels_pre_vote() -> None:
     election = make_election()
-    election.start_pre_vote(node(1), 2.0)
+    election.start_pre_vote(2.0)
     assert election.pre_votes == {node(1): None}  # a dict used as a set: only the node itself has granted it
-    election.on_leader_contact(2.1)
+    election.follow(ballot(1, by=2), 2.1)
     assert election.pre_votes is None
 
 
 def test_granting_pre_votes_defers_own_only_once() -> None:
     election = make_election()
-    election.on_leader_disconnected(2.0)
+    election.restart_timer(Delay.LEADER_DISCONNECTED, 2.0)
     election.on_pre_vote_granted(2.0)
     deferred_deadline = election.deadline
     assert 2.5 <= deferred_deadline <= 3.0
     for step in range(1, 20):
         election.on_pre_vote_granted(2.0 + step / 20)
     assert election.deadline == deferred_deadline
-    election.start_pre_vote(node(1), deferred_deadline)
+    election.start_pre_vote(deferred_deadline)
     election.on_pre_vote_granted(deferred_deadline + 0.4)
     assert election.deadline >= deferred_deadline + 0.9, "defers again after its own pre-vote"
 
 
 def test_granting_pre_vote_never_shortens_timer() -> None:
     election = make_election()
-    election.on_leader_contact(2.0)
+    election.follow(ballot(1, by=2), 2.0)
     before = election.deadline
     election.on_pre_vote_granted(2.0)
     assert election.deadline >= before
@@ -513,11 +553,11 @@ def test_latency_stretches_elections_but_not_failure_detection() -> None:
     slow_network = AdaptiveTimeouts(CONFIG)
     slow_network.adopt_leader_estimate(2.0)  # the leader's timeout for a round trip to a quorum, in seconds
     for seed in range(20):
-        election = make_election(seed, slow_network)
-        election.start_pre_vote(node(1), 10.0)
+        election = Election(CONFIG, slow_network, Random(seed), highest_seen=ZERO_BALLOT)
+        election.start_pre_vote(10.0)
         assert 12.0 <= election.deadline <= 14.0
-        election.reset_timer(10.0)  # gives the current candidate time to win
+        election.restart_timer(Delay.CAMPAIGN, 10.0)
         assert 14.0 <= election.deadline <= 18.0
-        election.on_leader_contact(10.0)
+        election.follow(ballot(1, by=2), 10.0)
         assert 11.0 <= election.deadline <= 12.0
         assert not election.has_live_leader(11.0)

@@ -12,7 +12,7 @@ from kvstore.paxos.configurations import ConfigurationSchedule
 from kvstore.paxos.durability import EffectiveConfiguration
 from kvstore.paxos.effects import MemberReport, ReadReady
 from kvstore.paxos.leader import LeaderState
-from kvstore.paxos.messages import AcceptedEntry, Promise
+from kvstore.paxos.messages import AcceptedEntry, HeartbeatReply, Promise
 from kvstore.paxos.phase_one import PhaseOne
 from kvstore.paxos.types import Noop, PaxosConfig, ReadId
 from tests.paxos.harness import ballot, configuration_of, make_promise, node, payload, slot
@@ -123,11 +123,6 @@ def make_leader(
     return LeaderState(PaxosConfig(acceptor_id=node(1)), phase_one, schedule, decided_end=slot(decided_end), now=0.0)
 
 
-def report(*, sent_at: float, decided_end: int) -> MemberReport:
-    """Return a follower's reply to the heartbeat that was sent at `sent_at`. The zeroed fields are unused here."""
-    return MemberReport(sent_at, slot(decided_end), lag_slots=0, durable_epoch=0, version=0)
-
-
 def test_next_slot_skips_slots_decided_elsewhere() -> None:
     leader = make_leader(peers_decided_end=7)
     assert leader.next_recovered_value() is None, "nothing has to be proposed again"
@@ -163,31 +158,14 @@ def test_unexpected_chosen_value_contradicts_leader() -> None:
     assert not lagging_leader.decision_implies_higher_ballot(slot(3), payload("x")), "decided before this ballot"
 
 
-def answer_heartbeat(
-    leader: LeaderState, sender: int, *, sent_at: float, decided_end: int = 0, round_trip_s: float = 0.0
-) -> None:
-    reply = report(sent_at=sent_at, decided_end=decided_end)
-    leader.record_heartbeat_reply(node(sender), reply, heartbeat_number=1, now=sent_at + round_trip_s)
-
-
-def test_latency_stretches_the_wait_for_a_reply_but_not_a_silence() -> None:
-    """The configured election timeout is 1 s. A round trip of 4 s has stretched it to 10 s."""
+def test_late_reply_does_not_replace_a_newer_one() -> None:
     leader = make_leader()
-    assert not leader.has_lost_quorum(slot(0), now=3.9, timeout_s=10.0), "the first reply is still on its way"
-    answer_heartbeat(leader, 2, sent_at=0.0, round_trip_s=4.0)
-    assert not leader.has_lost_quorum(slot(0), now=5.9, timeout_s=10.0)
-    assert leader.has_lost_quorum(slot(0), now=6.0, timeout_s=10.0)
-    leader.record_contact(node(3), 6.0)
-    assert not leader.has_lost_quorum(slot(0), now=7.9, timeout_s=10.0)
-
-
-def test_last_quorum_contact_is_monotonic() -> None:
-    leader = make_leader()
-    assert leader.last_quorum_contact(decided_end=slot(0), now=5.0) == 0.0
-    answer_heartbeat(leader, 3, sent_at=4.0)
-    assert leader.last_quorum_contact(decided_end=slot(0), now=5.0) == 4.0
-    answer_heartbeat(leader, 3, sent_at=3.0)
-    assert leader.last_quorum_contact(decided_end=slot(0), now=5.0) == 4.0
+    for number, context in ((2, b"newer"), (1, b"older")):
+        reply = HeartbeatReply(BALLOT, heartbeat_number=number, sent_at=number, decided_end=slot(0), context=context)
+        leader.record_reply(node(3), reply, decided_end=slot(5), now=3.0)
+    assert leader.reports() == {3: MemberReport(sent_at=2, decided_end=slot(0), lag_slots=5, context=b"newer")}
+    assert leader.sample_round_trip(slot(5), now=3.0) == 1.0
+    assert leader.sample_round_trip(slot(5), now=4.0) is None, "each heartbeat gives one sample"
 
 
 def test_read_index_covers_retired_configuration() -> None:
@@ -202,15 +180,3 @@ def test_read_index_covers_retired_configuration() -> None:
     schedule.decide(slot(0), configuration_of(1, epoch=2))
     schedule.drop_superseded(decided_end=slot(9))
     assert leader.take_confirmed_reads(decided_end=slot(9)) == [ReadReady(ReadId(1), index=slot(8))]
-
-
-def test_best_successor_is_live_and_most_up_to_date() -> None:
-    leader = make_leader()
-    voters = (node(1), node(2), node(3))
-    assert leader.best_successor(voters, now=0.5, timeout_s=1.0) == 2, "node 3 never replied"
-    answer_heartbeat(leader, 2, sent_at=1.0, decided_end=5)
-    answer_heartbeat(leader, 3, sent_at=1.0, decided_end=6)
-    assert leader.best_successor(voters, now=1.5, timeout_s=1.0) == 3
-    answer_heartbeat(leader, 2, sent_at=3.0, decided_end=5)
-    assert leader.best_successor(voters, now=3.5, timeout_s=1.0) == 2
-    assert leader.best_successor(voters, now=9.0, timeout_s=1.0) is None

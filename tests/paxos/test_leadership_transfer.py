@@ -9,6 +9,7 @@ import pytest
 from kvstore.paxos.effects import Role
 from kvstore.paxos.messages import Envelope, Transfer
 from kvstore.paxos.types import NotLeader
+from kvstore.replica.handover import best_successor
 from tests.paxos.cluster import ELECTION_TIMEOUT_S, start_cluster
 from tests.paxos.harness import SingleNode, ballot, node, payload
 
@@ -56,5 +57,5 @@ def test_best_successor_is_live_voter() -> None:
     cluster = start_cluster()
     cluster.isolate(2)
     cluster.run(ELECTION_TIMEOUT_S + 0.1)
-    assert cluster.paxos(1).best_successor() == 3
-    assert cluster.paxos(2).best_successor() is None
+    assert best_successor(cluster.paxos(1)) == 3
+    assert best_successor(cluster.paxos(2)) is None

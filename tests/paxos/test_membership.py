@@ -165,7 +165,7 @@ def test_slot_is_chosen_by_its_own_configuration() -> None:
     """Nodes 1, 2, 3 vote on slots 0 to 3. Nodes 1, 4, 5 vote from slot 4 on, and must promise first."""
     leader = SingleNode(1, reconfig_delay_slots=4, inflight_slots_max=4)
     own_ballot = leader.become_leader()
-    leader.paxos.propose_configuration(configuration_of(1, 4, 5, epoch=2), leader.now)
+    leader.paxos.propose(configuration_of(1, 4, 5, epoch=2), leader.now)
     leader.take_effects()
     leader.complete_log_writes()
     assert len(leader.receive_vote(2, own_ballot, start=0).decided) == 1
@@ -231,7 +231,7 @@ def test_leader_waits_one_timeout_for_new_voters() -> None:
     leader.tick(after_s=0.9)
     for sender in (2, 3):
         leader.receive(sender, HeartbeatReply(own_ballot, heartbeat_number=1, sent_at=leader.now, decided_end=slot(0)))
-    leader.paxos.propose_configuration(configuration_of(4, 5, 6, epoch=2), leader.now)
+    leader.paxos.propose(configuration_of(4, 5, 6, epoch=2), leader.now)
     leader.take_effects()
     leader.receive_vote(2, own_ballot, start=0)
     leader.receive_vote(3, own_ballot, start=0)
@@ -245,7 +245,7 @@ def test_removed_leader_keeps_deciding_and_serving_slots() -> None:
     """`cached_bytes_max` is small, so that the in-memory cache of decided values overflows."""
     leader = SingleNode(1, reconfig_delay_slots=2, inflight_slots_max=2, cached_bytes_max=400)
     own_ballot = leader.become_leader()
-    leader.paxos.propose_configuration(configuration_of(2, 3, epoch=2), leader.now)
+    leader.paxos.propose(configuration_of(2, 3, epoch=2), leader.now)
     leader.take_effects()
     leader.complete_log_writes()
     leader.receive_vote(2, own_ballot, start=0)

@@ -22,7 +22,7 @@ from kvstore.paxos.messages import (
     HeartbeatReply,
     Prepare,
 )
-from kvstore.paxos.types import Noop, PaxosConfig, TooManySlotsInFlight
+from kvstore.paxos.types import Asker, Noop, PaxosConfig, TooManySlotsInFlight
 from tests.paxos.harness import (
     SingleNode,
     ballot,
@@ -74,13 +74,10 @@ def test_late_vote_has_no_effect() -> None:
     own_ballot = leader.become_leader()
     leader.propose("a")
     leader.propose("b")
-    vote, both = Accepted(own_ballot, start=slot(0), end=slot(1)), Accepted(own_ballot, start=slot(0), end=slot(2))
-    # A vote is redundant once all the slots that it covers are decided.
-    assert not leader.paxos.is_redundant_vote(vote)
+    vote = Accepted(own_ballot, start=slot(0), end=slot(1))
     leader.receive(2, vote)
     leader.complete_log_writes()
     assert leader.paxos.status().decided_end == 1
-    assert (leader.paxos.is_redundant_vote(vote), leader.paxos.is_redundant_vote(both)) == (True, False)
     before = leader.paxos.status()
     no_effects = Effects(
         log_write=None,
@@ -167,15 +164,15 @@ def test_decision_is_announced_after_short_delay() -> None:
     assert heartbeat.decided_end == 1
 
 
-def test_announce_decided_skips_delay() -> None:
+def test_decisions_are_announced_at_once_for_a_followers_read() -> None:
     leader = SingleNode(1)
     own_ballot = leader.become_leader()
     leader.propose("v")
     leader.receive_vote(2, own_ballot, start=0)
     leader.receive_vote(3, own_ballot, start=0)
-    leader.paxos.announce_decided(leader.now)
+    leader.paxos.confirm_leadership(leader.now, Asker(node(2), own_ballot))
     assert {type(e.message) for e in leader.take_effects().messages} == {Heartbeat}
-    leader.paxos.announce_decided(leader.now)
+    leader.paxos.confirm_leadership(leader.now, Asker(node(2), own_ballot))
     assert leader.take_effects().messages == (), "already announced"
 
 

@@ -59,7 +59,7 @@ def stored_configurations(store: Store) -> list[EffectiveConfiguration]:
 def reconfigure(cluster: Cluster, leader: Member, configuration: Configuration) -> Slot:
     """Propose `configuration`, wait until all nodes have applied it, and return its slot."""
     slot = Slot(leader.store.applied_end)
-    leader.paxos.propose_configuration(configuration, cluster.now)
+    leader.paxos.propose(configuration, cluster.now)
     cluster.run_until(lambda: all(member.store.applied_end > slot for member in cluster.up))
     return slot
 

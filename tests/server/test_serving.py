@@ -4,7 +4,7 @@ from itertools import product
 
 import pytest
 
-from kvstore.paxos.types import Impairment
+from kvstore.configuration.member_state import Impairment
 from kvstore.replica.health import HealthStatus
 from kvstore.server.serving import NodeFacts, StartStep, serving_state
 

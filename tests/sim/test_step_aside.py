@@ -3,7 +3,7 @@
 import pytest
 from kvproto.etcd.rpc_pb2 import NOSPACE, AlarmMember, DeleteRangeResponse, PutResponse
 
-from kvstore.paxos.types import Impairment
+from kvstore.configuration.member_state import Impairment
 from kvstore.replica.health import HealthStatus
 from kvstore.sim import World
 from kvstore.sim.engine.events import ProcessStarted

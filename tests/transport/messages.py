@@ -18,6 +18,7 @@ from kvstore.configuration.changes import (
     RemoveMember,
     UpdateMember,
 )
+from kvstore.configuration.member_state import Impairment
 from kvstore.paxos.messages import (
     Accept,
     Accepted,
@@ -32,15 +33,15 @@ from kvstore.paxos.messages import (
     PreVote,
     PreVoteReply,
     Promise,
+    Receiving,
     SnapshotOffer,
     Transfer,
 )
-from kvstore.paxos.types import ZERO_BALLOT, AcceptorId, Ballot, Configuration, Impairment, Noop, Payload, Slot
+from kvstore.paxos.types import ZERO_BALLOT, AcceptorId, Ballot, Configuration, Noop, Payload, Slot
 from kvstore.replica.messages import (
     ChangeReply,
     ChangeRequest,
     Forward,
-    ForwardArriving,
     ForwardRejected,
     ReadIndex,
     ReadIndexReply,
@@ -169,24 +170,14 @@ STRATEGY_BY_TYPE: dict[Callable[..., PeerMessage], st.SearchStrategy[PeerMessage
     Accept: st.builds(Accept, BALLOTS, st.integers(0, SQLITE_INTEGER_MAX - 1).map(Slot), VALUES, SLOTS),
     Accepted: _accepted(),
     Nack: st.builds(Nack, BALLOTS),
-    Heartbeat: st.builds(Heartbeat, BALLOTS, SLOTS, UINT64S, SECONDS, SECONDS, st.booleans()),
-    HeartbeatReply: st.builds(
-        HeartbeatReply,
-        BALLOTS,
-        UINT64S,
-        SECONDS,
-        SLOTS,
-        UINT64S,
-        VERSIONS,
-        st.sampled_from(Impairment),
-        st.integers(0, 2**32 - 1),
-    ),
+    Heartbeat: st.builds(Heartbeat, BALLOTS, SLOTS, UINT64S, SECONDS, SECONDS, st.binary(max_size=16)),
+    HeartbeatReply: st.builds(HeartbeatReply, BALLOTS, UINT64S, SECONDS, SLOTS, st.binary(max_size=16)),
     CatchUp: st.builds(CatchUp, SLOTS, st.integers(0, 2**32 - 1), st.integers(0, 2**32 - 1)),
     Decided: _decided(),
     SnapshotOffer: st.builds(SnapshotOffer, SLOTS, SLOTS),
     Transfer: st.builds(Transfer, BALLOTS),  # leadership transfer
     Forward: st.builds(Forward, UINT64S, BATCHES),
-    ForwardArriving: st.builds(ForwardArriving),
+    Receiving: st.builds(Receiving),
     ForwardRejected: st.builds(ForwardRejected, UINT64S),
     StateDigest: st.builds(StateDigest, SLOTS, st.binary(max_size=32)),
     ReadIndex: st.builds(ReadIndex, UINT64S, BALLOTS | st.just(ZERO_BALLOT)),

@@ -140,7 +140,7 @@ async def running_listener(
         on_handshake=receiver.on_handshake,
         on_messages=receiver.on_messages,
         on_diverged=lambda _peer, _slot: None,
-        on_partial_message=options.pop("on_partial_message", lambda _sender, _channel: None),
+        heard_from=options.pop("heard_from", lambda _sender, _channel: None),
         on_lost=receiver.lost_peers.append,
         open_snapshot=options.pop("open_snapshot", no_snapshot),
         **options,

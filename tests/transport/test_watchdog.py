@@ -63,7 +63,7 @@ async def test_link_is_closed_eventually_when_probes_fail_too(monkeypatch: pytes
 
 async def test_only_an_incomplete_message_is_reported_as_arriving() -> None:
     reports = []
-    listener = proxied_listener(bytes_per_s=500_000, on_partial_message=lambda *report: reports.append(report))
+    listener = proxied_listener(bytes_per_s=500_000, heard_from=lambda *report: reports.append(report))
     async with listener as (receiver, _, address), running_link(address) as dialer:
         await until(lambda: dialer.link.round_trips.sum_s)  # a keepalive has arrived
         assert not reports

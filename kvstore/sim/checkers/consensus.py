@@ -14,7 +14,6 @@ from typing import NamedTuple
 from kvstore.paxos.durability import AcceptRecord, EffectiveConfiguration, LearnRecord, LogWrite, PromiseRecord
 from kvstore.paxos.effects import DecidedValue, ReadReady
 from kvstore.paxos.messages import (
-    EMPTY_PAGE_START,
     Accept,
     Accepted,
     AcceptedEntry,
@@ -287,8 +286,6 @@ class ConsensusChecker:
             node.acked_rounds[sender] = max(acked_round, node.acked_rounds.get(sender, acked_round))
             return
         if not isinstance(message, Promise) or message.ballot.acceptor_id != acceptor_id:
-            return
-        if message.page_start == EMPTY_PAGE_START:
             return
         promise = self._promises.setdefault(message.ballot, {}).setdefault(sender, _PromisePages(message.page_start))
         if promise.add_page(message):

@@ -21,6 +21,7 @@ from kvstore.paxos.messages import (
     PreVote,
     PreVoteReply,
     Promise,
+    Receiving,
     SnapshotOffer,
     Transfer,
 )
@@ -29,7 +30,6 @@ from kvstore.replica.messages import (
     ChangeReply,
     ChangeRequest,
     Forward,
-    ForwardArriving,
     ForwardRejected,
     ReadIndex,
     ReadIndexReply,
@@ -80,7 +80,7 @@ def classify_message(message: AnyMessage) -> MessageKind:
             return MessageKind.CATCH_UP
         case Forward() | ForwardRejected() | ReadIndex() | ReadIndexReply() | RenewLeases() | RenewLeasesReply():
             return MessageKind.FORWARD
-        case ForwardArriving() | ChangeRequest() | ChangeReply():
+        case Receiving() | ChangeRequest() | ChangeReply():
             return MessageKind.FORWARD
         case Transfer():
             return MessageKind.TRANSFER

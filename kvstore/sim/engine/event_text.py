@@ -149,8 +149,8 @@ def describe_message(message: events.AnyMessage) -> str:
             return f"Transfer {ballot}"
         case replica.Forward(message_id, batch):  # a follower passes its clients' writes to the leader
             return f"Forward {message_id}: {', '.join(map(_entry, batch.entries))}"
-        case replica.ForwardArriving():
-            return "ForwardArriving"
+        case paxos.Receiving():
+            return "Receiving"
         case replica.ForwardRejected(message_id):
             return f"ForwardRejected {message_id}"
         case replica.ReadIndex(message_id):

@@ -8,7 +8,7 @@ from kvproto.command_pb2 import CommandBatch
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.durability import RecoveredState
 from kvstore.paxos.effects import Effects
-from kvstore.paxos.types import AcceptorId, Asker, PaxosConfig, ProposalId, ReadId, Slot, Value
+from kvstore.paxos.types import AcceptorId, Asker, PaxosConfig, Payload, ProposalId, ReadId, Slot, Value
 from kvstore.sim.engine.state_file import StateFile
 from kvstore.state.limits import StateLimits
 from kvstore.state.members import MemberSet
@@ -37,8 +37,10 @@ class InstrumentedPaxos(Paxos):
         self._on_proposed = on_proposed
         self._unresolved: dict[ProposalId, Value] = {}
 
-    def _propose(self, value: Value, now: float, awaited_by: tuple[AcceptorId, ...] = ()) -> ProposalId:
-        proposal_id = super()._propose(value, now, awaited_by)
+    def propose(self, value: bytes | Value, now: float, *, awaited_by: tuple[AcceptorId, ...] = ()) -> ProposalId:
+        """Propose a value, and report it."""
+        value = Payload(value) if isinstance(value, bytes) else value
+        proposal_id = super().propose(value, now, awaited_by=awaited_by)
         assert proposal_id not in self._unresolved, f"proposal id {proposal_id} is reused"
         self._unresolved[proposal_id] = value
         self._on_proposed(value)

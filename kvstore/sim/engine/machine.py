@@ -13,11 +13,12 @@ from typing import Any, Final
 from kvproto import paxos_pb2 as pb
 
 from kvstore.configuration.changes import Change, ChangeOutcome, RefusalReason, reason_node_must_exit
+from kvstore.configuration.member_state import Impairment
 from kvstore.membership.handshaker import LogHandshaker
 from kvstore.membership.join import ClusterContact, Joiner, JoinFailed, make_join_reply, parse_join_request
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.effects import Status
-from kvstore.paxos.types import AcceptorId, Impairment, NodeId, Slot
+from kvstore.paxos.types import AcceptorId, NodeId, Slot
 from kvstore.recovery.replica import SnapshotNeeded, load_configurations
 from kvstore.replica.replica import Replica
 from kvstore.replica.steps import Step
@@ -497,7 +498,7 @@ class Machine:
     def deliver_partial(self, packet: Packet) -> None:
         """Notify the replica that a part of the packet has arrived."""
         sender, is_bulk = self.process.peer_acceptors[packet.sender], packet.connection.channel is Channel.BULK
-        self.run_on_replica(lambda replica, now: replica.on_partial_message(sender, now, is_bulk=is_bulk))
+        self.run_on_replica(lambda replica, now: replica.heard_from(sender, now, is_bulk=is_bulk))
 
     def shake_hands(self, other: "Machine") -> bool:
         """Let two nodes dial each other, and return whether both were accepted."""

@@ -15,12 +15,13 @@ from random import Random
 from typing import Final, NamedTuple, assert_never
 
 from kvstore.configuration.changes import reason_node_must_exit
+from kvstore.configuration.member_state import Impairment
 from kvstore.membership.divergence import Divergence
 from kvstore.membership.handshaker import LogHandshaker
 from kvstore.paxos.durability import LogWrite, RecoveredState
 from kvstore.paxos.effects import Effects
 from kvstore.paxos.messages import Envelope
-from kvstore.paxos.types import AcceptorId, Configuration, Impairment, PaxosConfig, ReadId, Slot
+from kvstore.paxos.types import AcceptorId, Configuration, PaxosConfig, ReadId, Slot
 from kvstore.recovery.replica import recover_replica
 from kvstore.replica.cluster_clock import ClusterClock
 from kvstore.replica.config import ReplicaConfig

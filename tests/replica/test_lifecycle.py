@@ -229,7 +229,7 @@ def test_noop_advances_applied_end_but_not_revision() -> None:
     cluster = Cluster(1)
     (node,) = cluster.elect()
     revision, end = node.store.revision, node.store.applied_end
-    node.paxos._propose(Noop(), cluster.now)
+    node.paxos.propose(Noop(), cluster.now)
     cluster.run_until_idle()
     assert (node.store.revision, node.store.applied_end) == (revision, end + 1)
     assert cluster.sent_messages(CatchUp) == []

@@ -94,9 +94,9 @@ MUTANTS: Final = (
             "len(self.phase_one.promised_by) >= self._configurations.at(slot).quorum_size - 1",
         ),
         Edit(
-            LeaderState.__init__,
-            "dict.fromkeys(phase_one.promised_by, now)",
-            "dict.fromkeys(configurations.voters_of_undecided_slots(decided_end), now)",
+            Proposer._become_leader,
+            "_expect_replies(phase_one.promised_by,",
+            "_expect_replies(self._configurations.voters_of_undecided_slots(self._learner.decided_end),",
         ),
     ),
     Mutant(

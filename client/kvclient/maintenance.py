@@ -30,7 +30,7 @@ __all__ = ["AsyncMaintenance", "Maintenance"]
 
 _SERVICE: Final = "/etcdserverpb.Maintenance"
 _CATCH_UP_POLL_S: Final = 0.02
-DIGEST_BYTES: Final = hashlib.sha256().digest_size
+_DIGEST_BYTES: Final = hashlib.sha256().digest_size
 
 Progress: TypeAlias = Callable[[int, int], None]
 T = TypeVar("T")
@@ -48,7 +48,7 @@ def _hash_kv_call(endpoint: str, revision: int) -> Call[EndpointHash]:
     return Call(f"{_SERVICE}/HashKV", request, rpc.HashKVResponse, parse, is_read=True, needs_leader=False)
 
 
-class TrailingDigest:
+class _TrailingDigest:
     """Incrementally verifies a snapshot, which ends with the SHA-256 of its contents as in etcd."""
 
     def __init__(self) -> None:
@@ -56,14 +56,12 @@ class TrailingDigest:
         self._tail = b""
 
     def update(self, chunk: bytes) -> None:
-        """Add the next chunk, which may have any size."""
         data = self._tail + chunk
-        self._digest.update(data[:-DIGEST_BYTES])
-        self._tail = data[-DIGEST_BYTES:]
+        self._digest.update(data[:-_DIGEST_BYTES])
+        self._tail = data[-_DIGEST_BYTES:]
 
     @property
     def is_valid(self) -> bool:
-        """Whether the data so far ends with its correct checksum."""
         return self._digest.digest() == self._tail
 
 
@@ -88,7 +86,7 @@ async def _download(connections: ConnectionManager, file: BinaryIO, progress: Pr
 async def _download_from(
     connections: ConnectionManager, endpoint: str, file: BinaryIO, progress: Progress | None
 ) -> int | Failure:
-    size, digest = 0, TrailingDigest()
+    size, digest = 0, _TrailingDigest()
     pool, connect_timeout_s = connections.pool(), connections.context.connect_timeout_s
     # Retrying would be safe, but the pool gives up sooner on a silent server if `is_safe_to_retry` is set, and the
     # download would then have to start over.

@@ -33,7 +33,7 @@ from kvclient.cli.credentials import CredentialOptions, credential_options
 from kvclient.cli.export import export, import_
 from kvclient.cli.history import diff, history, rollback
 from kvclient.cli.leases import elect, lease, lock
-from kvclient.cli.maintenance import alarm, compaction, hashkv, move_leader, snapshot
+from kvclient.cli.maintenance import alarm, compaction, hashkv, move_leader
 from kvclient.cli.members import member
 from kvclient.cli.txn_text import TxnSyntaxError, parse_transaction
 from kvclient.history import Moment, parse_moment
@@ -94,7 +94,7 @@ PREFIX_OPTION = click.option("--prefix", is_flag=True, help="Treat KEY as a pref
     "--output",
     type=click.Choice(["plain", "json", "table"]),
     help="Output format. JSON encodes keys and values in base64.  "
-    "[default: table for status, member list, hashkv and snapshot status; otherwise plain]",
+    "[default: table for status, member list and hashkv; otherwise plain]",
 )
 @credential_options
 @click.version_option(__version__, prog_name="kv-client")
@@ -369,7 +369,7 @@ def status(ctx: click.Context) -> None:
         ctx.exit(ExitCode.FAILED)
 
 
-_ADMINISTRATION = (alarm, auth, callers, compaction, hashkv, member, move_leader, role, snapshot, user)
+_ADMINISTRATION = (alarm, auth, callers, compaction, hashkv, member, move_leader, role, user)
 for command in (bench, diff, elect, export, group, history, import_, lease, lock, queue, rollback, *_ADMINISTRATION):
     main.add_command(command)
 

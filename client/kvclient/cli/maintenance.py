@@ -1,24 +1,9 @@
-"""The operator commands of `kv-client`: compaction, alarm, hashkv, move-leader and snapshot."""
-
-import json
-import os
-import shutil
-import struct
-import sys
-from pathlib import Path
-from typing import Final
+"""The operator commands of `kv-client`: compaction, alarm, hashkv and move-leader."""
 
 import click
 
 from kvclient.cli import render
-from kvclient.cli.common import INT64_MAX, ExitCode, Settings, print_error, revision_option, run_command
-from kvclient.cli.render import progress_bars
-from kvclient.maintenance import TrailingDigest
-
-READ_BYTES: Final = 1 << 20
-BACKUP_MAGIC: Final = b"kvstore snapshot"
-BACKUP_FRAME_HEADER: Final = struct.Struct(">cQI")  # kind, length and checksum
-FILE: Final = click.Path(exists=True, dir_okay=False, path_type=Path)
+from kvclient.cli.common import INT64_MAX, ExitCode, Settings, print_error, revision_option
 
 
 @click.command()
@@ -114,110 +99,3 @@ def move_leader(settings: Settings, member_id: int) -> None:
     """
     settings.connect().maintenance.move_leader(member_id)
     render.print_ok(settings.output)
-
-
-@click.group(no_args_is_help=False)
-def snapshot() -> None:
-    """Save, verify and restore backups.
-
-    \b
-    Example:
-      kv-client snapshot save backup.db
-    """
-
-
-@snapshot.command()
-@click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
-@click.pass_obj
-def save(settings: Settings, file: Path) -> None:
-    """Save a consistent backup to FILE and print its size in bytes.
-
-    \b
-    Example:
-      kv-client snapshot save backup.db
-    """
-    client = settings.connect()
-    with progress_bars() as progress:
-        task = progress.add_task("snapshot", total=None, note="")  # no text after the bar
-        try:
-            size = client.maintenance.snapshot(
-                file, progress=lambda done, left: progress.update(task, completed=done, total=done + left)
-            )
-        except OSError as error:
-            raise click.UsageError(f"cannot write {file}: {error.strerror}") from None
-    render.print_size(size, settings.output)
-
-
-@snapshot.command()
-@click.argument("file", type=FILE)
-@click.pass_context
-def status(ctx: click.Context, file: Path) -> None:
-    """Verify a backup and print its size, revision and key count.
-
-    Exits with 1 if FILE is corrupt or truncated. For an etcd snapshot, the revision and key count are not shown.
-
-    \b
-    Example:
-      kv-client snapshot status backup.db
-    """
-    settings: Settings = ctx.obj
-    if not _has_valid_checksum(file):
-        print_error(f"{file} is corrupt or truncated: SHA-256 checksum mismatch")
-        ctx.exit(ExitCode.NEGATIVE_RESULT)
-    revision, keys = _read_summary(file)
-    render.print_snapshot_status({"size": file.stat().st_size, "revision": revision, "keys": keys}, settings.output)
-
-
-@snapshot.command()
-@click.argument("file", type=FILE)
-@click.option("--data-dir", type=click.Path(), required=True, metavar="DIR", help="Data directory to create.")
-@click.option(
-    "--bump-revision",
-    type=click.IntRange(min=0),
-    metavar="N",
-    help="Start the new cluster at the backup's revision plus N. With 0, the key history is kept.  "
-    "[default: use the Unix time of the cluster's first start, in microseconds, as the revision]",
-)
-@click.option("--mark-compacted", is_flag=True, help="Mark all history compacted. Implied unless --bump-revision is 0.")
-@click.pass_context
-def restore(ctx: click.Context, file: Path, data_dir: str, *, bump_revision: int | None, mark_compacted: bool) -> None:
-    """Create a data directory for a new cluster from a backup.
-
-    Run this once for each node. It calls kv-admin restore, which is installed with the server.
-
-    Clients may have seen revisions that are newer than the backup. So that none of them is reused, the new cluster by
-    default starts at a much higher revision: the time of its first start, in microseconds since 1970.
-
-    \b
-    Example:
-      kv-client snapshot restore backup.db --data-dir kv-data/1
-    """
-    sibling = Path(sys.executable).with_name("kv-admin")
-    admin = str(sibling) if sibling.exists() else shutil.which("kv-admin")
-    if admin is None:
-        raise click.UsageError("kv-admin not found; it is installed with the server", ctx)
-    options = [] if bump_revision is None else [f"--bump-revision={bump_revision}"]
-    if mark_compacted:
-        options.append("--mark-compacted")
-    code = run_command(
-        [os.fsencode(item) for item in (admin, "restore", str(file), "--data-dir", data_dir, *options)], environment={}
-    )
-    ctx.exit(ExitCode.FAILED if code == 1 else code)  # kv-admin exits with 1 on any failure
-
-
-def _has_valid_checksum(file: Path) -> bool:
-    digest = TrailingDigest()  # a backup ends with the SHA-256 of the bytes before it
-    with file.open("rb") as data:
-        while chunk := data.read(READ_BYTES):
-            digest.update(chunk)
-    return digest.is_valid
-
-
-def _read_summary(file: Path) -> tuple[int | None, int | None]:
-    """Return the revision and key count of a kvstore backup, whose first frame is a summary in JSON."""
-    with file.open("rb") as data:
-        if data.read(len(BACKUP_MAGIC)) != BACKUP_MAGIC:
-            return None, None
-        _, length, _ = BACKUP_FRAME_HEADER.unpack(data.read(BACKUP_FRAME_HEADER.size))
-        summary = json.loads(data.read(length))
-    return summary["revision"], summary["keys"]

@@ -7,7 +7,7 @@ bytes unchanged. JSON is one line with etcdctl's field names and base64-encoded 
 import base64
 import json
 import sys
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any, assert_never
 
@@ -291,19 +291,6 @@ def print_callers(reports: Sequence[dict[str, Any]], output: str | None) -> None
         for row in report.get("callers", ())
     ]
     _print_rows(CALLER_COLUMNS, rows, output)
-
-
-def print_size(size_bytes: int, output: str | None) -> None:
-    """Print a size in bytes."""
-    _print_result(output, {"size": size_bytes}, b"%d" % size_bytes)
-
-
-def print_snapshot_status(summary: Mapping[str, int | str | None], output: str | None) -> None:
-    """Print a snapshot summary, with dashes for unknown values."""
-    if output == "json":
-        _print_json(dict(summary))
-    else:
-        _print_rows(list(summary), [["-" if value is None else str(value) for value in summary.values()]], output)
 
 
 # Plain and table

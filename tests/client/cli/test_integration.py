@@ -1,4 +1,4 @@
-"""The watch, lease, lock, elect, export, import and snapshot commands of `kv-client`, against a real node."""
+"""The watch, lease, lock, elect, export and import commands of `kv-client`, against a real node."""
 
 import json
 import signal
@@ -237,36 +237,3 @@ def test_import_reports_malformed_line(cli):
 def test_import_of_missing_file(cli):
     result = cli("import", "/nowhere/at/all")
     assert (result.code, "No such file" in error_line(result.err)) == (ExitCode.USAGE, True)
-
-
-# snapshot
-
-
-def test_snapshot_save_and_status(cli, client, tmp_path):
-    client.put("a", "1")
-    client.put("b", "2")
-    client.delete("a")
-    file = tmp_path / "backup.db"
-    size = int(cli.ok("snapshot", "save", str(file)))
-    assert json.loads(cli.ok("-o", "json", "snapshot", "status", str(file))) == {"size": size, "revision": 4, "keys": 1}
-    data = bytearray(file.read_bytes())
-    data[size // 2] ^= 1
-    file.write_bytes(data)
-    result = cli("snapshot", "status", str(file))
-    assert (result.code, "is corrupt or truncated" in error_line(result.err)) == (ExitCode.NEGATIVE_RESULT, True)
-
-
-def test_snapshot_save_to_unwritable_path(cli):
-    assert "cannot write /nowhere/at/all: No such file" in error_line(cli("snapshot", "save", "/nowhere/at/all").err)
-
-
-@pytest.mark.slow
-def test_snapshot_restore(cli, client, tmp_path):
-    client.put("a", "1")
-    file, directory = tmp_path / "backup.db", tmp_path / "new"
-    cli.ok("snapshot", "save", str(file))
-    result = cli.run_process("snapshot", "restore", str(file), "--data-dir", str(directory))
-    assert (result.code, result.err) == (0, ""), result
-    assert (directory / "state.db").exists()
-    result = cli.run_process("snapshot", "restore", str(file), "--data-dir", str(directory))
-    assert (result.code, "is not empty" in result.err) == (ExitCode.FAILED, True)

@@ -30,7 +30,7 @@ from h2.settings import SettingCodes
 from kvclient._credentials import Credentials, explain_tls_error
 from kvclient._endpoints import UNIX_SCHEME, split_endpoint
 from kvclient._process import closed_in_forked_children, start_task
-from kvclient._retry import CLOSED_DURING_CALL, TLS_FAILED, Failure, to_error_code
+from kvclient._retry import CLOSED_DURING_CALL, Cause, Failure, to_error_code
 from kvclient.errors import Code
 
 Metadata: TypeAlias = Sequence[tuple[str, str]]
@@ -143,10 +143,10 @@ class Stream:
             return Failure(Code.INTERNAL, "expected exactly one response message", self._connection.endpoint)
         return response
 
-    def fail(self, code: Code, message: str, *, maybe_processed: bool = True) -> None:
+    def fail(self, code: Code, message: str, *, maybe_processed: bool = True, cause: Cause = Cause.OTHER) -> None:
         """End the RPC with an error, unless it has ended."""
         if not self._has_ended:
-            self._end(Failure(code, message, self._connection.endpoint, maybe_processed), reset=True)
+            self._end(Failure(code, message, self._connection.endpoint, maybe_processed, cause), reset=True)
 
     def on_data(self, data: memoryview, flow_controlled_bytes: int) -> None:
         """Split response data into messages. The caller may reuse the buffer afterwards."""
@@ -282,14 +282,16 @@ class Connection(asyncio.BufferedProtocol):
         if not self._streams:
             self.close("the connection was closed")
 
-    def close(self, reason: str, code: Code = Code.UNAVAILABLE) -> None:
-        """Fail all RPCs with the given status and close the socket."""
+    def close(self, reason: str, cause: Cause = Cause.OTHER) -> None:
+        """Fail all RPCs and close the socket."""
         if self.failure is not None or self.loop.is_closed():
             return
-        self.failure = Failure(code, reason, self.endpoint, maybe_processed=False)
+        code = Code.CANCELLED if cause is Cause.CLIENT_CLOSED else Code.UNAVAILABLE
+        reason = f"TLS handshake failed: {reason}" if cause is Cause.TLS_HANDSHAKE else reason
+        self.failure = Failure(code, reason, self.endpoint, maybe_processed=False, cause=cause)
         self._is_draining = True
         for stream in list(self._streams.values()):
-            stream.fail(code, reason)
+            stream.fail(code, reason, cause=cause)
         if not self.handshake.done():
             self.handshake.set_result(None)
         if self._transport is not None:
@@ -312,7 +314,7 @@ class Connection(asyncio.BufferedProtocol):
         except (OSError, ValueError) as error:  # ValueError: `ssl` rejects the host name
             self.close(f"cannot connect: {_describe(error)}")
         except asyncio.CancelledError:  # as when `asyncio.run` ends and the client was not closed
-            self.close(CLOSED_DURING_CALL, Code.CANCELLED)
+            self.close(CLOSED_DURING_CALL, Cause.CLIENT_CLOSED)
         finally:
             timer.cancel()
 
@@ -332,7 +334,7 @@ class Connection(asyncio.BufferedProtocol):
 
     def _check_connected(self) -> None:
         if not self.handshake.done():
-            self.close("timed out connecting")
+            self.close("timed out connecting", Cause.CONNECT_TIMEOUT)
 
     def _check_liveness(self) -> None:
         """Probe a silent server. Silence is counted in ticks, so that a pause of this process does not add to it."""
@@ -372,18 +374,19 @@ class Connection(asyncio.BufferedProtocol):
     def connection_lost(self, exc: Exception | None) -> None:
         """Fail all RPCs. A server that rejects a handshake often just disconnects, so name the likely cause."""
         if self.handshake.done():
-            reason = f"connection lost: {_describe(exc)}" if exc else "the server closed the connection"
-        elif isinstance(exc, ssl.SSLError):
-            reason = TLS_FAILED + explain_tls_error(exc)
+            self.close(f"connection lost: {_describe(exc)}" if exc else "the server closed the connection")
         elif self._tls is None:
-            reason = "the server closed the connection at once; if it uses TLS, use https:// and its CA certificate"
-        elif self._transport is None:
-            reason = f"{TLS_FAILED}the server disconnected; it may not use TLS, or may require a client certificate"
-        elif self._tls.cert:
-            reason = f"{TLS_FAILED}the server rejected the client certificate; check its CA, expiry and revocation"
+            self.close("the server closed the connection at once; if it uses TLS, use https:// and its CA certificate")
         else:
-            reason = f"{TLS_FAILED}the server disconnected; it probably requires a client certificate"
-        self.close(reason)
+            if isinstance(exc, ssl.SSLError):
+                reason = explain_tls_error(exc)
+            elif self._transport is None:
+                reason = "the server disconnected; it may not use TLS, or may require a client certificate"
+            elif self._tls.cert:
+                reason = "the server rejected the client certificate; check its CA, expiry and revocation"
+            else:
+                reason = "the server disconnected; it probably requires a client certificate"
+            self.close(reason, Cause.TLS_HANDSHAKE)
         if not self._closed.done():
             self._closed.set_result(None)
 
@@ -447,7 +450,7 @@ class Connection(asyncio.BufferedProtocol):
         self._silent_s, self._probe_timeout_at_s, self._bytes_sent_since_receive = 0.0, None, 0
         received = self._read_buffer[: self._unparsed_bytes + nbytes]
         if not self.handshake.done() and len(received) > _TYPE_OFFSET and received[_TYPE_OFFSET] != _SETTINGS:
-            self.close(_explain_bad_preface(bytes(received), uses_tls=self._tls is not None))
+            self.close(*_explain_bad_preface(bytes(received), uses_tls=self._tls is not None))
         if self.failure is None:
             try:
                 self._receive_frames(received)
@@ -555,13 +558,13 @@ def _new_http2() -> H2Connection:
     return h2
 
 
-def _explain_bad_preface(reply: bytes, *, uses_tls: bool) -> str:
+def _explain_bad_preface(reply: bytes, *, uses_tls: bool) -> tuple[str, Cause]:
     """Return the likely reason that a server's first bytes are not a SETTINGS frame."""
     if uses_tls and reply[_TYPE_OFFSET] == _GOAWAY:  # kvstore explains in this frame why it refuses a certificate
-        return TLS_FAILED + reply[_FRAME_HEADER_BYTES:][_GOAWAY_DEBUG_DATA].decode(errors="replace")
+        return reply[_FRAME_HEADER_BYTES:][_GOAWAY_DEBUG_DATA].decode(errors="replace"), Cause.TLS_HANDSHAKE
     if reply.startswith(_TLS_ALERT) or b"TLS" in reply or b"HTTPS" in reply:
-        return f"{TLS_FAILED}the server requires TLS; use https:// and its CA certificate"
-    return "the server does not speak gRPC; check the port"
+        return "the server requires TLS; use https:// and its CA certificate", Cause.TLS_HANDSHAKE
+    return "the server does not speak gRPC; check the port", Cause.OTHER
 
 
 def _describe(error: Exception) -> str:

@@ -17,7 +17,7 @@ from kvclient._credentials import Credentials
 from kvclient._endpoints import UNIX_SCHEME, is_host_name, split_endpoint
 from kvclient._grpc import Connection, Metadata, Stream
 from kvclient._process import run_in_thread, start_task, unpatched_by_gevent
-from kvclient._retry import AUTH_DISABLED, AUTH_FAILED, CLOSED_DURING_CALL, TLS_FAILED, Failure, is_stale_token
+from kvclient._retry import AUTH_DISABLED, AUTH_FAILED, CLOSED_DURING_CALL, Cause, Failure, is_stale_token
 from kvclient.errors import ClientClosed, Code
 
 NEXT_ADDRESS_AFTER_S: Final = 0.25  # RFC 8305's delay between the addresses of one name
@@ -50,7 +50,7 @@ class Channel:
             if self._is_closed:
                 raise ClientClosed
             if monotonic() >= deadline:
-                return self._failure("timed out connecting")
+                return self._failure("timed out connecting", Cause.CONNECT_TIMEOUT)
             if self._dialing is None or self._dialing.done():
                 self._dialing = start_task(self._dial())
             dialing = self._dialing
@@ -63,7 +63,7 @@ class Channel:
         """Close all connections, and return the tasks that will finish shortly."""
         self._is_closed = True
         for connection in self.connections:
-            connection.close(CLOSED_DURING_CALL, Code.CANCELLED)
+            connection.close(CLOSED_DURING_CALL, Cause.CLIENT_CLOSED)
         dialing = [self._dialing] if self._dialing is not None and self._dialing.cancel() else []
         return [*dialing, *(connection.task for connection in self.connections)]
 
@@ -100,7 +100,7 @@ class Channel:
                         connection.drain()
                 return None
         failures = [attempt.failure for attempt in attempts if attempt.failure]
-        return max(failures, key=lambda failure: failure.message.startswith(TLS_FAILED), default=None)
+        return max(failures, key=lambda failure: failure.cause is Cause.TLS_HANDSHAKE, default=None)
 
     async def _resolve(self) -> list[tuple[int, Any]]:
         """Return the endpoint's (family, address) pairs, starting after the one that was used last."""
@@ -120,8 +120,8 @@ class Channel:
         first = next((index + 1 for index, (_, address) in enumerate(addresses) if address == self._last_address), 0)
         return addresses[first:] + addresses[:first]
 
-    def _failure(self, message: str) -> Failure:
-        return Failure(Code.UNAVAILABLE, message, self._endpoint, maybe_processed=False)
+    def _failure(self, message: str, cause: Cause = Cause.OTHER) -> Failure:
+        return Failure(Code.UNAVAILABLE, message, self._endpoint, maybe_processed=False, cause=cause)
 
 
 class ConnectionPool:
@@ -171,7 +171,8 @@ class ConnectionPool:
             login = self._login  # shared by all calls, and independent of their deadlines
             await asyncio.wait([login], timeout=deadline - monotonic())
             if not login.done():
-                return Failure(Code.UNAVAILABLE, "timed out logging in", endpoint, maybe_processed=False)
+                message = "timed out logging in"
+                return Failure(Code.UNAVAILABLE, message, endpoint, maybe_processed=False, cause=Cause.CONNECT_TIMEOUT)
             if failure := login.result():
                 return replace(failure, maybe_processed=False)
 
@@ -218,7 +219,8 @@ class ConnectionPool:
             self._next_login_at = monotonic() + WRONG_PASSWORD_PAUSE_S
             return response
         elif response.code in (Code.RESOURCE_EXHAUSTED, Code.DEADLINE_EXCEEDED):  # too many logins at once
-            return replace(response, code=Code.UNAVAILABLE)
+            cause = Cause.CONNECT_TIMEOUT if response.code is Code.DEADLINE_EXCEEDED else Cause.OTHER
+            return replace(response, code=Code.UNAVAILABLE, cause=cause)
         else:
             return self.discard_suspect_token_or_connection(stream, response)
         return None

@@ -25,11 +25,9 @@ BACKOFF_INITIAL_S = 0.02
 BACKOFF_MAX_S = 0.25  # low enough to try five endpoints, two of them unreachable, within 2 s
 WRITE_RETRY_MARGIN_S = 0.05  # a write retried closer to its deadline would likely end as an UnknownOutcome
 
-# Messages that the client generates.
 CLOSED_DURING_CALL = "the client was closed during the call"
-TLS_FAILED = "TLS handshake failed: "
 
-# Messages from servers.
+# Messages from servers. The etcd API has no other way to tell these errors apart, so their wording is part of it.
 AUTH_DISABLED = "etcdserver: authentication is not enabled"
 AUTH_FAILED = "etcdserver: authentication failed"
 PERMISSION_DENIED = "etcdserver: permission denied"
@@ -40,6 +38,7 @@ NO_LEADER = "etcdserver: no leader"
 NOT_PROPOSED = "etcdserver: not proposed"
 NO_QUORUM_AFTER_CHANGE = "etcdserver: unhealthy cluster"  # rejects a membership change that would lose the quorum
 TOO_EXPENSIVE_MESSAGE = "etcdserver: request is too expensive"
+SIZE_MESSAGE_PARTS = ("too many operations", "too large", "too expensive", "larger than max")
 
 _CLUSTER_CHANGED = re.compile(r"kvstore: cluster id changed from [0-9a-f]+ to ([0-9a-f]{1,16})")
 
@@ -68,6 +67,15 @@ _CONNECTION_FAILURES: dict[Code, type[KvError]] = {
 }
 
 
+class Cause(enum.Enum):
+    """What the client itself knows about a failure, beyond its status."""
+
+    OTHER = enum.auto()
+    CLIENT_CLOSED = enum.auto()
+    CONNECT_TIMEOUT = enum.auto()  # while connecting, logging in or opening a stream
+    TLS_HANDSHAKE = enum.auto()
+
+
 @dataclass(frozen=True, slots=True)
 class Failure:
     """The gRPC status of a failed attempt, and whether the server may have acted on the request."""
@@ -76,10 +84,13 @@ class Failure:
     message: str
     endpoint: str
     maybe_processed: bool = True
+    cause: Cause = Cause.OTHER
 
     def as_error(self, error_type: type[KvError]) -> KvError:
         """Return an exception of the given type that carries this status."""
-        return error_type(code=self.code, message=self.message, endpoint=self.endpoint)
+        error = error_type(code=self.code, message=self.message, endpoint=self.endpoint)
+        error.is_timeout |= self.cause is Cause.CONNECT_TIMEOUT
+        return error
 
 
 def to_error_code(number: int) -> Code:
@@ -110,7 +121,7 @@ def decide_retry(failure: Failure, *, is_read: bool) -> RetryDecision:
     if _is_rejection(failure):
         return RetryDecision(Retry.NEVER, switch_endpoint=False, error=error)
     if is_read or not failure.maybe_processed:
-        if _was_closed(failure):
+        if failure.cause is Cause.CLIENT_CLOSED:
             return RetryDecision(Retry.NEVER, switch_endpoint=False, error=error)
         retry = Retry.ANY_ENDPOINT if failure.code in _CONNECTION_FAILURES else Retry.UNTRIED_ENDPOINT
         return RetryDecision(retry, switch_endpoint=True, error=error)
@@ -125,9 +136,9 @@ def to_error(failure: Failure) -> KvError:
         _ERRORS_BY_MESSAGE.get(failure.message)
         or (errors.ClusterChanged if parse_new_cluster_id(failure) else None)
         or (errors.AuthenticationFailed if failure.message.startswith(AUTH_FAILED) else None)
-        or (errors.TlsError if failure.message.startswith(TLS_FAILED) else None)
+        or (errors.TlsError if failure.cause is Cause.TLS_HANDSHAKE else None)
         or (errors.NoLeader if _is_no_leader(failure) else None)
-        or (errors.ClientClosed if _was_closed(failure) else None)
+        or (errors.ClientClosed if failure.cause is Cause.CLIENT_CLOSED else None)
         or _CONNECTION_FAILURES.get(failure.code)
         or (_REJECTIONS[failure.code] if _is_rejection(failure) else None)
         or errors.ServerFailed
@@ -170,19 +181,15 @@ def more_informative_failure(earlier: Failure | None, later: Failure) -> Failure
     def rank(failure: Failure) -> int:
         if failure.code is Code.DEADLINE_EXCEEDED:
             return 0
-        if failure.message.startswith("timed out"):  # the client's own message for a preparatory step
+        if failure.cause is Cause.CONNECT_TIMEOUT:
             return 1
-        return 3 if failure.maybe_processed or failure.message.startswith(TLS_FAILED) else 2
+        return 3 if failure.maybe_processed or failure.cause is Cause.TLS_HANDSHAKE else 2
 
     return earlier if earlier is not None and rank(earlier) > rank(later) else later
 
 
 def _is_no_leader(failure: Failure) -> bool:
     return failure.code is Code.UNAVAILABLE and failure.message.startswith(NO_LEADER)
-
-
-def _was_closed(failure: Failure) -> bool:
-    return failure.code is Code.CANCELLED and failure.message == CLOSED_DURING_CALL
 
 
 def _not_proposed(failure: Failure) -> bool:
@@ -272,7 +279,8 @@ class RetryState:
             self._index = (self._index + 1) % len(self._endpoints)
         self._failure_count += 1
         tried_all = self._failure_count >= len(self._endpoints)
-        if self._is_idempotent and isinstance(decision.error, errors.UnknownOutcome) and not _was_closed(failure):
+        was_closed = failure.cause is Cause.CLIENT_CLOSED
+        if self._is_idempotent and isinstance(decision.error, errors.UnknownOutcome) and not was_closed:
             self._unknown_outcome = decision.error
         elif self._unknown_outcome and isinstance(decision.error, errors.ClusterChanged):
             raise failure.as_error(errors.ClusterChangedUnknownOutcome)

@@ -309,7 +309,7 @@ class AsyncLock(AsyncLeaseHolder):
             # Leaving the queue revokes the lease. After Ctrl-C or a cancellation, wait for that only briefly.
             self._require_keep_alive().limit_revocation_wait(type(error), deadline=cleanup_deadline)
             await self._leave_queue(owner)
-            if is_too_short_to_report_outage and isinstance(error, KvError) and error.message.startswith("timed out"):
+            if is_too_short_to_report_outage and isinstance(error, KvError) and error.is_timeout:
                 raise self._error(NotAcquired, Code.DEADLINE_EXCEEDED, f"not acquired within {wait_s} s") from error
             raise
         self._create_revision, self._is_acquired = create_revision, True

@@ -49,6 +49,7 @@ class KvError(Exception):
         code: The gRPC status code.
         message: The error text from the server or from the client itself.
         endpoint: The server that the failed request was addressed to.
+        is_timeout: Whether the client ran out of time, as opposed to being refused.
     """
 
     def __init__(self, *, code: Code, message: str, endpoint: str) -> None:
@@ -56,13 +57,14 @@ class KvError(Exception):
         self.code = code
         self.message = message
         self.endpoint = endpoint
+        self.is_timeout = code is Code.DEADLINE_EXCEEDED
 
     def __str__(self) -> str:
         return f"{self.endpoint}: {self.message or self.code.phrase}"
 
-    def __reduce__(self) -> "tuple[partial[KvError], tuple[()]]":
+    def __reduce__(self) -> "tuple[partial[KvError], tuple[()], dict[str, object]]":
         """Support pickling despite the keyword-only constructor."""
-        return partial(type(self), code=self.code, message=self.message, endpoint=self.endpoint), ()
+        return partial(type(self), code=self.code, message=self.message, endpoint=self.endpoint), (), vars(self)
 
 
 class Unavailable(KvError):
@@ -136,10 +138,6 @@ class Compacted(OutOfRange):
     def __str__(self) -> str:
         suffix = f"; the oldest available revision is {self.compact_revision}" if self.compact_revision else ""
         return super().__str__() + suffix
-
-    def __reduce__(self) -> "tuple[partial[KvError], tuple[()]]":
-        restore, args = super().__reduce__()
-        return partial(restore, compact_revision=self.compact_revision), args
 
 
 class FutureRevision(OutOfRange):

@@ -16,6 +16,7 @@ from kvproto.history_pb2 import RevisionAtRequest, RevisionAtResponse, StampList
 from kvclient import _calls
 from kvclient._clock import monotonic
 from kvclient._connection import ConnectionManager
+from kvclient._retry import SIZE_MESSAGE_PARTS
 from kvclient.errors import (
     Code,
     Compacted,
@@ -40,7 +41,6 @@ Moment: TypeAlias = int | datetime | timedelta | str
 """A revision, a time, a duration ago on the cluster's clock, or text for `parse_moment`. A naive time is local."""
 
 _PROGRESS_POLL_S: Final = 0.02
-_SIZE_ERRORS: Final = ("too many operations", "too large", "too expensive", "larger than max")
 _SERVICE: Final = "/kvstore.history.v1.History"
 _STAMPS_PER_REQUEST: Final = 1000
 _STAMP_KEY_BYTES: Final = 256 << 10  # per request
@@ -302,7 +302,7 @@ class History(Generic[V]):
         try:
             return await self._connections.run_unary(call, self._timeout_s)
         except (InvalidArgument, ResourceExhausted) as error:
-            if not any(text in error.message for text in _SIZE_ERRORS):
+            if not any(text in error.message for text in SIZE_MESSAGE_PARTS):
                 raise
             message = (
                 f"a rollback of {len(plan.differences)} keys ({call.request.ByteSize()} bytes) is too large to be "

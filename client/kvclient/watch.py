@@ -28,6 +28,7 @@ from kvclient._retry import (
     PERMISSION_DENIED,
     STALE_TOKEN_MESSAGES,
     TOO_EXPENSIVE_MESSAGE,
+    Cause,
     Failure,
     Retry,
     decide_retry,
@@ -345,7 +346,7 @@ class _WatchTask:
             async with asyncio.timeout(self._cap_to_create_deadline(self._stall_timeout_s)):
                 payload = await stream.read()
         except TimeoutError:
-            return Failure(Code.UNAVAILABLE, "timed out creating the watch", endpoint)
+            return Failure(Code.UNAVAILABLE, "timed out creating the watch", endpoint, cause=Cause.CONNECT_TIMEOUT)
         while isinstance(payload, bytes):
             try:
                 response = rpc.WatchResponse.FromString(payload)

@@ -23,6 +23,7 @@ from kvclient import (
     RequestRejected,
     ResourceExhausted,
     ServerFailed,
+    TlsError,
     Unauthenticated,
     Unavailable,
     UnknownOutcome,
@@ -31,13 +32,14 @@ from kvclient import (
 from kvclient._retry import (
     BACKOFF_INITIAL_S,
     BACKOFF_MAX_S,
-    CLOSED_DURING_CALL,
     TIMEOUT_MAX_S,
     Attempt,
+    Cause,
     Failure,
     Retry,
     RetryState,
     decide_retry,
+    more_informative_failure,
     validate_timeout,
 )
 
@@ -89,8 +91,6 @@ CASES = [
     (Code.ABORTED, TEXT, SERVER_ERROR, ServerFailed, UnknownOutcome),
     (Code.DATA_LOSS, TEXT, SERVER_ERROR, ServerFailed, UnknownOutcome),
     (Code.CANCELLED, TEXT, SERVER_ERROR, ServerFailed, UnknownOutcome),
-    # The client was closed.
-    (Code.CANCELLED, CLOSED_DURING_CALL, FINAL, ClientClosed, UnknownOutcome),
 ]
 
 
@@ -104,6 +104,24 @@ def test_failure_classification(row):
         assert (decision.error.code, decision.error.message, decision.error.endpoint) == (code, text, "host:1")
         keeps_endpoint = isinstance(decision.error, RequestRejected | ClientClosed)
         assert decision.switch_endpoint is not keeps_endpoint
+
+
+def test_call_of_a_closed_client_is_not_retried():
+    failure = Failure(Code.CANCELLED, "any text", "host:1", cause=Cause.CLIENT_CLOSED)
+    decisions = [decide_retry(failure, is_read=is_read) for is_read in (True, False)]
+    assert [type(decision.error) for decision in decisions] == [ClientClosed, UnknownOutcome]
+    assert {decision.retry for decision in decisions} == {Retry.NEVER}
+
+
+def test_cause_of_a_failure_does_not_depend_on_its_text():
+    timeout, refusal, tls = (
+        Failure(Code.UNAVAILABLE, "timed out", "host:1", maybe_processed=False, cause=cause)
+        for cause in (Cause.CONNECT_TIMEOUT, Cause.OTHER, Cause.TLS_HANDSHAKE)
+    )
+    assert (more_informative_failure(refusal, timeout), more_informative_failure(tls, refusal)) == (refusal, tls)
+    errors = [copy.copy(decide_retry(failure, is_read=True).error) for failure in (timeout, refusal, tls)]
+    assert [type(error) for error in errors] == [Unavailable, Unavailable, TlsError]
+    assert [error.is_timeout for error in errors] == [True, False, False]
 
 
 def test_unsent_write_is_retried():

@@ -18,7 +18,7 @@ from kvproto.session_pb2 import ClientBatch, Read, ReadResponse, WriteResponse
 
 from kvclient import _calls, errors
 from kvclient._calls import Call, parse_get, parse_put
-from kvclient._retry import Failure, to_error
+from kvclient._retry import Cause, Failure, to_error
 from kvclient.errors import Code, KvError
 
 OVERHEAD_BYTES: Final = 64  # upper bound on the encoding overhead per request
@@ -245,7 +245,9 @@ def timeout_error(call: PendingCall, *, stream_failure: Failure | None, endpoint
     timeout = Failure(Code.DEADLINE_EXCEEDED, "timed out waiting for a response", endpoint)
     if call.state is State.SENT or may_be_applied(call):
         return call_error(timeout, maybe_applied=not call.is_read, is_read=call.is_read)
-    unsent = timeout if call.is_read else Failure(Code.UNAVAILABLE, "timed out before sending", endpoint)
+    unsent = timeout
+    if not call.is_read:
+        unsent = Failure(Code.UNAVAILABLE, "timed out before sending", endpoint, cause=Cause.CONNECT_TIMEOUT)
     return call_error(call.failure or stream_failure or unsent, maybe_applied=False, is_read=call.is_read)
 
 

@@ -21,7 +21,7 @@ from kvclient._endpoints import EndpointSelector, is_host_name
 from kvclient._grpc import Stream
 from kvclient._pool import ConnectionPool
 from kvclient._process import start_task
-from kvclient._retry import CLOSED_DURING_CALL, Failure, is_access_denied, parse_new_cluster_id
+from kvclient._retry import CLOSED_DURING_CALL, Cause, Failure, is_access_denied, parse_new_cluster_id
 from kvclient._session.engine import DisconnectReason, SessionEngine
 from kvclient._session.pending import PendingCall
 from kvclient.errors import ClientClosed, Code, KvError
@@ -111,7 +111,7 @@ class Pipeline:
 
     async def close(self) -> None:
         """Close the streams and fail all pending calls."""
-        self._shut_down(Failure(Code.CANCELLED, CLOSED_DURING_CALL, self._engine.endpoint))
+        self._shut_down(Failure(Code.CANCELLED, CLOSED_DURING_CALL, self._engine.endpoint, cause=Cause.CLIENT_CLOSED))
         while self._closing_tasks:
             await asyncio.wait(self._closing_tasks)
 
@@ -360,7 +360,7 @@ class _SessionStream:
     def _check_opened(self) -> None:
         if self.first_batch is None:
             self.has_timed_out = True
-            self._rpc.fail(Code.UNAVAILABLE, "timed out opening a session")
+            self._rpc.fail(Code.UNAVAILABLE, "timed out opening a session", cause=Cause.CONNECT_TIMEOUT)
 
     def _on_message(self, payload: bytes) -> None:
         if self._task.cancelling():

@@ -11,7 +11,7 @@ server that it no longer needs the responses to writes with lower sequence numbe
 
 import pytest
 from kvclient import errors
-from kvclient._retry import CLOSED_DURING_CALL, Failure
+from kvclient._retry import Cause, Failure
 from kvclient._session import engine
 from kvclient.errors import Code
 from kvclient.results import DeleteResult, KeyValue, PutResult
@@ -154,7 +154,7 @@ def test_shutdown_reports_unknown_outcome_only_for_sent_writes(driver):
     driver.submit(sent, read)
     driver.take_batch()
     driver.submit(queued_call)
-    driver.engine.fail_all(Failure(Code.CANCELLED, CLOSED_DURING_CALL, "a:1"))
+    driver.engine.fail_all(Failure(Code.CANCELLED, "closed", "a:1", cause=Cause.CLIENT_CLOSED))
     driver.resolve_futures()
     assert [type(call.future.outcome) for call in (in_doubt, sent, read, queued_call)] == [
         errors.UnknownOutcome,

@@ -6,7 +6,9 @@ The API reference is built from the source text, so `docs/config/derived_methods
 # the derived functions are methods of `Blocking`
 
 import inspect
+import operator
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from functools import partial
 from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, get_args
 
 P = ParamSpec("P")
@@ -42,26 +44,26 @@ class _Twin(Protocol[A_co]):
 
 def blocking(method: Callable[Concatenate[A, P], Coroutine[Any, Any, T]]) -> Callable[Concatenate[_Twin[A], P], T]:
     """Derive a method that runs `method` on the client's event loop."""
-    return _derive(method, lambda self, coroutine: self._run(coroutine))
+    return _derive(method, lambda self, call: self._run(call()))
 
 
 def inline(method: Callable[Concatenate[A, P], Coroutine[Any, Any, T]]) -> Callable[Concatenate[_Twin[A], P], T]:
     """Derive a method that runs `method` on the caller's thread, with `run_inline`."""
-    return _derive(method, lambda _, coroutine: run_inline(coroutine))
+    return _derive(method, lambda _, call: run_inline(call))
 
 
 def inline_iterator(
     method: Callable[Concatenate[A, P], AsyncIterator[T]],
 ) -> Callable[Concatenate[_Twin[A], P], Iterator[T]]:
     """Derive a method that iterates over the result of `method` on the caller's thread."""
-    return _derive(method, lambda _, iterator: _iterate_inline(iterator), returns=Iterator)
+    return _derive(method, lambda _, call: _iterate_inline(call()), returns=Iterator)
 
 
 def wrapping(
     method: Callable[Concatenate[A, P], R], twin: Callable[[R, Runner], T]
 ) -> Callable[Concatenate[_Twin[A], P], T]:
     """Derive a method that returns the blocking `twin` of the object that `method` creates."""
-    return _derive(method, lambda self, inner: twin(inner, self._run), returns=twin)
+    return _derive(method, lambda self, call: twin(call(), self._run), returns=twin)
 
 
 def documented_by(member: object) -> Callable[[F], F]:
@@ -74,33 +76,40 @@ def documented_by(member: object) -> Callable[[F], F]:
     return decorate
 
 
-def run_inline(coroutine: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine without an event loop. Whatever it awaits must block the thread instead of suspending."""
+def run_inline(function: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    """Run a coroutine function without an event loop. Whatever it awaits must block the thread, and not suspend."""
+    created: list[Coroutine[Any, Any, T]] = []
     try:
-        coroutine.send(None)
+        # Ctrl-C between a call and the assignment of its result would drop the coroutine, which would then warn that
+        # it was never awaited. Here no bytecode runs between the two.
+        created.extend(map(operator.call, (function,)))
+        created[0].send(None)
     except StopIteration as stop:
         result: T = stop.value
         return result
-    raise AssertionError(f"{coroutine!r} was suspended without an event loop")
+    finally:
+        if created:
+            created[0].close()
+    raise AssertionError(f"{function!r} was suspended without an event loop")
 
 
 def _iterate_inline(iterator: AsyncIterator[T]) -> Iterator[T]:
     async def next_item() -> T | None:
         return await anext(iterator, None)
 
-    while (item := run_inline(next_item())) is not None:
+    while (item := run_inline(next_item)) is not None:
         yield item
 
 
 def _derive(method: Callable[..., Any], finish: Callable[[Any, Any], T], *, returns: Any = None) -> Callable[..., T]:
-    """Return a method that passes the result of `method` to `finish`. `returns` replaces the class of its result."""
+    """Return a method that lets `finish` make the call of `method`. `returns` replaces the class of its result."""
     name, signature = method.__name__, inspect.signature(method, eval_str=True)
     if returns is not None:
         parameters = get_args(signature.return_annotation)
         signature = signature.replace(return_annotation=returns[parameters] if parameters else returns)
 
     def derived(self: _Twin[Any], /, *args: Any, **kwargs: Any) -> T:
-        return finish(self, getattr(self._inner, name)(*args, **kwargs))  # by name, because subclasses override it
+        return finish(self, partial(getattr(self._inner, name), *args, **kwargs))  # subclasses override `method`
 
     # Not `functools.wraps`: `unittest.mock` follows `__wrapped__`, and would take this for a coroutine function.
     derived.__name__, derived.__qualname__ = name, method.__qualname__.removeprefix("Async")

@@ -7,6 +7,7 @@ They therefore run on the caller's thread, and so does the application's code th
 # ruff: noqa: SLF001  # the two clients are one implementation
 
 from collections.abc import Iterable
+from functools import partial
 from os import PathLike
 from typing import Any, Self, TypeVar, Unpack, overload
 
@@ -162,7 +163,7 @@ class Client(Blocking[AsyncClient[V]]):
     def update(
         self, key: Text, function: Updater[V], *, ttl: Duration | None = 0, timeout: Duration | None = None
     ) -> V | None:
-        return run_inline(self._inner._update(key, function, ttl, timeout, can_await=False))
+        return run_inline(partial(self._inner._update, key, function, ttl, timeout, can_await=False))
 
     incr = inline(AsyncClient.incr)
 
@@ -240,4 +241,4 @@ class Transaction(TransactionBuilder[V]):
 
     @documented_by(AsyncTransaction.commit)
     def commit(self, *, timeout: Duration | None = None) -> TxnResult[V]:
-        return run_inline(self._client._commit(self, timeout))
+        return run_inline(partial(self._client._commit, self, timeout))

@@ -76,7 +76,8 @@ class Bridge:
 
     Waking all threads of a response batch at once would make them contend for the GIL, and their next calls would
     arrive one at a time. Instead the loop wakes one thread, each thread wakes the next, and the last wakes the loop,
-    which sends their new calls as one batch.
+    which sends their new calls as one batch. With 32 threads, waking each directly costs the client over
+    half as much CPU time again per call.
 
     KeyboardInterrupt can stop the main thread at any point, and a greenlet can be killed, so this chain of wakeups
     never depends on such a caller. The thread that wakes such a caller also wakes the next one, and each call from such

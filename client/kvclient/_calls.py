@@ -74,7 +74,6 @@ class Call(Generic[T]):
 
 
 def get(key: Text, *, revision: int, serializable: bool) -> Call[KeyValue | None]:
-    """Build a Range call for a single key."""
     request = _range_request(single_key(key))
     request.revision = revision
     request.serializable = serializable
@@ -117,7 +116,6 @@ def range_(key_range: KeyRange, namespace: bytes = b"", /, **options: Unpack[Ran
 
 
 def status(endpoint: str) -> Call[EndpointStatus]:
-    """Build a Status call for `endpoint`."""
 
     def parse(response: rpc.StatusResponse) -> EndpointStatus:
         return EndpointStatus(
@@ -171,13 +169,11 @@ def parse_member(member: rpc.Member) -> Member:
 
 
 def put(key: Text, value: Text, lease: int = 0) -> Call[PutResult]:
-    """Build a Put call."""
     request = rpc.PutRequest(key=to_bytes(key), value=to_bytes(value), lease=lease)
     return Call("/etcdserverpb.KV/Put", request, rpc.PutResponse, parse_put, is_read=False)
 
 
 def delete(key_range: KeyRange) -> Call[DeleteResult]:
-    """Build a DeleteRange call."""
     request = rpc.DeleteRangeRequest(key=key_range.key, range_end=key_range.range_end)
     return Call("/etcdserverpb.KV/DeleteRange", request, rpc.DeleteRangeResponse, _parse_delete, is_read=False)
 
@@ -213,7 +209,6 @@ def _add_namespace(items: list[_Keyed], namespace: bytes) -> list[_Keyed]:
 
 
 def strip_namespace(kv: KeyValue, namespace: bytes) -> KeyValue:
-    """Remove the prefix `namespace` from a key."""
     return replace(kv, key=kv.key.removeprefix(namespace)) if namespace else kv
 
 
@@ -283,7 +278,6 @@ def _parse_operation(response: rpc.ResponseOp, namespace: bytes) -> OperationRes
 
 
 def parse_put(response: rpc.PutResponse) -> PutResult:
-    """Convert a Put response to its result."""
     return PutResult(revision=response.header.revision)
 
 
@@ -308,7 +302,6 @@ def parse_get(response: rpc.RangeResponse) -> KeyValue | None:
 
 
 def parse_key_value(message: rpc.KeyValue) -> KeyValue:
-    """Convert a protobuf key-value pair to a `KeyValue`."""
     return KeyValue(
         key=message.key,
         value=message.value,

@@ -38,10 +38,6 @@ class ConnectionManager:
     """Owns a client's connections, pipeline and background tasks.
 
     They belong to one event loop. After that loop has closed, and in a forked child, the next call creates new ones.
-
-    Args:
-        context: The client's settings.
-        pipelined: Whether to try the session stream.
     """
 
     def __init__(self, context: ClientContext, *, pipelined: bool) -> None:
@@ -151,7 +147,6 @@ class ConnectionManager:
         A slow attempt that may be repeated keeps running while the next endpoint is tried, and its answer counts.
 
         Args:
-            call: The request.
             timeout_s: Time for all attempts; None for the client's default.
             cluster_id: The only cluster that may execute the call. With 0, a write is restricted to the cluster that
                 the client saw last and a read is unrestricted.
@@ -201,7 +196,6 @@ class ConnectionManager:
                 await asyncio.gather(*running, return_exceptions=True)
 
     async def fetch_statuses(self, timeout_s: float) -> tuple[EndpointStatus, ...]:
-        """Fetch the status of all endpoints concurrently."""
 
         async def fetch_status(endpoint: str) -> EndpointStatus:
             response = await self.call_endpoint(_calls.status(endpoint), endpoint, timeout_s)

@@ -142,7 +142,6 @@ class ClientContext:
         return self.timeout_s if timeout_s is None else validate_timeout(timeout_s)
 
     def new_retry_state(self, *, is_read: bool, is_idempotent: bool, timeout_s: Duration | None) -> RetryState:
-        """Create the retry state for a call that starts now."""
         return RetryState(
             is_read=is_read,
             is_idempotent=is_idempotent,

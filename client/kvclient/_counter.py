@@ -38,6 +38,5 @@ def add(value: bytes | None, *, by: int, endpoint: str) -> bytes:
 
 
 def overflow_error(value: int, by: int, *, endpoint: str) -> OutOfRange:
-    """Return the error for an increment that was skipped."""
     message = f"the value is {value}, and adding {by} would overflow 64 bits"
     return OutOfRange(code=Code.OUT_OF_RANGE, message=message, endpoint=endpoint)

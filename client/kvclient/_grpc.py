@@ -442,11 +442,9 @@ class Connection(asyncio.BufferedProtocol):
     # Receiving
 
     def get_buffer(self, sizehint: int) -> memoryview:  # noqa: ARG002
-        """Return the buffer that the socket is read into."""
         return self._read_buffer[self._unparsed_bytes :]
 
     def buffer_updated(self, nbytes: int) -> None:
-        """Handle received bytes."""
         self._silent_s, self._probe_timeout_at_s, self._bytes_sent_since_receive = 0.0, None, 0
         received = self._read_buffer[: self._unparsed_bytes + nbytes]
         if not self.handshake.done() and len(received) > _TYPE_OFFSET and received[_TYPE_OFFSET] != _SETTINGS:

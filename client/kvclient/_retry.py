@@ -87,7 +87,6 @@ class Failure:
     cause: Cause = Cause.OTHER
 
     def as_error(self, error_type: type[KvError]) -> KvError:
-        """Return an exception of the given type that carries this status."""
         error = error_type(code=self.code, message=self.message, endpoint=self.endpoint)
         error.is_timeout |= self.cause is Cause.CONNECT_TIMEOUT
         return error
@@ -116,7 +115,6 @@ class RetryDecision:
 
 
 def decide_retry(failure: Failure, *, is_read: bool) -> RetryDecision:
-    """Apply the retry policy to a failed attempt."""
     error = to_error(failure)
     if _is_rejection(failure):
         return RetryDecision(Retry.NEVER, switch_endpoint=False, error=error)
@@ -269,7 +267,6 @@ class RetryState:
         return self._index
 
     def first_attempt(self) -> Attempt:
-        """Return the first attempt."""
         return self._attempt(backoff_s=0.0, now=self._started_at)
 
     def next_attempt(self, failure: Failure, *, now: float) -> Attempt:

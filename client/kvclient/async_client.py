@@ -170,14 +170,13 @@ class AsyncClient(Generic[V]):
     async def get(
         self, key: Text, *, revision: int = 0, serializable: bool = False, timeout: Duration | None = None
     ) -> KeyValue[V] | None:
-        """Read one key. By default the read is linearizable: it sees every write that completed before it started.
+        """Read one key, or return None if it does not exist.
+
+        By default the read is linearizable: it sees every write that completed before it started.
 
         Args:
             revision: Revision to read at; 0 for the latest.
             serializable: Read the endpoint's local state, which needs no quorum but may be stale.
-
-        Returns:
-            The key with its value and metadata, or None if it does not exist.
 
         Raises:
             Compacted: If `revision` has been compacted.
@@ -313,9 +312,6 @@ class AsyncClient(Generic[V]):
             lease: A lease, or its id, whose end deletes the key.
             ttl: Delete the key after this time, using a new lease; 0 for never.
 
-        Returns:
-            The revision at which the put was applied.
-
         Raises:
             ValueError: If both `lease` and `ttl` are given.
             InvalidArgument: If the key is empty or the request is too large.
@@ -355,10 +351,7 @@ class AsyncClient(Generic[V]):
         return await self._run(_calls.delete(prefix_range(self._key(prefix))), timeout)
 
     async def delete_range(self, start: Text, end: Text | None, *, timeout: Duration | None = None) -> DeleteResult:
-        """Atomically delete the keys in [start, end).
-
-        Args:
-            end: Exclusive upper bound, or None for no bound.
+        """Atomically delete the keys in [start, end). An `end` of None means no bound.
 
         Raises:
             ValueError: If `end` is empty or a single zero byte.

@@ -69,11 +69,7 @@ class AsyncAuth:
         await self._call("AuthDisable", rpc.AuthDisableRequest(), timeout)
 
     async def status(self, *, timeout: Duration | None = None) -> AuthStatus:
-        """Read the state of access control.
-
-        Returns:
-            Whether authentication is enabled, and the auth revision.
-        """
+        """Return whether authentication is enabled, and the auth revision."""
         response = await self._call("AuthStatus", rpc.AuthStatusRequest(), timeout, is_read=True)
         return AuthStatus(response.enabled, response.authRevision)
 

@@ -455,11 +455,7 @@ class AsyncElection:
         )
 
     async def leader(self) -> KeyValue | None:
-        """Look up the current leader.
-
-        Returns:
-            The leader's key and value, or None if there are no candidates.
-        """
+        """Return the leader's key and value, or None if there are no candidates."""
         leader, _ = await self._connections.run_unary(_holder_call(self._queue), self._timeout_s)
         if leader is not None:
             _check_is_contender(self._connections, self._queue, leader, may_be_nested=False)
@@ -480,10 +476,7 @@ class AsyncLeadership(AsyncLock):
     """An `AsyncLock` that publishes a value, returned by `AsyncElection.campaign`."""
 
     async def proclaim(self, value: Text) -> None:
-        """Publish a new value without a new election.
-
-        Args:
-            value: The value that observers see from now on.
+        """Show observers a new value, without a new election.
 
         Raises:
             LeaseLost: If this client is no longer the leader.

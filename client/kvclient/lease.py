@@ -380,14 +380,7 @@ class AsyncLeaseHolder:
         return self._require_keep_alive().lease_id
 
     async def wait_until_lost(self, *, timeout: Duration | None = None) -> bool:
-        """Wait until the lease is lost or released.
-
-        Args:
-            timeout: Maximum seconds to wait; None for no limit.
-
-        Returns:
-            True once the lease is lost or released, or False on timeout.
-        """
+        """Wait until the lease is lost or released. Return False after `timeout`, for which None means no limit."""
         try:
             async with asyncio.timeout(to_seconds(timeout)):
                 keep_alive = self._require_keep_alive()
@@ -541,11 +534,7 @@ class AsyncLeases:
         return await self._connections.run_unary(_revoke_call(to_lease_id(lease_id)), timeout)
 
     async def keep_alive(self, lease_id: LeaseRef, *, timeout: Duration | None = None) -> int:
-        """Renew a lease once.
-
-        Returns:
-            Its new TTL in seconds, or 0 if it does not exist.
-        """
+        """Renew a lease once, and return its new TTL in seconds, or 0 if it does not exist."""
         return await self._connections.run_unary(
             _keep_alive_call(to_lease_id(lease_id)), timeout, cluster_id=self._connections.context.cluster.id
         )
@@ -553,14 +542,7 @@ class AsyncLeases:
     async def time_to_live(
         self, lease_id: LeaseRef, *, keys: bool = False, timeout: Duration | None = None
     ) -> LeaseStatus | None:
-        """Look up a lease without renewing it.
-
-        Args:
-            keys: Include the attached keys.
-
-        Returns:
-            Its status, or None if it does not exist.
-        """
+        """Look up a lease without renewing it, with its attached keys if `keys` is set. None if it does not exist."""
         return await self._connections.run_unary(_time_to_live_call(to_lease_id(lease_id), keys=keys), timeout)
 
     async def all(self, *, timeout: Duration | None = None) -> tuple[int, ...]:

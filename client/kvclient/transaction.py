@@ -73,65 +73,37 @@ class Compare:
 
     @staticmethod
     def value(key: Text) -> _Field[Any]:
-        """Compare the key's value. If the key does not exist, every comparison is false, even `!=`.
-
-        Args:
-            key: The key to examine.
-        """
+        """Compare the key's value. If the key does not exist, every comparison is false, even `!=`."""
         return _Field(key, "VALUE")
 
     @staticmethod
     def version(key: Text) -> _Field[int]:
-        """Compare the number of puts since the key was created, which is 0 for a missing key.
-
-        Args:
-            key: The key to examine.
-        """
+        """Compare the number of puts since the key was created, which is 0 for a missing key."""
         return _Field(key, "VERSION")
 
     @staticmethod
     def create(key: Text) -> _Field[int]:
-        """Compare the revision that created the key, which is 0 for a missing key.
-
-        Args:
-            key: The key to examine.
-        """
+        """Compare the revision that created the key, which is 0 for a missing key."""
         return _Field(key, "CREATE")
 
     @staticmethod
     def mod(key: Text) -> _Field[int]:
-        """Compare the revision that last modified the key, which is 0 for a missing key.
-
-        Args:
-            key: The key to examine.
-        """
+        """Compare the revision that last modified the key, which is 0 for a missing key."""
         return _Field(key, "MOD")
 
     @staticmethod
     def lease(key: Text) -> _Field[LeaseRef]:
-        """Compare the id of the key's lease, which is 0 if it has none.
-
-        Args:
-            key: The key to examine.
-        """
+        """Compare the id of the key's lease, which is 0 if it has none."""
         return _Field(key, "LEASE")
 
     @staticmethod
     def exists(key: Text) -> Comparison:
-        """Require that the key exists.
-
-        Args:
-            key: The key to examine.
-        """
+        """Require that the key exists."""
         return Compare.version(key) > 0
 
     @staticmethod
     def absent(key: Text) -> Comparison:
-        """Require that the key does not exist.
-
-        Args:
-            key: The key to examine.
-        """
+        """Require that the key does not exist."""
         return Compare.version(key) == 0
 
 

@@ -70,6 +70,9 @@ $(STAMP): $(RUNTIME_STAMP)
 setup-fuzz: setup ## Install the atheris fuzzer; needs clang on platforms without a wheel
 	@$(call install,.[fuzz])
 
+.PHONY: setup-docs
+setup-docs: $(VENV)/.docs-set-up ## Install MkDocs, which `make docs` and the tests of the site need
+
 .PHONY: tools
 tools: ## Install the programs that the slow tests run: etcd, Kubernetes, Helm, Prometheus and Chromium
 	.ci/install-tools
@@ -110,7 +113,7 @@ test: setup ## Test every package, including real three-node clusters (a few min
 	$(PYTEST) -m "not slow and not soak" $(ARGS)
 
 .PHONY: test-slow
-test-slow: setup ## Run only the slow tests; some need root, `make tools` or `make setup-fuzz`
+test-slow: setup ## Run only the slow tests; some need root, or `make tools setup-fuzz setup-docs`
 	$(PYTEST) -m "slow and not soak" $(ARGS)
 
 .PHONY: test-full
@@ -140,7 +143,7 @@ cover: setup ## Measure the branch coverage of test-full; writes htmlcov/
 	$(BIN)/coverage report --skip-covered
 
 .PHONY: docs
-docs: $(VENV)/.docs-set-up ## Build the documentation into build/site; warnings are errors
+docs: setup-docs ## Build the documentation into build/site; warnings are errors
 	PATH="$(abspath $(BIN)):$$PATH" $(BIN)/mkdocs build --strict --config-file docs/config/mkdocs.yml
 
 $(VENV)/.docs-set-up: $(STAMP)

@@ -16,7 +16,7 @@ jobs:
       fail-fast: false
       matrix:
         targets:
-          - tools setup-fuzz test-slow ARGS=--fail-on-skip
+          - tools setup-fuzz setup-docs test-slow ARGS=--fail-on-skip
           - test-versions
           - tools tools-containers setup-fuzz test-soak ARGS=--fail-on-skip
           - sim

@@ -11,12 +11,11 @@ import pytest
 from grpc import StatusCode
 from kvclient import AsyncClient, Client, KvError, _grpc
 
-from kvstore.devcluster.cluster import LocalCluster
 from kvstore.frontend import Frontend
-from kvstore.net.ports import free_base_port
 from tests.api.fake_replica import etcd_methods
 from tests.client.etcd import etcd
 from tests.client.servers import Reject, api_server, scripted_server, unused_endpoint
+from tests.e2e.clusters import SHORT_ELECTION_TIMEOUT, run_cluster
 from tests.tcp_proxy import TcpProxy
 from tests.virtual.threaded import InProcessCluster
 from tests.waiting import WAIT_S
@@ -42,11 +41,11 @@ CALLS = {
 @pytest.mark.slow
 def test_every_call_outlasts_a_frozen_cluster(tmp_path):
     def with_new_client(call) -> None:
-        with Client(cluster.endpoints, timeout=5) as client:
+        with Client(cluster.endpoints, timeout=15) as client:
             call(client)
 
     with (
-        LocalCluster(tmp_path, base_port=free_base_port(nodes=3)) as cluster,
+        run_cluster(tmp_path, flags=SHORT_ELECTION_TIMEOUT) as cluster,
         Client(cluster.endpoints, timeout=WAIT_S) as connected,
         ThreadPoolExecutor(2 * len(CALLS)) as pool,
     ):

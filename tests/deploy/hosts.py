@@ -44,7 +44,8 @@ class Host:
     def start(self, command: Sequence[str]) -> None:
         """Start the host's main process."""
         with self.log.open("ab") as log:
-            self.process = subprocess.Popen(self._inside(command), stdout=log, stderr=log)
+            # Linux shares the cores between sessions, so each host gets a share of its own, as a container does.
+            self.process = subprocess.Popen(self._inside(command), stdout=log, stderr=log, start_new_session=True)
 
     def run(self, *command: str) -> str:
         """Run a command to its end and return its output, or raise `CalledProcessError`."""
@@ -70,7 +71,8 @@ class Host:
 
     def _inside(self, command: Sequence[str]) -> list[str]:
         # KV_TIMEOUT is the request timeout of the command-line client.
-        env = {"PATH": f"{sys.prefix}/bin:/usr/bin", "KV_TIMEOUT": str(WAIT_S)} | self.env
+        env = {"PATH": f"{sys.prefix}/bin:/usr/bin", "KV_TIMEOUT": str(WAIT_S), "OPENBLAS_NUM_THREADS": "1"}
+        env |= self.env
         return [*self._enter, str(self._directory), "/usr/bin/env", "-i", *map("=".join, env.items()), *command]
 
 

@@ -27,6 +27,7 @@ pytestmark = [*NEEDS_NAMESPACES, pytest.mark.needs("helm", "kubectl", "kube-apis
 
 CHART = ROOT / "deploy/helm/kvstore"
 IMAGE = "--set=image.repository=registry.example.com/kvstore"
+LONG_ELECTION_TIMEOUT = "--election-timeout-ms=5000"  # no spurious elections on a busy machine
 
 
 class Release:
@@ -150,7 +151,7 @@ def release(tmp_path: Path) -> Iterator[Release]:
 
 
 def test_install_restart_scale_lose_volumes_and_back_up(release: Release) -> None:
-    release.helm_upgrade("backup.keep=2")
+    release.helm_upgrade("backup.keep=2", f"extraArgs={{{LONG_ELECTION_TIMEOUT}}}")
     release.wait_rollout(replicas=3)
     for command in ("user add root --no-password", "user grant-role root root", "auth enable"):
         release.kv_client(command)
@@ -172,7 +173,7 @@ def test_install_restart_scale_lose_volumes_and_back_up(release: Release) -> Non
     assert all(release.pods[name].host is host for name, host in first_hosts.items())
 
     # Changing any server flag causes a rolling restart.
-    release.helm_upgrade("extraArgs={--log-retention-slots=100}")
+    release.helm_upgrade(f"extraArgs={{{LONG_ELECTION_TIMEOUT},--log-retention-slots=100}}")
     release.wait_rollout(replicas=3, ready_min=2)
     assert all(host.process.returncode == 0 for host in first_hosts.values())
 

@@ -18,7 +18,7 @@ from kvclient import Client
 
 from kvstore.net.ports import free_base_port
 from tests.docs.pages import PAGES, ROOT, Page, parse_console
-from tests.e2e.clusters import environment_without_kv_settings
+from tests.e2e.clusters import environment_without_kv_settings, run_cluster
 from tests.waiting import WAIT_S, block_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs("etcdctl", "curl")]
@@ -71,6 +71,10 @@ class Shell:
             )
             assert not expected or _TIME.sub("", output) == _TIME.sub("", expected), command
 
+    def start_cluster(self) -> None:
+        """Start the nodes that `kv-cluster up` would, but faster."""
+        self._cleanup.enter_context(run_cluster(self._directory / "kv-data", flags=(), base_port=self._base_port))
+
     def port(self, node_id: int) -> int:
         """Return a node's client port. The ports of consecutive nodes are 10 apart."""
         return self._base_port + 10 * (node_id - 1)
@@ -105,7 +109,7 @@ def test_quick_start(shell, name):
 
 @pytest.mark.parametrize("page", [page for page in GUIDES if page.path.name != "security.md"], ids=str)
 def test_guide(shell, page):
-    shell.run("kv-cluster up")
+    shell.start_cluster()
     shell.run_page(page)
 
 

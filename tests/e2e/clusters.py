@@ -72,11 +72,9 @@ def run_cluster(
     data_dir: Path, *, nodes: int = 3, flags: tuple[str, ...] = UNLIMITED_LOG_RETENTION, **options: Any
 ) -> Iterator[LocalCluster]:
     """Run a cluster on free ports. On exit, print the end of each node's output for pytest's failure report."""
-    options = {"server_command": KV_SERVER, **options}
+    options = {"server_command": KV_SERVER, "base_port": free_base_port(nodes=nodes), **options}
     options["environment"] = {**LONG_ELECTION_TIMEOUT, **options.get("environment", {})}
-    cluster = _ForkedCluster(
-        data_dir, nodes=nodes, base_port=free_base_port(nodes=nodes), server_flags=flags, **options
-    )
+    cluster = _ForkedCluster(data_dir, nodes=nodes, server_flags=flags, **options)
     try:
         cluster.start()
         cluster.wait_settled()
@@ -137,23 +135,9 @@ def wait_for_output(cluster: LocalCluster, node_id: int, text: str, *, count: in
     block_until(lambda: read_output(cluster, node_id).count(text) >= count)
 
 
-def status_of(cluster: LocalCluster, node_id: int, *, timeout_s: float = WAIT_S) -> Any:
+def status_of(cluster: LocalCluster, node_id: int) -> Any:
     with grpc.insecure_channel(cluster.endpoint(node_id)) as channel:
-        return call_rpc(channel, "Maintenance/Status", rpc.StatusRequest(), timeout_s=timeout_s)
-
-
-def statuses(cluster: LocalCluster) -> dict[int, rpc.StatusResponse]:
-    """Return the status of every node that responds, keyed by node id."""
-    with ThreadPoolExecutor() as pool:
-        futures = {i: pool.submit(status_of, cluster, i, timeout_s=2.0) for i in cluster.node_ids}
-    return {i: future.result() for i, future in futures.items() if future.exception() is None}
-
-
-def leader_of(cluster: LocalCluster) -> int:
-    """Wait for a leader and return its id. If several nodes claim to lead, the highest ballot wins."""
-    # etcd's `raftTerm` field carries the round number of the ballot.
-    ballots = block_until(lambda: {i: s.raftTerm for i, s in statuses(cluster).items() if s.leader == i})
-    return max(ballots, key=lambda node_id: (ballots[node_id], node_id))
+        return call_rpc(channel, "Maintenance/Status", rpc.StatusRequest(), timeout_s=WAIT_S)
 
 
 def peers_of(cluster: LocalCluster, node_id: int) -> list[int]:
@@ -161,7 +145,7 @@ def peers_of(cluster: LocalCluster, node_id: int) -> list[int]:
 
 
 def followers_of(cluster: LocalCluster) -> list[int]:
-    return peers_of(cluster, leader_of(cluster))
+    return peers_of(cluster, cluster.wait_settled())
 
 
 def crash_at_failpoint(name: str, *, hit: int = 1) -> dict[str, str]:
@@ -194,19 +178,9 @@ def read_local_test_keys(cluster: LocalCluster, node_id: int) -> dict[bytes, byt
             return {}
 
 
-def wait_converged(cluster: LocalCluster) -> None:
-    """Wait until all nodes report the same applied index and revision."""
-
-    def has_converged() -> bool:
-        positions = [(status.raftAppliedIndex, status.header.revision) for status in statuses(cluster).values()]
-        return len(positions) == len(cluster.node_ids) and len(set(positions)) == 1
-
-    block_until(has_converged)
-
-
 def check_test_keys_on_all_nodes(cluster: LocalCluster, *, value: int) -> None:
     """Check that every node ends up with the data of `set_test_keys_to(cluster, value)`."""
-    wait_converged(cluster)
+    cluster.wait_settled(*cluster.node_ids)
     for node_id in cluster.node_ids:
         with connect(cluster, node_id) as client:
             assert [kv.value for kv in client.get_prefix("key/", serializable=True)] == [b"%d" % value] * TEST_KEY_COUNT

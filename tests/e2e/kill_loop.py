@@ -32,7 +32,6 @@ from tests.e2e.clusters import (
     UNLIMITED_LOG_RETENTION,
     crash_at_failpoint,
     kill_simultaneously,
-    leader_of,
     peers_of,
     run_cluster,
 )
@@ -196,7 +195,7 @@ class _KillLoop:
 
     def _pick_leader(self, *, exclude: int | None = None) -> int:
         """Return the leader, or a random other node if the leader is `exclude`."""
-        leader = leader_of(self._cluster)
+        leader = self._cluster.leader()
         return leader if leader != exclude else self._rng.choice(peers_of(self._cluster, leader))
 
     def _was_leader(self, node_id: int) -> bool:

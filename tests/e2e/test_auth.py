@@ -10,7 +10,7 @@ import grpc
 import pytest
 from kvclient import Client
 
-from tests.e2e.clusters import kv_admin, leader_of, peers_of, run_cluster, wait_for_output
+from tests.e2e.clusters import kv_admin, peers_of, run_cluster, wait_for_output
 from tests.e2e.etcdctl import Etcdctl
 from tests.state.accounts import DENIED, NO_USER
 from tests.waiting import WAIT_S, block_until
@@ -46,7 +46,7 @@ def test_debug_log_has_no_secrets_and_files_are_private(tmp_path):
 
 
 def test_auth_survives_failover_password_reset_and_restore(cluster, tmp_path):
-    leader = leader_of(cluster)
+    leader = cluster.wait_settled()
     etcdctl = Etcdctl(*map(cluster.endpoint, peers_of(cluster, leader)))
     etcdctl("--user=a:b", "put", "app/1", "one")  # credentials are harmless while authentication is disabled
     for command in (

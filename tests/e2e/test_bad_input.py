@@ -17,7 +17,7 @@ from kvproto.etcd import rpc_pb2 as rpc
 from kvstore.devcluster.cluster import LocalCluster
 from kvstore.state.limits import REQUEST_BYTES_MAX
 from kvstore.transport.handshake import PROTOCOL_VERSION
-from tests.e2e.clusters import call_rpc, get_value, read_output, wait_converged
+from tests.e2e.clusters import call_rpc, get_value, read_output
 from tests.state.helpers import get, put, txn
 from tests.waiting import WAIT_S
 
@@ -267,4 +267,4 @@ def test_reflection_lists_services(channel: grpc.Channel) -> None:
 
 
 def test_replicas_converge_after_bad_input(shared_cluster: LocalCluster) -> None:
-    wait_converged(shared_cluster)
+    shared_cluster.wait_settled(*shared_cluster.node_ids)

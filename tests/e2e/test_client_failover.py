@@ -7,7 +7,7 @@ import pytest
 from kvclient import LeaseLost, Lock
 
 from kvstore.devcluster.cluster import LocalCluster
-from tests.e2e.clusters import connect, followers_of, leader_of
+from tests.e2e.clusters import connect, followers_of
 from tests.e2e.load import WriteLoad
 from tests.e2e.verify import check_writes_and_disks
 from tests.waiting import WAIT_S, block_until
@@ -26,7 +26,7 @@ def kill_leaders(cluster: LocalCluster, progress) -> None:
 
     for _ in range(KILLS):
         wait_for_progress()
-        leader = leader_of(cluster)
+        leader = cluster.wait_settled()
         cluster.kill(leader)
         wait_for_progress()
         cluster.restart(leader)
@@ -93,7 +93,7 @@ def test_writes_apply_exactly_once_across_leader_kills(cluster, kills):
     with WriteLoad(cluster, writers_per_node=5, timeout_s=WAIT_S) as load:
         for _ in range(kills):
             load.wait_for_progress()
-            leader = leader_of(cluster)
+            leader = cluster.wait_settled()
             cluster.kill(leader)
             cluster.restart(leader)
             cluster.wait_settled()

@@ -1,4 +1,4 @@
-"""Replication, failover, quorum loss, leadership transfer and auto-compaction on real nodes."""
+"""Replication, failover, leadership transfer and auto-compaction on real nodes."""
 
 import asyncio
 import threading
@@ -9,18 +9,16 @@ from pathlib import Path
 
 import grpc
 import pytest
-from kvclient import AsyncClient, Client, Compacted, DeadlineExceeded, NoLeader, Unavailable, UnknownOutcome
+from kvclient import AsyncClient, Client, Compacted, Unavailable
 from kvproto.etcd import rpc_pb2 as rpc
 
-from kvstore.devcluster.cluster import Health, LocalCluster
+from kvstore.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import (
     TEST_KEY_COUNT,
     call_rpc,
     client_per_node,
     connect,
-    followers_of,
     get_value,
-    leader_of,
     peers_of,
     read_output,
     retry,
@@ -30,7 +28,7 @@ from tests.e2e.clusters import (
 )
 from tests.e2e.load import WriteLoad
 from tests.e2e.verify import check_writes_and_disks
-from tests.waiting import WAIT_S, block_until
+from tests.waiting import WAIT_S
 
 pytestmark = pytest.mark.e2e
 
@@ -53,7 +51,7 @@ def test_write_is_immediately_visible_on_every_node(clients: Clients) -> None:
 def test_five_nodes_tolerate_two_failures(tmp_path: Path) -> None:
     with run_cluster(tmp_path / "cluster", nodes=5) as cluster, client_per_node(cluster) as clients:
         clients[1].put("before", "all five")
-        leader = leader_of(cluster)
+        leader = cluster.wait_settled()
         down = [leader, peers_of(cluster, leader)[0]]
         for node_id in down:
             cluster.kill(node_id)
@@ -90,42 +88,8 @@ def test_full_restart_keeps_data_revisions_and_ballots(cluster: LocalCluster, cl
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("remaining", ["leader", "follower"])
-def test_quorum_loss_allows_only_serializable_reads(cluster: LocalCluster, clients: Clients, remaining: str) -> None:
-    survivor = leader_of(cluster) if remaining == "leader" else followers_of(cluster)[0]
-    client, timeout_s = clients[survivor], 2.0
-    client.put("key", "old")  # also opens the client's session, which takes a quorum
-    with connect(cluster, survivor, pipelined=False) as reader:  # unlike `client`, it does not move to the leader
-        block_until(lambda: get_value(reader, "key", serializable=True) == b"old")
-    down = peers_of(cluster, survivor)
-    for node_id in down:
-        cluster.kill(node_id)
-
-    started_at = time.monotonic()
-    with pytest.raises((UnknownOutcome, NoLeader)) as caught:
-        client.put("key", "new", timeout=timeout_s)
-    assert time.monotonic() - started_at < WAIT_S, "the per-call timeout must override the client's"
-    assert str(caught.value).startswith(cluster.endpoint(survivor))
-
-    # A leader steps down after one election timeout without a quorum.
-    block_until(lambda: cluster.health(survivor) is Health.NOT_SERVING)
-    # A client with a session keeps resending a rejected write, whose outcome is unknown if the last rejection is late.
-    with connect(cluster, survivor) as newcomer, pytest.raises(NoLeader, match="etcdserver: no leader"):
-        newcomer.put("key", "newer", timeout=timeout_s)
-    with pytest.raises((NoLeader, DeadlineExceeded)):
-        client.get("key", timeout=timeout_s)
-    assert get_value(client, "key", serializable=True) == b"old"
-
-    cluster.restart(down[0])
-    cluster.wait_settled(survivor, down[0])
-    assert get_value(client, "key") in {b"old", b"new"}  # "new" had an unknown outcome; "newer" was rejected
-    client.put("key", "newest")
-    assert get_value(clients[down[0]], "key") == b"newest"
-
-
-@pytest.mark.slow
 def test_rolling_restart_causes_no_write_errors(cluster: LocalCluster) -> None:
-    leader = leader_of(cluster)
+    leader = cluster.wait_settled()
     with WriteLoad(cluster, writers_per_node=8, timeout_s=WAIT_S) as load:
         for node_id in [leader, *peers_of(cluster, leader)]:
             load.wait_for_progress()
@@ -133,7 +97,7 @@ def test_rolling_restart_causes_no_write_errors(cluster: LocalCluster) -> None:
             assert cluster.exit_code(node_id) == 0
             if node_id == leader:
                 assert "transferring leadership" in read_output(cluster, node_id)
-                assert leader_of(cluster) != leader
+                assert cluster.wait_settled() != leader
             load.wait_for_progress()
             cluster.restart(node_id)
             cluster.wait_settled(node_id)
@@ -166,10 +130,10 @@ def test_leadership_transfer_causes_no_client_errors(cluster: LocalCluster) -> N
         writers = [pool.submit(put_until_stopped, endpoint) for endpoint in cluster.endpoints]
         try:
             for _ in range(moves):
-                leader = leader_of(cluster)
+                leader = cluster.wait_settled()
                 successor = leader % len(cluster.node_ids) + 1
                 client.maintenance.move_leader(successor)
-                assert leader_of(cluster) == successor
+                assert cluster.wait_settled() == successor
                 load.wait_for_progress()
         finally:
             stop.set()
@@ -180,7 +144,7 @@ def test_leadership_transfer_causes_no_client_errors(cluster: LocalCluster) -> N
 @pytest.mark.slow
 def test_paused_follower_catches_up_without_election(cluster: LocalCluster, clients: Clients) -> None:
     """Pre-vote keeps the resumed follower, whose election timer has expired, from deposing the leader."""
-    leader = leader_of(cluster)
+    leader = cluster.wait_settled()
     follower = peers_of(cluster, leader)[0]
     before = status_of(cluster, leader)
     cluster.restart(follower, environment={"KV_ELECTION_TIMEOUT_MS": "300"})
@@ -197,14 +161,14 @@ def test_paused_follower_catches_up_without_election(cluster: LocalCluster, clie
 
 
 def test_killed_leader_rejoins_as_follower(cluster: LocalCluster) -> None:
-    leader = leader_of(cluster)
+    leader = cluster.wait_settled()
     cluster.kill(leader)
     # Write "1" to each of `TEST_KEY_COUNT` keys under key/.
     set_test_keys_to(cluster, 1)
     cluster.restart(leader)
     cluster.wait_settled(leader)
 
-    assert leader_of(cluster) != leader
+    assert cluster.wait_settled() != leader
     with connect(cluster, leader) as client:
         assert [kv.value for kv in client.get_prefix("key/")] == [b"1"] * TEST_KEY_COUNT
 

@@ -18,7 +18,6 @@ from tests.e2e.clusters import (
     connect,
     followers_of,
     kv_admin,
-    leader_of,
     peers_of,
     read_output,
     retry,
@@ -77,7 +76,7 @@ def restart_from_copy(cluster: LocalCluster, node_id: int, copy: Path) -> None:
 def test_node_votes_again_after_log_corruption(cluster: LocalCluster, tmp_path: Path) -> None:
     put_keys(cluster, 1, value=0)
     for round_, corrupt in enumerate((flip_bit_in_log, delete_log, truncate_log, roll_back_log), 1):
-        victim, old_copy = leader_of(cluster), tmp_path / f"copy{round_}"
+        victim, old_copy = cluster.wait_settled(), tmp_path / f"copy{round_}"
         copy_data_dir(cluster, victim, old_copy)
         put_keys(cluster, victim, value=round_)
         wait_caught_up(cluster, victim)
@@ -104,7 +103,7 @@ def test_leader_detects_rolled_back_data_directory(cluster: LocalCluster, tmp_pa
     copy_data_dir(cluster, victim, tmp_path / "copy")
     deadline = time.monotonic() + 3  # a node reports its log sequence once per second
     while time.monotonic() < deadline:
-        put_keys(cluster, leader_of(cluster), value=1)
+        put_keys(cluster, cluster.wait_settled(), value=1)
     cluster.kill(victim)
     restart_from_copy(cluster, victim, tmp_path / "copy")
     wait_for_output(cluster, victim, "rolled back to an old copy")
@@ -120,7 +119,7 @@ def test_stale_incarnation_recovers_on_next_start(cluster: LocalCluster, tmp_pat
     The node must not restart by itself, because the process with that incarnation may still be running elsewhere.
     """
     put_keys(cluster, 1, value=0)
-    leader = leader_of(cluster)
+    leader = cluster.wait_settled()
     victim, other = peers_of(cluster, leader)
     copy_data_dir(cluster, victim, tmp_path / "copy")
     put_keys(cluster, leader, value=1)
@@ -141,7 +140,7 @@ def test_stale_incarnation_recovers_on_next_start(cluster: LocalCluster, tmp_pat
 
 def test_replacement_waits_for_a_quorum(cluster: LocalCluster, tmp_path: Path) -> None:
     put_keys(cluster, 1, value=0)
-    leader = leader_of(cluster)
+    leader = cluster.wait_settled()
     victim, offline = peers_of(cluster, leader)
     wait_caught_up(cluster, victim)
     cluster.terminate(victim)

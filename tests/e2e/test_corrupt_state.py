@@ -17,10 +17,8 @@ from tests.e2e.clusters import (
     connect,
     followers_of,
     kv_admin,
-    leader_of,
     peers_of,
     read_local_test_keys,
-    read_output,
     run_cluster,
     set_test_keys_to,
     wait_for_output,
@@ -47,10 +45,10 @@ def alarm_actions(cluster: LocalCluster, victim: int) -> list[int]:
 
 
 def check_rebuilt(cluster: LocalCluster, victim: int, *, value: int) -> None:
+    wait_for_output(cluster, victim, "state database is corrupt")
     block_until(lambda: alarm_actions(cluster, victim)[-1:] == [AlarmRequest.DEACTIVATE])
     assert alarm_actions(cluster, victim)[0] == AlarmRequest.ACTIVATE
     wait_for_value(cluster, victim, value)
-    assert "state database is corrupt" in read_output(cluster, victim)
     assert cluster.is_alive(victim)
 
 
@@ -71,14 +69,14 @@ def test_flipped_value_is_repaired_from_snapshot(short_log_retention_cluster: Lo
 def test_leader_with_minority_state_hash_is_rebuilt(cluster: LocalCluster) -> None:
     """All checksums stay valid, so only comparing state hashes between nodes reveals the corruption."""
     set_test_keys_to(cluster, 0)
-    victim = leader_of(cluster)
+    victim = cluster.wait_settled()
     cluster.terminate(victim)
     with closing(sqlite3.connect(cluster.node_dir(victim) / "state.db")) as connection, connection:
         progress = read_progress(connection)  # the row that records how much of the log has been applied
         write_progress(connection, progress._replace(state_hash=progress.state_hash[::-1]))
     cluster.restart(victim)
     cluster.wait_settled(victim)
-    with connect(cluster, leader_of(cluster)) as client:
+    with connect(cluster, cluster.wait_settled()) as client:
         client.maintenance.move_leader(victim)
     # Each value takes one log entry per test key. Write enough values to reach the next comparison of hashes.
     values = range(1, 1 + CHECK_INTERVAL_SLOTS // TEST_KEY_COUNT)

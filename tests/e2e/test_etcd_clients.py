@@ -16,7 +16,7 @@ import pytest
 
 from kvstore.devcluster.cluster import LocalCluster
 from kvstore.net.ports import HOST, free_base_port
-from tests.e2e.clusters import leader_of, peers_of
+from tests.e2e.clusters import peers_of
 from tests.e2e.etcdctl import Etcdctl
 from tests.e2e.nodes import ETCD_COMPATIBLE_COMMAND, Node
 from tests.waiting import WAIT_S, block_until
@@ -93,9 +93,9 @@ def test_etcdctl(shared_cluster: LocalCluster, tmp_path: Path) -> None:
     assert Etcdctl(shared_cluster.endpoint(1))("snapshot", "save", str(snapshot)) == f"Snapshot saved at {snapshot}\n"
     with etcdctl.stream("make-mirror", "--prefix=k", "--dest-prefix=mirrored/", shared_cluster.endpoint(2)):
         block_until(lambda: etcdctl("get", "mirrored/") == "mirrored/\nv\n")
-    successor = leader_of(shared_cluster) % 3 + 1
+    successor = shared_cluster.wait_settled() % 3 + 1
     assert etcdctl("move-leader", str(successor)).endswith(f"to {successor}\n")
-    assert leader_of(shared_cluster) == successor
+    assert shared_cluster.wait_settled() == successor
 
 
 @contextmanager
@@ -122,7 +122,7 @@ def run_rounds(*program: str, **environment: str) -> Iterator[Callable[[], None]
 @pytest.mark.needs("etcdctl")
 def test_etcd3_and_etcdctl_survive_leader_kill(cluster: LocalCluster) -> None:
     """An election and a lock that etcdctl holds before the failover are still held after it."""
-    leader = leader_of(cluster)
+    leader = cluster.wait_settled()
     others = [cluster.endpoint(i) for i in peers_of(cluster, leader)]
     etcd3 = Path(__file__).with_name("exercise_etcd3.py")
     with run_rounds(
@@ -147,7 +147,7 @@ def test_etcd3_and_etcdctl_survive_leader_kill(cluster: LocalCluster) -> None:
 )
 def test_go_client_survives_leader_kill(cluster: LocalCluster, tmp_path: Path) -> None:
     """The client uses only followers, because a write in flight to the killed node would have an unknown outcome."""
-    leader = leader_of(cluster)
+    leader = cluster.wait_settled()
     others = [cluster.endpoint(i) for i in peers_of(cluster, leader)]
     source, program = Path(__file__).with_name("exercise_clientv3.go"), str(tmp_path / "client")
     go_environment = {"GO111MODULE": "off", "GOPATH": str(GO_CLIENT.parents[3])}

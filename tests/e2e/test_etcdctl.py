@@ -5,7 +5,6 @@ import json
 import pytest
 
 from kvstore.devcluster.cluster import LocalCluster
-from tests.e2e.clusters import leader_of
 from tests.e2e.etcdctl import Etcdctl
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs("etcdctl")]
@@ -164,7 +163,7 @@ def test_error_messages_match_etcd(etcdctl: Etcdctl) -> None:
 
 
 def test_endpoint_status(etcdctl: Etcdctl, shared_cluster: LocalCluster) -> None:
-    leader = leader_of(shared_cluster)
+    leader = shared_cluster.wait_settled()
 
     (own,) = json.loads(etcdctl("endpoint", "status", "-w", "json"))
     status = own["Status"]

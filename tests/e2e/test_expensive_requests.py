@@ -11,7 +11,7 @@ from kvclient import Client, Get, Put, ResourceExhausted
 from kvproto.etcd import rpc_pb2 as rpc
 
 from kvstore.devcluster.cluster import LocalCluster
-from tests.e2e.clusters import call_rpc, connect, leader_of, run_cluster
+from tests.e2e.clusters import call_rpc, connect, run_cluster
 from tests.http_client import fetch_status_and_body
 from tests.state.helpers import get, put, txn
 from tests.waiting import WAIT_S
@@ -48,7 +48,7 @@ def check_replicas_agree(cluster: LocalCluster) -> None:
 
 def test_cluster_survives_expensive_requests(tmp_path: Path) -> None:
     with run_cluster(tmp_path / "cluster", flags=()) as cluster:
-        leader = leader_of(cluster)
+        leader = cluster.wait_settled()
         follower = leader % 3 + 1
         with grpc.insecure_channel(cluster.endpoint(leader)) as channel:
             for n in range(8):

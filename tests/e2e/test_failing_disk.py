@@ -21,7 +21,6 @@ from tests.e2e.clusters import (
     count_installed_snapshots,
     followers_of,
     kill_followers_and_truncate_log,
-    leader_of,
     read_local_test_keys,
     read_output,
     retry,
@@ -90,7 +89,7 @@ def test_io_error_stops_node(
     short_log_retention_cluster: LocalCluster, disk: FailingDisk, failure: str, message: str
 ) -> None:
     cluster = short_log_retention_cluster
-    victim = leader_of(cluster)
+    victim = cluster.wait_settled()
     cluster.restart(victim, environment=disk.environment)
     cluster.wait_settled()
     acknowledged = 0
@@ -189,7 +188,7 @@ def test_leader_with_a_slow_disk_steps_aside(tmp_path: Path, disk: FailingDisk) 
         run_cluster(tmp_path / "cluster", flags=flags, environment=disk.environment) as cluster,
         connect(cluster) as client,
     ):
-        slow = leader_of(cluster)
+        slow = cluster.wait_settled()
 
         def put_and_probe() -> str:
             client.put("key", "value")
@@ -197,7 +196,7 @@ def test_leader_with_a_slow_disk_steps_aside(tmp_path: Path, disk: FailingDisk) 
 
         disk.fail(f"delay {cluster.node_dir(slow)}/acceptor.db")
         block_until(lambda: "stepped aside: the disk is slow" in put_and_probe())
-        assert leader_of(cluster) != slow
+        assert cluster.leader() != slow
         disk.repair()
         block_until(lambda: put_and_probe() == "200 ok\n")
         assert status_of(cluster, slow).errors == []

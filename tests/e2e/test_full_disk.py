@@ -16,12 +16,10 @@ from tests.e2e.clusters import (
     fill_disk,
     followers_of,
     get_value,
-    leader_of,
     peers_of,
     read_output,
     run_cluster,
     status_of,
-    wait_converged,
     wait_for_output,
 )
 from tests.http_client import fetch_status_and_body
@@ -75,16 +73,16 @@ def rejects_put(client: Client, value: bytes = b"value") -> bool:
 
 @pytest.mark.parametrize("role", ["follower", "leader"])
 def test_node_steps_aside_as_its_disk_fills_and_comes_back(cluster: LocalCluster, role: str) -> None:
-    victim = leader_of(cluster) if role == "leader" else followers_of(cluster)[0]
+    victim = cluster.wait_settled() if role == "leader" else followers_of(cluster)[0]
     process, numbers = cluster.process(victim), count()
     with connect(cluster, victim, *peers_of(cluster, victim)) as client:
         client.put("key", "value")
         fill(cluster, victim)
         block_until(lambda: "stepped aside: low disk space" in probe(cluster, victim))
-        assert leader_of(cluster) != victim
+        assert cluster.leader() != victim
         assert "stepped aside" in read_output(cluster, victim)
         assert scrape(cluster.endpoint(victim))("kvstore_impaired", reason="low_disk_space") == 1
-        members = f"http://{cluster.endpoint(leader_of(cluster))}/v3/cluster/member/list"
+        members = f"http://{cluster.endpoint(cluster.leader())}/v3/cluster/member/list"
         block_until(lambda: "low disk space" in fetch_status_and_body(members, '{"with_details": true}'))
 
         # The node uses up its reserve, and then a write really fails.
@@ -104,7 +102,7 @@ def test_node_steps_aside_as_its_disk_fills_and_comes_back(cluster: LocalCluster
         assert all(probe(cluster, peer, "health").startswith("200") for peer in peers_of(cluster, victim))
 
     free_and_wait_until_ready(cluster, victim)
-    wait_converged(cluster)
+    cluster.wait_settled(*cluster.node_ids)
     with connect(cluster, victim) as client:
         assert get_value(client, "key", serializable=True) == b"last"
     assert cluster.is_alive(victim)
@@ -112,7 +110,7 @@ def test_node_steps_aside_as_its_disk_fills_and_comes_back(cluster: LocalCluster
 
 
 def test_puts_are_rejected_while_a_majority_is_full(cluster: LocalCluster) -> None:
-    full = [leader_of(cluster), followers_of(cluster)[0]]
+    full = [cluster.wait_settled(), followers_of(cluster)[0]]
     with connect(cluster) as client:
         client.put("kept", "value")
         client.put("deleted", LARGE)
@@ -123,7 +121,7 @@ def test_puts_are_rejected_while_a_majority_is_full(cluster: LocalCluster) -> No
         assert sorted(alarm.member_id for alarm in client.maintenance.alarms()) == sorted(full)
         assert get_value(client, "kept") == b"value"
         assert client.delete("deleted")
-        client.maintenance.compact(status_of(cluster, leader_of(cluster)).header.revision)
+        client.maintenance.compact(status_of(cluster, cluster.leader()).header.revision)
         block_until(lambda: all(probe(cluster, node_id) == "200 ok\n" for node_id in cluster.node_ids))
 
         free_and_wait_until_ready(cluster, full[0])

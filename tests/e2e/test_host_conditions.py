@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.net.http2.frames import PREFACE, SETTINGS, frame
-from tests.e2e.clusters import connect, leader_of, read_output, run_cluster
+from tests.e2e.clusters import connect, read_output, run_cluster
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
@@ -21,7 +21,7 @@ def server_with_prelude(prelude: str) -> tuple[str, ...]:
 def test_failover_and_rejoin_while_idle_connections_fill_both_ports(tmp_path: Path) -> None:
     command = server_with_prelude("import resource; resource.setrlimit(resource.RLIMIT_NOFILE, (128, 128))")
     with run_cluster(tmp_path, server_command=command) as cluster, ExitStack() as sockets:
-        leader = leader_of(cluster)
+        leader = cluster.wait_settled()
         for node_id in cluster.node_ids:
             # Each port gets more connections than the node has file descriptors.
             for address in [cluster.endpoint(node_id), cluster.peer_address(node_id)] * 140:

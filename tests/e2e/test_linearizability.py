@@ -9,7 +9,7 @@ from kvclient import AsyncClient, KeyValue, KvError
 
 from kvstore.devcluster.cluster import LocalCluster
 from kvstore.sim.linearizability import check
-from tests.e2e.clusters import connect, followers_of, leader_of, peers_of, retry
+from tests.e2e.clusters import connect, followers_of, peers_of, retry
 from tests.e2e.mixed_load import MixedLoad, to_linearizability_log
 from tests.e2e.verify import check_disks_agree, kill_and_read_disks
 from tests.waiting import WAIT_S
@@ -28,13 +28,13 @@ def test_history_is_linearizable_under_kills_and_pauses(cluster: LocalCluster, t
     with MixedLoad(cluster) as load:
         for _ in range(2):
             load.wait_for_progress()
-            killed = leader_of(cluster)
+            killed = cluster.wait_settled()
             cluster.kill(killed)
             load.wait_for_progress()
             cluster.restart(killed)
             cluster.wait_settled(killed)
             load.wait_for_progress()
-            paused = leader_of(cluster)
+            paused = cluster.wait_settled()
             cluster.pause(paused)
             load.wait_for_progress()
             cluster.resume(paused)
@@ -63,7 +63,7 @@ def test_paused_leader_serves_no_stale_reads(cluster: LocalCluster) -> None:
         retry(client.put, "key", "old")
 
     for _ in range(3):
-        asyncio.run(pause_leader_during_reads(cluster, leader_of(cluster)))
+        asyncio.run(pause_leader_during_reads(cluster, cluster.wait_settled()))
 
 
 async def pause_leader_during_reads(cluster: LocalCluster, leader: int) -> None:

@@ -11,7 +11,7 @@ from kvproto.etcd import lock_pb2 as lock
 from kvproto.etcd import rpc_pb2 as rpc
 
 from kvstore.devcluster.cluster import LocalCluster
-from tests.e2e.clusters import call_rpc, leader_of
+from tests.e2e.clusters import call_rpc
 from tests.waiting import WAIT_S, until
 
 pytestmark = pytest.mark.e2e
@@ -78,7 +78,7 @@ async def test_lock_service_is_exclusive_across_leader_kills(cluster: LocalClust
 
     for _ in range(KILLS):
         await wait_for_progress()
-        leader = await asyncio.to_thread(leader_of, cluster)
+        leader = await asyncio.to_thread(cluster.wait_settled)
         cluster.kill(leader)
         await wait_for_progress()
         await asyncio.to_thread(cluster.restart, leader)

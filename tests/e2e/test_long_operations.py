@@ -10,11 +10,13 @@ import pytest
 from kvproto.etcd import rpc_pb2 as rpc
 
 from kvstore.devcluster.cluster import LocalCluster
-from tests.e2e.clusters import call_rpc, client_per_node, leader_of, status_of
+from tests.e2e.clusters import call_rpc, client_per_node, status_of
 from tests.e2e.etcdctl import Etcdctl
 from tests.state.helpers import compact, delete, get, grant, put, revoke, txn
 
-pytestmark = pytest.mark.e2e
+# The real timeouts are the point, so this needs an idle machine. tests/replica/test_applier.py checks the same on a
+# virtual clock.
+pytestmark = [pytest.mark.e2e, pytest.mark.soak]
 
 KEYS = 200_000
 KEY_RANGE = (b"k/", b"k0")
@@ -40,7 +42,7 @@ def watch(channel: grpc.Channel, **options: Any) -> Iterator[rpc.WatchResponse]:
     ("method", "command"),
     [
         ("KV/DeleteRange", delete(*KEY_RANGE)),
-        pytest.param("Lease/LeaseRevoke", revoke(LEASE_ID), marks=pytest.mark.soak),
+        ("Lease/LeaseRevoke", revoke(LEASE_ID)),
     ],
     ids=["delete", "revoke"],
 )
@@ -65,7 +67,7 @@ def test_leader_and_locks_survive(short_election_timeout_cluster: LocalCluster, 
         count_request = get(*KEY_RANGE, count_only=True)
         assert [call_rpc(channel, "KV/Range", count_request).count for channel in channels.values()] == [KEYS] * 3
 
-        leader_id = leader_of(cluster)
+        leader_id = cluster.wait_settled()
         follower_id = leader_id % 3 + 1
         term = status_of(cluster, leader_id).raftTerm
         leader, follower = channels[leader_id], channels[follower_id]

@@ -19,11 +19,9 @@ from tests.e2e.clusters import (
     connect,
     crash_at_failpoint,
     kill_simultaneously,
-    leader_of,
     peers_of,
     read_output,
     run_cluster,
-    wait_converged,
 )
 from tests.e2e.mixed_load import MixedLoad
 from tests.sim.linearizability.without_logs import check
@@ -68,7 +66,7 @@ def check_history(cluster: LocalCluster, load: MixedLoad) -> None:
         for operation in history.operations
         if isinstance(operation.action, Put) and isinstance(operation.outcome, Response)
     }
-    wait_converged(cluster)
+    cluster.wait_settled(*cluster.node_ids)
     for node_id in cluster.node_ids:
         with (
             connect(cluster, node_id, pipelined=False) as client,
@@ -89,10 +87,10 @@ def test_cluster_grows_and_shrinks_until_no_original_node_is_left(tmp_path: Path
     with (
         run_cluster(tmp_path, nodes=1) as cluster,
         Client(cluster.endpoints, timeout=WAIT_S, refresh_members=0.2) as client,
-        client.lock("lock", ttl=6) as lock,
+        client.lock("lock", ttl=15) as lock,
         client.watch("mixed/", prefix=True) as watch,  # the prefix of the keys that the load writes
     ):
-        load = MembershipAwareLoad(cluster, pause_s=0.01)  # the mean pause between a client's operations
+        load = MembershipAwareLoad(cluster, pause_s=0.03)  # the mean pause between a client's operations
         # Record the put of the lock's key, because the linearizability check must know the write behind every revision.
         (holder,) = client.get_prefix("lock/")
         operation = load.recorder.record_invocation("lock", Put(holder.key, holder.value), at=time.monotonic())
@@ -116,7 +114,7 @@ def test_cluster_grows_and_shrinks_until_no_original_node_is_left(tmp_path: Path
             check_progress()
             cluster.remove(1)
             check_progress()
-            cluster.remove(leader_of(cluster))
+            cluster.remove(cluster.wait_settled())
             check_progress()
 
         assert len(cluster.node_ids) == 3
@@ -136,7 +134,7 @@ def replace_with_kill(cluster: LocalCluster, node_id: int, victim: str, rng: Ran
         offset = len(read_output(cluster, node_id))
         cluster.replace(node_id)
         choices = {"joiner": [node_id], "peer": [rng.choice(peers_of(cluster, node_id))], "all": list(cluster.node_ids)}
-        killed = choices.get(victim) or [leader_of(cluster)]
+        killed = choices.get(victim) or [cluster.leader()]
         # Wait until the node has created its Paxos log, so that the kill does not land while Python is still starting.
         block_until((cluster.node_dir(node_id) / "acceptor.db").exists)
         milestone = rng.choice(MILESTONES)

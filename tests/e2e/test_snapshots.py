@@ -27,14 +27,12 @@ from tests.e2e.clusters import (
     get_value,
     kill_followers_and_truncate_log,
     kv_admin,
-    leader_of,
     mounted_tmpfs,
     read_output,
     restart_to_drop_send_queues,
     run_cluster,
     set_test_keys_to,
-    statuses,
-    wait_converged,
+    status_of,
     wait_for_output,
 )
 from tests.e2e.etcdctl import Etcdctl
@@ -57,7 +55,7 @@ def test_lagging_follower_installs_snapshot(cluster: LocalCluster) -> None:
     check_test_keys_on_all_nodes(cluster, value=6)
     assert count_installed_snapshots(cluster, lagging) == 1
 
-    cluster.kill(leader_of(cluster))  # every quorum now needs the node that lagged
+    cluster.kill(cluster.wait_settled())  # every quorum now needs the node that lagged
     set_test_keys_to(cluster, 7)
 
 
@@ -100,11 +98,11 @@ def test_backup_of_a_volume_that_is_more_than_half_full(tmp_path: Path) -> None:
             client.put(f"large/{number}", bytes([number]) * 1_000_000)
         backup = tmp_path / "backup.db"
         with ThreadPoolExecutor() as pool:
-            saving = pool.submit(Etcdctl(cluster.endpoint(leader_of(cluster))), "snapshot", "save", str(backup))
+            saving = pool.submit(Etcdctl(cluster.endpoint(cluster.wait_settled())), "snapshot", "save", str(backup))
             while not saving.done():
                 client.put("small", "value")
             saving.result()
-        assert not any(status.errors for status in statuses(cluster).values())
+        assert not any(status_of(cluster, node_id).errors for node_id in cluster.node_ids)
     kv_admin("restore", backup, "--data-dir", tmp_path / "restored" / "1")
     backup.unlink()
     with run_cluster(tmp_path / "restored", nodes=1) as cluster, connect(cluster) as client:
@@ -198,7 +196,7 @@ def test_repeated_snapshot_installs_under_load(cluster: LocalCluster) -> None:
             wait_for_output(cluster, lagging, "installed snapshot", count=installs + 1)
             load.reconnect(lagging)  # moves the writer that failed over back to this node
     check_revision_order(load.writes)
-    wait_converged(cluster)
+    cluster.wait_settled(*cluster.node_ids)
     for endpoint in cluster.endpoints:
         check_read_back(endpoint, load.writes)
 

@@ -37,7 +37,8 @@ ETCD3_PUT = "import etcd3, sys; etcd3.client('127.0.0.1', *sys.argv[1:]).put('et
 
 @pytest.fixture(scope="module")
 def secure_cluster(tmp_path_factory):
-    with cluster_up(tmp_path_factory.mktemp("secure"), free_base_port(nodes=4), "--secure") as secure_cluster:
+    flags = ("--secure", "--", "--election-timeout-ms=5000")  # no spurious elections on a busy machine
+    with cluster_up(tmp_path_factory.mktemp("secure"), free_base_port(nodes=4), *flags) as secure_cluster:
         yield secure_cluster
 
 

@@ -11,7 +11,7 @@ from kvclient import Compacted
 from kvproto.etcd.rpc_pb2 import Event, WatchCreateRequest, WatchRequest, WatchResponse
 
 from kvstore.devcluster.cluster import LocalCluster
-from tests.e2e.clusters import connect, leader_of, peers_of, retry
+from tests.e2e.clusters import connect, peers_of, retry
 from tests.e2e.etcdctl import Etcdctl
 from tests.e2e.load import WriteLoad
 from tests.waiting import WAIT_S, until
@@ -93,7 +93,7 @@ def write_during_leader_faults(cluster: LocalCluster) -> list[tuple[int, bytes, 
     with WriteLoad(cluster, writers_per_node=2, key_count=12, timeout_s=WAIT_S) as load:
         for fault in (kill_and_restart, pause, LocalCluster.restart):
             load.wait_for_progress()
-            fault(cluster, leader_of(cluster))
+            fault(cluster, cluster.wait_settled())
         load.wait_for_progress()
     return load.acknowledged_puts()
 
@@ -107,14 +107,14 @@ def pause(cluster: LocalCluster, node_id: int) -> None:
     """Pause the leader until another node has taken over."""
     cluster.pause(node_id)
     try:
-        leader_of(cluster)
+        cluster.wait_settled()
     finally:
         cluster.resume(node_id)
 
 
 @pytest.mark.needs("etcdctl")
 def test_quiet_watches_survive_compaction_and_restart(cluster: LocalCluster) -> None:
-    node, other = peers_of(cluster, leader_of(cluster))
+    node, other = peers_of(cluster, cluster.wait_settled())
     with connect(cluster, other) as writer, connect(cluster, node) as reader:
         start = writer.put("quiet/key", "first").revision
         etcdctl, command = Etcdctl(cluster.endpoint(node)), ("watch", "--prefix", "quiet/", f"--rev={start}")
@@ -137,7 +137,7 @@ def test_quiet_watches_survive_compaction_and_restart(cluster: LocalCluster) -> 
 
 
 def test_compaction_during_an_outage_ends_only_the_watch_that_missed_an_event(cluster: LocalCluster) -> None:
-    node, other = peers_of(cluster, leader_of(cluster))
+    node, other = peers_of(cluster, cluster.wait_settled())
     with connect(cluster, other) as writer, connect(cluster, node) as reader:
         reader.put("quiet", "first")
         reader.put("changed", "first")

@@ -21,7 +21,7 @@ from kvstore.state import Store, open_state
 from kvstore.state.database.schema import read_progress
 from kvstore.storage import SqliteAcceptorLog
 from kvstore.system.processes import wait_until
-from tests.e2e.clusters import call_rpc, connect, retry, status_of, wait_converged
+from tests.e2e.clusters import call_rpc, connect, retry, status_of
 from tests.e2e.load import Outcome, Write
 from tests.waiting import WAIT_S
 
@@ -32,8 +32,7 @@ _LOG_PAGE_BYTES = 1 << 24
 def check_writes_and_disks(cluster: LocalCluster, writes: Sequence[Write]) -> None:
     """Run every check in this module, which kills the nodes. They must be running and have untruncated logs."""
     check_revision_order(writes)
-    cluster.wait_settled()
-    wait_converged(cluster)
+    cluster.wait_settled(*cluster.node_ids)
     with ThreadPoolExecutor() as pool:
         shares = [writes[index :: len(cluster.endpoints)] for index in range(len(cluster.endpoints))]
         list(pool.map(check_read_back, cluster.endpoints, shares))

@@ -89,8 +89,9 @@ class KubeadmMembers:
 
     def start_kvstore(self, *names: str, state: str = "new") -> None:
         """Start the named members, or all, and wait until all are healthy."""
+        flags = (f"--initial-cluster-state={state}", "--election-timeout=5000")  # no elections on a busy machine
         for name in names or self.hosts:
-            self.hosts[name].start(["kvstore-etcd", *self._flags[name], f"--initial-cluster-state={state}"])
+            self.hosts[name].start(["kvstore-etcd", *self._flags[name], *flags])
         self._wait_healthy()
 
     def replace(self, name: str) -> None:

@@ -26,7 +26,6 @@ pytestmark = [
     pytest.mark.needs("kubeadm", "kube-apiserver", "kube-controller-manager", "kubectl", "etcd", "etcdctl"),
 ]
 
-OBJECTS = 2000
 CONTROLLERS = ("deployment", "replicaset", "serviceaccount", "namespace")
 PODS = "/api/v1/namespaces/default/pods"
 
@@ -38,7 +37,10 @@ def members(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Kubeadm
         yield KubeadmMembers(tmp_path / "members", network)
 
 
-def test_control_plane_survives_leader_kill_replacement_and_compaction(members: KubeadmMembers, tmp_path: Path) -> None:
+@pytest.mark.parametrize("count", [PAGE_SIZE + 100, pytest.param(2000, marks=pytest.mark.soak)])
+def test_control_plane_survives_leader_kill_replacement_and_compaction(
+    members: KubeadmMembers, tmp_path: Path, count: int
+) -> None:
     members.start_kvstore()
     # Without snapshots in its cache, the apiserver reads every page after the first from the store.
     flags = ("--feature-gates=ListFromCacheSnapshot=false", "--etcd-compaction-interval=0")
@@ -46,14 +48,14 @@ def test_control_plane_survives_leader_kill_replacement_and_compaction(members: 
         plane.start_controllers(*CONTROLLERS)
         plane.run("kubectl", "create", "deployment", "web", "--image=web")
         objects = ConfigMaps(plane, "test")
-        objects.create(range(OBJECTS))
+        objects.create(range(count))
 
         # Later pages are read at the first page's revision, so they do not show the changes made in between.
         first_page = objects.read_page()
         assert len(first_page["items"]) == PAGE_SIZE
-        plane.request("DELETE", f"{objects.path}/c1500")
-        objects.create(range(OBJECTS, OBJECTS + 1))
-        assert list(resource_versions(objects.read_all(first_page))) == [f"c{n:04}" for n in range(OBJECTS)]
+        plane.request("DELETE", f"{objects.path}/c{count - 50:04}")
+        objects.create(range(count, count + 1))
+        assert list(resource_versions(objects.read_all(first_page))) == [f"c{n:04}" for n in range(count)]
 
         with objects.list_and_watch() as (existing, events):
             assert resource_versions(existing) == resource_versions(objects.read_all())
@@ -77,7 +79,7 @@ def test_control_plane_survives_leader_kill_replacement_and_compaction(members: 
             assert watched == sorted({*watched, *acknowledged})
 
         scale_deployment(plane, replicas=5)
-        block_until(lambda: reads_consistently_from_cache(plane, objects))
+        block_until(lambda: reads_consistently_from_cache(plane, objects, object_count=count))
         before = objects.read_all()
 
         # A new apiserver finds the same objects. Its compaction expires the continue token of `first_page`.
@@ -193,7 +195,7 @@ def scale_deployment(plane: ControlPlane, replicas: int) -> None:
     block_until(lambda: len(plane.request("GET", PODS)["items"]) == replicas)
 
 
-def reads_consistently_from_cache(plane: ControlPlane, objects: ConfigMaps) -> bool:
+def reads_consistently_from_cache(plane: ControlPlane, objects: ConfigMaps, *, object_count: int) -> bool:
     """Return whether the apiserver answers a list from its cache, instead of falling back to the store.
 
     After a write to another resource, only a progress notification can tell it that the cache is current.
@@ -205,7 +207,7 @@ def reads_consistently_from_cache(plane: ControlPlane, objects: ConfigMaps) -> b
 
     before = count()
     plane.request("POST", "/api/v1/namespaces/default/secrets", {"metadata": {"generateName": "s"}})
-    assert len(plane.request("GET", objects.path)["items"]) == OBJECTS
+    assert len(plane.request("GET", objects.path)["items"]) == object_count
     return count() != before
 
 

@@ -67,7 +67,7 @@ def test_every_fault_kind_and_healing_mode_occurs(reports: list[Report]) -> None
     assert {len(report.healed_nodes) == report.nodes for report in reports} == {True, False}
 
 
-@pytest.mark.slow
+@pytest.mark.soak  # `reports` has every kind too, and the tests of `kv-sim run` inject each one alone
 @pytest.mark.parametrize("kind", FaultKind)
 def test_single_fault_kind(kind: FaultKind) -> None:
     report = Simulation(21, SimulationConfig.from_seed(21, nodes=(5,), kinds=(kind,))).run()

@@ -10,7 +10,7 @@ import pytest
 
 from kvstore.storage import schema as log_schema
 from kvstore.system import platform
-from tests.e2e.clusters import connect, leader_of, read_output, run_cluster
+from tests.e2e.clusters import connect, read_output, run_cluster
 
 # Runs kv-server, and prints every F_FULLFSYNC and each setting of SQLite's equivalent. A plain fsync fails.
 SERVER_AS_ON_MACOS = """
@@ -45,7 +45,7 @@ def test_cluster_runs_and_flushes_the_drive_without_linux_calls(tmp_path: Path) 
     with run_cluster(tmp_path, server_command=(sys.executable, "-c", SERVER_AS_ON_MACOS)) as cluster:
         with connect(cluster) as client:
             client.put("key", "before")
-            cluster.kill(leader := leader_of(cluster))
+            cluster.kill(leader := cluster.wait_settled())
             client.put("key", "after")
         cluster.restart(leader)
         with connect(cluster, leader) as client:

@@ -18,9 +18,7 @@ from pathlib import Path
 import pytest
 from kvclient import Client
 
-from kvstore.devcluster.cluster import LocalCluster
-from kvstore.net.ports import free_base_port
-from tests.e2e.clusters import leader_of
+from tests.e2e.clusters import run_cluster
 from tests.waiting import WAIT_S, block_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.e2e]
@@ -97,14 +95,14 @@ def test_celery_prefork_worker(client, tmp_path):
 @pytest.mark.parametrize(("increments", "kills"), [(120, 1), pytest.param(10_000, 5, marks=pytest.mark.soak)])
 def test_eight_preloaded_workers_count_exactly_while_the_leader_is_killed(tmp_path, increments, kills):
     with (
-        LocalCluster(tmp_path / "cluster", base_port=free_base_port(nodes=3)) as cluster,
+        run_cluster(tmp_path / "cluster") as cluster,
         Client(cluster.endpoints, timeout=WAIT_S) as client,
         ThreadPoolExecutor(8) as pool,
         web_server(f"{GUNICORN} --preload -w 8", client, tmp_path) as get,
     ):
         counts = []
         for _ in range(kills):
-            leader = leader_of(cluster)
+            leader = cluster.wait_settled()
             requests = [pool.submit(get, "/") for _ in range(increments // kills)]
             requests[len(requests) // 4].result()
             cluster.kill(leader)

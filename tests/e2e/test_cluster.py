@@ -148,7 +148,7 @@ def test_paused_follower_catches_up_without_election(cluster: LocalCluster, clie
     follower = peers_of(cluster, leader)[0]
     before = status_of(cluster, leader)
     cluster.restart(follower, environment={"KV_ELECTION_TIMEOUT_MS": "300"})
-    cluster.wait_serving(follower)
+    cluster.wait_settled()
     cluster.pause(follower)
     for number in range(50):
         clients[leader].put(f"key {number}", "value")

@@ -1,6 +1,6 @@
 """Starts the project's commands by forking a process that has already imported them.
 
-Importing takes nearly all of a node's start-up time, and the tests start about a thousand nodes. A forked command is
+Importing takes nearly all of a node's start-up time, and the tests start hundreds of nodes. A forked command is
 still a child of the test process with its own arguments, environment and output, so signals and exit statuses work as
 usual. Forked nodes share a hash seed and their imports, which is why the tests of the quick start, of deployments and
 of `kv-cluster` start the installed commands instead.

@@ -81,7 +81,10 @@ class Shell:
 
     def _start(self, command: str) -> None:
         with (self._directory / "servers.out").open("a") as output:
-            process = subprocess.Popen(command.split(), stdout=output, cwd=self._directory, env=self._env)
+            # Linux shares the cores between sessions, so each server gets its own, as in a terminal of its own.
+            process = subprocess.Popen(
+                command.split(), stdout=output, cwd=self._directory, env=self._env, start_new_session=True
+            )
         self.servers.append(process)
 
         @self._cleanup.callback

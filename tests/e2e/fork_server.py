@@ -47,7 +47,15 @@ def run(command: Sequence[object]) -> "subprocess.CompletedProcess[str]":
     """Run a command to its end, and return its exit status and output."""
     command = [str(word) for word in command]
     if not _can_fork(command, {}):
-        return subprocess.run(command, capture_output=True, text=True, env=_inherited(), timeout=WAIT_S, check=False)
+        return subprocess.run(
+            command,
+            capture_output=True,
+            text=True,
+            env=_inherited(),
+            timeout=WAIT_S,
+            check=False,
+            start_new_session=True,
+        )
     with tempfile.NamedTemporaryFile("r") as stdout, tempfile.NamedTemporaryFile("r") as stderr:
         process = _fork(command, {}, stdout=Path(stdout.name), stderr=Path(stderr.name))
         try:

@@ -1,4 +1,4 @@
-"""Clusters for tests, with free ports, short timeouts, and methods that wait for their effect."""
+"""Clusters for tests, with free ports, patient timeouts, and methods that wait for their effect."""
 
 import os
 import secrets
@@ -31,7 +31,9 @@ class TestCluster(Cluster):
             temporary directory that `stop` removes.
         nodes: Number of nodes, from 1 to 9.
         secure: Use mutual TLS, and enable authentication with the user "root". See `client_options`.
-        **settings: Settings of `kv-server`. `heartbeat_ms` is 20 and `election_timeout_ms` 200, for fast failover.
+        **settings: Settings of `kv-server`. `election_timeout_ms` is 5000, so that a busy machine causes no election. A
+            killed leader is still replaced at once, because its connections close. Pass a shorter timeout to replace
+            a paused or partitioned leader sooner.
     """
 
     __test__ = False  # for pytest, which would collect the class because of its name
@@ -40,7 +42,7 @@ class TestCluster(Cluster):
         self._is_temporary, self._is_new = data_dir is None, True
         data_dir = data_dir or Path(tempfile.gettempdir(), f"kv-cluster-{secrets.token_hex(8)}")
         super().__init__(data_dir, nodes=nodes, base_port=free_base_port(nodes=NODES_MAX), secure=secure)
-        self._common_settings = {"heartbeat_ms": 20, "election_timeout_ms": 200} | settings
+        self._common_settings = {"election_timeout_ms": 5000} | settings
         self._cleanup: ExitStack | None = None
 
     def start(self) -> None:

@@ -21,14 +21,14 @@ if TYPE_CHECKING:
     from kvstore.testing.cluster import TestCluster
 
 
-_DEFAULT_NODES = 3
+_CLIENT_TIMEOUT_S = 30.0  # outlasts a stall of the machine, and an election after a partition
 _MEMBER_REFRESH_INTERVAL_S = 0.1
 
 
 def pytest_configure(config: pytest.Config) -> None:
     """Register the `kv_cluster` marker."""
     config.addinivalue_line(
-        "markers", f"kv_cluster(nodes={_DEFAULT_NODES}, secure=False): settings of the kv_cluster fixture"
+        "markers", "kv_cluster(nodes=3, secure=False, **settings): options of the kv_cluster fixture"
     )
 
 
@@ -47,15 +47,21 @@ def kv_cluster(
     """Start a fresh cluster of three nodes.
 
     `@pytest.mark.kv_cluster(nodes=5, secure=True)` changes the size, and enables mutual TLS and authentication.
+    Other keywords are settings of `kv-server`, such as `election_timeout_ms=500`.
     """
-    nodes, secure = _marker_settings(request)
-    with kv_cluster_class(tmp_path / "kv-cluster", nodes=nodes, secure=secure) as cluster:
+    marker = request.node.get_closest_marker("kv_cluster")
+    if marker is not None and (marker.args or not isinstance(marker.kwargs.get("nodes", 3), int)):
+        raise pytest.UsageError(f"write @pytest.mark.kv_cluster(nodes=5), not {marker}")
+    with kv_cluster_class(tmp_path / "kv-cluster", **marker.kwargs if marker else {}) as cluster:
         yield cluster
 
 
 @pytest.fixture
 def kv_client(kv_cluster: "TestCluster") -> "Iterator[Client]":
-    """Provide a `Client` that follows `kv_cluster`'s membership changes. With `secure=True`, its user is root."""
+    """Provide a `Client` that follows `kv_cluster`'s membership changes.
+
+    Its timeout is 30 s. With `secure=True`, its user is root.
+    """
     with _connect(kv_cluster) as client:
         yield client
 
@@ -79,14 +85,9 @@ def kv_client_session(kv_cluster_session: "TestCluster") -> "Iterator[Client]":
 def _connect(cluster: "TestCluster") -> "Client":
     from kvclient import Client  # noqa: PLC0415
 
-    return Client(cluster.endpoints, refresh_members=_MEMBER_REFRESH_INTERVAL_S, **cluster.client_options)
-
-
-def _marker_settings(request: pytest.FixtureRequest) -> tuple[int, bool]:
-    marker = request.node.get_closest_marker("kv_cluster")
-    if marker is None:
-        return _DEFAULT_NODES, False
-    nodes = marker.kwargs.get("nodes", _DEFAULT_NODES)
-    if marker.args or set(marker.kwargs) - {"nodes", "secure"} or not isinstance(nodes, int):
-        raise pytest.UsageError(f"write @pytest.mark.kv_cluster(nodes=5), not {marker}")
-    return nodes, bool(marker.kwargs.get("secure"))
+    return Client(
+        cluster.endpoints,
+        timeout=_CLIENT_TIMEOUT_S,
+        refresh_members=_MEMBER_REFRESH_INTERVAL_S,
+        **cluster.client_options,
+    )

@@ -2,11 +2,12 @@
 
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import psutil
 import pytest
-from kvclient import Client
+from kvclient import Client, InvalidArgument, Put
 
 from kvstore.devcluster.cluster import LocalCluster
 from kvstore.testing.cluster import ClusterError, NodeFailed, ProcessCluster
@@ -22,6 +23,7 @@ def kv_cluster_class() -> type:
 
 
 @pytest.mark.slow
+@pytest.mark.kv_cluster(election_timeout_ms=1000)
 def test_write_survives_partition_and_crash(kv_cluster: ProcessCluster, kv_client: Client) -> None:
     kv_client.put("greeting", "hello", timeout=30)
     first = kv_cluster.leader()
@@ -38,22 +40,27 @@ def test_write_survives_partition_and_crash(kv_cluster: ProcessCluster, kv_clien
     assert entry.value == b"hello"
 
 
-@pytest.mark.kv_cluster(nodes=2)
-def test_marker_sets_cluster_size(kv_cluster: ProcessCluster, kv_client: Client) -> None:
+@pytest.mark.kv_cluster(nodes=2, max_txn_ops=1)
+def test_marker_sets_size_and_settings(kv_cluster: ProcessCluster, kv_client: Client, tmp_path: Path) -> None:
     assert kv_cluster.node_ids == (1, 2)
+    assert kv_cluster.data_dir.is_relative_to(tmp_path), "so that each test gets a fresh cluster"
     assert kv_client.endpoints == tuple(kv_cluster.endpoints)
-    assert len(kv_client.members()) == 2
+    assert [member.name for member in kv_client.members(serializable=True)] == ["node1", "node2"]
+    with pytest.raises(InvalidArgument, match="too many operations"):
+        kv_client.txn().then(Put("a", ""), Put("b", "")).commit()
 
 
-@pytest.mark.parametrize("number", [1, 2])
-@pytest.mark.kv_cluster(nodes=1)
-def test_each_test_gets_fresh_cluster(kv_client: Client, number: int) -> None:
-    assert kv_client.compare_and_swap("number", None, str(number))
-
-
-@pytest.mark.kv_cluster(nodes=1)
-def test_data_is_under_tmp_path(kv_cluster: ProcessCluster, tmp_path) -> None:
-    assert kv_cluster.data_dir.is_relative_to(tmp_path)
+@pytest.mark.slow
+def test_stall_causes_no_election_and_a_kill_needs_no_timeout(tmp_path: Path) -> None:
+    with ProcessCluster(tmp_path / "default") as cluster:
+        leader = cluster.leader()
+        cluster.pause(leader)
+        time.sleep(1.5)
+        cluster.resume(leader)
+        assert cluster.wait_settled() == leader
+    with ProcessCluster(tmp_path / "patient", election_timeout_ms=3_600_000) as cluster:
+        cluster.kill(leader := cluster.leader())
+        assert cluster.wait_settled() != leader
 
 
 def test_unused_plugin_imports_nothing_heavy(pytester: pytest.Pytester) -> None:
@@ -86,8 +93,8 @@ def test_invalid_marker_is_rejected(pytester: pytest.Pytester) -> None:
         @pytest.mark.kv_cluster(5)
         def test_positional(kv_cluster): ...
 
-        @pytest.mark.kv_cluster(node=5)
-        def test_misspelt(kv_cluster): ...
+        @pytest.mark.kv_cluster(nodes="5")
+        def test_not_a_number(kv_cluster): ...
 
         @pytest.mark.kv_cluster(nodes=17)
         def test_too_many(kv_cluster): ...
@@ -115,9 +122,9 @@ def test_failing_test_stops_its_cluster(pytester: pytest.Pytester) -> None:
     assert set(psutil.Process().children()) <= children
 
 
-def test_node_that_cannot_start_raises_node_failed() -> None:
-    cluster = ProcessCluster(nodes=1, heartbeat_ms=0)
-    with pytest.raises(NodeFailed, match=r"(?s)node 1 exited with code 2.*--heartbeat-ms \(0\)"):
+def test_misspelt_setting_raises_node_failed() -> None:
+    cluster = ProcessCluster(nodes=1, node=5)
+    with pytest.raises(NodeFailed, match=r"(?s)node 1 exited with code 2.*--node"):
         cluster.start()
     assert not cluster.data_dir.exists()
 

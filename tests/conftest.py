@@ -104,14 +104,14 @@ def pytest_collection_finish() -> None:
 
 
 def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
-    """Run each `async def` test in a new event loop, with the `VirtualCluster`s among its arguments started."""
+    """Run each `async def` test on a new virtual clock, with the `VirtualCluster`s among its fixtures started."""
     test = pyfuncitem.obj
     if not inspect.iscoroutinefunction(test):
         return None
     from tests.virtual.cluster import VirtualCluster
 
     arguments = {name: pyfuncitem.funcargs[name] for name in inspect.signature(test).parameters}
-    clusters = [argument for argument in arguments.values() if isinstance(argument, VirtualCluster)]
+    clusters = {fixture for fixture in pyfuncitem.funcargs.values() if isinstance(fixture, VirtualCluster)}
 
     async def run() -> None:
         async with AsyncExitStack() as cleanup:
@@ -119,8 +119,8 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
                 await cleanup.enter_async_context(cluster)
             await test(**arguments)
 
-    is_virtual = clusters or "virtual" in pyfuncitem.path.parts
-    (clock.run if is_virtual else asyncio.run)(run())
+    is_real = any(map(pyfuncitem.get_closest_marker, ("real_clock", "e2e", "needs")))
+    (asyncio.run if is_real and not clusters else clock.run)(run())
     return True
 
 

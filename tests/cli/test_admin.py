@@ -20,6 +20,7 @@ from kvstore.admin.restore import restore
 from kvstore.cli.admin import cli
 from tests.storage.helpers import flip_bit
 from tests.virtual.threaded import InProcessCluster
+from tests.waiting import WAIT_S
 
 
 def admin(*arguments: object) -> Result:
@@ -42,7 +43,7 @@ def replace_state(directory: Path, content: bytes) -> None:
 def template(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Create the data directory of a stopped node with two live keys and a deleted one."""
     directory = tmp_path_factory.mktemp("admin") / "data"
-    with InProcessCluster(directory, nodes=1) as cluster, Client(cluster.endpoint(1)) as client:
+    with InProcessCluster(directory, nodes=1) as cluster, Client(cluster.endpoint(1), timeout=WAIT_S) as client:
         client.put("ada", "Lovelace")
         client.put("grace", "Hopper")
         client.put("gone", b"\xff")
@@ -146,7 +147,7 @@ def test_rebuild_rejects_log_reset_on_single_node(directory: Path) -> None:
 
 def test_salvage_replays_unapplied_log(tmp_path: Path) -> None:
     data = tmp_path / "data"
-    with InProcessCluster(data, nodes=1) as cluster, Client(cluster.endpoint(1)) as client:
+    with InProcessCluster(data, nodes=1) as cluster, Client(cluster.endpoint(1), timeout=WAIT_S) as client:
         client.put("in the state", "1")
         cluster.restart(1)
         old_state = sqlite_copy(data / "1" / "state.db")

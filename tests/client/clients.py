@@ -7,6 +7,7 @@ from contextlib import ExitStack, contextmanager
 from kvclient import AsyncClient, Client
 
 from tests.client.servers import EventLoop, shared_loop
+from tests.waiting import WAIT_S
 
 
 class BlockingProxy:
@@ -53,6 +54,7 @@ def client_factory(kind: str) -> Iterator[Callable]:
     """Yield a function that creates "sync" or "async" clients, which are closed on exit."""
 
     def connect(endpoints, **options):
+        options.setdefault("timeout", WAIT_S)
         if kind == "sync":
             return stack.enter_context(Client(endpoints, **options))
         return stack.enter_context(BlockingProxy(shared_loop(), AsyncClient(endpoints, **options)))

@@ -1,5 +1,6 @@
 """Servers and clients for the client's tests."""
 
+import inspect
 from collections.abc import Callable, Iterator
 
 import pytest
@@ -8,6 +9,7 @@ from tests.client.cli.runner import CliRunner
 from tests.client.clients import client_factory
 from tests.client.etcd import EtcdProcess, etcd
 from tests.client.servers import ApiServer, EventLoop, api_server, shared_loop
+from tests.virtual.cluster import VirtualCluster
 from tests.virtual.threaded import InProcessCluster
 
 
@@ -41,10 +43,13 @@ def real_etcd() -> Iterator[EtcdProcess]:
 
 
 @pytest.fixture(params=["kvstore", pytest.param("etcd", marks=pytest.mark.needs("etcd"))])
-def endpoint(request) -> Iterator[str]:
-    """Start a single-node kvstore or etcd and return its endpoint."""
+def endpoint(request, tmp_path) -> Iterator[str]:
+    """Start a single-node kvstore or etcd and return its endpoint. An async test's kvstore is on its virtual clock."""
     if request.param == "etcd":
         yield request.getfixturevalue("real_etcd").endpoint
+    elif inspect.iscoroutinefunction(request.function):
+        cluster = request.node.funcargs["virtual_cluster"] = VirtualCluster(tmp_path / "cluster", nodes=1)
+        yield cluster.endpoint(1)
     else:
         with InProcessCluster(nodes=1) as cluster:
             yield cluster.endpoints[0]

@@ -9,7 +9,7 @@ import pytest
 from kvclient import AsyncClient, Client, LeaseLost, NotAcquired
 from kvclient._connection import ConnectionManager
 
-from tests.waiting import block_until
+from tests.waiting import WAIT_S, block_until
 
 ETCDCTL = shutil.which("etcdctl")
 
@@ -23,7 +23,7 @@ def test_mutual_exclusion_and_increasing_fencing_tokens(client, endpoint):
     holders, tokens = [], []
 
     def work(number: int) -> None:
-        with Client(endpoint) as contender, contender.lock("job") as lock:
+        with Client(endpoint, timeout=WAIT_S) as contender, contender.lock("job") as lock:
             holders.append(number)
             assert holders == [number], "two holders at once"
             assert lock.is_held
@@ -71,7 +71,7 @@ def test_locks_with_a_common_name_prefix_are_independent(client):
 
 def test_waiter_fails_if_its_key_is_deleted(client, endpoint):
     def wait() -> None:
-        with Client(endpoint) as contender, contender.lock("job"):
+        with Client(endpoint, timeout=WAIT_S) as contender, contender.lock("job"):
             pytest.fail("acquired a lock without a key")
 
     with client.lock("job"), ThreadPoolExecutor(1) as pool:

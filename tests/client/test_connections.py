@@ -87,25 +87,22 @@ def test_interrupt_does_not_wait_for_an_unreachable_cluster_to_release_a_lock():
         assert type(pool.submit(work).exception(WAIT_S)) is KeyboardInterrupt
 
 
-@pytest.mark.slow
-def test_calls_and_watches_abandon_a_connection_that_drops_all_packets(monkeypatch):
+@pytest.mark.kv_cluster(nodes=1)
+async def test_calls_and_watches_abandon_a_connection_that_drops_all_packets(virtual_cluster, monkeypatch):
     monkeypatch.setattr(_grpc, "DEAD_AFTER_S", 10 * WAIT_S)  # recovery must not wait for the connection to time out
 
-    async def scenario(proxy: TcpProxy) -> None:
-        async with (
-            proxy.listening() as endpoint,
-            AsyncClient(endpoint, timeout=WAIT_S) as client,
-            client.watch("a") as watch,
-        ):
-            await client.put("b", "1")
-            proxy.connections[-1].stall_downstream()  # nothing from the server reaches the client any more
-            proxy.new_connections_to_black_hole = 1  # the first new connection gets no answer either
-            await asyncio.gather(client.put("a", "1"), client.members(), client.put("c", "1", ttl=60))
-            assert (await watch.next(timeout=WAIT_S)).value == b"1"
-            assert ((await client.get("a")).version, len(await client.leases.all())) == (1, 1)
-
-    with InProcessCluster(nodes=1) as cluster:
-        asyncio.run(scenario(TcpProxy(cluster.endpoints[0])))
+    proxy = TcpProxy(virtual_cluster.endpoint(1))
+    async with (
+        proxy.listening() as endpoint,
+        AsyncClient(endpoint, timeout=WAIT_S) as client,
+        client.watch("a") as watch,
+    ):
+        await client.put("b", "1")
+        proxy.connections[-1].stall_downstream()  # nothing from the server reaches the client any more
+        proxy.new_connections_to_black_hole = 1  # the first new connection gets no answer either
+        await asyncio.gather(client.put("a", "1"), client.members(), client.put("c", "1", ttl=60))
+        assert (await watch.next(timeout=WAIT_S)).value == b"1"
+        assert ((await client.get("a")).version, len(await client.leases.all())) == (1, 1)
 
 
 @pytest.fixture

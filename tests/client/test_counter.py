@@ -45,8 +45,9 @@ def test_errors_change_nothing(client) -> None:
         client.incr("")
 
 
-async def test_concurrent_increments_each_have_their_own_outcome(node) -> None:
-    async with AsyncClient(node) as client:
+@pytest.mark.kv_cluster(nodes=1)
+async def test_concurrent_increments_each_have_their_own_outcome(virtual_cluster) -> None:
+    async with AsyncClient(virtual_cluster.endpoints) as client:
         await client.put("n", str(INT64_MAX - 2))
         calls = [asyncio.ensure_future(client.incr("n", by)) for by in (1, 5, -100, 1)]
         await asyncio.sleep(0)
@@ -56,8 +57,9 @@ async def test_concurrent_increments_each_have_their_own_outcome(node) -> None:
         assert await asyncio.gather(*(client.incr("m") for _ in range(1200))) == list(range(1, 1201))
 
 
-async def test_increment_cancelled_before_it_is_sent_is_not_applied(node) -> None:
-    async with AsyncClient(node) as client:
+@pytest.mark.kv_cluster(nodes=1)
+async def test_increment_cancelled_before_it_is_sent_is_not_applied(virtual_cluster) -> None:
+    async with AsyncClient(virtual_cluster.endpoints) as client:
         calls = [asyncio.ensure_future(client.incr("n", by)) for by in (1, 10, 100)]
         await asyncio.sleep(0)  # they are queued, and wait for the connection
         calls[1].cancel()

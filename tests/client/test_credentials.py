@@ -23,7 +23,6 @@ from kvstore.net.tls.authority import Authority, ensure_certificates
 from tests.client.etcd import etcd
 from tests.client.servers import expect_error_at_deadline, shared_loop, unused_endpoint
 from tests.tcp_proxy import TcpProxy
-from tests.virtual.threaded import InProcessCluster
 from tests.waiting import WAIT_S
 
 
@@ -220,27 +219,24 @@ async def test_logging_in_again_keeps_watches_leases_and_writes(endpoint, caplog
         await app.put("b", "1")
 
 
-@pytest.mark.slow
-def test_write_whose_response_was_lost_is_not_repeated_after_a_new_login():
-    async def scenario(direct: str) -> None:
-        proxy = TcpProxy(direct)
-        async with (
-            proxy.listening() as proxied,
-            client_as_user(direct, "root") as root,
-            client_as_user(proxied, "app") as app,
-        ):
-            await enable_auth(root)
-            await app.put("b", "1")
-            proxy.connections[-1].stall_downstream()  # holds back the server's responses
-            async with root.watch("a") as watch:
-                put = asyncio.create_task(app.put("a", "1"))
-                applied = await watch.next(timeout=WAIT_S)
-            await root.auth.change_password("app", "secret")  # revokes the user's tokens
-            proxy.connections[0].reset()
-            assert ((await put).revision, (await app.get("a")).version) == (applied.revision, 1)
-
-    with InProcessCluster(nodes=1) as cluster:
-        asyncio.run(scenario(cluster.endpoints[0]))
+@pytest.mark.kv_cluster(nodes=1)
+async def test_write_whose_response_was_lost_is_not_repeated_after_a_new_login(virtual_cluster):
+    direct = virtual_cluster.endpoint(1)
+    proxy = TcpProxy(direct)
+    async with (
+        proxy.listening() as proxied,
+        client_as_user(direct, "root") as root,
+        client_as_user(proxied, "app") as app,
+    ):
+        await enable_auth(root)
+        await app.put("b", "1")
+        proxy.connections[-1].stall_downstream()  # holds back the server's responses
+        async with root.watch("a") as watch:
+            put = asyncio.create_task(app.put("a", "1"))
+            applied = await watch.next(timeout=WAIT_S)
+        await root.auth.change_password("app", "secret")  # revokes the user's tokens
+        proxy.connections[0].reset()
+        assert ((await put).revision, (await app.get("a")).version) == (applied.revision, 1)
 
 
 @pytest.mark.slow

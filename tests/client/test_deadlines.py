@@ -9,6 +9,7 @@ from kvclient._pool import ConnectionPool
 from kvclient._retry import Failure
 from kvclient.errors import Code
 
+from tests.frontend.helpers import serve
 from tests.waiting import WAIT_S
 
 pytestmark = pytest.mark.kv_cluster(nodes=1)
@@ -17,9 +18,9 @@ FOREVER_S = 3600
 
 
 @pytest.fixture
-def client(kv_cluster):
+def client(virtual_cluster):
     """A client that sends each request as its own RPC, instead of batching them on one stream."""
-    return AsyncClient(kv_cluster.endpoints, timeout=FOREVER_S, pipelined=False)
+    return AsyncClient(virtual_cluster.endpoints, timeout=FOREVER_S, pipelined=False)
 
 
 def begin_outage(monkeypatch, *, after_requests: int) -> None:
@@ -93,7 +94,7 @@ async def test_update_cancels_a_function_that_outlasts_the_timeout(client):
             await asyncio.wait_for(client.update("k", lambda _: asyncio.sleep(FOREVER_S), timeout=0.2), WAIT_S)
 
 
-async def test_acquire_returns_false_if_the_timeout_is_too_short_for_an_answer(server):
-    server.lose_quorum()  # `server` is the real API on top of a fake replica
-    async with AsyncClient(server.endpoint) as client:
+async def test_acquire_returns_false_if_the_timeout_is_too_short_for_an_answer():
+    async with serve() as server, AsyncClient(server.endpoint) as client:
+        server.replica.lose_quorum()  # `server` is the real API on top of a fake replica
         assert not await client.lock("job").acquire(timeout=0.05)

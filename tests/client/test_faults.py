@@ -7,6 +7,7 @@ import pytest
 from grpc import StatusCode
 from h2.errors import ErrorCodes
 from kvclient import (
+    AsyncClient,
     ClientClosed,
     Compacted,
     Compare,
@@ -205,7 +206,7 @@ def test_last_successful_endpoint_is_preferred(connect):
 
 def test_read_fails_over_from_stalled_server(connect):
     with scripted_server(Hang()) as stalled, scripted_server(RANGE_OK) as healthy:
-        client = connect([stalled.endpoint, healthy.endpoint], timeout=3.0)
+        client = connect([stalled.endpoint, healthy.endpoint])
         assert client.get("a").value == b"1"
         assert client.get_prefix("a").kvs[0].value == b"1"
     assert (len(stalled.calls), len(healthy.calls)) == (1, 2)
@@ -287,14 +288,14 @@ def test_require_leader_metadata(connect):
     assert ["hasleader" in metadata for metadata in first.metadata] == [True, False, True]
 
 
-def test_status_reports_errors_per_endpoint(connect, server):
+async def test_status_reports_errors_per_endpoint(server):
     with (
         scripted_server(Hang()) as stalled,
         scripted_server(Respond(b"\xff")) as malformed,
         unused_endpoint() as unreachable,
     ):
-        client = connect([stalled.endpoint, unreachable, malformed.endpoint, server.endpoint], timeout=2.0)
-        statuses = client.status()
+        async with AsyncClient([stalled.endpoint, unreachable, malformed.endpoint, server.endpoint]) as client:
+            statuses = await client.status()
     assert [status.endpoint for status in statuses] == list(client.endpoints)
     assert [type(status.error) for status in statuses] == [DeadlineExceeded, Unavailable, ServerFailed, type(None)]
     assert statuses[-1].member_id == 1

@@ -11,7 +11,7 @@ from tests.waiting import WAIT_S
 
 
 def test_members_are_listed_and_watched(endpoint) -> None:
-    with Client(endpoint) as client:
+    with Client(endpoint, timeout=WAIT_S) as client:
         group = client.namespace("app/", values=JSON).group("web")
         changes = group.watch()
         assert next(changes) == group.members() == {}
@@ -28,7 +28,7 @@ def test_members_are_listed_and_watched(endpoint) -> None:
 
 
 def test_nested_group_is_separate(endpoint) -> None:
-    with Client(endpoint) as client:
+    with Client(endpoint, timeout=WAIT_S) as client:
         outer, inner = client.group("svc"), client.group("svc/web")
         changes = outer.watch()
         assert next(changes) == {}
@@ -41,7 +41,7 @@ def test_nested_group_is_separate(endpoint) -> None:
 
 
 def test_restarted_member_replaces_its_old_self(endpoint) -> None:
-    with Client(endpoint) as client:
+    with Client(endpoint, timeout=WAIT_S) as client:
         group = client.group("web")
         old = group.join("old", member_id="a")
         with group.join("new", member_id="a"):
@@ -50,7 +50,7 @@ def test_restarted_member_replaces_its_old_self(endpoint) -> None:
 
 
 def test_barrier_opens_for_a_member_that_looks_late(endpoint) -> None:
-    with Client(endpoint) as client, ThreadPoolExecutor(2) as pool:
+    with Client(endpoint, timeout=WAIT_S) as client, ThreadPoolExecutor(2) as pool:
         group = client.group("start")
 
         def pass_barrier() -> int:
@@ -81,5 +81,8 @@ def test_shell_commands(cli) -> None:
     assert cli("group", "join", "--id", "a", "--barrier", "1", "web", "x", "--", sys.executable, "-c", script).code == 7
     assert cli("group", "join", "--id", "a/b", "web", "x").code == 2
     assert cli("group", "wait", "web", "1", "--wait", "0").code == 1
-    with Client(cli.environment["KV_ENDPOINTS"]) as client, client.group("web").join("data", member_id="b"):
+    with (
+        Client(cli.environment["KV_ENDPOINTS"], timeout=WAIT_S) as client,
+        client.group("web").join("data", member_id="b"),
+    ):
         assert cli.ok("group", "list", "web") == cli.ok("group", "wait", "web", "1") == b"b\tdata\n"

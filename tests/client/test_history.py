@@ -196,12 +196,13 @@ def test_errors_name_the_moment_as_a_user_would_write_it(address):
                 client.revision_at(moment)
 
 
-async def test_async_client_shows_the_author_of_more_changes_than_one_request_holds(address):
-    async with AsyncClient(address, timeout=WAIT_S) as client:
+@pytest.mark.kv_cluster(nodes=1)
+async def test_async_client_shows_the_author_of_more_changes_than_one_request_holds(virtual_cluster):
+    async with AsyncClient(virtual_cluster.endpoints, timeout=WAIT_S) as client:
         await client.auth.add_user("root", "password")
         await client.auth.grant_role("root", "root")
         await client.auth.enable()
-    async with AsyncClient(address, user="root", password="password", timeout=WAIT_S) as client:
+    async with AsyncClient(virtual_cluster.endpoints, user="root", password="password", timeout=WAIT_S) as client:
         for group in range(9):
             await client.txn().then(*(Put(f"{group}/{number}", "") for number in range(128))).commit()
         await client.delete_prefix("")

@@ -17,7 +17,7 @@ TTL_S = 2
 
 
 def test_keys_are_deleted_when_the_block_exits(client):
-    with client.lease(TTL_S) as lease:
+    with client.lease(600) as lease:
         client.put("worker", "here", lease=lease.lease_id)
         assert lease.is_held
         assert client.get("worker").lease == lease.lease_id
@@ -25,16 +25,22 @@ def test_keys_are_deleted_when_the_block_exits(client):
     assert client.get("worker") is None
 
 
-def test_keep_alive_outlasts_the_ttl(client):
-    with client.lease(TTL_S) as lease:
-        assert not lease.wait_until_lost(timeout=TTL_S + 0.5)
-        assert client.leases.time_to_live(lease.lease_id).ttl_s > 0
+async def test_keep_alive_outlasts_the_ttl(endpoint):
+    async with AsyncClient(endpoint) as client, client.lease(5) as lease:
+        await asyncio.sleep(6)
+        assert lease.is_held
+        assert (await client.leases.time_to_live(lease.lease_id)).ttl_s > 0
+
+
+def test_wait_until_lost_times_out(client):
+    with client.lease(600) as lease:
+        assert not lease.wait_until_lost(timeout=0.01)
 
 
 def test_revoked_lease_raises_lease_lost(client):
 
     def work() -> None:
-        with client.lease(TTL_S) as lease:
+        with client.lease(9) as lease:  # the next renewal, after a third of this time, finds it revoked
             client.leases.revoke(lease.lease_id)
             assert lease.wait_until_lost()
             assert not lease.is_held
@@ -57,8 +63,8 @@ def test_lease_expires_locally_when_server_is_down(connect, real_etcd):
         work()
 
 
-async def test_lease_is_lost_when_the_client_closes_right_after_the_grant(server):
-    async with AsyncClient(server.endpoint) as client:
+async def test_lease_is_lost_when_the_client_closes_right_after_the_grant():
+    async with serve() as server, AsyncClient(server.endpoint) as client:
         lease = client.lease(600)
         await lease.acquire()
     assert not lease.is_held
@@ -113,13 +119,13 @@ async def test_lease_loss_cancels_the_async_block(endpoint):
         assert steps == ["revoked"]
 
 
-def test_put_with_ttl_expires(client):
-    client.put("session", "ada", ttl=2)
-    with client.watch("session", start_revision=3) as watch:  # the put was revision 2
-        (lease,) = client.leases.all()
-        assert client.get("session").lease == lease
-        assert next(watch) == Event(b"session", revision=3, kv=None)  # a deletion
-    assert client.leases.all() == ()
+async def test_put_with_ttl_expires(endpoint):
+    async with AsyncClient(endpoint) as client, client.watch("session", start_revision=3) as watch:
+        await client.put("session", "ada", ttl=5)  # revision 2
+        (lease,) = await client.leases.all()
+        assert (await client.get("session")).lease == lease
+        assert await anext(watch) == Event(b"session", revision=3, kv=None)  # a deletion
+        assert await client.leases.all() == ()
 
 
 def test_compare_and_swap_with_ttl(client):

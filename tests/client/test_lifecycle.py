@@ -15,6 +15,7 @@ from kvclient import AsyncClient, Client, ClientClosed, KvError, UnknownOutcome
 
 from tests.client.servers import Hang, scripted_server, unused_endpoint
 from tests.client.session.stream_servers import ignore_batch, stream_server
+from tests.frontend.helpers import serve
 from tests.waiting import WAIT_S, block_until, until
 
 
@@ -74,7 +75,7 @@ def test_close_fails_pending_status():
 
 def test_close_racing_with_calls_raises_only_client_closed(server):
     for _ in range(10):
-        client = Client(server.endpoint, pipelined=False)  # makes one unary RPC per call
+        client = Client(server.endpoint, pipelined=False, timeout=WAIT_S)  # makes one unary RPC per call
         barrier = threading.Barrier(5)
 
         def work(client=client, barrier=barrier) -> str:
@@ -93,13 +94,13 @@ def test_close_racing_with_calls_raises_only_client_closed(server):
             assert {outcome.result(WAIT_S) for outcome in outcomes} == {"ClientClosed"}
 
 
-async def test_tasks_share_a_client(server):
-    async with AsyncClient(server.endpoint, timeout=WAIT_S) as client:
+async def test_tasks_share_a_client():
+    async with serve() as server, AsyncClient(server.endpoint, timeout=WAIT_S) as client:
         await asyncio.gather(*(client.put(f"{number:03}", str(number)) for number in range(200)))
         assert len((await client.get_prefix("")).kvs) == 200
         assert len(client._connections._pool.channels) == 1
 
-    assert server.proposed_writes == 200
+    assert sum(len(entry.put_batch.keys) or 1 for entry in server.replica.proposed) == 200
 
 
 def test_cancellation_reaches_the_server_and_client_stays_usable(server, loop):
@@ -191,7 +192,7 @@ BOTH_CLIENTS_SCRIPT = """
 import asyncio, sys, threading, kvclient
 
 async def scenario():
-    with kvclient.Client(sys.argv[1]) as blocking:
+    with kvclient.Client(sys.argv[1], timeout=60) as blocking:
         thread = threading.Thread(target=lambda: [blocking.put("a", "1") for _ in range(200)])
         thread.start()
         async with kvclient.AsyncClient(sys.argv[1]) as client:
@@ -231,7 +232,7 @@ def test_client_is_usable_after_keyboard_interrupt(server, call):
 
 SIGTERM_SCRIPT = """
 import os, signal, sys, kvclient
-with kvclient.Client(sys.argv[1]) as client:
+with kvclient.Client(sys.argv[1], timeout=60) as client:
     client.put("a", "1")
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
     os.kill(os.getpid(), signal.SIGTERM)
@@ -245,7 +246,7 @@ def test_background_threads_block_signals(server):
 
 THREAD_SIGNAL_SCRIPT = """
 import signal, sys, kvclient, threading
-with kvclient.Client(sys.argv[1]) as client:
+with kvclient.Client(sys.argv[1], timeout=60) as client:
     threading.Timer(0.5, lambda: signal.pthread_kill(threading.get_ident(), signal.SIGINT)).start()
     try:
         next(client.watch("a"))
@@ -259,8 +260,8 @@ def test_signal_delivered_to_another_thread_still_interrupts(server):
 
 
 UNCLOSED_CLIENT_SCRIPTS = {
-    "sync": "client = kvclient.Client(sys.argv[1]); print(client.put('a', '1').revision)",
-    "sync, garbage-collected": "print(kvclient.Client(sys.argv[1]).put('a', '1').revision)",
+    "sync": "client = kvclient.Client(sys.argv[1], timeout=60); print(client.put('a', '1').revision)",
+    "sync, garbage-collected": "print(kvclient.Client(sys.argv[1], timeout=60).put('a', '1').revision)",
     "async": """
 async def scenario():
     global client
@@ -278,7 +279,7 @@ def test_process_exits_with_an_unclosed_client(server, program):
 
 
 def test_garbage_collection_closes_the_client(server):
-    client = Client(server.endpoint)
+    client = Client(server.endpoint, timeout=WAIT_S)
     client.put("a", "1")
     background_loop = client._dispatcher._bridge._loop  # on which the blocking client does its I/O
     del client

@@ -83,7 +83,7 @@ async def test_silent_watch_is_not_mistaken_for_freshness(endpoint, monkeypatch,
 @pytest.mark.slow
 def test_serves_old_contents_without_a_quorum_and_recovers(kv_cluster, kv_client):
     kv_client.put("k", "1")
-    with Client(kv_cluster.endpoints) as client:
+    with Client(kv_cluster.endpoints, timeout=WAIT_S) as client:
         mirror = client.mirror("", check_interval=0.05, timeout=2)
         assert mirror["k"] == b"1"
         kv_cluster.partition(1, 2, 3)  # isolates every node

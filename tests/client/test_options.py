@@ -5,6 +5,7 @@ from kvclient import AsyncClient, Client
 from kvclient.options import parse_environment, parse_url
 
 
+@pytest.mark.real_clock
 async def test_both_clients_connect(server, monkeypatch):
     monkeypatch.setenv("KV_ENDPOINTS", server.endpoint)
     url = f"http://{server.endpoint}/?timeout=30"

@@ -15,7 +15,7 @@ def contenders(client, name: str) -> int:
 
 
 def test_semaphore_admits_its_limit_in_arrival_order(endpoint) -> None:
-    with Client(endpoint) as client, ThreadPoolExecutor(5) as pool:
+    with Client(endpoint, timeout=WAIT_S) as client, ThreadPoolExecutor(5) as pool:
         semaphore, entered, leave = client.semaphore("s", 2), [], [threading.Event() for _ in range(5)]
 
         def hold(number: int) -> int:
@@ -76,7 +76,7 @@ async def test_lost_permit_cancels_its_block_and_admits_the_next(endpoint) -> No
 
 
 def test_readers_share_but_do_not_pass_a_waiting_writer(endpoint) -> None:
-    with Client(endpoint) as client, ThreadPoolExecutor(2) as pool:
+    with Client(endpoint, timeout=WAIT_S) as client, ThreadPoolExecutor(2) as pool:
         lock = client.rwlock("rw")
         writer, late_reader = lock.write(), lock.read()
         with lock.read() as first, lock.read():

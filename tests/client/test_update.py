@@ -6,6 +6,9 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from kvclient import AsyncClient, Client, DeadlineExceeded
 
+from tests.frontend.helpers import serve
+from tests.waiting import WAIT_S
+
 
 def increment(value: bytes | None) -> str:
     return str(int(value or 0) + 1)
@@ -30,7 +33,7 @@ def test_lease_is_kept_and_none_deletes(client) -> None:
     assert client.get("n") is None
 
 
-async def test_coroutine_is_called_again_after_each_conflict(server) -> None:
+async def test_coroutine_is_called_again_after_each_conflict() -> None:
     seen = []
 
     async def interfere(value: bytes | None) -> str:
@@ -39,13 +42,13 @@ async def test_coroutine_is_called_again_after_each_conflict(server) -> None:
             await (client.delete("k") if value else client.put("k", "other"))
         return "mine"
 
-    async with AsyncClient(server.endpoint) as client:
+    async with serve() as server, AsyncClient(server.endpoint) as client:
         assert await client.update("k", interfere) == b"mine"
     assert seen == [None, b"other", None, b"other"]
 
 
 def test_nothing_is_written_after_the_timeout(server) -> None:
-    with Client(server.endpoint) as client:
+    with Client(server.endpoint, timeout=WAIT_S) as client:
         assert client.get("k") is None
         with pytest.raises(DeadlineExceeded):
             client.update("k", lambda _: time.sleep(0.3) or "late", timeout=0.3)
@@ -69,5 +72,5 @@ def test_function_may_update_its_own_key(server) -> None:
             client.update("n", increment)
         return "done"
 
-    with Client(server.endpoint) as client:
+    with Client(server.endpoint, timeout=WAIT_S) as client:
         assert client.update("n", interfere) == b"done"

@@ -18,6 +18,7 @@ from kvclient.watch import EventBuffer, WatchCursor
 from kvproto.etcd import rpc_pb2 as rpc
 
 from tests.client.servers import grpc_server
+from tests.frontend.helpers import serve
 from tests.waiting import WAIT_S, block_until
 
 
@@ -99,8 +100,8 @@ def test_close_wakes_a_blocked_reader(client):
         assert future.result(WAIT_S) is None
 
 
-async def test_close_wakes_a_reader_whose_watch_is_still_starting(server):
-    async with AsyncClient(server.endpoint) as client, asyncio.timeout(WAIT_S):
+async def test_close_wakes_a_reader_whose_watch_is_still_starting():
+    async with serve() as server, AsyncClient(server.endpoint) as client, asyncio.timeout(WAIT_S):
         watch = client.watch("a", start_revision=5)
         event, _ = await asyncio.gather(watch.next(), watch.close())
         assert (event, watch.revision) == (None, 4)

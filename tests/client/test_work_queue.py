@@ -12,7 +12,7 @@ from tests.waiting import WAIT_S
 
 @pytest.fixture
 def client(endpoint):
-    with Client(endpoint) as client:
+    with Client(endpoint, timeout=WAIT_S) as client:
         yield client
 
 

@@ -41,9 +41,20 @@ def check_cluster_survives(shared_cluster: LocalCluster, shared_clients: Mapping
     assert not any("Traceback" in read_output(cluster, i) for i in cluster.node_ids)
 
 
-@pytest.fixture(params=[1, 2, 3], ids="node {}".format)
-def channel(request: pytest.FixtureRequest, shared_cluster: LocalCluster) -> Iterator[grpc.Channel]:
-    with grpc.insecure_channel(shared_cluster.endpoint(request.param)) as channel:
+@pytest.fixture(scope="module")
+def node_ids(shared_cluster: LocalCluster) -> dict[str, int]:
+    leader = shared_cluster.leader()
+    return {"leader": leader, "follower": leader % 3 + 1}
+
+
+@pytest.fixture(params=["leader", "follower"])
+def node_id(request: pytest.FixtureRequest, node_ids: dict[str, int]) -> int:
+    return node_ids[request.param]
+
+
+@pytest.fixture
+def channel(shared_cluster: LocalCluster, node_id: int) -> Iterator[grpc.Channel]:
+    with grpc.insecure_channel(shared_cluster.endpoint(node_id)) as channel:
         yield channel
 
 
@@ -159,10 +170,10 @@ def test_wrong_protocol(shared_cluster: LocalCluster, port: str, data: bytes) ->
                 pass
 
 
-@pytest.fixture(params=[1, 2, 3], ids="node {}".format)
-def peer_channel(request: pytest.FixtureRequest, shared_cluster: LocalCluster) -> Iterator[tuple[int, grpc.Channel]]:
-    with grpc.insecure_channel(shared_cluster.peer_address(request.param)) as channel:
-        yield request.param, channel
+@pytest.fixture
+def peer_channel(shared_cluster: LocalCluster, node_id: int) -> Iterator[tuple[int, grpc.Channel]]:
+    with grpc.insecure_channel(shared_cluster.peer_address(node_id)) as channel:
+        yield node_id, channel
 
 
 def handshake(**fields: Any) -> pb.Handshake:

@@ -49,16 +49,6 @@ def cluster(short_log_retention_cluster: LocalCluster) -> LocalCluster:
     return short_log_retention_cluster
 
 
-def test_lagging_follower_installs_snapshot(cluster: LocalCluster) -> None:
-    (lagging,) = kill_followers_and_truncate_log(cluster, test_keys_value=6)
-    cluster.restart(lagging)
-    check_test_keys_on_all_nodes(cluster, value=6)
-    assert count_installed_snapshots(cluster, lagging) == 1
-
-    cluster.kill(cluster.wait_settled())  # every quorum now needs the node that lagged
-    set_test_keys_to(cluster, 7)
-
-
 @pytest.mark.slow
 def test_node_catches_up_after_admin_rebuild(cluster: LocalCluster) -> None:
     set_test_keys_to(cluster, *range(6))

@@ -30,6 +30,10 @@ class Server:
     port: int
     methods: Mapping[str, Method]
 
+    @property
+    def endpoint(self) -> str:
+        return f"127.0.0.1:{self.port}"
+
     def call(self, name: str, request: Message, **options):
         """Start a unary RPC, named like `KV/Put`."""
         method = self.methods[f"/etcdserverpb.{name}"]

@@ -109,6 +109,7 @@ async def test_slow_write_is_logged_with_its_stage(
     assert metric("grpc_server_handling_seconds_bucket", grpc_method="Put", le="0.025") == 0
 
 
+@pytest.mark.real_clock
 async def test_starting_node_reports_its_state_and_a_blocked_event_loop(tmp_path):
     async with run_node(tmp_path, members=2) as endpoint:
         metric = await asyncio.to_thread(scrape, endpoint)
@@ -120,7 +121,7 @@ async def test_starting_node_reports_its_state_and_a_blocked_event_loop(tmp_path
 
 @pytest.fixture
 def cluster(tmp_path):
-    with InProcessCluster(tmp_path, heartbeat_ms=100, election_timeout_ms=2000) as cluster:  # no spurious elections
+    with InProcessCluster(tmp_path, election_timeout_ms=500) as cluster:
         yield cluster
 
 

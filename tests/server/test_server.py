@@ -23,7 +23,6 @@ from kvstore.system.processes import wait_until
 from tests.api.auth.helpers import read_audit_log
 from tests.server.helpers import node_config, running_server
 from tests.storage.helpers import hide_rows
-from tests.virtual.threaded import InProcessCluster
 from tests.waiting import WAIT_S
 
 
@@ -136,10 +135,10 @@ async def test_hidden_rows_cause_a_rebuild_before_serving(config: ServerConfig) 
     assert state.with_name("state.db.damaged").exists()
 
 
-def test_join_is_audited():
-    with InProcessCluster(nodes=1, secure=True) as cluster:
-        cluster.add(learner=True)
-        *_, record = read_audit_log(cluster.data_dir / "1" / "audit.log")
+@pytest.mark.kv_cluster(nodes=1, secure=True)
+async def test_join_is_audited(virtual_cluster):
+    await virtual_cluster.add(learner=True)
+    *_, record = read_audit_log(virtual_cluster.node_dir(1) / "audit.log")
     assert record.items() >= {"event": "admin", "method": "Join", "outcome": "ok", "node": "2"}.items()
     assert record["certificate"] == "kvstore node 2"
     assert record["address"].startswith("127.")

@@ -69,6 +69,7 @@ def victim():
         pytest.param("mallory", NODE_HOST, 3, "belongs to a user", "belongs to a user", id="user on a node's host"),
     ],
 )
+@pytest.mark.real_clock
 async def test_client_cannot_join_copy_data_or_forge_members(
     victim, caplog, *, name, host, member_id, join_refusal, stream_refusal
 ):

@@ -67,7 +67,10 @@ def test_file_or_live_socket_is_not_replaced(path):
 
 
 def test_socket_of_a_secured_node_needs_a_login(path):
-    with cluster_on(path, secure=True) as cluster, Client(cluster.endpoints, **cluster.client_options) as root:
+    with (
+        cluster_on(path, secure=True) as cluster,
+        Client(cluster.endpoints, timeout=WAIT_S, **cluster.client_options) as root,
+    ):
         with Client(f"unix://{path}", timeout=WAIT_S) as anonymous, pytest.raises(KvError, match="user name is empty"):
             anonymous.get("key")
         root.auth.add_user("app", password="secret", timeout=WAIT_S)

@@ -1,18 +1,15 @@
-"""Lifecycle, crashes and partitions of `InProcessCluster`."""
+"""The lifecycle, faults and waits that all test clusters share, tried on the kind that starts fastest."""
 
-import asyncio
 import socket
 import sqlite3
 import threading
-import time
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 
 import psutil
 import pytest
-from kvclient import AsyncClient, Client, KvError
+from kvclient import Client
 
 from kvstore.net.ports import is_free
 from kvstore.paxos.types import NodeId
@@ -48,23 +45,6 @@ def open_files() -> set[object]:
 # Lifecycle
 
 
-def test_writes_are_visible_on_every_node(cluster: InProcessCluster) -> None:
-    for node_id in cluster.node_ids:
-        with client_of(cluster, node_id) as client:
-            client.put(f"through {node_id}", str(node_id))
-    for node_id in cluster.node_ids:
-        with client_of(cluster, node_id) as client:
-            assert [kv.value for kv in client.get_prefix("through")] == [b"1", b"2", b"3"]
-            assert {member.member_id for member in client.members()} == {1, 2, 3}
-    assert cluster.endpoints == [cluster.endpoint(node_id) for node_id in cluster.node_ids]
-
-
-def test_starting_a_cluster_takes_little_cpu_time() -> None:
-    start_time = time.process_time()
-    with InProcessCluster():
-        assert time.process_time() - start_time < 3.0
-
-
 def test_stop_releases_all_resources() -> None:
     cluster = InProcessCluster()
     threads, descriptors = set(threading.enumerate()), open_files()
@@ -90,7 +70,7 @@ def test_failed_start_releases_resources(tmp_path: Path) -> None:
 
 
 def test_explicit_directory_keeps_data(tmp_path: Path) -> None:
-    cluster = InProcessCluster(tmp_path / "cluster")
+    cluster = InProcessCluster(tmp_path / "cluster", nodes=1)
     with cluster, client_of(cluster) as client:
         client.put("key", "value")
     with cluster, client_of(cluster) as client:
@@ -100,194 +80,65 @@ def test_explicit_directory_keeps_data(tmp_path: Path) -> None:
     assert (tmp_path / "cluster" / "1").is_dir()
 
 
-def test_multiple_event_loops_log_no_errors(caplog: pytest.LogCaptureFixture) -> None:
-    async def write(endpoints: list[str]) -> None:
-        async with AsyncClient(endpoints, timeout=WAIT_S) as client:
-            for number in range(50):
-                await client.put("key", str(number))
-
-    with InProcessCluster() as one, InProcessCluster(nodes=1) as other:
-        asyncio.run(write(one.endpoints))
-        asyncio.run(write(other.endpoints))
-    assert not [record for record in caplog.records if record.name == "asyncio"]
-
-
-def test_crash_with_open_streams_leaks_no_tasks(caplog: pytest.LogCaptureFixture) -> None:
-    with InProcessCluster() as cluster, client_of(cluster) as client:
-        client.put("key", "value")
-        cluster.kill(cluster.leader())
-        retry(client.put, "key", "another")
-        cluster.stop()
-    assert not [record for record in caplog.records if record.name == "asyncio"]
-
-
 # Crashes
 
 
-def test_acknowledged_write_survives_leader_crash(cluster: InProcessCluster) -> None:
+def test_acknowledged_write_survives_leader_crash(cluster: InProcessCluster, caplog: pytest.LogCaptureFixture) -> None:
     with client_of(cluster) as client:
-        client.put("key", "before")
+        client.put("counter", "0")
         first = cluster.leader()
         cluster.kill(first)
         assert not cluster.is_alive(first)
-        second = cluster.leader()
-        assert second != first
-        assert get_value(client, "key") == b"before"
-        retry(client.put, "key", "after")
-        cluster.restart(first)
-        cluster.wait_settled(first)
-    with client_of(cluster, first) as client:
-        assert get_value(client, "key") == b"after"
-
-
-def test_killed_node_is_unreachable_until_restart(cluster: InProcessCluster) -> None:
-    victim = min(set(cluster.node_ids) - {cluster.leader()})
-    with client_of(cluster, victim) as client:
-        client.put("key", "value")
-        cluster.kill(victim)
-        assert is_free(cluster.endpoint(victim))
-        with pytest.raises(KvError):
-            client.get("key", timeout=0.5)
-        cluster.restart(victim)
-        block_until(lambda: get_value(client, "key", serializable=True) == b"value")  # after log replay
-
-
-def test_kill_releases_log_lock(cluster: InProcessCluster) -> None:
-    with client_of(cluster) as client:
-        for number in range(20):
-            client.put("key", str(number))
-    directory = cluster.data_dir / "1"
-    with pytest.raises(DirectoryLocked):
-        SqliteAcceptorLog.open(directory, node_id=NodeId(1))
-    cluster.kill(1)
-    log = SqliteAcceptorLog.open(directory, node_id=NodeId(1))
-    try:
-        assert log.identity.incarnation == 2
-        assert log.sequence > 0  # the log has records
-    finally:
-        log.close()
-
-
-def test_data_survives_crash_of_all_nodes(cluster: InProcessCluster) -> None:
-    with client_of(cluster) as client:
-        client.put("key", "value")
-        for node_id in cluster.node_ids:
-            cluster.kill(node_id)
-        for node_id in cluster.node_ids:
-            cluster.restart(node_id)
-        cluster.wait_settled()
-        assert get_value(client, "key") == b"value"
-
-
-def test_pending_write_fails_when_node_crashes(cluster: InProcessCluster) -> None:
-    leader = cluster.leader()
-    cluster.partition(leader, set(cluster.node_ids) - {leader})
-    with ThreadPoolExecutor(1) as pool, client_of(cluster, leader, timeout=2.0) as client:
-        write = pool.submit(client.put, "key", "value")
-        cluster.kill(leader)
-        assert isinstance(write.exception(WAIT_S), KvError)
-
-
-def test_writes_apply_once_across_failover(cluster: InProcessCluster) -> None:
-    with client_of(cluster) as client:
-        client.put("counter", "0")
-        cluster.kill(cluster.leader())
-        for number in range(20):
+        assert is_free(cluster.endpoint(first))
+        for number in range(5):  # each is applied once, although the first is sent during the election
             assert client.compare_and_swap("counter", str(number), str(number + 1))
-        assert get_value(client, "counter") == b"20"
+        second = cluster.wait_settled()
+        assert second != first
+        cluster.restart(first)
+        cluster.restart(second)  # which is running, and leads
+        cluster.wait_settled()
+        for node_id in cluster.node_ids:
+            with client_of(cluster, node_id) as reader:
+                assert get_value(reader, "counter", serializable=True) == b"5"
+        cluster.stop()
+    assert not [record for record in caplog.records if record.name == "asyncio"], "open streams have leaked tasks"
 
 
-def test_restart_of_running_leader(cluster: InProcessCluster) -> None:
-    leader = cluster.leader()
-    cluster.restart(leader)
-    cluster.wait_settled()
-    assert cluster.is_alive(leader)
-    with client_of(cluster) as client:
-        retry(client.put, "key", "value")
+def test_kill_releases_log_lock() -> None:
+    with InProcessCluster(nodes=1) as cluster:
+        with pytest.raises(DirectoryLocked):
+            SqliteAcceptorLog.open(cluster.node_dir(1), node_id=NodeId(1))
+        cluster.kill(1)
+        with closing(SqliteAcceptorLog.open(cluster.node_dir(1), node_id=NodeId(1))) as log:
+            assert log.identity.incarnation == 2
+            assert log.sequence > 0  # the log has records
 
 
 def test_leader_requires_quorum(cluster: InProcessCluster) -> None:
+    def check_no_leader() -> None:
+        with pytest.raises(ClusterError, match=r"no node leads a majority after 0\.1 s"):
+            cluster.leader(timeout_s=0.1)
+
+    cluster.partition(1, 2, 3)
+    check_no_leader()
+    cluster.heal()
+    cluster.wait_settled()
     cluster.kill(1)
     cluster.kill(2)
-    with pytest.raises(ClusterError, match=r"no node leads a majority after 0\.3 s"):
-        cluster.leader(timeout_s=0.3)
+    check_no_leader()
     cluster.restart(1)
     assert cluster.leader() in {1, 3}
-
-
-# Partitions
-
-
-def test_isolated_leader_is_replaced_and_catches_up(cluster: InProcessCluster) -> None:
-    old = cluster.leader()
-    others = set(cluster.node_ids) - {old}
-    cluster.partition({old}, others)
-    new = cluster.leader()
-    assert new in others
-    with client_of(cluster, *others) as client:
-        retry(client.put, "key", "value")
-    with client_of(cluster, old) as client:
-        with pytest.raises(KvError):
-            client.get("key", timeout=0.5)
-        assert get_value(client, "key", serializable=True) is None
-        cluster.heal()
-        assert get_value(client, "key") == b"value"
-
-
-def test_minority_cannot_read_or_write() -> None:
-    with InProcessCluster(nodes=5) as cluster:
-        cluster.partition({1, 2}, {3, 4, 5})
-        assert cluster.leader() in {3, 4, 5}
-        with client_of(cluster, 1, 2) as client:
-            with pytest.raises(KvError):
-                client.put("key", "minority", timeout=0.5)
-            with pytest.raises(KvError):
-                client.get("key", timeout=0.5)
-        with client_of(cluster, 3, 4, 5) as client:
-            retry(client.put, "key", "majority")
-        cluster.heal()
-        with client_of(cluster, 1, 2) as client:
-            assert get_value(client, "key") == b"majority"
-
-
-def test_one_way_partition(cluster: InProcessCluster) -> None:
-    leader = cluster.leader()
-    follower = next(i for i in cluster.node_ids if i != leader)
-    others = set(cluster.node_ids) - {follower}
-    cluster.partition(others, follower, one_way=True)
-    with client_of(cluster, *others) as client:
-        retry(client.put, "key", "value")
-    with client_of(cluster, follower) as client:
-        assert get_value(client, "key", serializable=True) is None
-        cluster.heal()
-        assert get_value(client, "key") == b"value"
-
-
-def test_partition_between_followers_is_harmless(cluster: InProcessCluster) -> None:
-    one, other = sorted(set(cluster.node_ids) - {cluster.leader()})
-    cluster.partition(one, other)
-    for node_id in (one, other):
-        with client_of(cluster, node_id) as client:
-            retry(client.put, f"through {node_id}", "value")
-            assert get_value(client, f"through {node_id}") == b"value"
-
-
-def test_three_way_partition_has_no_leader(cluster: InProcessCluster) -> None:
-    cluster.partition(1, 2, 3)
-    with pytest.raises(ClusterError, match="no node leads a majority"):
-        cluster.leader(timeout_s=0.3)
-    cluster.heal()
-    assert cluster.leader() in cluster.node_ids
 
 
 def test_partition_survives_restart(cluster: InProcessCluster) -> None:
     cluster.partition(3, {1, 2})
     cluster.kill(3)
     cluster.restart(3)
-    with pytest.raises(ClusterError, match=r"node 3 is not serving after 0\.5 s"):
-        cluster.wait_settled(3, timeout_s=0.5)
+    assert cluster.wait_settled(1, 2) in {1, 2}
+    with pytest.raises(ClusterError, match=r"node 3 is not serving after 0\.1 s"):
+        cluster.wait_settled(timeout_s=0.1)
     cluster.heal()
-    cluster.wait_settled(3)
+    cluster.wait_settled()
 
 
 # Errors

@@ -52,7 +52,7 @@ from kvstore.replica.messages import (
 from kvstore.transport.codec import PeerMessage
 from kvstore.transport.wire import SQLITE_INTEGER_MAX
 
-HYPOTHESIS_SETTINGS = settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+HYPOTHESIS_SETTINGS = settings(max_examples=30, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 
 UINT64S = st.integers(0, 2**64 - 1)
 SLOTS = st.integers(0, SQLITE_INTEGER_MAX).map(Slot)

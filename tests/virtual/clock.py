@@ -119,19 +119,20 @@ class SteadyLoop(_LoopWithClock):
 def _is_another_thread_working() -> bool:
     """Ask the kernel, which also knows grpcio's threads and those that are ready to run but have no core."""
     own_id, sleeps = str(threading.get_native_id()), _count_sleeps_of_other_threads()
-    for thread_id in os.listdir("/proc/self/task"):
-        if thread_id != own_id and _thread_state(thread_id) != b"S":
+    try:
+        if any(_thread_state(other) != b"S" for other in os.listdir("/proc/self/task") if other != own_id):
             return True
+    except (FileNotFoundError, ProcessLookupError):  # a thread has just ended, perhaps after waking another
+        return True
+    except OSError:  # the test has used up the file descriptors
+        return False
     # One thread may have woken another that was already looked at, and then gone to sleep itself.
     return sleeps != _count_sleeps_of_other_threads()
 
 
 def _thread_state(thread_id: str) -> bytes:
-    try:
-        with open(f"/proc/self/task/{thread_id}/stat", "rb", buffering=0) as stat:
-            return stat.read(128).rpartition(b") ")[2][:1]
-    except (FileNotFoundError, ProcessLookupError):  # it has just ended
-        return b""
+    with open(f"/proc/self/task/{thread_id}/stat", "rb", buffering=0) as stat:
+        return stat.read(128).rpartition(b") ")[2][:1]
 
 
 def _count_sleeps_of_other_threads() -> int:

@@ -9,6 +9,8 @@ from dataclasses import dataclass
 import kvclient.cli
 import pytest
 
+from tests.waiting import WAIT_S
+
 COMMAND = [sys.executable, "-W", "error", "-m", "kvclient.cli"]
 
 
@@ -24,7 +26,7 @@ class CliRunner:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, **environment: str) -> None:
         self._monkeypatch = monkeypatch
-        self.environment = environment
+        self.environment = {"KV_TIMEOUT": str(WAIT_S), **environment}
 
     def __call__(self, *arguments: str, stdin: bytes = b"") -> CliResult:
         out, err = io.BytesIO(), io.BytesIO()

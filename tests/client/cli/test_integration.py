@@ -24,7 +24,7 @@ def cli(monkeypatch, endpoint) -> CliRunner:
 
 @pytest.fixture
 def client(endpoint):
-    with Client(endpoint, pipelined=False) as client:
+    with Client(endpoint, pipelined=False, timeout=WAIT_S) as client:
         yield client
 
 

@@ -248,7 +248,7 @@ def test_calls_fail_at_their_deadline(connect):
 def test_fails_over_from_stalled_server(connect):
     store = FakeStore()
     with stream_server(store, on_batch=ignore_batch) as stalled, stream_server(store) as healthy:
-        client = connect([stalled.endpoint, healthy.endpoint], timeout=2.0)
+        client = connect([stalled.endpoint, healthy.endpoint])
         assert client.put("a", "1") == PutResult(revision=2)
         assert client.get("a").value == b"1"
         assert (stalled.write_ids, healthy.write_ids) == ([(1, 1)], [(1, 1)])

@@ -170,11 +170,12 @@ def test_no_leader_until_the_deadline(connect):
         assert min(len(first.calls), len(second.calls)) >= 1
 
 
-def test_connection_refused_is_unavailable(connect):
+async def test_connection_refused_is_unavailable():
     with unused_endpoint() as unreachable:
         for operation in (lambda client: client.put("a", "1"), lambda client: client.get("a")):
-            with pytest.raises(Unavailable) as unavailable:
-                operation(connect(unreachable, timeout=0.3))
+            async with AsyncClient(unreachable) as client:
+                with pytest.raises(Unavailable) as unavailable:
+                    await operation(client)
             assert type(unavailable.value) is Unavailable
             assert "Connection refused" in unavailable.value.message
             assert unavailable.value.endpoint == unreachable
@@ -204,11 +205,11 @@ def test_last_successful_endpoint_is_preferred(connect):
     assert (len(first.calls), len(second.calls)) == (1, 5)
 
 
-def test_read_fails_over_from_stalled_server(connect):
+async def test_read_fails_over_from_stalled_server():
     with scripted_server(Hang()) as stalled, scripted_server(RANGE_OK) as healthy:
-        client = connect([stalled.endpoint, healthy.endpoint])
-        assert client.get("a").value == b"1"
-        assert client.get_prefix("a").kvs[0].value == b"1"
+        async with AsyncClient([stalled.endpoint, healthy.endpoint]) as client:
+            assert (await client.get("a")).value == b"1"
+            assert (await client.get_prefix("a")).kvs[0].value == b"1"
     assert (len(stalled.calls), len(healthy.calls)) == (1, 2)
 
 

@@ -60,8 +60,6 @@ def test_barrier_opens_for_a_member_that_looks_late(endpoint) -> None:
         with group.join():
             assert list(pool.map(lambda _: pass_barrier(), range(2))) == [3, 3]
             assert len(group.wait_for(3, timeout=WAIT_S)) == 3
-            with pytest.raises(DeadlineExceeded, match="1 of 3 members"):
-                group.wait_for(3, timeout=0.05)
 
 
 async def test_asyncio_group(endpoint) -> None:
@@ -72,6 +70,8 @@ async def test_asyncio_group(endpoint) -> None:
         await client.maintenance.compact((await client.put("other", "")).revision)
         async with group.join("b", member_id="b"):
             assert await waiting == await group.wait_for(2) == {"a": b"a", "b": b"b"}
+        with pytest.raises(DeadlineExceeded, match="1 of 3 members"):
+            await group.wait_for(3, timeout=1)
         await first.release()
         assert await group.members() == {}
 

@@ -22,7 +22,7 @@ def test_jobs_are_taken_in_order_and_leave_nothing_behind(client) -> None:
     jobs = [queue.get(timeout=0) for _ in ids]
     assert [(job.job_id, job.value, job.attempt) for job in jobs] == [(id_, {"n": n}, 1) for n, id_ in enumerate(ids)]
     with pytest.raises(QueueEmpty):
-        queue.get(timeout=0.05)
+        queue.get(timeout=0)
     assert queue.size() == 12
     for job in jobs:
         with job:
@@ -99,6 +99,8 @@ async def test_asyncio_worker(endpoint) -> None:
         await queue.put("next")
         await (await queue.get()).finish()
         assert await queue.size() == 0
+        with pytest.raises(QueueEmpty):
+            await queue.get(timeout=1)
 
 
 def test_shell_commands(cli) -> None:

@@ -127,6 +127,7 @@ async def test_asyncio_form_shares_the_node(data):
     assert not nodes_of(data)
 
 
+@pytest.mark.slow
 async def test_cancelled_open_leaves_no_node(data):
     opening = asyncio.ensure_future(kvstore.open_async(data))
     await asyncio.sleep(0)  # starts the thread that opens the store
@@ -196,6 +197,7 @@ def test_running_node_refuses_other_settings_and_restarts_with_its_own(tmp_path,
     assert contents(tmp_path) == before
 
 
+@pytest.mark.slow
 def test_node_that_refuses_between_two_checks_is_not_started_again(tmp_path, monkeypatch):
     is_alive = processes.is_alive
 

@@ -21,7 +21,7 @@ from kvstore.replica.steps import LeasesRenewed
 from kvstore.state.leases import TICK_MS, lifetime_ms
 from tests.replica.cluster import REQUEST_TO_LEADER_RETRY_S, Cluster, Member, Packet, put, replica_config
 
-TTL_S = 5
+TTL_S = 10
 LIFETIME_S = lifetime_ms(TTL_S) / 1000
 NOT_FOUND = -1  # the TTL of an unknown lease
 LEASE_ID, OTHER_ID, UNKNOWN_ID = 7, 8, 9

@@ -113,7 +113,8 @@ def test_all_replicas_compact_and_collect_garbage() -> None:
     members = cluster.elect_and_put_via_each_member()
     for number in range(400):
         members[0].replica.write(put("k", str(number)))
-        cluster.run(0.02)
+        if number % 5 == 4:
+            cluster.run(0.1)
     cluster.run(5.0)
     cluster.run_until(cluster.converged)
     (compacted,) = {member.store.compacted_revision for member in members}

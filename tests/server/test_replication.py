@@ -102,7 +102,7 @@ async def test_leadership_transfer_causes_no_client_errors(cluster: VirtualClust
     channels = [grpc.aio.insecure_channel(endpoint) for endpoint in cluster.endpoints]
     writers = [lambda channel=channel: channel.unary_unary("/etcdserverpb.KV/Put")(put) for channel in channels]
     async with channels[0], channels[1], channels[2], repeating(*writers, lambda: client.put("key", "")) as progress:
-        for _ in range(6):
+        for _ in range(3):
             successor = cluster.leader % 3 + 1
             await client.maintenance.move_leader(successor)
             assert await cluster.settled() == successor

@@ -100,6 +100,7 @@ def test_writes_survive_if_the_others_have_decided_nothing() -> None:
     assert [read(world, node, b"key") for node in (1, *new)] == [b"old"] * 3
 
 
+@pytest.mark.slow
 def test_unapplied_votes_in_a_reused_ballot_are_never_served() -> None:
     """Node 1 is killed before it commits its state, so its timeline looks shared until it replays its own votes."""
     stopped = 0

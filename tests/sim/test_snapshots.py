@@ -142,6 +142,7 @@ def test_snapshot_is_not_installed_over_slots_that_were_decided_just_before(monk
     check_caught_up(world, lagging, b"old")
 
 
+@pytest.mark.slow
 def test_compaction_during_a_transfer_does_not_disturb_it() -> None:
     world, lagging = start_with_lagging_follower(compaction_retention_s=0.05)
     sender = world.machines[begin_slow_transfer(world, lagging)].store
@@ -153,6 +154,7 @@ def test_compaction_during_a_transfer_does_not_disturb_it() -> None:
     wait(world, lambda: not sender.collect_garbage(rows_max=1))
 
 
+@pytest.mark.slow
 def test_sender_without_room_deletes_compacted_history_despite_a_transfer() -> None:
     world, lagging = start_with_lagging_follower(compaction_retention_s=0.05)
     for machine_id in world.up_nodes:
@@ -170,6 +172,7 @@ def test_sender_without_room_deletes_compacted_history_despite_a_transfer() -> N
     check_caught_up(world, lagging, b"new" * 100)
 
 
+@pytest.mark.slow
 def test_stalled_receiver_stops_holding_the_senders_history_and_log() -> None:
     world, lagging = start_with_lagging_follower(compaction_retention_s=0.05)
     sender = world.machines[begin_slow_transfer(world, lagging)]
@@ -183,6 +186,7 @@ def test_stalled_receiver_stops_holding_the_senders_history_and_log() -> None:
     assert sender.disk.first_slot > end
 
 
+@pytest.mark.slow
 def test_transfer_that_the_log_outruns_continues_with_a_newer_snapshot() -> None:
     world, lagging = start_with_lagging_follower()
     sender = world.machines[begin_slow_transfer(world, lagging, delay_s=2.0)]

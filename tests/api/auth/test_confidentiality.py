@@ -20,6 +20,7 @@ from kvstore.api import ApiError
 from tests.api.auth.direct_client import DirectClient
 from tests.api.auth.random_requests import KEYS, RandomRequests, Request, setup_requests
 from tests.api.session.client import SessionClient
+from tests.seeds import seeds
 
 SESSION_WRITES = {"Put": "put", "DeleteRange": "delete_range", "Txn": "txn"}
 
@@ -112,7 +113,7 @@ async def send_through_other_apis(
 
 
 @pytest.mark.usefixtures("fast_password_hashing")
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(1, 20))])
+@pytest.mark.parametrize("seed", seeds(range(20), in_ci=1))
 async def test_responses_hold_only_readable_keys(seed):
     rng, client, model, streams = RandomRequests(seed), DirectClient(), Model(), []
 

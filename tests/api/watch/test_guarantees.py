@@ -17,6 +17,7 @@ from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import CompactionRequest, Event, KeyValue, WatchCreateRequest, WatchResponse
 
 from tests.api.watch.harness import Client, HubHarness
+from tests.seeds import seeds
 from tests.state.helpers import delete, put, txn
 
 KEYS = [b"a", b"aa", b"b", b"c"]
@@ -193,7 +194,7 @@ def run_scenario(seed: int, *, compacts: bool) -> list[Watcher]:
     return watchers
 
 
-@pytest.mark.parametrize("seed", range(15))
+@pytest.mark.parametrize("seed", seeds(range(15), in_ci=6))
 def test_events_arrive_once_and_in_order(seed: int) -> None:
     assert not any(watcher.compact_revision for watcher in run_scenario(seed, compacts=False))
 

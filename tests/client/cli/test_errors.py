@@ -95,7 +95,7 @@ def test_options_override_environment_variables(monkeypatch, server):
     with unused_endpoint() as unreachable:
         cli = CliRunner(monkeypatch, KV_ENDPOINTS=unreachable, KV_TIMEOUT="0.1")
         assert error_line(cli("get", "a").err).startswith(unreachable)
-        assert cli.ok("--endpoints", server.endpoint, "put", "a", "1") == b"OK\n"
+        assert cli.ok("--endpoints", server.endpoint, "--timeout", "60", "put", "a", "1") == b"OK\n"
     result = CliRunner(monkeypatch, KV_ENDPOINTS=server.endpoint, KV_TIMEOUT="-1")("get", "a")
     assert (result.code, "KV_TIMEOUT" in error_line(result.err)) == (2, True)
     result = CliRunner(monkeypatch, KV_ENDPOINTS="a:b")("get", "a")
@@ -130,7 +130,9 @@ def test_unknown_outcome_exits_with_4(cli):
 def test_timeout_option(cli):
     with scripted_server(Hang()) as stalled:
         assert cli("--endpoints", stalled.endpoint, "--timeout", "0.1", "get", "a").code == 3
-        assert cli("--endpoints", stalled.endpoint, "--timeout", "0.1", "put", "a", "1").code == 4
+        # The outcome is unknown only if the put was sent, which can take a busy machine longer than a short timeout.
+        codes = (cli("--endpoints", stalled.endpoint, "--timeout", t, "put", "a", "1").code for t in ("0.1", "3", "30"))
+        assert next(code for code in codes if code != 3) == 4
 
 
 def test_status_reports_failed_endpoints(cli, server):

@@ -8,9 +8,10 @@ import pytest
 
 from kvstore.sim import FaultKind
 from kvstore.sim.cli.run import RunResult
+from tests.seeds import seeds
 from tests.sim.cli.helpers import run_scenario, run_write_rounds
 
-each_seed = pytest.mark.parametrize("seed", [1, 2, 3, *(pytest.param(n, marks=pytest.mark.soak) for n in range(4, 9))])
+each_seed = pytest.mark.parametrize("seed", seeds(range(1, 9), in_ci=3))
 
 
 def run_to_convergence(name: str, seed: int) -> RunResult:

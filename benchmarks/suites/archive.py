@@ -156,13 +156,9 @@ def _measure_memory(harness: Harness) -> Json:
 
 def _summarize_memory(data: Json) -> Iterator[Row]:
     for source in ("base", "log"):
-        result, size = data[source], f"{data['keys']:,} keys in the {source}"
-        for label, rss_bytes in (
-            (f"Peak memory of the archiver, {size}", result["archiver_rss_bytes"]),
-            (f"Peak memory of a restore, {size} ({result['seconds']:.0f} s)", result["rss_bytes"]),
-        ):
-            is_met = rss_bytes / MB <= _MEMORY_MAX_MB
-            yield Row(label, f"{rss_bytes / MB:.0f} MB", target=f"≤ {_MEMORY_MAX_MB} MB", meets_target=is_met)
+        rss_mb = data[source]["archiver_rss_bytes"] / MB
+        label = f"Peak memory of the archiver, {data['keys']:,} keys in the {source}"
+        yield Row(label, f"{rss_mb:.0f} MB", target=f"≤ {_MEMORY_MAX_MB} MB", meets_target=rss_mb <= _MEMORY_MAX_MB)
 
 
 SUITE: Final = Suite(

@@ -27,7 +27,6 @@ from kvstore.state.database.connection import create_scratch_state
 from kvstore.state.database.verification import Verification
 from kvstore.state.errors import StateUnusable
 from kvstore.state.limits import StateLimits
-from kvstore.state.mvcc.spilled_headers import SpilledHeaders
 from kvstore.state.restore import prepare_for_restore
 from kvstore.state.validation import Interval
 from kvstore.storage.directory import DataDirectory, open_state_read_only, sync_directory
@@ -92,10 +91,10 @@ def restore(
         with closing(sqlite3.connect(incoming)) as connection:
             if not connection.execute("SELECT 1 FROM sqlite_master").fetchall():  # `Store` accepts an empty file
                 raise UnusableBackup(f"{backup} is not a valid backup: it is empty; use another one")
-        with closing(open_state(incoming)) as connection, closing(sqlite3.connect(scratch / "index.db")) as index:
+        with closing(open_state(incoming)) as connection:
             if (page_error := find_page_error(connection, with_indexes=True)) is not None:
                 raise UnusableBackup(f"{backup} is corrupt: {page_error}")
-            store = Store(connection, spilled_headers=SpilledHeaders(index))
+            store = Store(connection)
             verify_rows(incoming)
             if replay is not None:
                 replay(store)

@@ -56,7 +56,6 @@ from kvstore.state.mvcc.history_table import HistoryTable
 from kvstore.state.mvcc.key_index import KeyIndex, load_key_index
 from kvstore.state.mvcc.keyspace import Keyspace
 from kvstore.state.mvcc.ranges import RangeScan
-from kvstore.state.mvcc.spilled_headers import SpilledHeaders
 from kvstore.state.results import Result
 from kvstore.state.resumable import Resumable, finish
 from kvstore.state.retry_sessions import RetrySessions
@@ -88,8 +87,6 @@ class Store:
         connection: The database. The store takes ownership, and must be used from one thread only.
         limits: Must equal the limits that the database was created with.
         timers: Measure the duration of commits, for metrics. They have no influence on the state.
-        spilled_headers: Trades speed for memory: the key index keeps its headers there, and rows are not cached.
-            Such a store cannot load another database.
 
     Attributes:
         applied_end: The first slot that has not been applied.
@@ -105,10 +102,8 @@ class Store:
         limits: StateLimits = StateLimits(),  # noqa: B008 - frozen
         *,
         timers: StageTimers | None = None,
-        spilled_headers: SpilledHeaders | None = None,
     ) -> None:
         self.limits = limits
-        self._spilled_headers = spilled_headers
         self.timers = timers or StageTimers()
         self._is_applying = False
         self.is_slot_partly_applied = False
@@ -119,11 +114,9 @@ class Store:
         self.history_version += 1
         progress = read_progress(self._connection)
         self._hash = StateHash(bytes.fromhex(progress.state_hash))
-        self._rows = HistoryTable(
-            self._connection, self._hash, next_row_id=progress.next_row_id, is_cached=self._spilled_headers is None
-        )
+        self._rows = HistoryTable(self._connection, self._hash, next_row_id=progress.next_row_id)
         if index is None:
-            index = load_key_index(self._rows.all_keys_and_headers(), self._spilled_headers)
+            index = load_key_index(self._rows.all_keys_and_headers())
             granted = {lease_id for (lease_id,) in self._connection.execute("SELECT id FROM leases")}
             if not granted.issuperset(index.lease_ids()):
                 raise StateCorrupt("a key is attached to a missing lease")

@@ -139,17 +139,15 @@ class _Cache:
 class HistoryTable:
     """Reads and appends rows. New rows are buffered and written in bulk, and reads see them at once."""
 
-    def __init__(
-        self, connection: sqlite3.Connection, state_hash: StateHash, *, next_row_id: int, is_cached: bool = True
-    ) -> None:
+    def __init__(self, connection: sqlite3.Connection, state_hash: StateHash, *, next_row_id: int) -> None:
         self._hash = state_hash
         self.next_row_id = next_row_id
         self._connection = connection
         self._first_buffered_row = next_row_id
         self._pending: list[Any] = []  # the columns of all buffered rows, in one list
         self._pending_bytes = 0
-        self._records = _Cache(_RECORD_CACHE_BYTES if is_cached else 0)
-        self._headers = _Cache(_HEADER_CACHE_BYTES if is_cached else 0)
+        self._records = _Cache(_RECORD_CACHE_BYTES)
+        self._headers = _Cache(_HEADER_CACHE_BYTES)
         self._stamp = (0, 0, 0)
 
     def set_stamp(self, time_ms: int, author: int) -> None:

@@ -12,7 +12,7 @@ Counting live keys and finding a page of them therefore take O(log n), however m
 """
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Iterator, MutableMapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import accumulate, groupby, islice, repeat
 from typing import Final
 
@@ -46,18 +46,15 @@ _ZERO: Final = bytes(8)  # any of these fields with the value 0
 class KeyIndex:
     """Maps keys to packed headers, and lists them by key range and by lease.
 
-    Args:
-        headers: An empty mapping to hold the headers, instead of dicts.
-
     Attributes:
         memory_bytes: Estimated memory of the index.
         last_tombstone_row: Id of the newest tombstone row, or an upper bound of it.
     """
 
-    def __init__(self, headers: MutableMapping[bytes, bytes] | None = None) -> None:
+    def __init__(self) -> None:
         self.memory_bytes = 0
         self.last_tombstone_row = 0
-        self._shards = [{} if headers is None else headers for _ in range(_SHARDS)]  # selected by the key's hash
+        self._shards: list[dict[bytes, bytes]] = [{} for _ in range(_SHARDS)]  # selected by the key's hash
         self._live: SortedList[bytes] = SortedList()
         self._deleted: SortedList[bytes] = SortedList()
         self._leased: SortedList[bytes] = SortedList()  # the packed lease id, followed by the key
@@ -303,12 +300,11 @@ class KeyIndexLoader:
     Args:
         in_background: Whether to insert keys one by one, so that other threads can run in between. Sorting them all at
             once is faster, but blocks those threads.
-        headers: See `KeyIndex`.
     """
 
-    def __init__(self, *, in_background: bool = False, headers: MutableMapping[bytes, bytes] | None = None) -> None:
+    def __init__(self, *, in_background: bool = False) -> None:
         self._in_background = in_background
-        self._index = KeyIndex(headers)
+        self._index = KeyIndex()
         self._keys: list[bytes] = []
         self._deleted_or_leased: dict[bytes, bytes] = {}
         self._newest_header = _ZERO
@@ -339,11 +335,9 @@ class KeyIndexLoader:
         return self._index
 
 
-def load_key_index(
-    pages: Iterable[tuple[Sequence[bytes], Sequence[bytes]]], into: MutableMapping[bytes, bytes] | None = None
-) -> KeyIndex:
-    """Build an index from pages of keys and packed headers, oldest first. `into` is `KeyIndex`'s `headers`."""
-    loader = KeyIndexLoader(headers=into)
+def load_key_index(pages: Iterable[tuple[Sequence[bytes], Sequence[bytes]]]) -> KeyIndex:
+    """Build an index from pages of keys and packed headers, oldest first."""
+    loader = KeyIndexLoader()
     for keys, headers in pages:
         loader.add(keys, headers)
     return loader.finish()

@@ -28,7 +28,7 @@ from kvstore.paxos.types import ZERO_BALLOT, AcceptorId, Ballot, Configuration, 
 from kvstore.replica.messages import ReadIndex
 from kvstore.sim.checkers.invariants import InvariantTracker
 from kvstore.sim.checkers.membership import AcceptorLogChecker
-from kvstore.sim.engine.event_text import describe_value
+from kvstore.sim.engine.event_text import describe
 from kvstore.sim.engine.events import AnyMessage
 
 
@@ -57,7 +57,7 @@ def _is_quorum(configuration: Configuration, nodes: Collection[AcceptorId]) -> b
 
 
 def _describe(value: Value | None) -> str:
-    return "nothing" if value is None else describe_value(value)
+    return "nothing" if value is None else describe(value)
 
 
 class _HeartbeatRound(NamedTuple):

@@ -18,11 +18,11 @@ from kvstore.sim import INVARIANTS, FaultKind, InvariantViolation
 from kvstore.sim.cli import common
 from kvstore.sim.cli.cluster import ScriptedCluster, config_for_readable_traces
 from kvstore.sim.cli.scenarios import SCENARIOS, WriteRounds
-from kvstore.sim.diagrams.labels import format_value
 from kvstore.sim.diagrams.mermaid import render_mermaid
 from kvstore.sim.diagrams.recording import Recording
 from kvstore.sim.diagrams.svg import render_html, render_svg
 from kvstore.sim.diagrams.text import TRACE_COLUMN_HEADINGS
+from kvstore.sim.engine.event_text import label
 
 _RENDERERS: Final[dict[str, Callable[[Recording, str], str]]] = {
     ".mmd": lambda recording, _title: render_mermaid(recording),
@@ -112,7 +112,7 @@ def _log_rows(cluster: ScriptedCluster) -> Iterator[LogRow]:
             checker.acceptor_log_checker.machine_of(acceptor) for acceptor, log in checker.logs.items() if slot in log
         }
         ballot = cluster.recording.chosen_ballots.get(slot, "")
-        yield LogRow(slot, str(ballot), format_value(value), tuple(sorted(decided_by)))
+        yield LogRow(slot, str(ballot), label(value), tuple(sorted(decided_by)))
 
 
 @click.command(

@@ -6,8 +6,8 @@ Promises and log entries appear in the diagram only once they are on disk.
 from typing import Required, TypedDict
 
 from kvstore.paxos.durability import PromiseRecord
-from kvstore.sim.diagrams.labels import format_value
 from kvstore.sim.engine import events
+from kvstore.sim.engine.event_text import label
 
 
 class StateChange(TypedDict, total=False):
@@ -37,13 +37,13 @@ def state_changes(event: events.Event) -> list[StateChange]:
             return [
                 StateChange(node=node, promised=str(record.ballot))
                 if isinstance(record, PromiseRecord)
-                else StateChange(node=node, entry=(record.slot, str(record.ballot), format_value(record.value)))
+                else StateChange(node=node, entry=(record.slot, str(record.ballot), label(record.value)))
                 for record in event.write.records
             ]
         case events.LogReset():  # the node's log was replaced by an empty one
             return [StateChange(node=event.node, acceptor=0, promised="nothing")]  # no id until it rejoins
         case events.Decided():
-            return [StateChange(node=event.node, decided=(event.slot, format_value(event.value)))]
+            return [StateChange(node=event.node, decided=(event.slot, label(event.value)))]
         case events.SlotsApplied():
             return [StateChange(node=event.node, applied_end=event.end)]
         case events.SnapshotInstalled():

@@ -7,27 +7,20 @@ recorded when they become durable.
 
 import enum
 from collections import Counter, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
+from kvstore.paxos import messages as paxos
 from kvstore.paxos.configurations import is_quorum
 from kvstore.paxos.durability import AcceptRecord, LearnRecord, PromiseRecord, Record
 from kvstore.paxos.effects import Role
 from kvstore.paxos.messages import Accept, Accepted, Decided, Heartbeat, Nack, Prepare, PreVoteReply, Promise, Transfer
 from kvstore.paxos.types import AcceptorId, Ballot, Configuration, Slot
+from kvstore.replica.messages import StateDigest
 from kvstore.sim.diagrams.acceptors import StateChange, state_changes
-from kvstore.sim.diagrams.labels import (
-    MessageKind,
-    classify_message,
-    format_action,
-    format_message,
-    format_outcome,
-    format_slots,
-    format_value,
-)
 from kvstore.sim.engine import events
-from kvstore.sim.engine.event_text import describe_change, describe_change_outcome, describe_message
+from kvstore.sim.engine.event_text import describe, format_slots, label
 from kvstore.sim.engine.events import AnyMessage, Event, MachineId
 
 # A state change is attributed to a message only if it follows the delivery within this time.
@@ -35,6 +28,36 @@ CAUSE_WINDOW_S: Final = 0.03
 _RECENT_DELIVERIES_MAX: Final = 64
 
 Participant = str  # A node id such as "1", or a client name such as "alice".
+
+
+class MessageKind(enum.Enum):
+    """A group of message types drawn in one color. The value is the legend text."""
+
+    PREPARE = "Prepare"
+    PROMISE = "Promise"
+    ACCEPT = "Accept"
+    ACCEPTED = "Accepted"
+    NACK = "Nack"
+    PRE_VOTE = "PreVote, PreVoteReply"
+    HEARTBEAT = "Heartbeat, HeartbeatReply"
+    CATCH_UP = "CatchUp, Decided"
+    FORWARD = "Forward, ReadIndex"
+    TRANSFER = "Transfer"  # leadership transfer
+    CLIENT = "clients"
+
+
+# All other messages pass a client's request on to the leader, or answer it.
+_MESSAGE_KINDS: Final[Mapping[type, MessageKind]] = {
+    Prepare: MessageKind.PREPARE,
+    Promise: MessageKind.PROMISE,
+    Accept: MessageKind.ACCEPT,
+    Accepted: MessageKind.ACCEPTED,
+    Nack: MessageKind.NACK,
+    Transfer: MessageKind.TRANSFER,
+    **dict.fromkeys((paxos.PreVote, PreVoteReply), MessageKind.PRE_VOTE),
+    **dict.fromkeys((Heartbeat, paxos.HeartbeatReply), MessageKind.HEARTBEAT),
+    **dict.fromkeys((paxos.CatchUp, Decided, paxos.SnapshotOffer, StateDigest), MessageKind.CATCH_UP),
+}
 
 
 class MarkKind(enum.Enum):
@@ -183,8 +206,7 @@ class Recording:
                 for record in event.write.records:
                     self._record_durable(event.node, record)
             case events.LogWriteLost():
-                records = ", ".join(map(_format_record, event.write.records))
-                self._add_mark(event.node, MarkKind.WRITE_LOST, f"loses unsynced writes: {records}")
+                self._add_mark(event.node, MarkKind.WRITE_LOST, f"loses unsynced writes: {label(event.write.records)}")
             case events.LogReset():
                 self._add_mark(event.node, MarkKind.WRITE_LOST, f"resets its log: {event.reason}")
             case events.SlotsApplied():
@@ -205,9 +227,9 @@ class Recording:
             case events.ClientCalled():
                 if event.client not in self.clients:
                     self.clients.append(event.client)
-                self._add_client_arrow(event.client, str(event.attempt.node), format_action(event.attempt.action))
+                self._add_client_arrow(event.client, str(event.attempt.node), label(event.attempt.action))
             case events.ClientReturned():
-                self._add_client_arrow(str(event.node), event.client, format_outcome(event.outcome))
+                self._add_client_arrow(str(event.node), event.client, label(event.outcome))
             case _:
                 self._record_lifecycle(event)
 
@@ -252,11 +274,9 @@ class Recording:
                 # The text after a semicolon is advice for the operator, which the diagram omits.
                 self._add_mark(event.node, MarkKind.CRASHED, f"exits: {event.reason.partition(';')[0]}")
             case events.MembershipChangeRequested():
-                self._add_mark(event.node, MarkKind.MEMBERSHIP_REQUEST, f"is asked to {describe_change(event.change)}")
+                self._add_mark(event.node, MarkKind.MEMBERSHIP_REQUEST, f"is asked to {label(event.change)}")
             case events.MembershipChangeAnswered():
-                self._add_mark(
-                    event.node, MarkKind.MEMBERSHIP_REQUEST, f"answers: {describe_change_outcome(event.outcome)}"
-                )
+                self._add_mark(event.node, MarkKind.MEMBERSHIP_REQUEST, f"answers: {label(event.outcome)}")
             case events.ProcessPaused():
                 self._add_mark(event.node, MarkKind.PAUSED, "pauses")
             case events.ProcessResumed():
@@ -267,7 +287,8 @@ class Recording:
     ) -> None:
         message = event.message
         self.sent_counts[type(message).__name__] += 1
-        kind, text, detail = classify_message(message), format_message(message) + suffix, describe_message(message)
+        kind = _MESSAGE_KINDS.get(type(message), MessageKind.FORWARD)
+        text, detail = label(message) + suffix, describe(message)
         arrow = Arrow(message_id, str(event.sender), str(event.to), kind, text, detail, event.at, message=message)
         self.arrows.append(arrow)
         self._in_flight[message_id] = arrow
@@ -383,13 +404,3 @@ class Recording:
             cause.effects.append(mark)
         else:
             self.timeline.append(mark)
-
-
-def _format_record(record: Record) -> str:
-    match record:
-        case PromiseRecord(ballot):
-            return f"promise {ballot}"
-        case AcceptRecord(slot, ballot, value):
-            return f"slot {slot} at {ballot} {format_value(value)}"
-        case LearnRecord(slot):
-            return f"learned slot {slot}"

@@ -14,7 +14,6 @@ from importlib.resources import files
 from string import Template
 from typing import Final
 
-from kvstore.sim.diagrams.labels import MessageKind
 from kvstore.sim.diagrams.layout import (
     CHAR_PX,
     LINE_PX,
@@ -26,7 +25,7 @@ from kvstore.sim.diagrams.layout import (
     StateSpan,
     find_state_spans,
 )
-from kvstore.sim.diagrams.recording import Arrow, FaultSpan, Mark, MarkKind, Participant, Recording
+from kvstore.sim.diagrams.recording import Arrow, FaultSpan, Mark, MarkKind, MessageKind, Participant, Recording
 
 _COLORS: Final = {
     MessageKind.PREPARE: "#2563eb",

@@ -8,8 +8,16 @@ from typing import Final
 
 import click
 
-from kvstore.sim.diagrams.labels import MessageKind
-from kvstore.sim.diagrams.recording import CAUSE_WINDOW_S, Arrow, FaultSpan, Item, Mark, MarkKind, Recording
+from kvstore.sim.diagrams.recording import (
+    CAUSE_WINDOW_S,
+    Arrow,
+    FaultSpan,
+    Item,
+    Mark,
+    MarkKind,
+    MessageKind,
+    Recording,
+)
 
 _ROUTE_WIDTH: Final = 11  # characters
 _MESSAGE_WIDTH: Final = 45  # characters

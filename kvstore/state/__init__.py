@@ -1,11 +1,11 @@
 """The replicated state machine: etcd's data model, stored in SQLite.
 
 `Store` applies decided slots and serves reads, and `open_state` opens its database. A write passes from `store` to
-`apply`, which deduplicates it (`sessions`), authorizes it (`auth`) and limits how much it may read and return
-(`cost_budget`). `txn` then executes it on the versioned keys in `mvcc`.
+`apply`, which deduplicates it (`retry_sessions`), authorizes it (`auth`) and limits how much it may read and return
+(`cost_budget`). `txn` then executes it on the versioned keys in `mvcc`. Applying a command gives a `Result`.
 
-Applying a command gives a `Result`, such as `MemberPublished` (a node has announced its name and URLs). A `Change` is
-one put or deletion in a key's history.
+Terms used throughout are defined once: *row*, *row id* and *header* in `mvcc.history_table`, *record* in
+`mvcc.encoding`, and `Resumable` and *work unit* in `resumable`.
 """
 
 from kvstore.state.database.connection import open_state

@@ -6,10 +6,6 @@ newer release and stops the replica, because skipping it would make the replicas
 The client no longer needs the responses numbered below `acknowledged_below`. A *batch* holds the entries of one slot,
 whereas a *put batch* is one entry with several puts. An entry's `credential` is a number that identifies its sender for
 authorization.
-
-Methods that return `Resumable` are generators that yield the cost of each step, so that the caller can pause them.
-These costs are estimates, in which writing a small row counts as 1. `CostBudget` is separate: it rejects commands that
-would read or return too much.
 """
 
 from google.protobuf.message import Message

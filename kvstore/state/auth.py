@@ -10,9 +10,6 @@ received it had not yet heard that the permission was revoked.
 All data is held in memory, and stored as JSON in the rows of the `meta` table whose names start with `auth/`. Every
 change of a row is added to the hash by which replicas compare their states. Passwords and tokens are stored only as
 hashes.
-
-A check that returns `Resumable` is a generator. It yields the cost of each step, so that the caller can pause a long
-check.
 """
 
 import json
@@ -189,7 +186,7 @@ class Auth:
         for keys in self._keyspace.lease_key_pages(lease_id):
             if not permitted.covers_all(keys):
                 raise PermissionDenied
-            yield 1 + len(keys) // 8  # eight checks cost one unit of work
+            yield 1 + len(keys) // 8  # eight checks cost one work unit
 
     def may_get(self, credential: int, keys: Sequence[bytes]) -> bool:
         """Return whether the credential permits reading all `keys`. Faster than `check_get` for each."""
@@ -222,7 +219,7 @@ class Auth:
             if type(part) is rpc.PutRequest and part.lease:
                 leases.add(part.lease)
             if not count % 8:
-                yield 1  # eight checks cost one unit of work
+                yield 1  # eight checks cost one work unit
         if leases:
             yield from self.authorize_leases(entry.credential, leases)
 

@@ -7,8 +7,7 @@ Every replica must get the same result. Only logical quantities are therefore co
 and values, and history since the compacted revision. Rows awaiting garbage collection, caches and encoded sizes never
 count. Any change to a limit or to the way of counting needs a new cluster version.
 
-Each change of a key is a row of the history table, and row ids increase with revisions. Generators yield *work units*,
-which only tell the caller when to pause and never affect an outcome.
+The work units that the generators yield never affect an outcome.
 """
 
 from bisect import bisect_left
@@ -292,7 +291,7 @@ class CostBudget:
         command could pass over them thousands of times for free.
 
         Returns:
-            The units of work spent.
+            The work units spent.
         """
         self._tombstones_passed += garbage
         if not garbage or self._tombstones_passed <= _TOMBSTONES_PASSED_MAX:

@@ -4,8 +4,9 @@ An operation whose duration depends on the stored data is a generator. It yields
 returns its result. The caller adds up the costs and suspends the generator when its budget for one event loop iteration
 is spent. Where an operation is suspended never affects its result, so replicas may use different budgets.
 
-One work unit is about the cost of writing one small row, roughly 10 microseconds. A generator must not keep an SQLite
-cursor open across a `yield`, because other code uses the connection in between.
+One *work unit* is about the cost of writing one small row, roughly 10 microseconds, so counts of cheaper operations are
+divided by a constant. A generator must not keep an SQLite cursor open across a `yield`, because other code uses the
+connection in between.
 """
 
 from collections.abc import Generator

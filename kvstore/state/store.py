@@ -8,8 +8,7 @@ The replica applies slots between `begin_applying` and `end_applying`. They accu
 slots lost in a crash are replayed from the log. Reads through the store see every applied command, and never a partly
 applied one. Other connections see only what was committed to SQLite.
 
-Methods named `*_in_steps` are generators that the caller can pause, so that long operations do not delay heartbeats.
-They yield the cost of each step in *units of work*, where one unit is about the cost of writing one small row.
+Methods named `*_in_steps` are `Resumable`.
 """
 
 import sqlite3

@@ -4,15 +4,11 @@ As in etcd, a transaction is fully checked before it writes. First its compares,
 against the state before the transaction. Then the operations of the selected branches are checked. A rejection
 therefore needs no rollback. Ranges see the transaction's earlier writes, and all writes share one revision.
 
-Each change of a key is stored as a row. The row's `RowHeader` holds the revisions, version and lease. The row's
-*record* is the `KeyValue`, already encoded as the protobuf field `PutResponse.prev_kv` so that it can be merged
-straight into a response. `as_prev_kv` changes the field number to that of `DeleteRangeResponse.prev_kvs`.
+A record merges straight into a `PutResponse` as its `prev_kv`. `as_prev_kv` changes the field number to that of
+`DeleteRangeResponse.prev_kvs`.
 
 `keyspace.visible_revision`, unlike `keyspace.revision`, counts the write in progress. `keyspace.live_header` returns
 the header of a key's newest row, or None if the key is absent or deleted.
-
-Functions that return `Resumable` are generators that yield the cost of each step, so that the caller can pause them.
-One unit of work is about the cost of writing a small row.
 """
 
 from collections.abc import Callable, Iterable, Iterator

@@ -3,9 +3,6 @@
 Production does not sync this database on every commit, because the Paxos log is the durable copy. A process crash
 keeps the last commit, but a power loss may revert to any commit since the last complete checkpoint. The simulation
 takes checkpoints at random and may revert to one of the latest two.
-
-The tables `sessions` and `answers` serve to deduplicate retried writes. A session identifies a client, and `answers`
-caches the responses to its writes.
 """
 
 import sqlite3

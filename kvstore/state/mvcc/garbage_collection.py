@@ -1,8 +1,5 @@
 """Deletion of the history that compaction has made unreadable.
 
-Each change of a key is a row of the history table. Row ids increase with each change. A row's header holds the row's
-own id (`row`) and the id of the same key's `previous` row. A row with version 0 is a tombstone.
-
 A *pinned* revision is one that a running read still needs.
 """
 
@@ -26,7 +23,7 @@ class _Pass:
 class GarbageCollector:
     """Deletes, in small steps, the rows that compaction made unreadable.
 
-    Collection is local to a replica and does not affect the running hash by which replicas compare their states.
+    Collection is local to a replica and does not affect the state hash.
 
     After a compaction at revision C, each key keeps its newest row up to C and all later ones. A pass visits only the
     rows added since the previous compaction, and deletes the row that each one replaced. Tombstones older than C are

@@ -1,8 +1,7 @@
 """Scans of the history in revision order: the events for watches, and etcd's HashKV.
 
-Each change of a key is a row of the history table, and its *record* is the encoded `KeyValue`. After a compaction,
-garbage collection deletes old rows gradually. All changes from `first_intact_revision` on still exist. Row ids
-increase with the revision, and `first_row_id_after(r)` is the id that follows the rows of revision r.
+After a compaction, garbage collection deletes old rows gradually. All changes from `first_intact_revision` on still
+exist.
 """
 
 import sqlite3

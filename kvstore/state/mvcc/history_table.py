@@ -1,7 +1,7 @@
 """The append-only `revisions` table, with its write buffer, checksums and caches.
 
-A *row* is one change of one key. It holds the key, a few integers (its `RowHeader`) and a *record*: the encoded
-`KeyValue` that responses are made of. Row ids increase with revisions. Rows never change, so the caches need no
+A *row* is one change of one key. It holds the key, a few integers (its *header*, a `RowHeader`) and a record (see
+`encoding`). *Row ids* increase with each change, and so with revisions. Rows never change, so the caches need no
 invalidation.
 
 Each row has two checksums, so that the key index can be loaded without reading any value. Both are seeded with the

@@ -1,10 +1,9 @@
 """The in-memory key index: every key's newest row, and the keys in order.
 
 As in etcd, the index is never stored. It is derived from the `revisions` table when the database is opened, so a write
-only appends to that table. The table has one row for each put or deletion of a key, with ids that increase over time.
+only appends to that table.
 
-The index holds the *header* of each key's newest row: its id, revisions, version and lease (see
-`history_table.RowHeader`). Headers are kept packed into bytes: an object per key would triple the memory and
+The index holds the header of each key's newest row, packed into bytes: an object per key would triple the memory and
 lengthen the pauses of Python's garbage collector.
 
 A deleted key stays in the index until compaction removes its tombstone, but is listed apart from the live keys.

@@ -1,17 +1,10 @@
 """The MVCC key space: the append-only table of changes, and the index that finds keys in it.
 
-A row's *header* holds its id, revisions, version, lease and links to earlier rows of its key. The index has the header
-of each key's newest row, *packed* into bytes. A read at an older revision starts from the current index and corrects
-only the keys that have changed since, by following their rows' links backwards. Row ids increase with revisions, so a
-revision is converted to an exclusive bound on row ids by bisection.
+The index has the packed header of each key's newest row. A read at an older revision starts from the current index and
+corrects only the keys that have changed since, by following their rows' links backwards. The revision is converted to
+an exclusive bound on row ids by bisection.
 
-A *write transaction* consists of the writes between two `end_write_txn` calls. They share a new revision. Methods that
-return `Resumable` are generators that the caller can pause. They yield the estimated cost of each step in units of
-work. One unit is about the cost of writing a small row, so counts of cheaper operations are divided by a constant.
-
-A *record* is a row's encoded `KeyValue`. A row links to its key's preceding row in `previous`. To shorten long walks,
-`skip_count` numbers a key's rows modulo `KEY_CHANGES_PER_SKIP_LINK`, and `skip_link` leads to the last earlier row
-numbered 0. A row with version 0 is a tombstone.
+A *write transaction* consists of the writes between two `end_write_txn` calls. They share a new revision.
 """
 
 from collections import Counter

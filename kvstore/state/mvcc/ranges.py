@@ -1,12 +1,7 @@
 """Range reads with all options of etcd's `KV.Range`.
 
-The key index supplies the keys and their *headers*: the revisions, version, lease and value length. Counts, filters and
-`keys_only` need nothing else. Key-value pairs are stored as *records* (encoded `KeyValue` messages), which are
-concatenated into a response without being parsed. A *row* is one stored change of one key; row ids increase with
-revisions.
-
-Methods that return `Resumable` yield the estimated cost of each step, in units of about one small row write, so that
-the caller can pause them. Reading or filtering a key costs only a fraction of a unit.
+The key index supplies the keys and their headers. Counts, filters and `keys_only` need nothing else. Records are
+concatenated into a response without being parsed.
 
 `count` is the number of keys in the range, regardless of `limit` and the revision filters. There are two differences
 from etcd. Ties in the sort order are broken by key, so that all replicas agree. And the limit always applies after

@@ -50,14 +50,14 @@ class _Admin:
         """Start an archiver that brings an archive up to date and exits."""
         return self._start("archive", ",".join(cluster.endpoints_leader_first()), url, "--once")
 
-    def restore(self, url: str) -> Json:
-        """Restore the latest state, and return the number of keys, the time taken and the peak memory."""
-        directory, start = self._new_directory(), time.monotonic()
-        rss_bytes = _wait_for_peak_rss(self._start("restore", url, "--data-dir", str(directory)))
-        seconds, state = time.monotonic() - start, open_state_read_only(directory / "state.db")
+    def restore(self, url: str) -> int:
+        """Restore the latest state, and return the number of keys."""
+        directory = self._new_directory()
+        _wait_for_peak_rss(self._start("restore", url, "--data-dir", str(directory)))
+        state = open_state_read_only(directory / "state.db")
         (keys,) = state.execute("SELECT count(*) FROM revisions").fetchone()  # each key is written once
         state.close()
-        return {"keys": keys, "seconds": seconds, "rss_bytes": rss_bytes}
+        return int(keys)
 
     def _new_directory(self) -> Path:
         return Path(self._harness.enter_context(tempfile.TemporaryDirectory(dir=self._harness.scratch)))
@@ -111,7 +111,7 @@ def _lose_all_nodes(harness: Harness, admin: _Admin) -> Json:
     seconds = 2 * _LOSS_MAX_S + random.random()  # ends anywhere between two segments
     ages_s = asyncio.run(_write_until_disaster(cluster, seconds, bytes(harness.settings.value_bytes)))
     archiver.kill()  # it may have run on one of the lost machines
-    lost = ages_s[admin.restore(url)["keys"] :]
+    lost = ages_s[admin.restore(url) :]
     return {"per_second": len(ages_s) / seconds, "lost_writes": len(lost), "lost_s": max(lost, default=0)}
 
 
@@ -147,10 +147,10 @@ def _measure_memory(harness: Harness) -> Json:
     with ThreadPoolExecutor() as pool:
         restores = list(pool.map(admin.restore, (log_url, base_url)))
     data: Json = {"keys": keys}
-    for source, rss_bytes, restore in zip(("log", "base"), archiver_bytes, restores, strict=True):
-        if restore["keys"] != keys:
-            raise BenchmarkError(f"the restore from the {source} has {restore['keys']:,} of {keys:,} keys")
-        data[source] = restore | {"archiver_rss_bytes": rss_bytes}
+    for source, rss_bytes, restored_keys in zip(("log", "base"), archiver_bytes, restores, strict=True):
+        if restored_keys != keys:
+            raise BenchmarkError(f"the restore from the {source} has {restored_keys:,} of {keys:,} keys")
+        data[source] = {"archiver_rss_bytes": rss_bytes}
     return data
 
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from kvproto.command_pb2 import Entry
 
 from kvstore.replica.config import Overloaded
-from kvstore.replica.steps import WriteApplied, WriteFailed, WriteOutcome
+from kvstore.replica.steps import WriteApplied, WriteFailed
 from kvstore.replica.writes import WritePipeline
 from kvstore.state.put_batch import count_requests
 from kvstore.state.results import Rejection, Result
@@ -144,7 +144,7 @@ class NodeSession:
                 continue
             self._pending_count -= self._pending.pop(request_id).request_count
             if rejection is not None and rejection.outcome_unknown:
-                responses.append(WriteFailed(request_id, WriteOutcome.UNKNOWN))
+                responses.append(WriteFailed(request_id))
             else:
                 responses.append(WriteApplied(request_id, result))
         return responses

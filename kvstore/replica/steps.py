@@ -6,7 +6,6 @@ such as etcdctl.
 The classes that are created for every request are not frozen, because frozen dataclasses are much slower to create.
 """
 
-import enum
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
@@ -69,15 +68,6 @@ class StateQuarantined:
     alarm_decided: bool
 
 
-class WriteOutcome(enum.Enum):
-    """What is known about a write that has no result."""
-
-    NOT_PROPOSED = "not proposed"
-    """The write will never be applied and is safe to retry."""
-    UNKNOWN = "unknown"
-    """The write may have been applied, may still be, or may never be."""
-
-
 @dataclass(slots=True)
 class WriteApplied:
     """A sessionless write was applied on this node. The result may be a rejection."""
@@ -88,10 +78,9 @@ class WriteApplied:
 
 @dataclass(frozen=True, slots=True)
 class WriteFailed:
-    """A sessionless write will get no result from this node."""
+    """A sessionless write will get no result from this node. It may have been applied, may still be, or never."""
 
     request_id: int
-    outcome: WriteOutcome
 
 
 @dataclass(slots=True)

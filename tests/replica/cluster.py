@@ -35,7 +35,6 @@ from kvstore.replica.steps import (
     Step,
     WriteApplied,
     WriteFailed,
-    WriteOutcome,
 )
 from kvstore.sim.checkers.consensus import ConsensusChecker
 from kvstore.sim.checkers.invariants import InvariantTracker
@@ -123,7 +122,7 @@ class Member(Machine):
     def start(self) -> None:
         self.results: dict[int, Result] = {}
         """Results of sessionless writes, by request id."""
-        self.failures: dict[int, WriteOutcome] = {}
+        self.failures: set[int] = set()
         self.allowed_reads: dict[int, int] = {}
         """The number of applied slots (`applied_end`) when each read was allowed, by request id."""
         self.lease_ttls: dict[int, Mapping[int, int]] = {}
@@ -172,11 +171,11 @@ class Member(Machine):
     def _record(self, response: ClientResponse) -> None:
         match response:
             case WriteApplied(request_id, result):
-                assert request_id not in self.results | self.failures, "duplicate response"
+                assert request_id not in self.results.keys() | self.failures, "duplicate response"
                 self.results[request_id] = result
-            case WriteFailed(request_id, outcome):
-                assert request_id not in self.results | self.failures, "duplicate response"
-                self.failures[request_id] = outcome
+            case WriteFailed(request_id):
+                assert request_id not in self.results.keys() | self.failures, "duplicate response"
+                self.failures.add(request_id)
             case ReadAllowed(request_id):
                 assert request_id not in self.allowed_reads, "duplicate response"
                 self.allowed_reads[request_id] = self.store.applied_end

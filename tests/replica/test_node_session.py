@@ -12,7 +12,6 @@ from kvproto.etcd.rpc_pb2 import PutResponse
 
 from kvstore.replica.config import Overloaded
 from kvstore.replica.messages import Forward, ForwardRejected
-from kvstore.replica.steps import WriteOutcome
 from kvstore.sim.workloads.actions import expand_put_batches
 from kvstore.state.results import PutBatchResult
 from tests.replica.cluster import Cluster, Member, forwards_of, lose_forwards, proposed_batches, put
@@ -94,7 +93,7 @@ def test_expired_node_session_is_replaced_transparently(cluster: Cluster) -> Non
     cluster.run_until(lambda: set(request_ids) <= set(follower.results))
     assert cluster.now - started_at < 0.1
     assert all(isinstance(follower.results[request_id], PutResponse) for request_id in request_ids)
-    assert follower.failures == {}
+    assert not follower.failures
     assert [leader.times_put(f"k{number}") for number in range(3)] == [1, 1, 1]
     assert isinstance(cluster.write(follower, put("l")), PutResponse)
 
@@ -106,7 +105,7 @@ def test_write_resent_into_expired_session_has_unknown_outcome(cluster: Cluster)
     expire_all_sessions(leader)
     cluster.run_until(lambda: request_id in follower.failures)
     assert len(forwards_of(cluster, "k")) == 2
-    assert follower.failures == {request_id: WriteOutcome.UNKNOWN}
+    assert follower.failures == {request_id}
     assert follower.value("k") is None
     assert isinstance(cluster.write(follower, put("l")), PutResponse), "later writes use a new session"
 
@@ -170,7 +169,7 @@ def test_put_batch_resent_into_expired_session_has_unknown_outcome(cluster: Clus
     lose_forwards(cluster, follower)
     expire_all_sessions(leader)
     cluster.run_until(lambda: request_id in follower.failures)
-    assert follower.failures == {request_id: WriteOutcome.UNKNOWN}
+    assert follower.failures == {request_id}
 
 
 def test_write_cancelled_while_queued_is_never_proposed() -> None:

@@ -116,7 +116,7 @@ def test_proposal_covered_by_snapshot_is_resent(cluster: Cluster) -> None:
     end = Slot(old.store.applied_end + 1)
     old.paxos.on_snapshot_installed(decided_end=end, configurations=configurations, now=cluster.now)
     cluster.run_loop_iteration(old.node_id)
-    assert old.failures == {}
+    assert not old.failures
     assert old.replica._proposals.in_flight == {}
     assert old.replica.writes.queued_count == 1
     assert not old.replica.cancel_write(request_id), "it may have been applied"
@@ -137,7 +137,7 @@ def test_writes_survive_repeated_leadership_transfers() -> None:
     assert all(isinstance(member.results[request_id], PutResponse) for member, request_id, _ in writes)
     cluster.run_until(cluster.converged)
     assert {cluster[1].times_put(key) for _, _, key in writes} == {1}
-    assert [member.failures for member in cluster.up] == [{}, {}, {}]
+    assert [member.failures for member in cluster.up] == [set()] * 3
 
 
 def test_write_of_previous_incarnation_does_not_complete_reused_request_id(cluster: Cluster) -> None:

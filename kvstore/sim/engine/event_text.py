@@ -71,21 +71,21 @@ def describe(value: object) -> str:
             return f"configuration {value.epoch} ({label(value)})"
         case enum.Enum():
             return value.name
-        case Ballot() | int() | None:
+        case Ballot():
             return str(value)
         case float():
             return f"{value:.6f}"
-        case str():
-            return repr(value)
         case bytes():
             text = value.decode("latin-1")
             return repr(text) if text.isascii() and text.isprintable() else value.hex()[:_HASH_DIGITS]
         case Mapping():
             return "{" + ", ".join(f"{describe(key)}: {describe(value[key])}" for key in sorted(value)) + "}"
-        case Sequence():
+        case Sequence() if not isinstance(value, str):
             return f"[{', '.join(map(describe, value))}]"
-        case _:
+        case _ if is_dataclass(value) or isinstance(value, Message):
             return f"{type(value).__name__}({_format_fields(_fields_set(value))})"
+        case _:
+            return repr(value)
 
 
 def label(value: object) -> str:
@@ -133,7 +133,7 @@ def _join_labels(values: Iterable[object]) -> str:
 def _fields_set(value: object) -> dict[str, object]:
     if isinstance(value, Message):
         return {field.name: content for field, content in value.ListFields()}
-    assert is_dataclass(value), f"cannot format a {type(value).__name__}"
+    assert is_dataclass(value)
     return {field.name: content for field in fields(value) if (content := getattr(value, field.name)) != field.default}
 
 

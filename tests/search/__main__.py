@@ -1,7 +1,8 @@
 """The command line of the search."""
 
 import sys
-import time
+from concurrent.futures import ProcessPoolExecutor
+from functools import partial
 from math import inf
 
 import click
@@ -9,7 +10,7 @@ from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 
 from tests.search.explorer import Explorer, Result
-from tests.search.mutants import safety_mutants, search_with
+from tests.search.mutants import OUT_OF_REACH, safety_mutants, search_with
 from tests.search.scopes import COMPLETE_SCOPES, SCOPES, Scope
 
 
@@ -44,26 +45,34 @@ def run(names: tuple[str, ...], seconds: float | None) -> None:
 
 @main.command()
 @click.argument("words", nargs=-1)
+@click.option("--jobs", type=click.IntRange(1), help="Number of processes.  [default: one per processor]")
 @click.option("--verbose", is_flag=True, help="Print each counterexample.")
-def mutants(words: tuple[str, ...], *, verbose: bool) -> None:
+def mutants(words: tuple[str, ...], *, jobs: int | None, verbose: bool) -> None:
     """Count the core's safety mutants that the scopes which finish catch.
 
     WORDS select the mutants whose description contains one of them. A survivor takes as long as all those scopes.
     """
-    selected = [mutant for mutant in safety_mutants() if any(each in mutant.description for each in words or [""])]
+    selected = [description for description in safety_mutants() if any(each in description for each in words or [""])]
     if not selected:
         raise click.UsageError(f"no safety mutant of the core matches {' or '.join(words)}")
-    caught, started_at = 0, time.process_time()
-    with _progress_bar() as progress:
-        for mutant in progress.track(selected, description="mutants"):
-            found = search_with(mutant, COMPLETE_SCOPES)
-            if found is None:
-                print(f"survives  {mutant.description}", flush=True)
-                continue
-            caught += 1
-            summary = f"{found.violation.invariant} in {found.scope.name}, {len(found.steps)} steps"
-            print(f"caught    {mutant.description}: {found if verbose else summary}", flush=True)
-    click.echo(f"{caught} of {len(selected)} caught in {time.process_time() - started_at:.0f} s")
+    caught = 0
+    with ProcessPoolExecutor(jobs) as pool, _progress_bar() as progress:
+        outcomes = zip(selected, pool.map(partial(_try_mutant, verbose=verbose), selected), strict=True)
+        for description, (is_caught, text) in progress.track(outcomes, len(selected), description="mutants"):
+            caught += is_caught
+            print(f"{'caught  ' if is_caught else 'survives'}  {description}: {text}", flush=True)
+    click.echo(f"{caught} of {len(selected)} caught")
+
+
+def _try_mutant(description: str, *, verbose: bool) -> tuple[bool, str]:
+    """Return whether the search catches the mutant, and how."""
+    if description in OUT_OF_REACH:
+        return False, "not searched, as it needs other members"
+    found = search_with(safety_mutants()[description], COMPLETE_SCOPES)
+    if found is None:
+        return False, "no scope fails"
+    summary = f"{found.violation.invariant} in {found.scope.name}, {len(found.steps)} steps"
+    return True, str(found) if verbose else summary
 
 
 def _search_with_progress_bar(scope: Scope, seconds: float | None) -> Result:

@@ -26,16 +26,31 @@ LIVENESS_MUTANTS: Final = frozenset(
 )
 """The mutants of the core in those modules that can only delay or prevent progress."""
 
+OUT_OF_REACH: Final = frozenset(
+    {
+        "treats half of the voters as a majority",
+        "counts the votes of non-voting members",
+        "uses a configuration before it takes effect",
+        "activates a configuration without the reconfiguration delay",
+        "proposes before the new configuration's voters have promised",
+        "counts votes in the newest configuration instead of the slot's",
+        "lets an outdated configuration undo a change",
+        "takes a shared vote and its own for a quorum of any voters",
+        "counts a shared vote in a slot whose voters are unknown",
+    }
+)
+"""The safety mutants that change nothing for three fixed voters. They count as missed, without being searched."""
 
-def safety_mutants() -> list[Mutant]:
-    """Return the mutants that edit only `kvstore.paxos` and remove something that safety rests on."""
-    return [
-        mutant
+
+def safety_mutants() -> dict[str, Mutant]:
+    """Return, by description, the mutants that edit only `kvstore.paxos` and remove something that safety rests on."""
+    return {
+        mutant.description: mutant
         for module in _MODULES
         for mutant in module.MUTANTS
         if all(edit.location.startswith("paxos.") for edit in mutant.edits)
         and mutant.description not in LIVENESS_MUTANTS
-    ]
+    }
 
 
 def search_with(mutant: Mutant, scopes: Iterable[Scope]) -> Counterexample | None:

@@ -12,10 +12,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-from kvstore.paxos import AcceptorId, CatchUp, Heartbeat, HeartbeatReply
-from tests.search.driver import NODES, Campaign, Crash, Deliver, Node, Propose, Read, Step
+from kvstore.paxos import AcceptorId, CatchUp, Heartbeat, HeartbeatReply, Nack
+from tests.search.driver import NODES, Campaign, Crash, Deliver, HandOver, Node, Propose, Read, Step, Timeout
 
 A, B, C = NODES
+BETWEEN_A_AND_B: Final = ((A, B), (B, A))
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,7 +26,7 @@ class Scope:
     Attributes:
         inputs: What may happen, each at most once and at any time. An input is a choice of one of its steps.
         lost: Types of messages that never arrive.
-        cut: Nodes that cannot reach each other.
+        cut: The (sender, receiver) pairs whose messages never arrive.
         blocks_on_writes: Whether a node with a pending write can only sync or crash.
         rewrites_max: How many records a node may write that it has written before. An acceptor logs each copy of an
             Accept for a value that it knows to be chosen, so without a bound its log could grow for ever.
@@ -36,14 +37,14 @@ class Scope:
     description: str
     inputs: tuple[tuple[Step, ...], ...]
     lost: tuple[type, ...] = ()
-    cut: tuple[AcceptorId, ...] = ()
+    cut: tuple[tuple[AcceptorId, AcceptorId], ...] = ()
     blocks_on_writes: bool = False
     rewrites_max: int = 0
     settings: Mapping[str, object] = field(default_factory=dict)
 
     def loses(self, delivery: Deliver) -> bool:
         """Return whether a message never arrives."""
-        return isinstance(delivery.message, self.lost) or (delivery.sender in self.cut and delivery.node in self.cut)
+        return isinstance(delivery.message, self.lost) or (delivery.sender, delivery.node) in self.cut
 
     def is_blocked(self, node: Node) -> bool:
         """Return whether `node` can only sync or crash."""
@@ -77,26 +78,26 @@ COMPLETE_SCOPES: Final = (
         "deposed-reader",
         "Node 1 serves a read of its own and one of node 3, while node 2 takes over and writes.",
         _RIVALS + each(_Y, Read(A, leader=A), Read(C, leader=A)),
-        cut=(A, B),
+        cut=BETWEEN_A_AND_B,
     ),
     Scope(
         "two-values",
         "Nodes 1 and 2 each campaign and propose a value.",
         _RIVALS + each(_X, _Y),
         lost=(HeartbeatReply,),
-        cut=(A, B),
+        cut=BETWEEN_A_AND_B,
     ),
     Scope(
         "shared-vote-read",
         "Node 1 shares its vote with node 3, and serves a read.",
         each(Campaign(A), _X_FOR_C, Read(A, leader=A)),
-        cut=(A, B),
+        cut=BETWEEN_A_AND_B,
     ),
     Scope(
         "new-reader",
         "Node 2 takes over from node 1, which has written, and serves a read of node 3.",
         _RIVALS + each(_X_FOR_C, Read(C, leader=B)),
-        cut=(A, B),
+        cut=BETWEEN_A_AND_B,
         blocks_on_writes=True,
     ),
     Scope(
@@ -104,7 +105,7 @@ COMPLETE_SCOPES: Final = (
         "Nodes 1 and 2 each campaign, propose a value and share their vote with node 3.",
         _RIVALS + each(_X_FOR_C, _Y_FOR_C),
         lost=(HeartbeatReply,),
-        cut=(A, B),
+        cut=BETWEEN_A_AND_B,
         blocks_on_writes=True,
     ),
     Scope(
@@ -112,7 +113,7 @@ COMPLETE_SCOPES: Final = (
         "Node 1 campaigns twice, proposes two values and crashes.",
         each(Campaign(A), Campaign(A), _X, _Z) + crash_of(A),
         lost=_ALL_BUT_THE_TWO_PHASES,
-        cut=(A, B),
+        cut=BETWEEN_A_AND_B,
         blocks_on_writes=True,
     ),
     Scope(
@@ -120,23 +121,56 @@ COMPLETE_SCOPES: Final = (
         "Node 1 has two slots in flight.",
         each(Campaign(A), _X, _Z),
         lost=(HeartbeatReply,),
-        cut=(A, B),
+        cut=BETWEEN_A_AND_B,
     ),
     Scope(
         "pages",
         "Node 2 takes over two slots from node 1, with one vote on each page of a promise.",
         _RIVALS + each(_X, _Z, _Y),
         lost=_ALL_BUT_THE_TWO_PHASES,
-        cut=(A, B),
+        cut=BETWEEN_A_AND_B,
         blocks_on_writes=True,
         settings={"page_entries_max": 1},
+    ),
+    Scope(
+        "window",
+        "Node 2 takes over two slots from node 1, with room for one slot in flight.",
+        _RIVALS + each(_X, _Z),
+        lost=_ALL_BUT_THE_TWO_PHASES,
+        cut=BETWEEN_A_AND_B,
+        blocks_on_writes=True,
+        settings={"inflight_slots_max": 1, "reconfig_delay_slots": 1},
     ),
     Scope(
         "three-ballots",
         "Nodes 1 and 2 each campaign and propose a value, and node 1 campaigns again.",
         _RIVALS + each(Campaign(A), _X, _Y),
         lost=_ALL_BUT_THE_TWO_PHASES,
-        cut=(A, B),
+        cut=BETWEEN_A_AND_B,
+        blocks_on_writes=True,
+    ),
+    Scope(
+        "overruled",
+        "Nodes 1 and 2 each campaign and propose a value. Node 1 hears from node 2, but cannot answer.",
+        _RIVALS + each(_X, _Y),
+        lost=(HeartbeatReply, CatchUp, Nack),
+        cut=((A, B),),
+        blocks_on_writes=True,
+    ),
+    Scope(
+        "pre-vote",
+        "Node 1 times out and runs a pre-vote, node 2 campaigns, and each proposes a value.",
+        each(Timeout(A), Campaign(B), _X, _Y),
+        lost=(HeartbeatReply, CatchUp),
+        cut=BETWEEN_A_AND_B,
+        blocks_on_writes=True,
+    ),
+    Scope(
+        "handover",
+        "Node 1 hands over to node 3, and each proposes a value.",
+        each(Campaign(A), _X, HandOver(A, target=C), Propose(C, b"y")),
+        lost=_ALL_BUT_THE_TWO_PHASES,
+        cut=BETWEEN_A_AND_B,
         blocks_on_writes=True,
     ),
     Scope(
@@ -150,7 +184,7 @@ COMPLETE_SCOPES: Final = (
         "Nodes 1 and 2 each campaign and propose a value, and any node crashes.",
         _RIVALS + each(_X, _Y) + crash_of(A, B, C),
         lost=(HeartbeatReply,),
-        cut=(A, B),
+        cut=BETWEEN_A_AND_B,
         blocks_on_writes=True,
     ),
 )

@@ -9,7 +9,7 @@ import pytest
 from kvstore.paxos import CatchUp, Heartbeat, HeartbeatReply
 from tests.search.driver import NODES, Campaign, Crash, Decision, Deliver, Event, Node, Propose, Step, Sync, Vote
 from tests.search.explorer import Explorer
-from tests.search.scopes import SCOPES, A, B, C, Scope, crash_of, each
+from tests.search.scopes import BETWEEN_A_AND_B, SCOPES, A, B, C, Scope, crash_of, each
 from tests.search.snapshots import Copy, RepeatedItem, Snapshot, Snapshots
 
 
@@ -60,8 +60,8 @@ _TWO_LEADERS = each(Campaign(A), Campaign(B), Propose(A, b"x"), Propose(B, b"y")
 @pytest.mark.parametrize(
     "scope",
     [
-        Scope("one leader", "", _ONE_LEADER + crash_of(C), lost=(HeartbeatReply,), cut=(A, B)),
-        Scope("two leaders", "", _TWO_LEADERS, lost=(Heartbeat, CatchUp), cut=(A, B), blocks_on_writes=True),
+        Scope("one leader", "", _ONE_LEADER + crash_of(C), lost=(HeartbeatReply,), cut=BETWEEN_A_AND_B),
+        Scope("two leaders", "", _TWO_LEADERS, lost=(Heartbeat, CatchUp), cut=BETWEEN_A_AND_B, blocks_on_writes=True),
     ],
     ids=lambda scope: scope.name,
 )

@@ -7,7 +7,7 @@ from tests.mutants.catalogue import MUTANTS
 from tests.mutants.mutant import Mutant
 from tests.search.__main__ import main
 from tests.search.explorer import Explorer
-from tests.search.mutants import LIVENESS_MUTANTS, search_with
+from tests.search.mutants import LIVENESS_MUTANTS, OUT_OF_REACH, search_with
 from tests.search.scopes import COMPLETE_SCOPES, SCOPES
 
 
@@ -60,5 +60,5 @@ def test_command_prints_a_shortest_counterexample() -> None:
     assert lines[-1].strip() == "decides 'x' in slot 0"
 
 
-def test_liveness_mutants_exist() -> None:
-    assert LIVENESS_MUTANTS.issubset(mutant.description for mutant in MUTANTS)
+def test_listed_mutants_exist() -> None:
+    assert (LIVENESS_MUTANTS | OUT_OF_REACH).issubset(mutant.description for mutant in MUTANTS)

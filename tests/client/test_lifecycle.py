@@ -324,6 +324,7 @@ with kvclient.Client(sys.argv[1], timeout=100) as client:
                 client.put("main", "1")
         except KeyboardInterrupt:
             interrupts += 1
+        client.put("main", "1")  # otherwise abandoned calls arrive faster than a busy machine can answer them
     print(interrupts > 0, client.get_prefix("", count_only=True).count >= 600)
 """
 

@@ -22,6 +22,7 @@ from kvstore.net.http2.frames import (
 from kvstore.net.http2.headers import RequestHeaders
 from kvstore.net.http2.sender import Sender
 from kvstore.net.http2.stream import (
+    MESSAGE_PREFIX_BYTES,
     CallRejected,
     CallStarted,
     Cancelled,
@@ -114,9 +115,10 @@ class Calls:
             self.end(stream_id, status, text)
 
     def consume(self, stream_id: int, size: int) -> None:
-        """Acknowledge `size` bytes of messages as processed, which lets the client send more."""
+        """Acknowledge one message of `size` bytes as processed, which lets the client send more."""
         stream = self.streams.get(stream_id)
         if stream is not None:
+            size += MESSAGE_PREFIX_BYTES
             stream.unconsumed_bytes -= size
             stream.charged_bytes -= size
             self.buffered_bytes -= size
@@ -183,7 +185,7 @@ class Calls:
         stream.messages_received += len(messages)
         for message in messages:
             self._emit_started(stream_id, stream)
-            stream.unconsumed_bytes += len(message)
+            stream.unconsumed_bytes += MESSAGE_PREFIX_BYTES + len(message)  # or empty ones would be free
             self.events.append(MessageReceived(stream_id, message))
         self._count_buffers(stream)
         if flags & END_STREAM:

@@ -137,7 +137,7 @@ class Stream:
     receive_window = 0
     """Bytes that the client may still send. Initialized together with `reader`."""
     unconsumed_bytes = 0
-    """Size of the messages that the application has not yet reported as processed, by calling `Calls.consume`."""
+    """Size of the messages, with their prefixes, that the application has not yet passed to `Calls.consume`."""
     header_bytes = 0
     """Memory used by the headers, unless they are shared through the connection's cache of decoded headers."""
     charged_bytes = 0

@@ -327,3 +327,19 @@ def test_stream_window_goes_negative_while_connection_is_blocked():
         pair.client.increment_flow_control_window(50_000)
         pair.exchange(acknowledge_data=False)
     assert pair.messages(call) == [bytes(90_000)]
+
+
+def test_empty_messages_use_up_the_receive_window():
+    pair = ClientServerPair()
+    call = pair.call(end=False)
+    pair.exchange()
+    window, messages = pair.client.local_flow_control_window(call), grpc_message(b"") * 2000
+    for _ in range(window // len(messages)):
+        pair.client.send_data(call, messages)
+        pair.exchange()
+    assert pair.client.local_flow_control_window(call) < len(messages)
+
+    for _ in pair.events[1:]:
+        pair.server.calls.consume(call, 0)
+    pair.exchange()
+    assert pair.client.local_flow_control_window(call) > window // 2

@@ -6,7 +6,7 @@ their own to the log (`kvstore.replica.leases`).
 
 import asyncio
 import secrets
-from collections.abc import AsyncGenerator, AsyncIterator, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Mapping
 from contextlib import nullcontext
 from typing import Any, Final
 
@@ -20,7 +20,6 @@ from kvproto.etcd.rpc_pb2 import (
     LeaseLeasesResponse,
     LeaseRevokeRequest,
     LeaseRevokeResponse,
-    LeaseStatus,
     LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse,
 )
@@ -31,6 +30,7 @@ from kvstore.api.method import Context
 from kvstore.callers import Account
 from kvstore.state.auth import PermissionDenied
 from kvstore.state.errors import RequestRejected
+from kvstore.state.leases import PAGE_LEASES
 from kvstore.state.resumable import Resumable
 
 PENDING_RENEWALS_MAX: Final = 1024
@@ -92,7 +92,7 @@ class LeaseService(Service):
                     if (batch := reader.result()) is None:
                         is_open = False
                         continue
-                    task = start([request.ID for request in batch])
+                    task = start(batch)
                     with leader_guard():
                         await asyncio.wait([task], timeout=_ORDERING_TIMEOUT_S)
                     if len(batch) > 1 and task.cancel():  # still running: renew one by one to isolate the slow lease
@@ -117,7 +117,7 @@ class LeaseService(Service):
         return await self._with_deadline(self._backend.keep_alive(lease_ids), context)
 
     def _check_lease_permissions(
-        self, lease_ids: list[int], context: Context, *, read: bool = False
+        self, lease_ids: Iterable[int], context: Context, *, read: bool = False
     ) -> Resumable[None]:
         """Deny access unless the caller may write all keys of the leases, or read them if `read` is set."""
         if not self._backend.store.auth.permissions(context.credential).is_root:
@@ -155,15 +155,25 @@ class LeaseService(Service):
         """List all leases, ordered by expiry. As in etcd, the caller needs read permission for all their keys."""
         await self._check_leader_and_cluster_id(context)
         await self.wait_for_read_index(context)
-        store = self._backend.store
-        response = LeaseLeasesResponse(leases=[LeaseStatus(ID=lease_id) for lease_id in store.leases.ids_by_expiry()])
-        response.header.revision = store.revision
-        if store.auth.is_enabled:
-            lease_ids = [lease.ID for lease in response.leases]
+        try:
+            response = await self.pacer.run(self._list, context.account)
+        except RequestRejected as error:
+            raise ApiError.from_rejection(error) from None
+        if self._backend.store.auth.is_enabled:
             await self._authorize_or_catch_up_and_retry(
-                lambda: self._check_lease_permissions(lease_ids, context, read=True), context
+                lambda: self._check_lease_permissions((each.ID for each in response.leases), context, read=True),
+                context,
             )
         return self._fill_header(response)
+
+    def _list(self) -> Resumable[LeaseLeasesResponse]:
+        response = LeaseLeasesResponse()
+        response.header.revision = self._backend.store.revision
+        for count, lease_id in enumerate((yield from self._backend.store.lease_ids_in_steps()), start=1):
+            response.leases.add(ID=lease_id)
+            if not count % PAGE_LEASES:
+                yield 1
+        return response
 
     def _keep_alive_response(self, lease_id: int, ttl_s: int) -> LeaseKeepAliveResponse:
         """Build a response. A TTL of 0 means that the lease does not exist."""
@@ -174,14 +184,14 @@ class LeaseService(Service):
 
 async def _batch_requests(
     requests: AsyncIterator[LeaseKeepAliveRequest], account: Account
-) -> AsyncGenerator[list[LeaseKeepAliveRequest]]:
-    """Read ahead in `requests`, and yield those received since the previous batch. Batches are never empty."""
-    queue: list[LeaseKeepAliveRequest] = []
+) -> AsyncGenerator[list[int]]:
+    """Read ahead in `requests`, and yield the lease ids received since the previous batch, at least one."""
+    queue: list[int] = []  # not the requests, which unknown fields can make large
     changed, has_space = asyncio.Event(), asyncio.Event()
 
     async def read() -> None:
         async for request in requests:
-            queue.append(request)
+            queue.append(request.ID)
             changed.set()
             while len(queue) >= PENDING_RENEWALS_MAX:
                 has_space.clear()

@@ -4,7 +4,9 @@ Which keys are attached to a lease is tracked elsewhere. Leases are stored on di
 size quota bounds their number.
 """
 
+import heapq
 import sqlite3
+from array import array
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final, NamedTuple
@@ -22,6 +24,10 @@ TTL_MIN_S: Final = 2
 TTL_MAX_S: Final = 9_000_000_000
 TICK_MS: Final = 400
 """While leases exist, the leader proposes a batch at least this often. A crash loses no more time than this."""
+PAGE_LEASES: Final = 512
+"""The leases that one step of listing them handles."""
+PAGE_UNITS: Final = 16
+"""What such a step costs. This stands for its memory, about 64 bytes per lease, with the response."""
 
 _DELETE: Final = "DELETE FROM leases WHERE id = ?"
 _CACHED_MAX: Final = 16_384
@@ -107,9 +113,22 @@ class Leases:
         """Return the leases, sorted by id."""
         return [Lease(id_, ttl_s) for id_, ttl_s, _ in self._read("ORDER BY id")]
 
-    def ids_by_expiry(self) -> list[int]:
-        """Return the ids of the leases, the first to expire first."""
-        return [id_ for id_, _, _ in self._read("ORDER BY expires_at_ms, id")]
+    def ids_by_expiry(self) -> Resumable[Iterator[int]]:
+        """Read the leases a page at a time. One that is granted or ends meanwhile may or may not be included.
+
+        Returns:
+            Their ids, the first to expire first.
+        """
+        pages: list[Iterator[tuple[int, int]]] = []
+        rows = list(self._read("ORDER BY id LIMIT ?", PAGE_LEASES))  # by id, which a renewal does not change
+        while rows:
+            expiries, ids = zip(*sorted([(expires_at_ms, id_) for id_, _, expires_at_ms in rows]), strict=True)
+            pages.append(zip(array("q", expiries), array("q", ids), strict=True))  # an eighth of the size of tuples
+            if len(rows) < PAGE_LEASES:
+                break
+            yield PAGE_UNITS
+            rows = list(self._read("WHERE id > ? ORDER BY id LIMIT ?", rows[-1][0], PAGE_LEASES))
+        return (id_ for _, id_ in heapq.merge(*pages))
 
     def get(self, lease_id: int) -> Lease | None:
         """Return the lease, or None if it does not exist."""

@@ -652,6 +652,10 @@ class Store:
         """
         return (yield from self._read(self._keyspace.lease_keys(lease_id)))
 
+    def lease_ids_in_steps(self) -> Resumable[Iterator[int]]:
+        """Run `Leases.ids_by_expiry`. Raise `ReadInterruptedBySnapshot` if a snapshot replaces the database."""
+        return self._read(self.leases.ids_by_expiry())
+
     def authorize_lease_in_steps(self, credential: int, lease_id: int, *, read: bool = False) -> Resumable[None]:
         """Check that a user may write all keys of a lease, or read them if `read` is set.
 

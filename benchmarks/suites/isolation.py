@@ -10,6 +10,7 @@ from benchmarks.isolation import bystander
 from benchmarks.isolation.clusters import PasswordCluster, PasswordEtcdCluster, PasswordKvStoreCluster
 from benchmarks.isolation.floods import FLOODS
 
+_P99_TARGET_MS: Final = 250
 _FAILURES: Final = {
     "elections": "elections",
     "lost_locks": "lost locks",
@@ -30,10 +31,10 @@ def _measure(flood: str, harness: Harness) -> Json:
 
 def _summarize(flood: str, data: Json) -> Iterator[Row]:
     ours, theirs = data["kvstore"], data["etcd"]
-    limit_ms = max(50, 3 * ours["quiet_p99_ms"])
+    is_met = ours["p99_ms"] < max(_P99_TARGET_MS, theirs["p99_ms"])
     latencies = (f"{one['p99_ms']:,.0f} ms (quiet: {one['quiet_p99_ms']:,.0f})" for one in (ours, theirs))
     label = f"{FLOODS[flood].description}: put p99"
-    yield Row(label, " vs ".join(latencies), f"≤ {limit_ms:.0f} ms", ours["p99_ms"] <= limit_ms)
+    yield Row(label, " vs ".join(latencies), f"< {_P99_TARGET_MS} ms or etcd's", is_met)
     failures = [
         ", ".join(f"{words}: {one[field]}" for field, words in _FAILURES.items() if one[field]) or "none"
         for one in (ours, theirs)

@@ -8,7 +8,7 @@ under way.
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import cached_property
 from typing import Final, Protocol, TypeVar
 
@@ -27,7 +27,7 @@ from kvstore.api.errors import (
 )
 from kvstore.api.method import Context, Policy
 from kvstore.api.pacing import ReadPacer, run_in_slices
-from kvstore.callers import write_units
+from kvstore.callers import Ticket, write_units
 from kvstore.state.errors import RequestRejected
 from kvstore.state.limits import SMALL_COMMAND_BYTES
 from kvstore.state.put_batch import count_requests
@@ -195,6 +195,7 @@ class Service:
         self._request_timeout_s = request_timeout_s
         self._deadlines = Deadlines(is_busy=lambda: backend.store.is_slot_partly_applied)
         self.pacer = ReadPacer()
+        self._abandoned: set[asyncio.Task[None]] = set()  # see `leave_window_when_applied`
 
     @cached_property
     def _no_leader_monitor(self) -> NoLeaderMonitor:
@@ -264,7 +265,7 @@ class Service:
             ticket = window.try_enter(account, units) or await window.wait(account, units)
         except asyncio.CancelledError:
             raise (NoLeader if self._backend.status().leader is None else NotProposed) from None
-        is_applied, reserved_bytes = False, 0
+        reserved_bytes = 0
         try:
             if extra_units * BYTES_PER_WORK_UNIT > SMALL_COMMAND_BYTES:
                 # Once the write is in the log, its response will be built whether or not there is room for it.
@@ -272,12 +273,45 @@ class Service:
                     raise TooManyRequests
                 account.hold(reserved_bytes := extra_units * BYTES_PER_WORK_UNIT)
             results = await self._backend.write_all(entries)
-            is_applied = True
-            return results
+        except asyncio.CancelledError:  # the backend raises another error if the write is certain not to be proposed
+            self.leave_window_when_applied([ticket], context)
+            raise
+        except BaseException:
+            window.leave(ticket, is_applied=False)
+            raise
         finally:
-            window.leave(ticket, is_applied=is_applied)
             if reserved_bytes:
                 account.hold(-reserved_bytes)
+        window.leave(ticket, is_applied=True)
+        return results
+
+    def leave_window_when_applied(self, tickets: list[Ticket], context: Context) -> None:
+        """Keep counting writes that nobody waits for, or cancelling them would let a caller fill the log.
+
+        Their results are not reported any more, so two linearizable reads stand in: the first takes a round trip to a
+        quorum, in which the writes ahead of it are decided, and the second waits until they are applied here.
+        """
+
+        async def wait() -> None:
+            with suppress(ApiError):
+                for _ in range(2):
+                    await self.wait_for_read_index(Context())
+
+        def cancel(_stopping: object) -> None:
+            task.cancel()
+
+        def leave(_task: object) -> None:
+            self._abandoned.remove(task)
+            if context.stopping is not None:
+                context.stopping.remove_done_callback(cancel)
+            for ticket in tickets:
+                context.account.scheduler.writes.leave(ticket, is_applied=False)
+
+        if tickets and not context.account.is_exempt:
+            self._abandoned.add(task := asyncio.create_task(wait()))
+            task.add_done_callback(leave)
+            if context.stopping is not None:
+                context.stopping.add_done_callback(cancel)
 
     async def _authorize_or_catch_up_and_retry(
         self, check: Callable[[], Resumable[None] | None], context: Context

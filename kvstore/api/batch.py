@@ -1,7 +1,7 @@
 """Batch handlers, which serve several unary calls of one method at once.
 
 A task, a deadline and a wake-up per call would cost more than executing a small request. The gRPC server therefore
-passes calls that arrive together, on one connection and with equal headers, to their method's `BatchHandler`. That
+passes calls that arrive together, from one caller and with equal headers, to their method's `BatchHandler`. That
 consists of a predicate, which says whether a request can be batched, and the function that serves a batch. Clients get
 the same responses as from the method's ordinary handler. A batch is not a transaction: each write has its own outcome.
 """
@@ -96,6 +96,8 @@ class BatchService(KvService):
         """Read all keys after waiting once for the local state to reach the leader's read index."""
         await self._check_leader_and_cluster_id(context)
         await self.wait_for_read_index(context)
+        if not context.account.has_room():
+            await context.has_room_after_waiting()
         return self._encode_gets(gets, context)
 
     def _encode_gets(self, gets: Sequence[RangeRequest], context: Context) -> BatchResponses:
@@ -104,11 +106,15 @@ class BatchService(KvService):
         found = RangeResponse.FromString(not_found)
         found.count = 1
         kv = found.kvs.add()
-        keys = [request.key for request in gets]
+        keys, had_room = [request.key for request in gets], False
         for key, result in zip(keys, self.get_all(keys, context.credential), strict=True):
             if not context.can_buffer_response():  # too many responses are waiting to be sent
+                if had_room:
+                    return  # the rest get their chance to wait
                 yield TooManyRequests()
-            elif isinstance(result, RequestRejected):
+                continue
+            had_room = True
+            if isinstance(result, RequestRejected):
                 yield ApiError.from_rejection(result)
             else:
                 kv.key = key

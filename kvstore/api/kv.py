@@ -36,7 +36,7 @@ from kvstore.api.base import ResponseT, Service
 from kvstore.api.errors import ApiError, TooManyRequests
 from kvstore.api.method import Context
 from kvstore.api.pacing import result_if_cheap
-from kvstore.callers import write_units
+from kvstore.callers import WINDOW_UNITS, write_units
 from kvstore.state import txn_is_readonly
 from kvstore.state.errors import KeyNotProvided, LimitExceeded, RequestRejected, RequestTooLarge
 from kvstore.state.limits import REQUEST_BYTES_MAX, TXN_OPERATIONS_MAX, TXN_TOTAL_OPERATIONS_MAX
@@ -47,7 +47,6 @@ from kvstore.state.validation import check_delete_range, check_put, check_range,
 
 _STREAM_PAGE_BYTES: Final = 1 << 20
 _CHEAP_SCAN_UNITS: Final = 3
-_EXPENSIVE_UNITS: Final = 1024  # fills the write window while others write, so that such writes go one at a time
 _ENTRY_FIELDS: Final = {PutRequest: "put", DeleteRangeRequest: "delete_range", TxnRequest: "txn"}
 
 T = TypeVar("T")
@@ -221,7 +220,7 @@ class KvService(Service):
             raise
         except RequestRejected:
             read_bytes = 0
-        return _EXPENSIVE_UNITS + write_units(0, read_bytes)
+        return WINDOW_UNITS + write_units(0, read_bytes)  # so that a caller's expensive writes go one at a time
 
     def _read_units(self, request: Message) -> int:
         """Return what the values that a write reads from single keys count towards the write window."""
@@ -232,14 +231,19 @@ class KvService(Service):
 
         Raises:
             RequestRejected: If the request is invalid or forbidden, or its revision is unavailable.
-            TooManyRequests: If too many of the caller's responses are waiting to be sent.
+            TooManyRequests: If the connection has no room for the response, and reading others would not make any.
         """
         start = partial(self._authorized, steps, request, context)
-        if type(request) is RangeRequest and not request.range_end:
-            if context.account.is_slice_over():
-                await asyncio.sleep(0)
-            return finish(start())  # one key needs no pacing
-        return await self.pacer.run(start, context.account)  # which may abandon the read and start it again
+        while True:
+            try:
+                if type(request) is not RangeRequest or request.range_end:
+                    return await self.pacer.run(start, context.account)  # which may abandon the read and start it again
+                if context.account.is_slice_over():
+                    await asyncio.sleep(0)
+                return finish(start())  # one key needs no pacing
+            except TooManyRequests:
+                if not (await context.has_room_after_waiting() and context.can_buffer_response()):
+                    raise
 
     def _authorized(self, steps: Callable[[Any], Resumable[T]], request: Message, context: Context) -> Resumable[T]:
         if not context.can_buffer_response():

@@ -1,4 +1,4 @@
-"""Isolation between callers: each is charged the time and memory that it costs, and they take turns at the event loop.
+"""Isolation between callers: each is charged the time and memory that it costs, and a flood gets what the others leave.
 
 A *caller* is a user or, where there is no user, a host. Every connection has an `Account`, and the accounts form a
 tree:
@@ -7,27 +7,38 @@ tree:
           ├─ host 10.0.0.7 ───────────────── connections    (while authentication is off)
           └─ anonymous pool of a port ── host ── connections    (before login)
 
-**Time.** Whatever a connection causes runs in *slices*: one piece of its input, or one step of one of its tasks. The
-slices of all callers together get a *round* of a few milliseconds, after which the loop is left to consensus, peers and
-probes. When slices are waiting, the next one comes from the branch of the tree that has used the least time, at every
-level. Opening more connections thus gains a caller nothing, and a caller that is alone gets every round.
+**Time.** Whatever a connection causes runs in *slices*: one piece of its input, or one step of one of its tasks. Slices
+run as they come until they have kept the loop for a whole *turn*. Then comes a *pause* for consensus and peers, in
+which only *light* connections run: those that have used less than their share. The others are not read from until the
+next turn, which starts with the branch of the tree that has used the least time, at every level. Opening more
+connections thus gains a caller nothing, and a caller that is alone gets every turn.
 
-**Memory.** What a connection makes the node hold counts against its account, its caller and the node's limit. A caller
-that holds most of the limit has new calls refused. At the limit, the heaviest caller loses its heaviest connection.
-`MemoryGauge` measures the process, and lowers the limit by whatever the accounts have missed.
+**Memory.** What a connection makes the node hold counts against its account and the node's limit. A connection that
+holds more than is still free starts nothing new. At the limit, the heaviest caller loses its heaviest connection.
+`MemoryGauge` measures the process, and growth that no account has declared goes to the one in whose slice it happened.
 
 **Writes** cost most of their time after they have entered the log, where they can no longer be reordered. `WriteWindow`
 therefore makes them wait outside it.
 """
 
-from kvstore.callers.accounts import MEMORY_BYTES_MAX, UNMETERED, Account, CallerUsage, Group, Holding, Scheduler
+from kvstore.callers.accounts import (
+    MEMORY_BYTES_MAX,
+    TASK_BYTES,
+    UNMETERED,
+    Account,
+    CallerUsage,
+    Group,
+    Holding,
+    Scheduler,
+)
 from kvstore.callers.memory import ProcessMemory
-from kvstore.callers.write_window import SMALL_BATCH_REQUESTS, Ticket, write_units
+from kvstore.callers.write_window import WINDOW_UNITS, Ticket, write_units
 
 __all__ = [
     "MEMORY_BYTES_MAX",
-    "SMALL_BATCH_REQUESTS",
+    "TASK_BYTES",
     "UNMETERED",
+    "WINDOW_UNITS",
     "Account",
     "CallerUsage",
     "Group",

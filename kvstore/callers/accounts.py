@@ -1,8 +1,9 @@
 """The tree of accounts, and the scheduler that serves it.
 
-The order of turns is start-time fair queueing (Goyal, Vin and Cheng, 1996), which needs no estimate of a slice's
-length: a branch's *tag* grows by the time that its slices took, and the branch with the lowest tag goes next. A group's
-*clock* is the tag that it served last. A branch that was idle resumes from the clock, so idling earns no credit.
+The order of waiting slices is start-time fair queueing (Goyal, Vin and Cheng, 1996), which needs no estimate of a
+slice's length: a branch's *tag* grows by the time that its slices took, and the branch with the lowest tag goes next.
+A group's *clock* is the tag of a child that has used exactly its share. A child that uses less falls behind the clock,
+and is *light*. Idling earns it at most one slice of credit.
 """
 
 import asyncio
@@ -14,6 +15,8 @@ import time
 from collections import deque
 from collections.abc import Callable, Coroutine, Generator, Iterator
 from contextlib import contextmanager
+from contextvars import Context
+from functools import partial
 from typing import Any, Final, Generic, Literal, NamedTuple, TypeAlias, TypeVar
 
 from kvstore.callers.memory import MemoryGauge, ProcessMemory
@@ -23,35 +26,21 @@ logger = logging.getLogger(__name__)
 
 MEMORY_BYTES_MAX: Final = 512 << 20
 """The default of `--max-client-memory-bytes`."""
-SHORT_ROUND_S: Final = 0.002
-"""Time for the slices of one round, and the length at which a slice should end, while a light caller is competing."""
-LONG_ROUND_S: Final = 0.016
-"""The same while all active callers are about equally heavy. Longer rounds make larger batches."""
+TURN_S: Final = 0.025
+"""How long callers may keep the loop from everything else. After idle time or a slow disk write, they get up to two."""
+SLICE_S: Final = 0.005
+"""The length at which a slice should end."""
 TASK_BYTES: Final = 6 << 10
 """Approximate memory of a task with the frames, futures and context of a call."""
 
-_PAUSE_PASSES: Final = 8  # event loop passes between rounds; an iteration of the node loop takes several
-_REVIEW_S: Final = 0.05  # how often a busy scheduler chooses the length of its rounds
-_LIGHT_FOR_S: Final = 1.0  # how long rounds stay short after a light caller was active
-_LIGHT_CALLER_DIVISOR: Final = 1.5  # a caller is light if another uses this many times as much
-_LIGHT_SHARED_DIVISOR: Final = 4  # or if the work that callers share does, which may well be its own watches
-_LIGHT_ACCOUNT_DIVISOR: Final = 16  # and likewise a connection, which matters where one host runs several programs
-_OVERLONG_S: Final = 0.01  # after a longer slice, the heaviest caller rests while a light one is active
-_REST_MAX_S: Final = 0.1
-_DEBT_MAX_S: Final = 1.0  # how far a tag may run ahead of its group's clock
-_DEPARTURE_S: Final = 0.0005  # advances the clock, or a stream of new connections would starve the older ones
-_MEASURE_BYTES: Final = 1 << 20  # the process is measured after each round, and when the accounts have grown by this
-_ANONYMOUS_DIVISOR: Final = 8  # each anonymous pool may hold this fraction of the node's limit
-_SMALL_HOLDING_BYTES: Final = 256 << 10  # a connection that holds less is never refused a call
-_HELD_PER_FREE_MAX: Final = 3  # a caller is refused calls once it holds this many times the memory that is free
+_PAUSE_PASSES: Final = 8  # event loop passes between turns; an iteration of the node loop takes several
+_SMALL_BYTES: Final = 1 << 20  # less than this is no reason to hold a connection back, or to measure the process
 _IDLE_CALLERS_MAX: Final = 256  # callers without a connection whose totals are kept
-_SLOWED_S: Final = 0.02  # a caller counts as slowed for `_SLOWED_FOR_S` after it has waited this long without a break
-_SLOWED_FOR_S: Final = 5.0
-_SLOWED_LOAD_DIVISOR: Final = 4  # a caller that uses this many times less than another is not held back, only unlucky
+_SLOWED_FOR_S: Final = 5.0  # how long a caller is reported as slowed after it was held back
 
 T = TypeVar("T")
 Kind: TypeAlias = Literal["user", "host", "anonymous", "node"]
-_Turn: TypeAlias = "asyncio.Future[None]"
+_Slice: TypeAlias = Callable[[], object]
 
 
 class CallerUsage(NamedTuple):
@@ -61,7 +50,7 @@ class CallerUsage(NamedTuple):
     kind: Kind
     connections: int
     used_s: float
-    waited_s: float  # time during which it had a slice or a write waiting for its turn
+    waited_s: float  # time during which it had a slice or a write waiting
     held_bytes: int
     cut_offs: int
     is_slowed: bool
@@ -74,11 +63,10 @@ class _Branch:
         self.parent = parent
         self.used_s = 0.0
         self.held_bytes = 0
-        self.tag = 0.0
-        self.light_at = -math.inf
+        self.tag = 0.0 if parent is None else parent.clock
         self.queued_in: Group | None = None
 
-    def next_turn(self, now: float) -> "_Turn | None":
+    def next_slice(self, now: float) -> _Slice | None:
         """Remove and return the waiting slice that is next in this branch."""
         raise NotImplementedError
 
@@ -90,58 +78,53 @@ class _Branch:
 class Group(_Branch):
     """The whole node, a caller, an anonymous pool, or a host within such a pool."""
 
-    def __init__(self, parent: "Group | None", kind: Kind, name: str, *, memory_max: float = math.inf) -> None:
+    def __init__(self, parent: "Group | None", kind: Kind, name: str) -> None:
         super().__init__(parent)
         self.kind = kind
         self.name = name
-        self.memory_max = memory_max
+        self.memory_max = math.inf
         self.children: dict[object, _Branch] = {}  # oldest first
         self.connections = self.cut_offs = 0
         self.clock = self.waited_s = self.waiting_since = self.waited_until = 0.0
         self.slowed_at = -math.inf
-        self.load_s = 0.0  # its recent time, which decays over `_SLOWED_FOR_S`
-        self.load_at = -math.inf
-        self.is_resting = False
+        self.shared: Account | None = None
         self.queue: list[tuple[float, int, _Branch]] = []  # a heap of the children that may have a slice waiting
 
-    def next_turn(self, now: float) -> "_Turn | None":
+    def next_slice(self, now: float) -> _Slice | None:
         """Take a slice from the child with the lowest tag."""
         queue = self.queue
-        while queue and not self.is_resting:
+        while queue:
             tag, order, child = queue[0]
             if child.queued_in is not self:  # it has moved to another caller
                 heapq.heappop(queue)
             elif tag < child.tag:  # it was charged after it was queued
                 heapq.heapreplace(queue, (child.tag, order, child))
-            elif (turn := child.next_turn(now)) is None:
+            elif (work := child.next_slice(now)) is None:
                 heapq.heappop(queue)
                 child.queued_in = None
             else:
                 self.clock = max(self.clock, tag)
                 self.note_wait(self.waiting_since, now)
-                return turn
+                return work
         return None
 
     def note_wait(self, since: float, now: float) -> None:
         """Record that a slice or a write has been waiting. Waits that overlap count once."""
         self.waited_s += now - max(since, self.waited_until)
         self.waited_until = now
-        if now - since > _SLOWED_S:
-            self.slowed_at = now
-
-    def load(self, now: float) -> float:
-        """Return the seconds that this caller has used recently."""
-        return self.load_s * math.exp((self.load_at - now) / _SLOWED_FOR_S)
+        if now - since > TURN_S and self.parent is not None and self.tag >= self.parent.clock:
+            self.slowed_at = now  # a light caller is not held back, only unlucky
 
     def heaviest(self) -> "Account":
         """Choose the heaviest caller or host and, of its connections that hold a similar amount, the oldest.
 
         Otherwise a flood of idle connections would displace every login, which holds slightly more than they do.
         """
-        heaviest = max(self.children.values(), key=lambda child: child.held_bytes)
+        children = self.children.values()
+        heaviest = max(children, key=lambda child: child.held_bytes)
         if isinstance(heaviest, Group):
             return heaviest.heaviest()
-        return next(child for child in self.children.values() if 2 * child.held_bytes >= heaviest.held_bytes).heaviest()
+        return next(child for child in children if 2 * child.held_bytes >= heaviest.held_bytes).heaviest()
 
 
 class Account(_Branch):
@@ -149,6 +132,7 @@ class Account(_Branch):
 
     Attributes:
         caller: The user, host or anonymous pool that is charged.
+        is_anonymous: Whether the connection is in an anonymous pool.
         is_exempt: Whether the connection is neither charged nor made to wait, as that of a peer is not.
     """
 
@@ -158,17 +142,11 @@ class Account(_Branch):
         self.host = host
         self.caller = scheduler.root
         self.pool: Group | None = None
-        self.is_exempt = self.is_closed = False
+        self.is_anonymous = self.is_exempt = self.is_closed = False
         self.on_cut_off = on_cut_off
-        self.turns: deque[_Turn] = deque()
-        self.write_units = 0  # in the write window, or waiting for it
+        self.waiting: deque[_Slice] = deque()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._path: tuple[Group, ...] = ()  # from the parent to the root
-
-    @property
-    def is_anonymous(self) -> bool:
-        """Whether the connection is in an anonymous pool."""
-        return self.caller.kind == "anonymous" and not self.is_exempt
 
     def log_in(self, user: str) -> None:
         """Charge `user` from now on or, with the empty name of a cluster without authentication, the host."""
@@ -185,13 +163,15 @@ class Account(_Branch):
     def exempt(self) -> None:
         """Stop charging and delaying this connection."""
         self.close()
-        self.is_exempt = True
-        self.scheduler.release_turns(self)
+        self.is_exempt, self.is_anonymous = True, False
+        while self.waiting:
+            asyncio.get_running_loop().call_soon(self.waiting.popleft())
 
     def close(self) -> None:
         """Release all memory. Tasks that are still running keep taking turns."""
         if not self.is_closed:
             self._leave()
+            self.scheduler.forget(self)
             self.is_closed, self.held_bytes = True, 0
             self.on_cut_off = lambda _reason: None  # a reference cycle would keep the connection alive
 
@@ -200,18 +180,18 @@ class Account(_Branch):
         if self.is_closed:
             return
         self._leave()
-        self.parent, self.tag = group, 0.0
+        self.parent, self.tag = group, group.clock  # without credit, or reconnecting would earn some
         group.children[self] = self
         path = [group]
         while path[-1].parent is not None:
             path.append(path[-1].parent)
         self._path, self.caller = tuple(path), path[-2]
+        self.is_anonymous = self.caller.kind == "anonymous"
         for ancestor in path:
             ancestor.connections += 1
             ancestor.held_bytes += self.held_bytes
-        if self.turns:
+        if self.waiting:
             self.scheduler.enqueue(self)
-            self.scheduler.start_calling()  # its former caller may have been resting
 
     def _leave(self) -> None:
         if self.parent is not None:
@@ -219,12 +199,23 @@ class Account(_Branch):
             for group in self._path:
                 group.connections -= 1
                 group.held_bytes -= self.held_bytes
-            self.parent.clock += _DEPARTURE_S
-            if not self.parent.connections and self.parent.parent is not None:
-                self.parent.parent.clock += _DEPARTURE_S
             self.scheduler.retire_if_idle(self.parent)
 
     # Time
+
+    @property
+    def is_light(self) -> bool:
+        """Whether the connection, or the caller or host that it belongs to, has lately used less than its share."""
+        branch: _Branch = self
+        for group in self._path:
+            if branch.tag < group.clock:
+                return True
+            branch = group
+        return False
+
+    def must_wait(self) -> bool:
+        """Return whether a slice has to queue, given that the scheduler `is_contended`."""
+        return not self.is_exempt and (self.scheduler.left_s <= 0 or bool(self.waiting) or not self.is_light)
 
     def spawn(self, work: Coroutine[Any, Any, T], *, held_bytes: int = 0) -> "asyncio.Task[T]":
         """Start a task, each step of which is a slice. The task holds `held_bytes` and its own memory until it ends."""
@@ -238,28 +229,25 @@ class Account(_Branch):
 
     def try_run(self, work: Callable[..., object], *arguments: object) -> bool:
         """Call `work` as a slice, or return False if it would have to wait. Do not call this within a slice."""
+        scheduler = self.scheduler
         if self.is_exempt:
             work(*arguments)
-            return True
-        scheduler = self.scheduler
-        if scheduler.is_contended or self.caller.is_resting:
+        elif scheduler.is_contended and self.must_wait():
             return False
-        scheduler.slice_started_at = scheduler.clock()
-        try:
-            work(*arguments)
-        finally:
-            scheduler.end_slice(self)
+        else:
+            scheduler.run_slice(self, work, *arguments)
         return True
 
     def run(self, work: Callable[[], object]) -> None:
-        """Call `work` as a slice, now or when it is this account's turn. Do not call this within a slice."""
+        """Call `work` as a slice, now or in a later turn. Do not call this within a slice."""
         if not self.try_run(work):
-            self.spawn(_call(work))  # its turn keeps the task alive
+            self.waiting.append(partial(self.scheduler.run_slice, self, work))
+            self.scheduler.enqueue(self)
 
     def is_slice_over(self) -> bool:
         """Return whether the running slice should end. A task ends it with `await asyncio.sleep(0)`."""
         scheduler = self.scheduler
-        return not self.is_exempt and scheduler.clock() - scheduler.slice_started_at >= scheduler.round_s
+        return not self.is_exempt and scheduler.clock() - scheduler.slice_started_at >= SLICE_S
 
     def run_charged(self, work: Callable[[], object]) -> None:
         """Call `work` within the slice of a shared account, and charge its time to this one as well."""
@@ -268,24 +256,23 @@ class Account(_Branch):
         self.charge(self.scheduler.clock() - started_at)
 
     def charge(self, seconds: float) -> None:
-        """Charge time that was spent for this connection outside its slices."""
+        """Charge time that was spent for this connection."""
         branch: _Branch = self
         for group in self._path:
             branch.used_s += seconds
-            start = max(group.clock, branch.tag)
-            if not group.queue:  # nobody is waiting, so this time is not at anybody's expense
+            start = max(branch.tag, group.clock - SLICE_S)
+            branch.tag = start + seconds
+            if group.queue:  # this also keeps a stream of new connections from starving the older ones
+                group.clock += seconds / (len(group.queue) + 1)
+            elif start > group.clock:  # nobody is waiting, so this time was not at anybody's expense
                 group.clock = start
-            branch.tag = start + seconds if start < group.clock + _DEBT_MAX_S else start
             branch = group
-        if self.is_closed:
-            self.tag = 0.0  # its tasks go first, because they free memory that is no longer counted
+        if self.is_closed and self.parent is not None:
+            self.tag = self.parent.clock  # its tasks go first, because they free memory that is no longer counted
 
-    def next_turn(self, _now: float) -> "_Turn | None":
+    def next_slice(self, _now: float) -> _Slice | None:
         """Take the slice that has waited longest."""
-        while self.turns:
-            if not (turn := self.turns.popleft()).done():  # its task may have been cancelled
-                return turn
-        return None
+        return self.waiting.popleft() if self.waiting else None
 
     # Memory
 
@@ -313,25 +300,19 @@ class Account(_Branch):
             self.hold(-size)
 
     def has_room(self) -> bool:
-        """Return whether to start another call or build another response.
+        """Return whether to start another call or build another response. What the caller's others hold is no matter.
 
-        One caller may fill three quarters of the limit and two may fill three sevenths each, which leaves room for a
-        newcomer without reserving any (Choudhury and Hahne, "Dynamic queue length thresholds", 1998).
+        One connection may fill half of the limit, two a third each, and so on, which leaves room for a newcomer without
+        reserving any (Choudhury and Hahne, "Dynamic queue length thresholds", 1998).
         """
-        if self.held_bytes < _SMALL_HOLDING_BYTES:
+        if self.held_bytes < _SMALL_BYTES:
             return True
-        if self.is_anonymous:
-            return False
         root = self.scheduler.root
-        return self.caller.held_bytes <= _HELD_PER_FREE_MAX * (root.memory_max - root.held_bytes)
+        return not self.is_anonymous and self.held_bytes <= root.memory_max - root.held_bytes
 
     def heaviest(self) -> "Account":
         """Return this account."""
         return self
-
-
-async def _call(work: Callable[[], object]) -> None:
-    work()
 
 
 class Holding:
@@ -358,40 +339,60 @@ class Holding:
         self.set(0)
 
 
+class _Gate(asyncio.Future[None]):
+    """What a task awaits while its next step is queued.
+
+    An ordinary future would wake the task in the next event loop pass. The scheduler has to see how long one step takes
+    before it starts another, and a pass may also contain a slow disk write, so this one runs the step at once.
+    """
+
+    def add_done_callback(self, wake: Callable[[Any], object], /, *, context: Context | None = None) -> None:
+        assert context is not None, "only a task awaits this"
+        self._wake, self._context = wake, context
+
+    def cancel(self, msg: object = None) -> bool:  # noqa: ARG002
+        """Refuse, which makes the task deliver its cancellation with the queued step."""
+        return False
+
+    def open(self) -> None:
+        self.set_result(None)
+        self._context.run(self._wake, self)
+
+
 class _Sliced(Coroutine[Any, Any, T], Generic[T]):
-    """Stands between a task and its coroutine, to delay each step until its turn and to time it.
+    """Stands between a task and its coroutine, to time each step and to queue it if it must wait.
 
     An exception for the coroutine, such as its cancellation, also waits: closing a connection can end thousands.
     """
 
-    __slots__ = ("_account", "_error", "_held_bytes", "_is_called", "_work")
+    __slots__ = ("_account", "_error", "_held_bytes", "_is_queued", "_work")
 
     def __init__(self, account: Account, work: Coroutine[Any, Any, T], held_bytes: int) -> None:
         self._account = account
         self._work = work
         self._held_bytes = held_bytes
         self._error: BaseException | None = None
-        self._is_called = False  # the task is resuming because the scheduler has called it
+        self._is_queued = False
 
     def send(self, _value: None) -> Any:
         account = self._account
         scheduler = account.scheduler
-        must_wait = scheduler.round_left_s <= 0 if self._is_called else scheduler.is_contended
-        if (must_wait or account.caller.is_resting) and not account.is_exempt:
-            turn = scheduler.wait_for_turn(account, is_first=self._is_called)
-            self._is_called = True
-            return next(turn.__await__())
-        self._is_called = False
-        scheduler.slice_started_at = scheduler.clock()
+        if scheduler.is_contended and not self._is_queued and account.must_wait():
+            self._is_queued = True
+            account.waiting.append((gate := _Gate()).open)
+            scheduler.enqueue(account)
+            return next(gate.__await__())
+        self._is_queued = False
+        return scheduler.run_slice(account, self._step)
+
+    def _step(self) -> Any:
         try:
             if self._error is None:
                 return self._work.send(None)
             return self._work.throw(self._take_error())
         except BaseException:  # the coroutine has returned or raised
-            account.hold(-self._held_bytes)
+            self._account.hold(-self._held_bytes)
             raise
-        finally:
-            scheduler.end_slice(account)
 
     def _take_error(self) -> BaseException:
         error, self._error = self._error, None
@@ -399,7 +400,7 @@ class _Sliced(Coroutine[Any, Any, T], Generic[T]):
         return error
 
     def throw(self, error: Any, *_: Any) -> Any:  # a task passes only the exception
-        self._error, self._is_called = error, False
+        self._error = error
         del error  # its traceback will include this frame, and the cycle would keep the task's buffers alive
         return self.send(None)
 
@@ -416,11 +417,11 @@ class Scheduler:
     Args:
         memory_max: Limit in bytes on what all callers together make the node hold.
         process: None if the process cannot be measured or is shared. The limit then rests on the accounts alone.
-        is_applying: Returns whether the node is in the middle of a slow write, for which all later writes wait.
         clock: Returns seconds. It is not a CPU clock, because a slice that waits for the disk also blocks the loop.
 
     Attributes:
-        is_contended: Whether a slice must queue, because the round is over or other slices are waiting.
+        is_contended: Whether callers have used up a turn, and have had slices waiting ever since.
+        left_s: The time that is left for slices in this turn or pause.
     """
 
     def __init__(
@@ -428,25 +429,21 @@ class Scheduler:
         *,
         memory_max: int = MEMORY_BYTES_MAX,
         process: ProcessMemory | None = None,
-        is_applying: Callable[[], bool] = lambda: False,
         clock: Callable[[], float] = time.perf_counter,
     ) -> None:
-        self._is_applying = is_applying
         self.memory_max = memory_max
         self.clock = clock
-        self.writes = WriteWindow(clock)
+        self.writes = WriteWindow(clock, latency_s=TURN_S)
         self.gauge = MemoryGauge(memory_max, process, clock)
         self.root = Group(None, "node", "")
-        self.measure_memory()
         self.is_contended = False
-        self.round_s = self.round_left_s = SHORT_ROUND_S
-        self._uncharged_s: dict[Account, float] = {}
-        self._recent_s: dict[Account, float] = {}  # the time of each account's slices since `_reviewed_at`
-        self._reviewed_at = self._short_until = clock()
-        self._heaviest: Group | None = None  # the heaviest user or host, while a light one is active
-        self.slice_started_at = 0.0
+        self.left_s = TURN_S
+        self.slice_started_at = self._slice_ended_at = self._measured_at = clock()
         self._order = itertools.count()
         self._idle: dict[Group, None] = {}  # oldest first
+        self._undeclared: dict[Account, int] = {}  # the part of `held_bytes` that `_charge_growth` has added
+        self._undeclared_bytes = 0
+        self.measure_memory()
 
     @property
     def held_bytes(self) -> int:
@@ -455,10 +452,7 @@ class Scheduler:
 
     def callers(self) -> list[CallerUsage]:
         """List the callers that have a connection, and the latest that had one."""
-        self._charge_slices()
         now = self.clock()
-        groups = [group for group in self.root.children.values() if isinstance(group, Group) and group.kind != "node"]
-        heavy_s = max((group.load(now) for group in groups), default=0.0) / _SLOWED_LOAD_DIVISOR
         return [
             CallerUsage(
                 group.name,
@@ -468,9 +462,10 @@ class Scheduler:
                 group.waited_s,
                 group.held_bytes,
                 group.cut_offs,
-                is_slowed=group.slowed_at > now - _SLOWED_FOR_S and group.load(now) >= heavy_s,
+                is_slowed=group.slowed_at > now - _SLOWED_FOR_S,
             )
-            for group in groups
+            for group in self.root.children.values()
+            if isinstance(group, Group) and group.kind != "node"
         ]
 
     def most_connected(self) -> Group:
@@ -480,10 +475,10 @@ class Scheduler:
             key=lambda group: group.connections,
         )
 
-    def pool(self, port: str) -> Group:
-        """Return the anonymous pool of the port with this name."""
+    def pool(self, port: str, wanted_bytes: int = 0) -> Group:
+        """Return the anonymous pool of a port. It may hold `wanted_bytes`, from an eighth to half of the limit."""
         pool = self.group(self.root, "anonymous", port)
-        pool.memory_max = self.memory_max // _ANONYMOUS_DIVISOR
+        pool.memory_max = min(max(wanted_bytes, self.memory_max // 8), self.memory_max // 2)
         return pool
 
     def open(self, pool: Group, host: str, on_cut_off: Callable[[str], None] = lambda _reason: None) -> Account:
@@ -495,10 +490,15 @@ class Scheduler:
 
     def open_shared(self, name: str, pool: Group | None = None) -> Account:
         """Open an account for work that serves many callers. It takes turns like one more, and holds no memory."""
-        account = Account(self, "", lambda _reason: None)
-        account.move_to(self.group(pool or self.root, "node", name))
-        account.close()
-        return account
+        return self.shared_account(self.group(pool or self.root, "node", name))
+
+    def shared_account(self, group: Group) -> Account:
+        """Return the account for work that serves several of a group's connections. It holds no memory."""
+        if group.shared is None:
+            group.shared = Account(self, "", lambda _reason: None)
+            group.shared.move_to(group)
+            group.shared.close()
+        return group.shared
 
     def group(self, parent: Group, kind: Kind, name: str) -> Group:
         """Return the child of `parent` with this kind and name, creating it if necessary."""
@@ -519,127 +519,90 @@ class Scheduler:
 
     # Time
 
-    def end_slice(self, account: Account) -> None:
-        """Charge the slice that began at `slice_started_at`, and end the round if its time is used up."""
-        if account.is_exempt:
-            return
-        seconds = self.clock() - self.slice_started_at
-        self._uncharged_s[account] = self._uncharged_s.get(account, 0.0) + seconds
-        self.round_left_s -= seconds
-        if self.is_contended or self.round_left_s <= 0:  # until then, no order of turns depends on the charges
-            self._charge_slices()
-        if self.round_left_s <= 0:
-            self.start_calling()
-            caller = account.caller
-            if caller is self._heaviest and not caller.is_resting and (seconds > _OVERLONG_S or self._is_applying()):
-                # A request takes several turns, and so does a slow write that it is waiting behind. Without a rest, it
-                # would wait for the heaviest caller before each of them.
-                caller.is_resting = True
-                rest_s = min(max(seconds, _OVERLONG_S), _REST_MAX_S)
-                asyncio.get_running_loop().call_later(rest_s, self._end_rest, caller)
-
-    def _charge_slices(self) -> None:
-        for account, seconds in self._uncharged_s.items():
-            account.charge(seconds)
-            self._recent_s[account] = self._recent_s.get(account, 0.0) + seconds
-        self._uncharged_s.clear()
-
-    def _end_rest(self, caller: Group) -> None:
-        caller.is_resting = False
-        self.enqueue(caller)
-        self.start_calling()
-
-    def start_calling(self) -> None:
-        """Make slices queue, and call them in turn until none is left."""
-        if not self.is_contended:
-            self.is_contended = True
-            loop = asyncio.get_running_loop()
-            loop.call_soon(self._call_turns, loop, _PAUSE_PASSES, 1)
-
-    def wait_for_turn(self, account: Account, *, is_first: bool) -> _Turn:
-        """Queue a slice, last in its account or, with `is_first`, first. The future completes when it is called."""
-        turn = asyncio.get_running_loop().create_future()
-        if is_first:
-            account.turns.appendleft(turn)
-        else:
-            account.turns.append(turn)
-        self.enqueue(account)
-        return turn
+    def run_slice(self, account: Account, work: Callable[..., T], *arguments: object) -> T:
+        """Call `work` now, charge `account` for it, and start a pause if the turn is used up."""
+        if is_measured := self.gauge.is_missing_much:
+            self.measure_memory()
+            resident_bytes, missed_bytes = self.gauge.resident_bytes, self.gauge.missed_bytes
+        self.slice_started_at = started_at = self.clock()
+        try:
+            return work(*arguments)
+        finally:
+            if not account.is_exempt:
+                now = self.clock()
+                seconds = now - started_at
+                account.charge(seconds)
+                if not self.is_contended:  # whatever else has had the loop since the last slice earns callers as much
+                    self.left_s = min(self.left_s + started_at - self._slice_ended_at, 2 * TURN_S)
+                self.left_s -= seconds
+                self._slice_ended_at = now
+                if self.left_s <= 0 and not self.is_contended:
+                    self._start_pause()
+                if is_measured:
+                    self._charge_growth(account, resident_bytes, missed_bytes)
+                elif now > self._measured_at + SLICE_S:
+                    self.measure_memory()
 
     def enqueue(self, branch: _Branch) -> None:
         """Enter `branch` and its ancestors in their parents' queues."""
         while (group := branch.parent) is not None and branch.queued_in is not group:
             if not group.queue:
                 group.waiting_since = self.clock()
-            branch.tag, branch.queued_in = max(branch.tag, group.clock), group
+            branch.tag, branch.queued_in = max(branch.tag, group.clock - SLICE_S), group
             heapq.heappush(group.queue, (branch.tag, next(self._order), branch))
             branch = group
 
-    def release_turns(self, account: Account) -> None:
-        """Call all waiting slices of an account that has become exempt."""
-        while (turn := account.next_turn(0.0)) is not None:
-            turn.set_result(None)
+    def _start_pause(self) -> None:
+        """Leave the loop to consensus and peers. Light connections may use one slice's time of the pause."""
+        self.is_contended, self.left_s = True, SLICE_S
+        asyncio.get_running_loop().call_soon(self._continue_pause, self.clock(), _PAUSE_PASSES)
 
-    def _call_turns(self, loop: asyncio.AbstractEventLoop, pause_passes: int, count: int) -> None:
-        """Call up to `count` waiting slices. This runs once in every event loop pass while the loop is contended.
-
-        The slices run in the next pass, so their length is not known yet. The count therefore starts at one in each
-        round and doubles, and a slice that finds the round over goes back to the head of its account's queue.
-        """
-        if self.round_left_s <= 0:
-            if pause_passes:
-                loop.call_soon(self._call_turns, loop, pause_passes - 1, 1)
-                return
-            self._review_round_length()
-            self.measure_memory()
-            self.round_left_s = self.round_s
-        now, called = self.clock(), 0
-        while called < count and (turn := self.root.next_turn(now)) is not None:
-            turn.set_result(None)
-            called += 1
-        if called:
-            loop.call_soon(self._call_turns, loop, _PAUSE_PASSES, 2 * count)
-        else:
-            self.is_contended = False
-
-    def _review_round_length(self) -> None:
-        """Make rounds long only if no caller that keeps sending the occasional request would wait for them."""
-        now = self.clock()
-        if now < self._reviewed_at + _REVIEW_S:
+    def _continue_pause(self, since: float, passes: int) -> None:
+        """Count a pass. Slow passes end the pause early, so that a slow disk does not take the callers' share."""
+        paused_s = self.clock() - since - (SLICE_S - self.left_s)  # without the slices of light connections
+        if passes and paused_s < TURN_S:
+            asyncio.get_running_loop().call_soon(self._continue_pause, since, passes - 1)
             return
-        by_account = {account: used_s for account, used_s in self._recent_s.items() if account.caller.kind != "node"}
-        by_caller: dict[Group, float] = {}
-        for account, used_s in by_account.items():
-            by_caller[account.caller] = by_caller.get(account.caller, 0.0) + used_s
-        for caller, used_s in by_caller.items():
-            caller.load_s, caller.load_at = caller.load(now) + used_s, now
-        shared_s = sum(self._recent_s.values()) - sum(by_account.values())
-        self._recent_s, self._reviewed_at = {}, now
-        heaviest_s = max([shared_s, *by_caller.values()])
-        heavy_s = max([shared_s / _LIGHT_SHARED_DIVISOR, *(s / _LIGHT_CALLER_DIVISOR for s in by_caller.values())])
-        light: list[_Branch] = [c for c, used_s in by_caller.items() if c.kind != "anonymous" and used_s < heavy_s]
-        if light:
-            self._heaviest = next((c for c, s in by_caller.items() if s == heaviest_s and c.kind != "anonymous"), None)
-        light_s = max(by_account.values(), default=0.0) / _LIGHT_ACCOUNT_DIVISOR
-        light += [account for account, used_s in by_account.items() if used_s < light_s and not account.is_anonymous]
-        is_anonymous_flood = any(c.kind == "anonymous" and used_s == heaviest_s for c, used_s in by_caller.items())
-        if is_anonymous_flood or any(now < branch.light_at + _LIGHT_FOR_S for branch in light):
-            self._short_until = now + _LIGHT_FOR_S
-        for branch in light:
-            branch.light_at = now
-        is_short = now < self._short_until
-        self.round_s = SHORT_ROUND_S if is_short else LONG_ROUND_S
-        self.writes.has_light_caller = is_short and not is_anonymous_flood
-        if not is_short and not light:
-            self._heaviest = None
+        self.left_s = min(max(paused_s, TURN_S), 2 * TURN_S)
+        try:
+            while self.left_s > 0 and (work := self.root.next_slice(self.clock())) is not None:
+                work()
+        finally:
+            if self.root.queue:
+                self._start_pause()
+            else:
+                self.is_contended, self._slice_ended_at = False, self.clock()
 
     # Memory
 
     def measure_memory(self) -> None:
         """Update what the accounts may hold. The next `Account.hold` enforces it."""
-        root = self.root
-        root.memory_max = self.gauge.measure(root.held_bytes)
-        self.measure_above_bytes = min(root.held_bytes + _MEASURE_BYTES, root.memory_max)
+        root, gauge = self.root, self.gauge
+        self._measured_at = self.clock()
+        gauge.measure(root.held_bytes - self._undeclared_bytes, root.held_bytes)
+        if self._undeclared_bytes > gauge.missed_bytes + _SMALL_BYTES:  # some was freed, and nobody knows whose
+            kept = gauge.missed_bytes / self._undeclared_bytes
+            for account, size in self._undeclared.items():
+                self._undeclared[account] = int(size * kept)
+                account.hold(self._undeclared[account] - size)
+            self._undeclared_bytes = sum(self._undeclared.values())
+        # Callers may always hold a quarter, in case it is the node's own memory that has grown.
+        uncharged_bytes = max(0, gauge.missed_bytes - self._undeclared_bytes)
+        root.memory_max = max(gauge.usable_bytes - uncharged_bytes, self.memory_max // 4)
+        self.measure_above_bytes = min(root.held_bytes + _SMALL_BYTES, root.memory_max)
+
+    def _charge_growth(self, account: Account, resident_bytes: int, missed_bytes: int) -> None:
+        """Charge what the process has grown beyond the accounts since it had the given sizes, before a slice."""
+        self.measure_memory()
+        size = min(self.gauge.resident_bytes - resident_bytes, self.gauge.missed_bytes - missed_bytes)
+        if size > 0 and not account.is_closed:
+            self._undeclared[account] = self._undeclared.get(account, 0) + size
+            self._undeclared_bytes += size
+            account.hold(size)
+
+    def forget(self, account: Account) -> None:
+        """Drop the undeclared memory of an account that is closing."""
+        self._undeclared_bytes -= self._undeclared.pop(account, 0)
 
     def cut_off_until_within_limit(self, group: Group) -> None:
         """Close the heaviest connections of the node, or of an anonymous pool."""

@@ -1,9 +1,9 @@
-"""Corrects what callers are counted to hold by what the process really holds.
+"""Finds the memory that the accounts have missed, by measuring the process.
 
 The accounts say who holds memory, but they are estimates. They miss copies, the buffers that callers share, and what
-the allocator has not returned. So the process is measured too, and whatever it has grown beyond the accounts is taken
-off what they may hold. The growth is measured from a *baseline*: the node's own memory. That is unknown, so the
-baseline follows the uncounted memory, but slowly, and not at all while callers are near the limit.
+the allocator has not returned. The growth of the process is measured from a *baseline*: the node's own memory. That is
+unknown, so the baseline follows the uncounted memory, but slowly, and not at all while the growth is near the limit and
+callers hold some of it.
 """
 
 import math
@@ -11,11 +11,7 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 _STEP_BYTES: Final = 48 << 20  # what one step can allocate between two measurements: encoding the largest transaction
-_STEP_FROM_BYTES: Final = 64 << 20  # the headroom for that comes only from the part of the limit above this size
-_FLOOR_DIVISOR: Final = 4  # callers may always hold this fraction, in case it is the node's own memory that has grown
-_IDLE_DIVISOR: Final = 16  # callers that hold less than this fraction do not explain the growth
 _BASELINE_RISE_S: Final = 256.0  # the baseline needs this long to rise by the size of the limit
-_RELEASE_TIME_DIVISOR: Final = 10  # at most this fraction of the time goes to releasing memory
 
 
 class ProcessMemory(NamedTuple):
@@ -23,36 +19,43 @@ class ProcessMemory(NamedTuple):
 
     resident_bytes: Callable[[], int]
     release: Callable[[], object]
-    """Returns the allocator's free memory to the kernel."""
+    """Returns the allocator's free memory to the kernel. It may do nothing if it was called recently."""
 
 
 class MemoryGauge:
-    """Turns a limit on the growth of a process into a limit on the accounts."""
+    """Compares the growth of a process with what the accounts have declared.
+
+    Attributes:
+        usable_bytes: The limit, less the headroom for the next step.
+        missed_bytes: The growth beyond what was declared, at the last measurement.
+        is_missing_much: Whether that exceeds the headroom, so that it is worth finding out who causes it.
+    """
 
     def __init__(self, limit: int, process: ProcessMemory | None, clock: Callable[[], float]) -> None:
-        self.usable_bytes = limit - max(limit // 8, min(_STEP_BYTES, limit - _STEP_FROM_BYTES))
-        """The limit, less the headroom for the next step."""
+        self._headroom_bytes = min(_STEP_BYTES, limit // 2) if process else 0
+        self.usable_bytes = limit - self._headroom_bytes
+        self.resident_bytes = self.missed_bytes = 0
+        self.is_missing_much = False
         self._limit = limit
         self._process = process
         self._clock = clock
         self._baseline = 0.0
-        self._measured_at = self._release_at = -math.inf
+        self._measured_at = -math.inf
         self._is_near_limit = False
 
-    def measure(self, held_bytes: int) -> int:
-        """Return how much the accounts may hold in all, given that they hold `held_bytes` now."""
-        limit = self._limit
+    def measure(self, declared_bytes: int, held_bytes: int) -> None:
+        """Update the attributes. The accounts hold `held_bytes`, of which they have declared `declared_bytes`."""
         if self._process is None:
-            return self.usable_bytes
+            return
         now, resident = self._clock(), self._process.resident_bytes()
         if not self._is_near_limit:
-            highest = self._baseline + limit * (now - self._measured_at) / _BASELINE_RISE_S
-            self._baseline = max(self._baseline, min(highest, resident - held_bytes))
-        if resident - self._baseline > limit / 2 and now >= self._release_at:
+            highest = self._baseline + self._limit * (now - self._measured_at) / _BASELINE_RISE_S
+            self._baseline = max(self._baseline, min(highest, resident - declared_bytes))
+        if resident - self._baseline > self._limit / 2:
             self._process.release()
-            self._release_at = now + _RELEASE_TIME_DIVISOR * (self._clock() - now)
             resident = self._process.resident_bytes()
         self._baseline, self._measured_at = min(self._baseline, resident), now
         growth = int(resident - self._baseline)
-        self._is_near_limit = growth > limit / 2 and held_bytes > limit // _IDLE_DIVISOR
-        return max(self.usable_bytes - max(0, growth - held_bytes), limit // _FLOOR_DIVISOR)
+        self._is_near_limit = growth > self._limit / 2 and held_bytes > self._headroom_bytes / 2
+        self.resident_bytes, self.missed_bytes = resident, max(0, growth - declared_bytes)
+        self.is_missing_much = self.missed_bytes > self._headroom_bytes

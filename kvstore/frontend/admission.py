@@ -77,6 +77,7 @@ class Dispatcher:
         self.methods: dict[str, Method] = {}  # by path; entries can be removed at run time, so do not cache them
         self.fallback: Callable[[str], Method] | None = None  # returns the method for any other path
         self.authenticator: Authenticator | None = None
+        self.open_batches: dict[object, Any] = {}  # those that the calls of further connections may join
         self.requests_in_flight = self.streams = 0
         self.stopping: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.saw_request_while_stopping = False  # lets the shutdown wait for clients to stop sending
@@ -98,7 +99,7 @@ class Dispatcher:
         """Raise `ApiError` unless the call is authenticated and its caller has room for it."""
         if method.authenticator is not None:
             await method.authenticator.authenticate(method, context)
-        if not context.account.has_room():
+        if not context.account.has_room() and not await context.has_room_after_waiting():
             raise TooManyRequests
 
     def parse(self, method: Method, data: bytes, encoding: str, account: Account) -> tuple[Message, int, int]:

@@ -1,7 +1,8 @@
 """The server side of a gRPC connection: turns events from `kvstore.net.http2` into handler calls.
 
 A unary call that arrives complete takes a fast path. Such calls from one socket read share a task if their headers are
-equal and the method's `BatchHandler` accepts them. A call that shares a task is executed even if it is cancelled.
+equal and the method's `BatchHandler` accepts them. So do small calls that arrive alone, on different connections of one
+caller. A call that shares a task is executed even if it is cancelled.
 
 All other calls are handled as streams, with backpressure in both directions: unconsumed requests keep the client's
 flow-control window closed, and unread responses block the handler.
@@ -19,7 +20,7 @@ from google.protobuf.message import DecodeError, Message
 from kvproto.status import Code
 
 from kvstore.api import BATCH_BYTES_MAX, BATCH_REQUESTS_MAX, ApiError, Context, Method, StreamHandler, TooManyRequests
-from kvstore.callers import SMALL_BATCH_REQUESTS, Account, Holding
+from kvstore.callers import TASK_BYTES, Account, Holding
 from kvstore.frontend.admission import (
     ANONYMOUS_MESSAGE_BYTES_MAX,
     REQUEST_COPIES,
@@ -28,6 +29,7 @@ from kvstore.frontend.admission import (
     is_flat,
     malformed,
 )
+from kvstore.frontend.batches import FLUSH_THRESHOLD_BYTES, SharedBatch, serve_batch
 from kvstore.net import Http2Socket, StreamWriter
 from kvstore.net.http2 import (
     Calls,
@@ -41,6 +43,7 @@ from kvstore.net.http2 import (
     UnaryCallReceived,
 )
 from kvstore.net.http2.calls import LEADER_STREAM_PATHS
+from kvstore.state.errors import StateCorrupt
 
 STALL_CHECK_S: Final = 30.0
 """A preface, frame, header block or message that is incomplete at two checks in a row ends its connection."""
@@ -50,14 +53,13 @@ _MESSAGE_OVERHEAD_BYTES: Final = 64  # of a queued message
 _CALL_BYTES: Final = 512  # of a call that shares a task
 _SILENT_STREAM_START_S: Final = 1.0  # long enough for a first message that is on its way; see `_start_stream`
 _STREAM_BYTES: Final = 6 << 10  # of the generators and buffers of a stream
-_FLUSH_THRESHOLD_BYTES: Final = 64 << 10  # a larger response is flushed at once
 
 
 class _CallTasks:
     """The handler tasks of one connection, keyed by stream id or batch. Each task calls `remove` when it ends."""
 
     def __init__(self) -> None:
-        self._running: dict[object, asyncio.Task[None]] = {}
+        self._running: dict[object, asyncio.Task[None] | SharedBatch] = {}
         self._cancelled: set[asyncio.Task[None]] = set()
 
     def __contains__(self, key: object) -> bool:
@@ -66,15 +68,19 @@ class _CallTasks:
     def __len__(self) -> int:
         return len(self._running)
 
-    def add(self, key: object, task: "asyncio.Task[None]") -> None:
+    def add(self, key: object, task: "asyncio.Task[None] | SharedBatch") -> None:
         self._running[key] = task
 
     def remove(self, key: object) -> None:
         self._running.pop(key, None)
 
     def cancel(self, key: object) -> None:
-        if (task := self._running.pop(key, None)) is not None:
+        task = self._running.pop(key, None)
+        if isinstance(task, SharedBatch):
+            task = task.cancel_one()
+        elif task is not None:
             task.cancel()
+        if task is not None:
             self._cancelled.add(task)
             task.add_done_callback(self._cancelled.discard)
 
@@ -197,15 +203,21 @@ class GrpcConnection(Http2Socket[_StreamCall]):
     """Serves one gRPC connection, and calls `on_closed` when it ends.
 
     `dispatcher` holds the methods and metrics that all connections share.
+
+    Attributes:
+        caller: The client's address and certificate.
+        respond: Queues the encoded response to a unary call, for the next `flush`.
     """
 
     def __init__(self, dispatcher: Dispatcher, on_closed: Callable[[], None]) -> None:
         super().__init__(ServerConnection(message_bytes_max=dispatcher.message_bytes_max), on_closed)
+        self.respond: Callable[[int, bytes], None] = self._calls.respond
         self._dispatcher = dispatcher
         self._tasks = _CallTasks()
         self._groups: dict[int, _CallGroup] = {}  # by id(headers): equal headers are parsed to the same object
         self._last_request_at = 0.0
         self._identified_stream_id = 0
+        self._admitted_metadata: object = None  # of the latest unary call that was admitted, until any call fails
 
     def idle_since(self) -> float | None:
         """Return the loop time of the last request, or None while a call is running or a response is unsent."""
@@ -230,7 +242,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Identify the client and start HTTP/2."""
-        self._caller = identify_caller(transport)
+        self.caller = identify_caller(transport)
         super().connection_made(transport)
         self._dispatcher.identify(self._context(RequestHeaders("")))
         self._schedule_stall_check(self._connection.partly_received())
@@ -267,10 +279,11 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         if self._groups:
             groups, self._groups = self._groups, {}
             for group in groups.values():
-                self._start_group(group)
+                if len(groups) > 1 or len(group.calls) > 1 or not self._try_to_share(group):
+                    self._start_group(group)
         if self._connection.has_output:
             self._flush_soon()
-        if self._calls.buffered_bytes > _FLUSH_THRESHOLD_BYTES and not self.account.has_room():
+        if self._calls.buffered_bytes > FLUSH_THRESHOLD_BYTES and not self.account.has_room():
             self._refuse_newest_uploads()
         self._count_buffers()
 
@@ -279,7 +292,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         uploads = self._calls.awaiting_first_message()
         while len(uploads) > 1 and not self.account.has_room() and not self.account.is_anonymous:
             if self._calls.streams[stream_id := uploads.pop()].reader is not None:
-                self._send_error(stream_id, TooManyRequests())
+                self.send_error(stream_id, TooManyRequests())
                 self._count_buffers()
 
     def _identify_by_newest_call(self) -> None:
@@ -324,9 +337,11 @@ class GrpcConnection(Http2Socket[_StreamCall]):
 
     def _context(self, headers: RequestHeaders) -> Context:
         account = self.account
-        return Context(
-            headers.timeout_s, headers.metadata, self._dispatcher.stopping, account.has_room, self._caller, account
+        context = Context(
+            headers.timeout_s, headers.metadata, self._dispatcher.stopping, account.has_room, self.caller, account
         )
+        context.wait_for_room = self.wait_for_room
+        return context
 
     # Unary calls
 
@@ -341,6 +356,35 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         self._on_message(stream_id, message)
         self._on_half_close(stream_id)
         return None
+
+    def _try_to_share(self, group: _CallGroup) -> bool:
+        """Add a lone call to its caller's next batch, if it is small and has the login of an earlier call."""
+        method, headers, ((stream_id, message),) = group
+        dispatcher, account, size = self._dispatcher, self.account, len(message)
+        if (
+            method.batch_handler is None
+            or headers.metadata != self._admitted_metadata
+            or type(message) is not bytes
+            or size > min(ANONYMOUS_MESSAGE_BYTES_MAX, dispatcher.request_bytes_max)
+            or stream_id not in self._calls.streams
+            or account.is_anonymous
+            or not account.has_room()
+        ):
+            return False
+        try:
+            request, _, object_bytes = dispatcher.parse(method, message, headers.encoding, account)
+            if not method.batch_handler.accepts(request):
+                return False
+        except (ApiError, StateCorrupt):
+            return False  # the call's own task meets the error again
+        key = (account.caller, headers, self.caller.common_name, self.caller.has_server_certificate)
+        batch: SharedBatch | None = dispatcher.open_batches.get(key)
+        if batch is None or not batch.has_room_for(size):
+            dispatcher.identify(context := self._context(headers))  # authentication may have been enabled since
+            batch = SharedBatch(dispatcher, key, method, context)
+        self._tasks.add(stream_id, batch)
+        batch.add(self, stream_id, request, size=size, held_bytes=TASK_BYTES + REQUEST_COPIES * size + object_bytes)
+        return True
 
     def _start_group(self, group: _CallGroup) -> None:
         first_id = group.calls[0][0]
@@ -360,10 +404,12 @@ class GrpcConnection(Http2Socket[_StreamCall]):
             except Exception as error:
                 self._reject([stream_id for stream_id, _ in calls], error, method, context)
                 return
+            self._admitted_metadata = headers.metadata
             last_id, is_first = calls[-1][0], True
             for batch in self._parse(group, context):
                 if batch is None:
                     await asyncio.sleep(0)
+                    await self.wait_for_room()
                     continue
                 if is_first and batch.stream_ids[-1] == last_id and (len(calls) == 1 or len(batch.requests) > 1):
                     if batch.size > _CALL_BYTES or len(calls) > 1:  # the charge for a task covers one small call
@@ -390,7 +436,6 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         open_calls, request_class = self._calls.streams, method.request_class
         # Small requests with only scalars are the usual ones. They are parsed here, without a look at the clock.
         cheap_bytes = ANONYMOUS_MESSAGE_BYTES_MAX if is_flat(request_class.DESCRIPTOR) else -1
-        requests_max = SMALL_BATCH_REQUESTS if self.account.scheduler.writes.wants_small_batches else BATCH_REQUESTS_MAX
         may_be_over = False
         for index, (stream_id, message) in enumerate(calls):
             if may_be_over and self.account.is_slice_over():
@@ -418,7 +463,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
                 yield _Batch([stream_id], [request], size, object_bytes, is_single=True)
                 may_be_over = True
                 continue
-            if len(requests) == requests_max or (batch_bytes + size > BATCH_BYTES_MAX and requests):
+            if len(requests) == BATCH_REQUESTS_MAX or (batch_bytes + size > BATCH_BYTES_MAX and requests):
                 yield _Batch(stream_ids, requests, batch_bytes, batch_object_bytes)
                 stream_ids, requests, batch_bytes, batch_object_bytes = [], [], 0, 0
                 may_be_over = True
@@ -435,7 +480,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
             malformed(error) if isinstance(error, DecodeError) else error, method, measurement
         )
         for stream_id in stream_ids:
-            self._send_error(stream_id, api_error)
+            self.send_error(stream_id, api_error)
 
     def _run_calls(self, key: object, method: Method, batch: _Batch, context: Context) -> Coroutine[Any, Any, None]:
         context.request_bytes = batch.size
@@ -448,38 +493,22 @@ class GrpcConnection(Http2Socket[_StreamCall]):
                 response = await self._dispatcher.call_unary(method, request, context)
                 self._send_response(stream_id, response if isinstance(response, list) else response.SerializeToString())
             except Exception as error:
-                self._send_error(stream_id, self._dispatcher.record_failure(error, method, measurement))
+                self.send_error(stream_id, self._dispatcher.record_failure(error, method, measurement))
             finally:
                 self._tasks.remove(key)
 
     async def _run_batch(self, key: object, method: Method, batch: _Batch, context: Context) -> None:
-        dispatcher, stream_ids = self._dispatcher, batch.stream_ids
-        assert method.batch_handler is not None, f"{method.path} has no batch handler"
-        completed = 0
-        with dispatcher.metrics.measure(method.path, context, len(stream_ids)) as measurement:
-            dispatcher.requests_in_flight += len(stream_ids)
-            try:
-                dispatcher.check_not_stopping(method)
-                while completed < len(stream_ids):
-                    responses = await method.batch_handler.handle(batch.requests[completed:], context)
-                    for stream_id, response in zip(stream_ids[completed:], responses, strict=False):
-                        if isinstance(response, ApiError):
-                            measurement.end(count=1, code=response.code)
-                            self._send_error(stream_id, response)
-                        else:
-                            self._calls.respond(stream_id, response)
-                            if len(response) > _FLUSH_THRESHOLD_BYTES:
-                                self._flush()  # so that the account is up to date for the next response
-                        completed += 1
-                    self._flush()  # do not defer this: a disk write may be about to block the event loop
-            except Exception as error:
-                api_error = dispatcher.to_api_error(error, method.path)
-                measurement.end(len(stream_ids) - completed, api_error.code)
-                for stream_id in stream_ids[completed:]:
-                    self._send_error(stream_id, api_error)
-            finally:
-                dispatcher.requests_in_flight -= len(stream_ids)
-                self._tasks.remove(key)
+        try:
+            await serve_batch(
+                self._dispatcher,
+                method,
+                context,
+                connections=[self] * len(batch.requests),
+                stream_ids=batch.stream_ids,
+                requests=batch.requests,
+            )
+        finally:
+            self._tasks.remove(key)
 
     # Streaming calls
 
@@ -553,7 +582,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
                 measurement.end(count=1, code=Code.DEADLINE_EXCEEDED)
                 self._calls.end(stream_id, Code.DEADLINE_EXCEEDED, "deadline exceeded")
             except Exception as error:
-                self._send_error(stream_id, self._dispatcher.record_failure(error, method, measurement))
+                self.send_error(stream_id, self._dispatcher.record_failure(error, method, measurement))
             finally:
                 self._dispatcher.streams -= 1
                 self._tasks.remove(stream_id)
@@ -565,11 +594,21 @@ class GrpcConnection(Http2Socket[_StreamCall]):
     def _send_response(self, stream_id: int, data: bytes | list[bytes]) -> None:
         """Send an encoded response. A large one may be given as a list of its parts."""
         self._calls.respond(stream_id, data)
-        if isinstance(data, list) or len(data) > _FLUSH_THRESHOLD_BYTES:
+        if isinstance(data, list) or len(data) > FLUSH_THRESHOLD_BYTES:
             self._flush()  # so that the account is up to date for the next response
         else:
             self._flush_soon()
 
-    def _send_error(self, stream_id: int, api_error: ApiError) -> None:
+    def flush(self) -> None:
+        """Write the responses to the socket now."""
+        self._flush()
+
+    def forget_task(self, stream_id: int) -> None:
+        """Note that the shared batch of a call has ended."""
+        self._tasks.remove(stream_id)
+
+    def send_error(self, stream_id: int, api_error: ApiError) -> None:
+        """End a call with an error."""
+        self._admitted_metadata = None
         self._calls.end(stream_id, api_error.code, api_error.message)
         self._flush_soon()

@@ -6,7 +6,8 @@ the limit, a new connection replaces an anonymous one, an idle one, or one of a 
 Otherwise it is closed.
 
 Each connection gets an account in the port's anonymous pool. Accepting, the TLS handshake and all input are slices of
-that pool until the caller logs in; see `kvstore.callers`.
+that pool until the caller logs in; see `kvstore.callers`. While the pool's memory is used up, new connections wait in
+the kernel.
 """
 
 import asyncio
@@ -31,7 +32,7 @@ from kvstore.system import platform
 
 logger = logging.getLogger(__name__)
 
-_BACKLOG: Final = 1024
+_BACKLOG: Final = 4096  # Linux's default maximum
 _TLS_HANDSHAKE_TIMEOUT_S: Final = 10.0
 _TLS_FIRST_BYTE: Final = b"\x16"  # the type of a handshake record
 CONNECTION_BYTES: Final = 24 << 10
@@ -44,6 +45,8 @@ _ACCEPT_BATCH: Final = 8
 _EVICTION_SAMPLE: Final = 256  # connections examined in one search for an idle one
 _EVICTABLE_AFTER_IDLE_S: Final = 0.1
 """A connection that was accepted or used within this many seconds is not evicted."""
+_LOGIN_GRACE_S: Final = 2.0
+"""How long an anonymous connection may keep its memory while new connections wait for it."""
 
 
 class ConnectionLimits(NamedTuple):
@@ -189,7 +192,7 @@ class Listener:
         self._tcp_timeout_s = tcp_timeout_s
         self._check_certificate = check_certificate
         self._scheduler = scheduler
-        self._pool = scheduler.pool(name)
+        self._pool = scheduler.pool(name, wanted_bytes=2 * limit * (CONNECTION_BYTES + _TLS_BYTES))
         self._sockets: dict[socket.socket, TlsCredentials | None] = {}
         self._accept_loops: list[asyncio.Task[None]] = []
         self._establishing: dict[_Connection, asyncio.Task[None]] = {}
@@ -260,6 +263,7 @@ class Listener:
         host = unix.host_and_port(remote)[0].removeprefix("::ffff:")
         with contextlib.ExitStack() as cleanup:
             cleanup.enter_context(sock)
+            await self._wait_for_room_in_pool()
             if not await self._admit(host, port=unix.host_and_port(listening.getsockname())[1]):
                 return
             cleanup.pop_all()
@@ -273,6 +277,18 @@ class Listener:
         tls = self._sockets[listening]
         self._establishing[connection] = account.spawn(self._establish(connection, tls))
         account.hold(CONNECTION_BYTES + (0 if tls is None else _TLS_BYTES))
+
+    async def _wait_for_room_in_pool(self) -> None:
+        """Wait until connections have logged in, or have had their chance to. Leave an eighth for their input."""
+        while self._pool.held_bytes > self._pool.memory_max * 7 / 8:
+            oldest = self._by_account[self._pool.heaviest()]
+            if oldest.account.waiting or asyncio.get_running_loop().time() < oldest.accepted_at + _LOGIN_GRACE_S:
+                await asyncio.sleep(_EVICTABLE_AFTER_IDLE_S / 4)
+            else:
+                logger.warning(
+                    "closing a connection that has not logged in, for a new one", extra={"remote": oldest.host}
+                )
+                self._evict(oldest, "kvstore: too many connections have not logged in; make a call after connecting")
 
     async def _admit(self, host: str, *, port: int) -> bool:
         """Return whether another connection from `host` fits, evicting an idle one if necessary."""

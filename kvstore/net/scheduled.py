@@ -27,34 +27,37 @@ class ScheduledTransport(asyncio.Transport, asyncio.Protocol):
         self.account = account
         self._protocol = protocol
         self._steps: deque[tuple[Callable[[], object], int]] = deque()  # with the bytes that each holds
-        self._task: asyncio.Task[None] | None = None  # runs `_steps`
+        self._is_waiting = False  # for `_steps` to be run, and meanwhile not reading
         self._is_paused = False  # by the layer above
 
     def defer(self, step: Callable[[], object]) -> None:
         """Call `step` in a later slice, before any further input. A parser uses this when its slice is over."""
         if not self.is_closing():
             self._steps.appendleft((step, 0))
-            self._start_task()
+            if not self._is_waiting:
+                self._stop_reading()
+                asyncio.get_running_loop().call_soon(self.account.run, self._run_step)
 
-    def _start_task(self) -> None:
-        if self._task is None:
-            self._socket.pause_reading()
-            self._task = self.account.spawn(self._run_steps())
+    def _stop_reading(self) -> None:
+        self._is_waiting = True
+        self._socket.pause_reading()
 
-    async def _run_steps(self) -> None:
+    def _run_step(self) -> None:
         try:
-            while self._steps and not self.is_closing():
+            if self._steps and not self.is_closing():
                 step, size = self._steps.popleft()
                 self.account.hold(-size)
                 step()
-                if self._steps:
-                    await asyncio.sleep(0)
         except Exception:
             logger.exception("cannot process a connection's input", extra={"remote": self.account.host})
             self.abort()
-        finally:
-            self._task = None
-        if not self._is_paused and not self.is_closing():
+        if self.is_closing():
+            return
+        if self._steps:
+            asyncio.get_running_loop().call_soon(self.account.run, self._run_step)
+            return
+        self._is_waiting = False
+        if not self._is_paused:
             self._socket.resume_reading()
 
     # The socket's protocol
@@ -68,19 +71,18 @@ class ScheduledTransport(asyncio.Transport, asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Hand `data` on now if it is the caller's turn, and otherwise later."""
-        account = self.account
-        if account.is_exempt and self._task is None:
-            self._protocol.data_received(data)
-            return
-        size = len(data)
+        account, size = self.account, len(data)
         piece_bytes = _ANONYMOUS_PIECE_BYTES if size > _ANONYMOUS_PIECE_BYTES and account.is_anonymous else size
-        if self._task is None and piece_bytes == size and account.try_run(self._protocol.data_received, data):
+        if not self._is_waiting and piece_bytes == size and account.try_run(self._protocol.data_received, data):
             return
         for start in range(0, size, piece_bytes):
             piece = data[start : start + piece_bytes]
             self._steps.append((partial(self._deliver, piece), len(piece)))
-        self._start_task()
+        was_waiting = self._is_waiting
+        self._stop_reading()
         account.hold(size)
+        if not was_waiting:
+            account.run(self._run_step)
 
     def _deliver(self, data: bytes) -> None:
         self._protocol.data_received(data)  # the protocol may have been replaced since `data` arrived
@@ -114,7 +116,7 @@ class ScheduledTransport(asyncio.Transport, asyncio.Protocol):
     def resume_reading(self) -> None:
         """Read from the socket again, once no input is waiting."""
         self._is_paused = False
-        if self._task is None and not self.is_closing():
+        if not self._is_waiting and not self.is_closing():
             self._socket.resume_reading()
 
     def can_write_eof(self) -> bool:

@@ -75,8 +75,6 @@ class WritePipeline:
 
     def __init__(self, config: ReplicaConfig) -> None:
         self._config = config
-        self.remote_entries = 0
-        """Counts writes from the clients of other nodes that were applied while local ones were pending."""
         self._next_batch_number = 1
         self._next_open_session_request_id = 1
         self._attached: dict[int, _AttachedSession] = {}
@@ -250,7 +248,6 @@ class WritePipeline:
         for entry, result in zip(batch.entries, results, strict=True):
             attached = attached_sessions.get(entry.session)
             if attached is None:
-                self.remote_entries += bool(entry.session)
                 if type(result) is RetrySessionOpened:
                     self._complete_open_session(entry.open_session, result)
                 continue

@@ -14,6 +14,7 @@ from kvstore.callers import ProcessMemory
 
 _RELEASE_INTERVAL_MIN_S: Final = 30.0
 _RELEASE_CPU_SHARE_MAX: Final = 0.0005  # a collection blocks the event loop, and takes longer with more keys
+_TRIM_TIME_SHARE_MAX: Final = 0.1  # near the limit, the gauge asks for a trim at every measurement
 # Parameters of mallopt(3).
 _M_TRIM_THRESHOLD: Final = -1
 _M_MMAP_THRESHOLD: Final = -3
@@ -62,7 +63,15 @@ def process_memory(excluded_bytes: Callable[[], int]) -> ProcessMemory | None:
         _size, resident, shared, _rest = os.pread(statm, 128, 0).split(maxsplit=3)
         return (int(resident) - int(shared)) * mmap.PAGESIZE - excluded_bytes()
 
-    return ProcessMemory(resident_bytes, _trim_heap)
+    next_trim_at = 0.0
+
+    def trim_heap_now_and_then() -> None:
+        nonlocal next_trim_at
+        if (started_at := time.perf_counter()) >= next_trim_at:
+            _trim_heap()
+            next_trim_at = started_at + (time.perf_counter() - started_at) / _TRIM_TIME_SHARE_MAX
+
+    return ProcessMemory(resident_bytes, trim_heap_now_and_then)
 
 
 @cache

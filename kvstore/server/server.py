@@ -145,7 +145,6 @@ class Server(PeerHandler):
         self._scheduler = Scheduler(
             memory_max=config.client_memory_max_bytes,
             process=process_memory(self._index_bytes) if owns_process else None,
-            is_applying=lambda: self._node is not None and self._node.store.is_slot_partly_applied,
         )
         self._metrics.register(CallerMetrics(self._scheduler))
         self._frontend = Frontend(
@@ -342,17 +341,14 @@ class Server(PeerHandler):
         return 0 if self._node is None else self._node.store.key_index.memory_bytes
 
     def _inform_write_window(self, node: Node) -> None:
-        """Tell the write window what writes cost, and whether the clients of other nodes are writing too."""
-        window, timers, writes = self._scheduler.writes, self._timers, node.replica.writes
-        apply_s, sync_s, remote_entries = timers.apply.sum_s, timers.log_sync.sum_s + timers.state_commit.sum_s, 0
+        """Tell the write window what writes cost, and when their latency may have changed."""
+        window, apply_timer = self._scheduler.writes, self._timers.apply
+        charged_s = apply_timer.sum_s
 
         def on_applied() -> None:
-            nonlocal apply_s, sync_s, remote_entries
-            total_sync_s = timers.log_sync.sum_s + timers.state_commit.sum_s
-            window.charge(apply_s=timers.apply.sum_s - apply_s, sync_s=total_sync_s - sync_s)
-            if writes.remote_entries != remote_entries:
-                window.narrow()
-            apply_s, sync_s, remote_entries = timers.apply.sum_s, total_sync_s, writes.remote_entries
+            nonlocal charged_s
+            window.charge(apply_timer.sum_s - charged_s)
+            charged_s = apply_timer.sum_s
 
         node.add_apply_listener(on_applied)
         node.add_leader_listener(window.forget_latency)

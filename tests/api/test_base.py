@@ -17,7 +17,7 @@ from kvstore.api.base import Deadlines
 from kvstore.api.concurrency import _watch_events
 from kvstore.api.kv import KvService
 from kvstore.api.watch import WatchService
-from kvstore.callers.accounts import LONG_ROUND_S, Scheduler
+from kvstore.callers.accounts import SLICE_S, Scheduler
 from kvstore.state.mvcc import ranges
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT
 from tests.api.fake_replica import FakeReplica
@@ -123,7 +123,7 @@ async def test_concurrent_reads_share_one_budget_per_iteration(replica):
     """All reads together may do only a limited amount of work in each event loop iteration."""
     replica.apply_all([entry(put(b"k%d" % n)) for n in range(900)])
     kv, request = KvService(replica), get(b"k", b"l", serializable=True)
-    scheduler = Scheduler(clock=itertools.count(step=LONG_ROUND_S / 8).__next__)
+    scheduler = Scheduler(clock=itertools.count(step=SLICE_S / 8).__next__)
     account = scheduler.open(scheduler.pool("test"), "host")
     reads = [account.spawn(kv.range(request, Context(account=account))) for _ in range(20)]
     reads += [account.spawn(kv.txn(txn(success=[request]), Context(account=account))) for _ in range(20)]

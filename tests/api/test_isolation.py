@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from kvproto.etcd.rpc_pb2 import LeaseGrantRequest
+from kvproto.etcd.rpc_pb2 import Compare, LeaseGrantRequest, LeaseLeasesRequest
 
 from kvstore.api import Context
 from kvstore.api.batch import BatchService
@@ -11,10 +11,14 @@ from kvstore.api.concurrency import WaitQueues
 from kvstore.api.kv import KvService
 from kvstore.api.lease import LeaseService
 from kvstore.api.pacing import ReadPacer
-from kvstore.callers import write_units
+from kvstore.api.session import SessionService
+from kvstore.callers import WINDOW_UNITS, write_units
+from kvstore.state.leases import PAGE_LEASES
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT
+from tests.api.session.client import SessionClient
 from tests.callers.helpers import Node
-from tests.state.helpers import delete, get, put, txn
+from tests.state.helpers import delete, entry, get, put, txn
+from tests.waiting import until
 
 MB = 1 << 20
 
@@ -66,3 +70,51 @@ async def test_lock_waiter_holds_the_copies_of_its_name(replica):
     await waiter
 
     assert account.held_bytes == 0
+
+
+async def test_expensive_writes_enter_the_log_one_at_a_time_even_as_retries_of_a_client_that_has_left(replica):
+    replica.apply_all([entry(put(b"k%d" % n)) for n in range(2000)])
+    node, submitted = Node(), []
+    account, window = node.connect("user"), node.scheduler.writes
+
+    async def submit_without_applying(_session, entries) -> None:
+        submitted.extend(entries)
+
+    replica.submit_writes = submit_without_applying
+    client = SessionClient(SessionService(replica).stream, context=Context(account=account))
+    await client.open()
+    scan = txn(compare=[Compare(key=b"k", range_end=b"l", result="GREATER")] * 8, success=[put(b"a")])
+    client.send(*(client.entry(n, txn=scan) for n in range(1, 50)), first_new_sequence=50)
+    await until(lambda: submitted)
+    await until(lambda: replica.read_index_requests == 2)  # the second has been measured too
+    replica.lose_quorum()
+    await client.close()
+
+    assert len(submitted) == 1
+    assert window.try_enter(node.connect("user"), 1) is None
+    assert window.try_enter(node.connect("other"), 1)
+    replica.regain_quorum()
+    await until(lambda: window.try_enter(account, 1))
+
+
+async def test_cancelled_write_keeps_its_place_in_the_window(replica):
+    node = Node()
+    account, window = node.connect("user"), node.scheduler.writes
+    replica.lose_quorum()
+    call = account.spawn(KvService(replica).put(put(b"a"), Context(account=account, request_bytes=WINDOW_UNITS << 11)))
+    await replica.has_blocked_calls.wait()
+    call.cancel()
+    await asyncio.wait([call])
+
+    assert window.try_enter(account, 1) is None
+    replica.regain_quorum()
+    await until(lambda: window.try_enter(account, 1))
+
+
+async def test_leases_are_listed_by_expiry_across_pages(replica):
+    ttls = {lease_id or -9999: 10 + lease_id * 7919 % 100 for lease_id in range(-PAGE_LEASES, PAGE_LEASES + 5)}
+    replica.apply_all([entry(LeaseGrantRequest(ID=lease_id, TTL=ttl)) for lease_id, ttl in ttls.items()])
+
+    response = await LeaseService(replica).leases(LeaseLeasesRequest(), Context())
+
+    assert [lease.ID for lease in response.leases] == sorted(ttls, key=lambda lease_id: (ttls[lease_id], lease_id))

@@ -5,11 +5,8 @@ from kvstore.callers import Account, Scheduler
 
 class Node:
     def __init__(self, *, memory_max: int = 700 << 20, **options) -> None:
-        """`memory_max` is what callers may hold, without the gauge's headroom."""
         self.now = 0.0
-        self.scheduler = Scheduler(clock=lambda: self.now, memory_max=memory_max * 8 // 7, **options)
-        self.scheduler.gauge.usable_bytes = memory_max
-        self.scheduler.measure_memory()
+        self.scheduler = Scheduler(clock=lambda: self.now, memory_max=memory_max, **options)
         self.cut_off: dict[Account, str] = {}
 
     def connect(self, user: str | None = None, *, host: str = "host", port: str = "client port") -> Account:

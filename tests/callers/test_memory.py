@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.callers import ProcessMemory
+from kvstore.callers import Account, ProcessMemory
 from tests.callers.helpers import Node
 
 MB = 1 << 20
@@ -22,7 +22,7 @@ def test_heaviest_caller_loses_its_heaviest_connection_whoever_exceeds_the_limit
 
 
 def test_anonymous_callers_displace_only_each_other_and_the_oldest_first():
-    node = Node(memory_max=70 * MB)
+    node = Node(memory_max=80 * MB)
     user, other_host, other_port = node.connect("user"), node.connect(host="other"), node.connect(port="metrics port")
     for account in (user, other_host, other_port):
         account.hold(2 * MB)
@@ -40,20 +40,19 @@ def test_logging_in_takes_the_memory_out_of_the_pool():
     account.hold(MB)
     assert not account.has_room()
     account.log_in("alice")
-    account.hold(50 * MB)
+    account.hold(30 * MB)
     assert account.has_room()
-    assert (node.usage("client port").held_bytes, node.usage("alice").held_bytes) == (0, 51 * MB)
+    assert (node.usage("client port").held_bytes, node.usage("alice").held_bytes) == (0, 31 * MB)
 
 
-def test_caller_that_holds_most_is_refused_while_others_are_not():
+def test_connection_that_holds_more_than_is_free_is_held_back_and_its_neighbours_are_not():
     node = Node(memory_max=100 * MB)
-    greedy, other = node.connect("greedy"), node.connect("other")
+    greedy, neighbour = node.connect(""), node.connect("")
     while greedy.has_room():
         greedy.hold(MB)
-    assert greedy.held_bytes == 76 * MB
-    other.hold(10 * MB)
-    assert other.has_room()
-    assert node.connect("greedy").has_room()  # a connection that holds little can still renew a lease
+    assert greedy.held_bytes == 51 * MB
+    neighbour.hold(20 * MB)
+    assert neighbour.has_room()
     assert not node.cut_off
 
 
@@ -81,7 +80,7 @@ class Process:
 
     def __init__(self, *, copies: int = 1) -> None:
         self.own, self.free, self.copies, self.node = 100 * MB, 0, copies, None
-        self.node = Node(memory_max=700 * MB, process=ProcessMemory(self.resident_bytes, self.release))
+        self.node = Node(memory_max=748 * MB, process=ProcessMemory(self.resident_bytes, self.release))
 
     def resident_bytes(self) -> int:
         return self.own + self.free + self.copies * (self.node.scheduler.held_bytes if self.node else 0)
@@ -116,7 +115,7 @@ def test_free_memory_is_released_before_anybody_is_cut_off():
 def test_growth_of_the_node_itself_leaves_callers_a_quarter_and_is_soon_forgotten():
     process = Process()
     process.own += 2000 * MB
-    assert process.fill() - process.own == 200 * MB
+    assert process.fill() - process.own == 187 * MB
     process.node.scheduler.measure_memory()
     process.node.now += 1000
     assert process.fill() - process.own == 700 * MB
@@ -127,3 +126,39 @@ def test_lasting_flood_does_not_become_part_of_the_baseline():
     process.node.connect("greedy").hold(300 * MB)
     process.node.now += 1000
     assert process.fill() < 810 * MB
+
+
+def leak(process: Process, account: Account, size: int) -> None:
+    """Let the process grow in a slice of `account`, which declares nothing."""
+
+    def grow() -> None:
+        process.own += size
+        process.node.now += 0.001
+
+    process.node.now += 0.001
+    account.run(grow)
+
+
+def test_growth_that_nobody_declared_goes_to_the_connection_in_whose_slice_it_happened():
+    process = Process(copies=0)
+    node = process.node
+    leaky, modest = node.connect("leaky"), node.connect("modest")
+    modest.hold(150 * MB)
+    process.own += 150 * MB
+    while not node.cut_off:
+        assert process.resident_bytes() < (100 + 748) * MB
+        leak(process, leaky, MB)
+        leak(process, modest, 0)
+    assert list(node.cut_off) == [leaky]
+    assert node.scheduler.held_bytes == 150 * MB
+
+
+def test_undeclared_memory_is_no_longer_charged_once_it_is_freed():
+    process = Process(copies=0)
+    account = process.node.connect("user")
+    for _ in range(300):
+        leak(process, account, MB)
+    assert account.held_bytes > 200 * MB
+    process.own -= 300 * MB
+    leak(process, account, 0)
+    assert account.held_bytes == 0

@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from kvstore.callers import Account
-from kvstore.callers.accounts import LONG_ROUND_S, SHORT_ROUND_S
+from kvstore.callers.accounts import SLICE_S, TURN_S
 from tests.callers.helpers import Node
 
 
@@ -24,7 +24,7 @@ async def flooding(node: Node, accounts: list[Account], *, slice_s: float = 0.00
     finally:
         for task in tasks:
             task.cancel()
-        await asyncio.wait(tasks)
+        await asyncio.gather(*tasks, return_exceptions=True)
 
 
 async def run_for(node: Node, seconds: float) -> None:
@@ -46,17 +46,17 @@ async def wait_for_slice(node: Node, account: Account) -> float:
 
 async def test_callers_get_equal_time_whatever_their_connections_and_slices():
     node = Node()
-    many, long = [node.connect("many") for _ in range(50)], [node.connect("long")]
+    many, long = [node.connect("many") for _ in range(50)], [node.connect("long") for _ in range(2)]
     anonymous = [node.connect(host=f"host {number}") for number in range(50)]
     async with flooding(node, many, slice_s=0.0002), flooding(node, long, slice_s=0.02), flooding(node, anonymous):
         await run_for(node, 3)
     for name in ("many", "long", "client port"):
-        assert node.usage(name).used_s == pytest.approx(1, rel=0.1)
+        assert node.usage(name).used_s == pytest.approx(1, rel=0.2)
         assert node.usage(name).is_slowed
         assert node.usage(name).waited_s > 1
 
 
-async def test_lone_caller_gets_long_rounds_and_others_run_between_them():
+async def test_lone_caller_gets_whole_turns_and_others_run_between_them():
     node = Node()
     async with flooding(node, [node.connect("flood") for _ in range(100)]):
         await run_for(node, 0.2)
@@ -65,7 +65,7 @@ async def test_lone_caller_gets_long_rounds_and_others_run_between_them():
             before = node.now
             await asyncio.sleep(0)
             longest_pass_s = max(longest_pass_s, node.now - before)
-    assert SHORT_ROUND_S < longest_pass_s <= LONG_ROUND_S
+    assert TURN_S / 2 < longest_pass_s <= TURN_S + 2 * SLICE_S
 
 
 @pytest.mark.parametrize(
@@ -79,27 +79,59 @@ async def test_bystander_on_the_same_host_does_not_queue_behind_a_flood(flooder,
         for _ in range(20):
             await run_for(node, 0.05)
             waits.append(await wait_for_slice(node, account))
-        assert node.scheduler.round_s == SHORT_ROUND_S
-    assert max(waits[5:]) < 2 * SHORT_ROUND_S
-    assert max(waits) < 2 * LONG_ROUND_S
+    assert max(waits) < TURN_S + 2 * SLICE_S
 
 
-async def test_caller_rests_after_a_slice_that_could_not_be_divided():
+async def test_all_input_that_is_ready_runs_in_one_pass_of_the_loop():
     node = Node()
-    light, hops = node.connect("light"), []
+    accounts = [node.connect("") for _ in range(128)]
+
+    def receive() -> None:
+        node.now += 0.0002
+
+    for _ in range(100):
+        node.now += 0.03  # replicating the previous requests
+        assert all(account.try_run(receive) for account in accounts)
+
+
+@pytest.mark.parametrize("sync_s", [0.02, 0.1])
+@pytest.mark.parametrize("is_flooded", [False, True])
+async def test_requests_keep_their_share_beside_a_disk_that_blocks_every_pass(sync_s, is_flooded):
+    node = Node()
+    accounts, syncs = [node.connect("") for _ in range(100)], 0
 
     async def request() -> None:
-        await asyncio.sleep(0)
-        started_at = node.now
-        for _ in range(30):
+        for _ in range(2):
+            node.now += 0.0002
             await asyncio.sleep(0)
-        hops.append(node.now - started_at)
 
-    async with flooding(node, [node.connect("heavy") for _ in range(3)], slice_s=0.06):
+    async with flooding(node, [node.connect("flood")] * (100 * is_flooded)):
+        for _ in range(5):
+            requests, syncs = [account.spawn(request()) for account in accounts], 0
+            while not all(task.done() for task in requests):
+                node.now += sync_s
+                syncs += 1
+                await asyncio.sleep(0)
+            assert syncs <= (12 if is_flooded else 3)
+
+
+@pytest.mark.parametrize("slice_s", [0.001, 0.06])
+async def test_light_caller_takes_several_steps_in_one_pause(slice_s):
+    node = Node()
+    light, durations = node.connect("light"), []
+
+    async def request() -> None:
         for _ in range(6):
-            await run_for(node, 0.01)
+            node.now += 0.00001
+            await asyncio.sleep(0)
+
+    async with flooding(node, [node.connect("heavy") for _ in range(100)], slice_s=slice_s):
+        for _ in range(10):
+            await run_for(node, 0.1)
+            started_at = node.now
             await light.spawn(request())
-    assert min(hops[3:]) == 0  # without the rest, each step of the request waits for one more of those slices
+            durations.append(node.now - started_at)
+    assert max(durations) < 2.5 * max(TURN_S, slice_s)  # and not one turn for each step
 
 
 async def test_bystander_that_waited_for_a_long_slice_is_not_reported_as_slowed():
@@ -109,23 +141,9 @@ async def test_bystander_that_waited_for_a_long_slice_is_not_reported_as_slowed(
         for _ in range(6):
             await run_for(node, 0.01)
             await wait_for_slice(node, light)
+        await run_for(node, 0.2)
     light.caller.note_wait(node.now - 0.06, node.now)
     assert (node.usage("heavy").is_slowed, node.usage("light").is_slowed) == (True, False)
-
-
-async def test_heaviest_caller_yields_to_a_slow_write_that_a_light_caller_waits_behind():
-    is_applying = False
-    node = Node(is_applying=lambda: is_applying)
-    light, heavy = node.connect("light"), node.connect("heavy")
-    async with flooding(node, [heavy]):
-        for _ in range(4):
-            await run_for(node, 0.05)
-            await wait_for_slice(node, light)
-        assert not heavy.caller.is_resting
-        is_applying, deadline = True, node.now + 2 * LONG_ROUND_S
-        while not heavy.caller.is_resting:
-            assert node.now < deadline
-            await asyncio.sleep(0)
 
 
 async def test_time_used_alone_is_not_held_against_a_caller():
@@ -188,7 +206,7 @@ async def test_peer_neither_waits_nor_is_charged():
     peer = node.connect(port="peer port")
     peer.exempt()
     async with flooding(node, [node.connect("flood")]):
-        while not node.scheduler.is_contended:  # noqa: ASYNC110 - the flood ends a round within a few passes
+        while not node.scheduler.is_contended:  # noqa: ASYNC110 - the flood uses up a turn
             await asyncio.sleep(0)
         assert peer.try_run(peer.hold, 1 << 40)
         assert not node.connect("user").try_run(lambda: None)

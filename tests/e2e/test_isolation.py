@@ -1,6 +1,7 @@
 """One caller floods the leader of a cluster with TLS and passwords, and nobody else is harmed.
 
-The bystander's latency is left to the `isolation` benchmarks, because a test may share its machine.
+The bystander's latency is left to the `isolation` benchmarks, because a test may share its machine. The slow suite
+runs one flood of each kind, and the soak tests run them all.
 """
 
 import asyncio
@@ -24,6 +25,8 @@ pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 MEMORY_LIMIT = 128 << 20
 SLOW_WRITES = {"unread-writes", "large-txns"}  # heartbeats wait for their longest step, as SECURITY.md says
+# Parsing and memory before login; then a user's writes, long reads, shared work, and unread responses and events.
+ONE_OF_EACH_KIND = ("tiny-chunks", "unfinished-calls", "puts", "ranges", "watches", "unread-ranges", "unread-watches")
 
 
 @contextmanager
@@ -56,7 +59,7 @@ def audit_bytes(cluster: PasswordKvStoreCluster) -> int:
 @pytest.mark.parametrize(
     ("flood", "flood_s"),
     [
-        *((name, 2) for name in FLOODS),
+        *((name, 2) for name in ONE_OF_EACH_KIND),
         *(pytest.param(name, 4 * bystander.LOCK_TTL_S, marks=pytest.mark.soak) for name in FLOODS | MORE_FLOODS),
     ],
 )

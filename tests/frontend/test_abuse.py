@@ -102,8 +102,8 @@ def range_call_with_separate_end_frame(key: bytes, stream_id: int) -> bytes:
 
 @pytest.mark.parametrize("frame_bytes_max", [16 << 10, 1 << 20])
 @pytest.mark.parametrize("call", [range_call, range_call_with_separate_end_frame])
-async def test_reads_are_rejected_while_responses_are_unread(call, frame_bytes_max):
-    requests = b"".join(call(b"large", stream_id) for stream_id in range(1, 400, 2))
+async def test_reads_wait_while_responses_are_unread(call, frame_bytes_max):
+    requests = b"".join(call(b"large", stream_id) for stream_id in range(1, 140, 2))
     frame_size = frame(SETTINGS, 0, 0, b"\0\5" + frame_bytes_max.to_bytes(4))  # setting 5 is MAX_FRAME_SIZE
     # Raise the streams' (setting 4) and the connection's flow-control windows to 2^31 - 1.
     max_windows = frame(SETTINGS, 0, 0, b"\0\4\x7f\xff\xff\xff") + frame(WINDOW_UPDATE, 0, 0, b"\x7f\xff\0\0")
@@ -112,15 +112,17 @@ async def test_reads_are_rejected_while_responses_are_unread(call, frame_bytes_m
         "grpc_type": "unary",
         "grpc_service": "etcdserverpb.KV",
         "grpc_method": "Range",
-        "grpc_code": "ResourceExhausted",
+        "grpc_code": "OK",
     }
-    async with serve(metrics=metrics, scheduler=Scheduler(memory_max=16 << 20)) as server:
+    scheduler = Scheduler(memory_max=16 << 20)
+    async with serve(metrics=metrics, scheduler=scheduler) as server:
         await server.call("KV/Put", put(b"large", bytes(1_000_000)))
-        async with connect(server) as (_, writer):
+        async with connect(server) as (reader, writer):
             writer.write(PREFACE + max_windows + frame_size + requests)
-            # Only a few of the 200 responses fit into the buffers, so most calls must be rejected.
-            await until(lambda: (metrics.get_sample_value("grpc_server_handled_total", labels) or 0) > 150)
+            await until(lambda: scheduler.held_bytes > 8 << 20)
             await assert_serving(server)
+            assert metrics.get_sample_value("grpc_server_handled_total", labels) < 50  # only a few fit into the buffers
+            await reader.readexactly(60 * 1_000_000)  # which takes more of them
 
 
 async def test_connection_that_buffers_most_is_told_why_it_is_closed():

@@ -169,7 +169,7 @@ async def test_disconnect_ends_a_batch(caplog):
             client.send()
             await until(lambda: server.frontend.in_flight == 3)
         await until(lambda: server.frontend.in_flight == 0)
-        assert server.replica.blocked_calls == 0
+    await until(lambda: server.replica.blocked_calls == 0)  # the write window waited for the writes until the stop
     assert caplog.records == []
 
 

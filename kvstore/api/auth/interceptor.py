@@ -107,10 +107,11 @@ class AuthInterceptor(Service):
             responses = iter([error] * len(requests))
 
         def audited() -> BatchResponses:
-            for request, response in zip(requests, responses, strict=False):
+            for index, response in enumerate(responses):
                 # Successful responses are already serialized.
                 if type(response) is not bytes and _is_denial(response):
-                    self._record(method, context, _outcome(response), request)
+                    caller = context.callers[index] if context.callers else context.caller
+                    self._record(method, replace(context, caller=caller), _outcome(response), requests[index])
                 yield response
 
         return audited() if self._backend.store.auth.is_enabled else responses

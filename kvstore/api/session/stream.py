@@ -9,11 +9,11 @@ and HTTP/2 flow control blocks the client.
 
 import asyncio
 import math
-from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Sequence
 from typing import Final, NamedTuple
 
-from kvproto.command_pb2 import Entry, PutBatch
+from google.protobuf.message import Message
+from kvproto.command_pb2 import Entry
 from kvproto.session_pb2 import ClientBatch, ServerBatch
 from kvproto.status import Code
 
@@ -25,9 +25,9 @@ from kvstore.api.method import Context
 from kvstore.api.metrics import BatchMeasurements, Measurement, RequestMetrics
 from kvstore.api.session.reads import SessionReads
 from kvstore.api.session.responses import ResponseBuffer
-from kvstore.callers import SMALL_BATCH_REQUESTS, Holding, Ticket, write_units
+from kvstore.callers import WINDOW_UNITS, Holding, Ticket, write_units
 from kvstore.state import PutBatchResult, Rejection, Result
-from kvstore.state.errors import RequestRejected
+from kvstore.state.errors import LimitExceeded, RequestRejected
 from kvstore.state.put_batch import count_requests, split_entry, split_result
 
 IN_FLIGHT_REQUESTS_MAX: Final = 4096
@@ -123,8 +123,7 @@ class SessionStream:
 
     def abandon_writes(self) -> None:
         """Release the unanswered writes and record them as cancelled, after the stream has ended."""
-        for ticket in self._tickets.values():
-            self._window.leave(ticket, is_applied=False)
+        self._service.leave_window_when_applied(list(self._tickets.values()), self._context)
         self._tickets.clear()
         self._holding.set(0)
         for pending in self._pending.values():
@@ -177,29 +176,21 @@ class SessionStream:
         measurements = BatchMeasurements(self._metrics, self._write_context)
         account, acknowledged_below = self._context.account, batch.acknowledged_below
         entries, units = [], 0
-        for entry in self._checked_entries(batch):
+        for entry in batch.entries:
+            self._check_protocol(entry)
             # The size limit applies to each put, and not to the batch in which the client happened to send it.
             is_oversized = entry.put_batch.ByteSize() > self._backend.limits.request_bytes_max
             for part in split_entry(entry) if is_oversized else (entry,):
                 if part_units := await self._admit(part, measurements, may_be_retry=part.sequence < first_new_sequence):
                     entries.append(part)
                     units += part_units
-            if units >= (SMALL_BATCH_REQUESTS if self._window.wants_batches_divided else _SUBMIT_UNITS):
+            if units >= _SUBMIT_UNITS:
                 await self._submit(entries, units, acknowledged_below)
                 entries, units = [], 0
             if account.is_slice_over():
                 await asyncio.sleep(0)
         if entries:
             await self._submit(entries, units, acknowledged_below)
-
-    def _checked_entries(self, batch: ClientBatch) -> Iterator[Entry]:
-        for entry in batch.entries:
-            self._check_protocol(entry)
-            is_large = len(entry.put_batch.keys) > SMALL_BATCH_REQUESTS
-            if is_large and self._window.wants_batches_divided and entry.sequence not in self._pending:
-                yield from _small_put_batches(entry)
-            else:
-                yield entry
 
     async def _submit(self, entries: list[Entry], units: int, acknowledged_below: int) -> None:
         account = self._context.account
@@ -250,11 +241,8 @@ class SessionStream:
         units = write_units(requests, size)
         try:
             self._service.check_write(request, may_be_retry=may_be_retry)
-            # A retry's first attempt may already have been applied, however expensive the write would be now.
-            if not may_be_retry and command in _READING_COMMANDS and not self._leader_monitor.is_leaderless:
-                with suppress(ApiError):  # a node that cannot catch up leaves the decision to the state machine
-                    context = Context(account=self._context.account, credential=self._context.credential)
-                    units += await self._service.reject_if_too_expensive(request, context)
+            if command in _READING_COMMANDS and not self._leader_monitor.is_leaderless:
+                units += await self._measure(request, may_be_retry=may_be_retry)
         except RequestRejected as error:
             self.on_results([(entry.sequence, Rejection.from_error(error))])
             return 0
@@ -262,6 +250,18 @@ class SessionStream:
         if command == "txn":
             self._service.stamp_txn_limit(entry)
         return units
+
+    async def _measure(self, request: Message, *, may_be_retry: bool) -> int:
+        """Return the units of what a write reads. Raise `LimitExceeded` if that is too much, unless it is a retry."""
+        context = Context(account=self._context.account, credential=self._context.credential)
+        try:
+            return await self._service.reject_if_too_expensive(request, context)
+        except LimitExceeded:
+            if not may_be_retry:  # whose first attempt may have been applied, however expensive it would be now
+                raise
+        except ApiError:
+            pass  # a node that cannot catch up leaves the decision to the state machine
+        return WINDOW_UNITS
 
     def _start_reads(self, batch: ClientBatch) -> None:
         read_ids, keys = len(batch.gets.read_ids), len(batch.gets.keys)
@@ -295,11 +295,3 @@ class _PendingWrite(NamedTuple):
             return
         for response in split_result(result, self.requests):
             self.measurement.end(1, response.code if type(response) is Rejection else Code.OK)
-
-
-def _small_put_batches(entry: Entry) -> Iterator[Entry]:
-    puts = entry.put_batch
-    for start in range(0, len(puts.keys), SMALL_BATCH_REQUESTS):
-        part = slice(start, start + SMALL_BATCH_REQUESTS)
-        small = PutBatch(keys=puts.keys[part], values=puts.values[part], leases=puts.leases[part])
-        yield Entry(session=entry.session, sequence=entry.sequence + start, put_batch=small)

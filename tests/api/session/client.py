@@ -20,10 +20,16 @@ from tests.waiting import WAIT_S
 class SessionClient:
     """The client's end of one stream."""
 
-    def __init__(self, stream: Callable[..., AsyncIterator[ServerBatch]], *, resume: Open | None = None) -> None:
+    def __init__(
+        self,
+        stream: Callable[..., AsyncIterator[ServerBatch]],
+        *,
+        resume: Open | None = None,
+        context: Context | None = None,
+    ) -> None:
         self._requests: asyncio.Queue[ClientBatch | None] = asyncio.Queue()
         self._requests.put_nowait(ClientBatch(open=resume or Open()))
-        self._responses = stream(self._incoming(), Context())
+        self._responses = stream(self._incoming(), context or Context())
         self.session = 0
         # Once `open` has run, pass this as `resume` to continue the same session on a new stream.
         self.resume_request = Open()

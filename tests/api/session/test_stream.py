@@ -17,7 +17,6 @@ from kvstore.api import ApiError, Context, TooManyRequests
 from kvstore.api.session import SessionService
 from kvstore.api.session.responses import UNSENT_READ_BYTES_MAX
 from kvstore.api.session.stream import IN_FLIGHT_REQUESTS_MAX, PUT_BATCH_MAX
-from kvstore.callers.write_window import WriteWindow
 from kvstore.state.limits import REQUEST_BYTES_MAX
 from tests.api.fake_replica import FakeReplica, header
 from tests.api.helpers import stream_of
@@ -61,18 +60,6 @@ async def test_put_batch_results_are_run_length_encoded():
         assert (retry.put_sequences, retry.put_revisions, retry.put_counts) == ([3, 4, 6], [4, 5, 6], [1, 1, 1])
         (failure,) = retry.writes
         assert (failure.sequence, failure.error.message) == (5, "etcdserver: key is not provided")
-
-
-async def test_put_batch_is_divided_while_a_light_caller_is_active(monkeypatch):
-    monkeypatch.setattr(WriteWindow, "wants_batches_divided", True)
-    replica, keys, runs = FakeReplica(), [b"k%d" % n for n in range(150)], []
-    async with open_session(replica) as client:
-        client.send(put_batch(client, 1, *keys))
-        while sum(count for *_, count in runs) < len(keys):
-            batch = await client.receive()
-            runs += zip(batch.put_sequences, batch.put_revisions, batch.put_counts, strict=True)
-    assert runs == [(1, 2, 64), (65, 66, 64), (129, 130, 22)]
-    assert [replica.store.get(key)[2] for key in keys] == list(range(2, 152))
 
 
 @pytest.mark.parametrize(("keys", "values"), [(0, 0), (1, 2), (2, 1), (PUT_BATCH_MAX + 1, PUT_BATCH_MAX + 1)])

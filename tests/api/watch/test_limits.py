@@ -101,13 +101,13 @@ def test_busy_hub_coalesces_events():
     assert sum(responses) < 30  # one response per event would make 100
 
 
-def test_watches_are_refused_once_their_caller_holds_most_of_the_memory():
-    harness, scheduler = HubHarness(), Scheduler(memory_max=1 << 20)
+def test_watches_are_refused_once_their_connection_holds_more_than_is_free():
+    harness, scheduler = HubHarness(), Scheduler(memory_max=4 << 20)
     first, second = harness.client(), harness.client()
     for client in (first, second):
         client.stream.account = scheduler.open(scheduler.pool("test"), "host")
         client.stream.account.log_in("alice")
-        for _ in range(300):
+        for _ in range(1200):
             client.watch(b"a")
     harness.run_until_idle()
 

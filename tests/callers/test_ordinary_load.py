@@ -1,0 +1,151 @@
+"""Many honest programs look like one caller, and none of them pays for that."""
+
+import asyncio
+import ssl
+from contextlib import AsyncExitStack
+
+import pytest
+from kvproto.etcd.rpc_pb2 import PutResponse, RangeResponse, WatchRequest
+from kvproto.status import Code
+
+from benchmarks import BenchmarkError
+from benchmarks.load.channel import Channel
+from kvstore.callers import Scheduler
+from kvstore.net import listener
+from kvstore.net.tls import TlsCredentials
+from kvstore.net.tls.authority import ensure_certificates
+from tests.api.auth.helpers import read_audit_log, secured_node
+from tests.frontend.helpers import connect, serve
+from tests.frontend.test_batching import http2_client
+from tests.state.helpers import entry, get, put, txn
+from tests.waiting import until
+
+MB = 1 << 20
+
+
+async def open_channel(stack: AsyncExitStack, port: int, metadata=(), tls=None) -> tuple[asyncio.Transport, Channel]:
+    loop = asyncio.get_running_loop()
+    transport, channel = await loop.create_connection(lambda: Channel(metadata), "127.0.0.1", port, ssl=tls)
+    stack.callback(channel.close)
+    return transport, channel
+
+
+def unhurried(**options) -> Scheduler:
+    """Return a scheduler whose turns a busy machine cannot end."""
+    return Scheduler(clock=lambda: 0.0, **options)
+
+
+async def test_lone_calls_of_many_connections_share_an_entry_or_read_index():
+    async with serve(scheduler=unhurried()) as server, AsyncExitStack() as stack:
+        channels, replica = [(await open_channel(stack, server.port))[1] for _ in range(48)], server.replica
+
+        async def call_all(method: str, request) -> list[bytes]:
+            replica.proposed.clear()
+            replica.read_index_requests = 0
+            return await asyncio.gather(*(one.call(method, request(b"k%d" % n)) for n, one in enumerate(channels)))
+
+        await call_all("KV/Range", get)  # a connection's first call is authenticated on its own
+        idle_bytes = server.frontend.scheduler.held_bytes
+        puts = await call_all("KV/Put", lambda key: put(key, key))
+        assert len(replica.proposed) < 8  # one, unless the kernel is late with some of them
+        gets = await call_all("KV/Range", get)
+        assert replica.read_index_requests < 8
+        for n, (written, read) in enumerate(zip(puts, gets, strict=True)):
+            (pair,) = RangeResponse.FromString(read).kvs
+            assert (pair.value, pair.mod_revision) == (b"k%d" % n, PutResponse.FromString(written).header.revision)
+        slots = replica.store.applied_end
+        await call_all("KV/Txn", lambda key: txn(success=[put(key)]))
+        assert replica.store.applied_end - slots < 8
+        assert server.frontend.scheduler.held_bytes == idle_bytes
+
+
+async def test_shared_batch_outlives_a_connection_and_ends_with_the_last():
+    async with serve(scheduler=unhurried()) as server, http2_client(server) as stays, AsyncExitStack() as stack:
+        leaves = await stack.enter_async_context(http2_client(server))
+        for client in (leaves, stays):
+            await client.statuses(client.call(put(b"a").SerializeToString()))
+        server.replica.lose_quorum()
+        _, call = (client.call(put(b"b").SerializeToString()) for client in (leaves, stays))
+        leaves.send()
+        stays.send()
+        await until(lambda: server.frontend.in_flight == 2)
+        await stack.aclose()
+        await until(lambda: server.frontend.connections == 1)
+        server.replica.regain_quorum()
+        assert await stays.statuses(call) == [Code.OK]
+
+        server.replica.lose_quorum()
+        call = stays.call(put(b"c").SerializeToString())
+        stays.send()
+        await until(lambda: server.frontend.in_flight == 1)
+        stays.cancel(call)
+        stays.send()
+        await until(lambda: server.frontend.in_flight == 0)
+
+
+async def test_calls_that_share_a_batch_keep_their_own_permissions_and_address(tmp_path):
+    async with secured_node(tmp_path / "audit.log") as node, AsyncExitStack() as stack:
+        users = ["bob", "root", "bob", "root"]
+        opened = [await open_channel(stack, node.port, [("token", node.tokens[user])]) for user in users]
+        await asyncio.gather(*(channel.call("KV/Range", get(b"b/1")) for _, channel in opened))
+        calls = [channel.call("KV/Range", get(b"secret")) for _, channel in opened]
+        results = await asyncio.gather(*calls, return_exceptions=True)
+        addresses = ["{}:{}".format(*transport.get_extra_info("sockname")) for transport, _ in opened]
+
+    assert [isinstance(result, BenchmarkError) for result in results] == [user == "bob" for user in users]
+    assert sorted(record["address"] for record in read_audit_log(tmp_path / "audit.log")) == sorted(addresses[::2])
+
+
+async def test_paused_program_with_large_reads_delays_only_itself():
+    scheduler = Scheduler(memory_max=32 * MB)
+    async with serve(scheduler=scheduler) as server, AsyncExitStack() as stack:
+        server.replica.apply_all([entry(put(b"large%d" % n, bytes(MB // 4))) for n in range(4)])
+        (socket, paused), (_, other) = [await open_channel(stack, server.port) for _ in range(2)]
+        created = []
+        watches = [WatchRequest(create_request={"key": b"w%d" % n}) for n in range(300)]
+        for watch in watches:
+            other.call("Watch/Watch", watch, on_message=created.append)
+        await until(lambda: len(created) == 300)
+
+        socket.pause_reading()
+        reads = [paused.call("KV/Range", get(b"l", b"m")) for _ in range(80)]
+        await until(lambda: scheduler.held_bytes > 16 * MB)
+        for _ in range(20):
+            await other.call("KV/Put", put(b"small"))
+        reads += [paused.call("KV/Range", get(b"large0")) for _ in range(200)]
+
+        socket.resume_reading()
+        assert [RangeResponse.FromString(await read).count for read in reads] == [4] * 80 + [1] * 200
+        assert not any(caller.cut_offs for caller in scheduler.callers())
+
+
+@pytest.mark.parametrize("clients", [pytest.param(200), pytest.param(2500, marks=pytest.mark.soak)])
+async def test_tls_clients_that_connect_at_once_are_all_served(tmp_path, monkeypatch, clients):
+    """They need more than the anonymous pool may hold, so some have to wait in the kernel."""
+    monkeypatch.setattr(listener, "_LOGIN_GRACE_S", 600)
+    monkeypatch.setattr(listener, "_TLS_HANDSHAKE_TIMEOUT_S", 600)
+    certs = ensure_certificates(tmp_path, nodes=[1], users=["root"])
+    context = ssl.create_default_context(cafile=certs.ca.cert)
+    context.load_cert_chain(*certs.client("root"))
+    scheduler = Scheduler(memory_max=clients * 100_000)
+    async with (
+        serve(scheduler=scheduler, tls=TlsCredentials(certs.node_config(1))) as server,
+        AsyncExitStack() as stack,
+    ):
+
+        async def client() -> None:
+            _, channel = await open_channel(stack, server.port, tls=context)
+            await channel.call("KV/Put", put(b"a"))
+
+        await asyncio.gather(*(client() for _ in range(clients)))
+        assert server.frontend.connections == clients
+
+
+async def test_connections_that_never_log_in_make_way_for_new_ones(monkeypatch):
+    monkeypatch.setattr(listener, "_LOGIN_GRACE_S", 0.05)
+    async with serve(scheduler=Scheduler(memory_max=MB)) as server, AsyncExitStack() as stack:
+        silent = [await stack.enter_async_context(connect(server)) for _ in range(40)]
+        _, channel = await open_channel(stack, server.port)
+        await channel.call("KV/Put", put(b"a"))
+        await until(silent[0][0].at_eof)
+        assert not silent[-1][0].at_eof()

@@ -287,10 +287,10 @@ SCENARIOS: Final = {
     "single-value": Scenario(_run_single_value, config=replace(_THREE_NODES, heartbeat_s=1.0, election_timeout_s=5.0)),
     "clean": Scenario(_run_clean),
     "duel": Scenario(_run_duel, seed=15),
-    "leader-crash": Scenario(_run_leader_crash, seed=9),
-    "adoption": Scenario(_run_adoption),
-    "gap": Scenario(_run_gap, seed=3),
-    "partition": Scenario(_run_partition),
+    "leader-crash": Scenario(_run_leader_crash, seed=13),
+    "adoption": Scenario(_run_adoption, seed=7),
+    "gap": Scenario(_run_gap, seed=5),
+    "partition": Scenario(_run_partition, seed=29),
     "reconfiguration": Scenario(
         _run_reconfiguration,
         # A membership change takes effect `reconfig_delay_slots` slots after its own. A small delay shortens the trace.

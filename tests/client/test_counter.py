@@ -12,12 +12,6 @@ from tests.waiting import WAIT_S, block_until
 INT64_MAX = 2**63 - 1
 
 
-@pytest.fixture
-def node():
-    with InProcessCluster(nodes=1) as cluster:
-        yield cluster.endpoints[0]
-
-
 def test_counter_is_decimal_text_and_keeps_its_lease(client) -> None:
     assert [client.incr("n"), client.incr("n", -6), client.incr("n", by=0)] == [1, -5, -5]
     assert client.get("n").value == b"-5"

@@ -24,7 +24,6 @@ _Events = list[tuple[SelectorKey, int]]
 _PASS_S = 5e-5  # what a pass of the loop costs, so that timers fire even if the loop is never idle
 _JUMP_MAX_S = 0.1  # a long wait takes many looks at the other threads, so that one wrong look cannot end it
 _THREAD_POLL_S = 0.001
-_STALL_S = 0.02
 
 _real_monotonic, _real_time, _real_clock_gettime = time.monotonic, time.time, time.clock_gettime
 
@@ -99,20 +98,21 @@ class VirtualLoop(_LoopWithClock):
 
 
 class SteadyLoop(_LoopWithClock):
-    """Runs at real speed, but does not count the time for which it was stalled. `time.time` stays real.
+    """Counts only the time for which it computes or means to wait, not that of stalls. `time.time` stays real.
 
     It is for servers whose clients run in other threads or processes, and must not be outrun.
     """
 
     def __init__(self) -> None:
         super().__init__()
-        self._woke_at = _real_monotonic()
+        self._cpu_s: float | None = None  # of the loop's thread, which may not be the one that creates the loop
 
     def _wait(self, select: Callable[[float | None], _Events], timeout_s: float | None) -> _Events:
+        began_at = _real_monotonic()
         ready = select(timeout_s)
-        previous, self._woke_at = self._woke_at, _real_monotonic()
-        elapsed_s = self._woke_at - previous
-        self._now += elapsed_s if timeout_s is None else min(elapsed_s, timeout_s + _STALL_S)
+        waited_s, cpu_s = _real_monotonic() - began_at, time.thread_time()
+        self._now += (waited_s if timeout_s is None else min(waited_s, timeout_s)) + cpu_s - (self._cpu_s or cpu_s)
+        self._cpu_s = cpu_s
         return ready
 
 

@@ -133,7 +133,7 @@ test-soak: setup ## Run the soak tests: hundreds of kills, power cuts and bit fl
 sim: setup ## Simulate 5,000 seeds and every five-node topology, and search the states of the core
 	$(BIN)/kv-sim check --seeds 5000 --fired-min 100 $(ARGS)
 	$(BIN)/kv-sim connectivity
-	$(BIN)/python -m tests.search run duel --seconds 600
+	$(BIN)/python -m tests.search run duel wide-duel --seconds 300
 
 .PHONY: cover
 cover: setup ## Measure the branch coverage of test-full; writes htmlcov/

@@ -1,10 +1,14 @@
 """Which deliberate bugs the search finds by itself."""
 
-from collections.abc import Iterable
+import signal
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from typing import Final
+from unittest.mock import patch
 
 from tests.mutants import consensus, durability, membership, round_trips
 from tests.mutants.mutant import Mutant
+from tests.search.driver import Event, Node, Step
 from tests.search.explorer import Counterexample, Explorer
 from tests.search.scopes import Scope
 
@@ -12,6 +16,7 @@ from tests.search.scopes import Scope
 _MODULES: Final = (consensus, durability, membership, round_trips)
 
 _SCOPE_CPU_S_MAX: Final = 60  # a mutant can make a scope infinite
+_STEP_CPU_S_MAX: Final = 2  # or the core loop for ever; a step takes well under a millisecond
 
 LIVENESS_MUTANTS: Final = frozenset(
     {
@@ -56,6 +61,29 @@ def safety_mutants() -> dict[str, Mutant]:
 def search_with(mutant: Mutant, scopes: Iterable[Scope]) -> Counterexample | None:
     """Return a counterexample from the first scope that has one while `mutant` is active."""
     mutant.validate()
-    with mutant.activate():
+    with mutant.activate(), _time_limit_on_steps():
         results = (Explorer(scope).run(cpu_s_max=_SCOPE_CPU_S_MAX) for scope in scopes)
         return next((result.counterexample for result in results if result.counterexample), None)
+
+
+@contextmanager
+def _time_limit_on_steps() -> Iterator[None]:
+    """Make a step that does not end raise an error, which the search reports like any other."""
+    take = Node.take
+
+    def take_in_time(node: Node, step: Step, *, decided_end: int) -> list[Event]:
+        signal.setitimer(signal.ITIMER_VIRTUAL, _STEP_CPU_S_MAX)
+        try:
+            return take(node, step, decided_end=decided_end)
+        finally:
+            signal.setitimer(signal.ITIMER_VIRTUAL, 0)
+
+    def interrupt(*_arguments: object) -> None:
+        raise TimeoutError("the step does not end")
+
+    previous = signal.signal(signal.SIGVTALRM, interrupt)
+    try:
+        with patch.object(Node, "take", take_in_time):
+            yield
+    finally:
+        signal.signal(signal.SIGVTALRM, previous)

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-from kvstore.paxos import AcceptorId, CatchUp, Heartbeat, HeartbeatReply, Nack
+from kvstore.paxos import AcceptorId, AcceptRecord, CatchUp, Heartbeat, HeartbeatReply, Nack
 from tests.search.driver import NODES, Campaign, Crash, Deliver, HandOver, Node, Propose, Read, Step, Timeout
 
 A, B, C = NODES
@@ -28,7 +28,7 @@ class Scope:
         lost: Types of messages that never arrive.
         cut: The (sender, receiver) pairs whose messages never arrive.
         blocks_on_writes: Whether a node with a pending write can only sync or crash.
-        rewrites_max: How many records a node may write that it has written before. An acceptor logs each copy of an
+        rewrites_max: How many votes a node may write that it has written before. An acceptor logs each copy of an
             Accept for a value that it knows to be chosen, so without a bound its log could grow for ever.
         settings: Fields of `PaxosConfig`.
     """
@@ -53,7 +53,8 @@ class Scope:
     def allows(self, node: Node) -> bool:
         """Return whether `node` is within `rewrites_max`."""
         records = node.log + [record for write in node.pending_writes for record in write.records]
-        return len(records) - len(set(records)) <= self.rewrites_max
+        votes = [record for record in records if isinstance(record, AcceptRecord)]
+        return len(votes) - len(set(votes)) <= self.rewrites_max
 
 
 def each(*steps: Step) -> tuple[tuple[Step, ...], ...]:
@@ -193,6 +194,13 @@ COMPLETE_SCOPES: Final = (
 _OPEN_SCOPES: Final = (
     Scope(
         "duel",
+        "Nodes 1 and 2 each campaign and propose a value, over all links.",
+        _RIVALS + each(_X, _Y),
+        lost=(*_ALL_BUT_THE_TWO_PHASES, Nack),
+        blocks_on_writes=True,
+    ),
+    Scope(
+        "wide-duel",
         "Nodes 1 and 2 each campaign and propose a value, over all links, and any node crashes.",
         _RIVALS + each(_X, _Y_FOR_C) + crash_of(A, B, C),
         lost=(HeartbeatReply,),

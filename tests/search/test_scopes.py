@@ -36,6 +36,7 @@ def test_invariants_hold_in_every_state(name: str) -> None:
         ("adopts the value of the lowest ballot", "three-ballots", "Agreement"),
         ("skips a slot between promise pages", "pages", "Agreement"),
         ("reuses the recovered ballot after a restart", "restart", "Agreement"),
+        ("discards the recovered promise", "crash", "Agreement"),
         ("counts a shared vote with its own from another ballot", "shared-votes", "Agreement"),
         ("leaves shared votes out of the read index", "shared-vote-read", "Linearizable reads"),
         ("confirms a read with an earlier heartbeat round", "deposed-reader", "Linearizable reads"),

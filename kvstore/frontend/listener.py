@@ -26,7 +26,7 @@ from kvstore.net.tls import TlsCredentials, warn_if_tls_on_plaintext_port
 from kvstore.state.errors import StateCorrupt
 from kvstore.state.limits import REQUEST_BYTES_MAX
 
-SNIFF_TIMEOUT_S: Final = 10.0
+SNIFF_TIMEOUT_S: Final = 60.0  # a client that opens thousands of connections at once is slow to use them
 TCP_TIMEOUT_S: Final = 60  # how long a client may leave data unacknowledged or keep its TCP window closed
 _DRAIN_POLL_S: Final = 0.01
 # `stop` waits for this many consecutive polls that find no activity. It counts polls instead of seconds so that it

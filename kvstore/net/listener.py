@@ -33,7 +33,8 @@ from kvstore.system import platform
 logger = logging.getLogger(__name__)
 
 _BACKLOG: Final = 4096  # Linux's default maximum
-_TLS_HANDSHAKE_TIMEOUT_S: Final = 10.0
+_TLS_HANDSHAKE_TIMEOUT_S: Final = 60.0
+"""Long, because thousands of handshakes at once all end late. One whose place is needed is evicted sooner."""
 _TLS_FIRST_BYTE: Final = b"\x16"  # the type of a handshake record
 CONNECTION_BYTES: Final = 24 << 10
 """Approximate memory of an idle connection."""

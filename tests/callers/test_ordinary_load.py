@@ -123,7 +123,6 @@ async def test_paused_program_with_large_reads_delays_only_itself():
 async def test_tls_clients_that_connect_at_once_are_all_served(tmp_path, monkeypatch, clients):
     """They need more than the anonymous pool may hold, so some have to wait in the kernel."""
     monkeypatch.setattr(listener, "_LOGIN_GRACE_S", 600)
-    monkeypatch.setattr(listener, "_TLS_HANDSHAKE_TIMEOUT_S", 600)
     certs = ensure_certificates(tmp_path, nodes=[1], users=["root"])
     context = ssl.create_default_context(cafile=certs.ca.cert)
     context.load_cert_chain(*certs.client("root"))

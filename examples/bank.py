@@ -48,7 +48,7 @@ class Node:
         recovered = paxos.RecoveredState.from_records(records, configurations=(MEMBERS,))
         self.core = paxos.Paxos(self.config, recovered, rng=Random(), now=now)
 
-    def run(self, now: float) -> tuple[paxos.Envelope[paxos.Message], ...]:
+    def run(self, now: float) -> list[paxos.Envelope[paxos.Message]]:
         """Fire the timers, carry out the effects and return the messages to send."""
         self.core.tick(now)
         effects = self.core.take_effects()

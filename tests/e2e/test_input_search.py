@@ -187,6 +187,6 @@ def test_no_input_blocks_the_loop_or_exceeds_the_memory_limit(cluster, name, exa
     search()
     worst = {label: max(scored, key=lambda result: result[0]) for label, scored in results.items()}
     print("", *(f"{name}: {label} {score:,.3f}: {choices}" for label, (score, choices) in worst.items()), sep="\n")
-    cluster.wait_settled()
+    cluster.wait_serving()
     assert worst["blocked_s"][0] <= BLOCKED_MAX_S
     assert worst["growth_bytes"][0] <= GROWTH_MAX

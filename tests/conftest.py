@@ -34,6 +34,8 @@ settings.load_profile("untimed")
 SLOWEST_FILES = {
     "test_kill_loop",
     "test_mutants",
+    "test_named_tests",
+    "test_simulation",
     "test_chart",
     "test_control_plane",
     "test_membership_load",

@@ -67,7 +67,8 @@ def test_single_secured_node(kv_cluster, kv_client, tmp_path):
 
 
 @pytest.mark.slow
-def test_upgraded_node_with_other_settings_and_clock_that_then_stops(tmp_path):
+def test_upgraded_node_with_other_settings_and_clock_that_then_stops(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)  # nodes look for their release here first, and an install may leave it in the clone
     site = tmp_path / "site"
     (site / "paxos_kvstore-9.8.7.dist-info").mkdir(parents=True)
     (site / "paxos_kvstore-9.8.7.dist-info/METADATA").write_text("Name: paxos-kvstore\nVersion: 9.8.7\n")

@@ -118,7 +118,7 @@ MUTANTS: Final = (
             "ballot = highest if highest.acceptor_id == self._acceptor_id "
             "else Ballot(highest.round + 1, self._acceptor_id)",
         ),
-        test="tests/paxos/test_paxos_made_simple.py::test_chosen_value_survives_restart_of_all_nodes",
+        test="tests/paxos/test_paxos_made_simple.py::test_restarted_proposer_never_reuses_its_ballot",
     ),
     Mutant(
         "campaigns without incrementing the round",
@@ -127,7 +127,7 @@ MUTANTS: Final = (
             "Ballot(highest.round + 1, self._acceptor_id)",
             "Ballot(max(1, highest.round), self._acceptor_id)",
         ),
-        test="tests/paxos/test_paxos_made_simple.py::test_chosen_value_survives_restart_of_all_nodes",
+        test="tests/paxos/test_paxos_made_simple.py::test_restarted_proposer_never_reuses_its_ballot",
     ),
     Mutant(
         "counts duplicate votes",

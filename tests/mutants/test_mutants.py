@@ -3,16 +3,13 @@
 A mutant consists of `Edit(function, old, new)` patches to source text. It is *stale* if it no longer fits the code.
 """
 
-import subprocess
-import sys
-
 import pytest
 from click.testing import CliRunner
 
 from kvstore.sim import InvariantViolation, World
 from kvstore.sim.cli.main import cli as kv_sim
 from tests.mutants.catalogue import MUTANTS, load_seeds
-from tests.mutants.mutant import ROOT, Edit, Mutant
+from tests.mutants.mutant import Edit, Mutant
 from tests.mutants.seed_search import SEEDS_MAX, find_seed
 
 
@@ -32,12 +29,6 @@ def test_a_seed_catches_the_mutant(mutant: Mutant) -> None:
     assert find_seed(mutant, load_seeds().get(mutant.description), range(1, SEEDS_MAX + 1)), (
         f"survives: {mutant.description}"
     )
-
-
-@pytest.mark.slow
-def test_named_tests_catch_their_mutants() -> None:
-    # The "scripted" mutants are those that name a test.
-    subprocess.run([sys.executable, "-m", "tests.mutants", "--only", "scripted"], cwd=ROOT, check=True)
 
 
 @pytest.mark.parametrize(

@@ -61,6 +61,10 @@ def test_chosen_value_survives_restart_of_all_nodes() -> None:
     assert cluster.applied_values(2)[0] == payload("kept")
 
 
+def test_restarted_proposer_never_reuses_its_ballot() -> None:
+    assert SingleNode(1, promised=ballot(4, by=1)).campaign() == ballot(5, by=1)
+
+
 # §2.2 Choosing a value
 
 

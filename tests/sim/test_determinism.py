@@ -4,10 +4,11 @@ import hashlib
 import os
 import subprocess
 import sys
+from math import inf
 
 import pytest
 
-from kvstore.paxos.types import Slot
+from kvstore.paxos.types import Payload
 from kvstore.sim import InvariantViolation, Simulation, format_event
 
 _PRINT_TRACE_DIGEST = """
@@ -20,16 +21,17 @@ print(digest.hexdigest())
 """
 
 
-def _trace(seed: int) -> list[str]:
+def _trace(seed: int, *, lines_max: float = inf) -> list[str]:
     simulation = Simulation(seed)
     lines: list[str] = []
     simulation.trace.subscribe(lambda event: lines.append(format_event(event)))
-    simulation.run()
+    while len(lines) < lines_max and simulation.step():
+        pass
     return lines
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.soak)])
 def test_trace_is_independent_of_process_and_hash_seed(seed: int) -> None:
     expected = hashlib.sha256("".join(f"{line}\n" for line in _trace(seed)).encode()).hexdigest()
     for hash_seed in ("0", "4711"):
@@ -46,7 +48,7 @@ def test_trace_is_independent_of_process_and_hash_seed(seed: int) -> None:
 
 @pytest.mark.slow
 def test_different_seeds_give_different_traces() -> None:
-    assert _trace(3)[:2000] != _trace(4)[:2000]
+    assert _trace(3, lines_max=2000) != _trace(4, lines_max=2000)
 
 
 @pytest.mark.slow
@@ -58,10 +60,10 @@ def test_subscribers_do_not_affect_the_run() -> None:
 
 def test_violation_reports_seed_and_recent_events() -> None:
     simulation = Simulation(7)
-    for _ in range(3000):
+    checker = simulation.world.consensus_checker
+    while checker.decided_end < 10:
         simulation.step()
-    # The checker takes the slots below `chosen_end` as chosen. After this reset, nodes seem to decide unchosen slots.
-    simulation.world.consensus_checker.chosen_end = Slot(0)
+    checker.decided[checker.decided_end] = Payload(b"never proposed")  # as if another node had decided this
     with pytest.raises(InvariantViolation) as caught:
         simulation.run()
     violation = caught.value

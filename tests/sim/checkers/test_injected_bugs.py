@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import pytest
 from kvproto.command_pb2 import CommandBatch
 
-from kvstore.paxos.follower import Follower
+from kvstore.paxos.proposer import Proposer
 from kvstore.sim import InvariantViolation, Simulation
 from kvstore.state import apply as commands
 from kvstore.state.state_hash import StateHash
@@ -54,7 +54,7 @@ def _drop_prev_kv(patch: pytest.MonkeyPatch) -> None:
 
 
 def _never_campaign(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Follower, "_campaign", lambda _self, _now: None)
+    patch.setattr(Proposer, "campaign", lambda _self, _now: None)
 
 
 def _raise_in_apply(patch: pytest.MonkeyPatch) -> None:

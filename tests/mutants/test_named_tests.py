@@ -1,0 +1,19 @@
+"""Each mutant that names a test makes that test fail. This is a file of its own so that another worker runs it."""
+
+import subprocess
+import sys
+
+import pytest
+
+from tests.mutants.catalogue import MUTANTS
+from tests.mutants.mutant import ROOT
+
+_PARTS = 4  # each stays far below the time limit of a test
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("part", range(_PARTS))
+def test_named_tests_catch_their_mutants(part: int) -> None:
+    descriptions = [mutant.description for mutant in MUTANTS if mutant.test][part::_PARTS]
+    command = [sys.executable, "-m", "tests.mutants", "--only", "scripted", *descriptions]
+    subprocess.run(command, cwd=ROOT, check=True)

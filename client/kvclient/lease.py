@@ -406,7 +406,7 @@ class AsyncLeaseHolder:
             raise keep_alive.lease_lost_error() from None
 
     async def acquire(self) -> bool:
-        """Grant the lease and start renewing it. Unlike in `async with`, losing it later does not cancel the caller.
+        """Grant the lease and start renewing it. Losing it later does not interrupt the caller.
 
         Raises:
             RuntimeError: If the lease is already held.

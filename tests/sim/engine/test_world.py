@@ -195,7 +195,8 @@ def test_link_faults_apply_in_one_direction_until_cleared() -> None:
     for fault_id in range(1, 5):
         world.network.clear_fault(fault_id)
     world.run_for(2.0)
-    held = [e for e in events if isinstance(e, MessageDelivered) and e.to == stalled and e.sent_at < start + 1.0]
+    # A message that was still on its way when the stall ended was not held, and may overtake those that were.
+    held = [e for e in events if isinstance(e, MessageDelivered) and e.to == stalled and e.sent_at < start + 0.9]
     assert [e.message_id for e in held] == sorted(e.message_id for e in held)
     assert len(held) > 10
     assert [e for e in events if isinstance(e, MessageDelivered) and e.to == lossy]

@@ -341,6 +341,7 @@ class AsyncLock(AsyncLeaseHolder):
             except (Unavailable, DeadlineExceeded):
                 if blocker is None and clock() >= wait_until:
                     raise
+                await asyncio.sleep(0)  # a call can fail without suspending, and this loop would then starve all others
                 continue  # the queue position is safe while the lease is alive
             if not position.create_revision:
                 raise self._error(LeaseLost, Code.NOT_FOUND, f"{to_printable(self._stored_key)} was deleted")

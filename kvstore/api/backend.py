@@ -145,6 +145,9 @@ class Backend(StateBackend, Protocol):
         The change may still take effect if the call is cancelled.
         """
 
+    def lease_remaining_s(self, lease_id: int) -> int:
+        """Return the whole seconds that are left of an existing lease's TTL."""
+
     def time_ms(self) -> int:
         """Return the cluster's Unix time (see `kvstore.replica.cluster_clock`)."""
 

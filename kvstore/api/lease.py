@@ -143,7 +143,7 @@ class LeaseService(Service):
         response.header.revision = store.revision
         lease = store.leases.get(request.ID)
         if lease is not None:
-            response.TTL = store.leases.remaining_s(request.ID)
+            response.TTL = self._backend.lease_remaining_s(request.ID)
             response.grantedTTL = lease.ttl_s
             if request.keys:
                 response.keys.extend((yield from store.lease_keys_in_steps(request.ID)))

@@ -13,19 +13,22 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Final
 
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.durability import AcceptedValue, EffectiveConfiguration, RecoveredState
-from kvstore.paxos.types import AcceptorId, Configuration, NodeId, PaxosConfig, Slot
+from kvstore.paxos.types import AcceptorId, Configuration, NodeId, PaxosConfig, Payload, Slot
 from kvstore.recovery.integrity import check_pages
 from kvstore.replica.cluster_clock import ClusterClock
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.handover import campaign_delay_s
 from kvstore.replica.replica import Replica
+from kvstore.replica.stopwatch import Downtime
 from kvstore.state import Store, open_state
+from kvstore.state.apply import decode_batch
 from kvstore.state.database.tables import MEMBERS
 from kvstore.state.errors import StateCorrupt, StateFailed, StateFormatError
 from kvstore.storage import SqliteAcceptorLog
@@ -318,7 +321,21 @@ def recover_replica(
         encode_configurations=_encode_configurations,
         log_bytes=log.stats().bytes_on_disk,
         clock=clock,
+        downtime=_find_downtime(log, durable, clock) if cluster.configuration.voters == (log.acceptor_id,) else None,
     )
+
+
+def _find_downtime(log: AcceptorLog, durable: RecoveredState, clock: ClusterClock | None) -> Downtime | None:
+    """Find the last batch in the log of a sole voter, whose every vote is a decision, if it says when it was made."""
+    end = max(durable.accepted, default=durable.decided_end - 1) + 1
+    for slot in reversed(range(durable.first_slot, end)):
+        if clock is None or not (entries := log.read_decided(Slot(slot), Slot(slot + 1), bytes_max=0)):
+            return None
+        if isinstance(value := entries[0].value, Payload):
+            origin = decode_batch(value.data).origin
+            is_own = origin.acceptor_id == log.acceptor_id and origin.uptime_ms > 0
+            return Downtime(slot + 1, partial(clock.since_ms, origin)) if is_own else None
+    return None
 
 
 def load_configurations(store: Store) -> tuple[EffectiveConfiguration, ...]:

@@ -3,6 +3,8 @@
 It is a time that a majority of the voters' clocks have reached. A minority with wrong clocks, even if the leader is
 among them, therefore moves it by a second at most. Nodes learn each other's clocks from their handshakes, which are
 refreshed each second.
+
+A sole voter also writes its monotonic clock, from which its next process learns how long the store was down.
 """
 
 from collections.abc import Callable
@@ -18,9 +20,25 @@ _PLAUSIBLE_FROM_MS: Final = 1_767_225_600_000  # 2026: an earlier reading is fro
 
 
 class ClusterClock:
-    """Combines a node's wall clock with those of its peers. Both arguments return seconds."""
+    """Combines a node's wall clock with those of its peers.
 
-    def __init__(self, *, wall: Callable[[], float], monotonic: Callable[[], float]) -> None:
+    Args:
+        wall: Returns the Unix time in seconds.
+        monotonic: Returns the seconds since the machine booted.
+        boot_id: Identifies that boot, or is 0 if the system does not.
+        has_remote_clients: Whether the holder of a lease can outlive a reboot of this machine.
+    """
+
+    def __init__(
+        self,
+        *,
+        wall: Callable[[], float],
+        monotonic: Callable[[], float],
+        boot_id: int = 0,
+        has_remote_clients: bool = True,
+    ) -> None:
+        self._boot_id = boot_id
+        self._has_remote_clients = has_remote_clients
         self._wall = wall
         self._monotonic = monotonic
         self._offsets_ms: dict[AcceptorId, int] = {}  # from the monotonic clock, so that setting ours moves no other
@@ -42,6 +60,24 @@ class ClusterClock:
         origin.time_ms, upper_ms = self._read(configuration)
         if upper_ms is not None and _PLAUSIBLE_FROM_MS <= upper_ms < latest_ms - _RESET_MS:
             origin.time_ms, origin.resets_time = upper_ms, True
+        if len(configuration.voters) == 1:
+            origin.uptime_ms, origin.boot_id = int(self._monotonic() * 1000), self._boot_id
+
+    def since_ms(self, origin: Origin) -> int:
+        """Return the time since an earlier process stamped a batch as sole voter, or less if that is uncertain.
+
+        The wall clock may have been set forward, so it decides only if no lease can have a live holder.
+        """
+        uptime_ms = int(self._monotonic() * 1000)
+        if origin.boot_id == self._boot_id and origin.uptime_ms <= uptime_ms:
+            return uptime_ms - origin.uptime_ms
+        wall_ms = max(0, self.local_ms() - origin.time_ms)
+        return min(wall_ms, uptime_ms) if self._has_remote_clients else wall_ms
+
+    def agreed_ms(self, configuration: Configuration) -> int | None:
+        """Return the cluster's Unix time, or None while fewer than a majority of the clocks are known."""
+        time_ms, upper_ms = self._read(configuration)
+        return None if upper_ms is None else time_ms
 
     def _read(self, configuration: Configuration) -> tuple[int, int | None]:
         """Return the cluster's time and, if known, one that neither this clock nor those of a majority have passed."""

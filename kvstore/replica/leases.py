@@ -176,7 +176,24 @@ class LeaseManager:
         self._in_flight = None
         if not self._paxos.is_leader:
             self._queued, self._queued_count = deque(), 0
-        self._grace_end = now + _GRACE_S if now * 1000 - self._stopwatch.started_ms > _OUTAGE_MS else -inf
+        # After a sole voter's downtime, a lease that is due has had its whole TTL, and the next run may be a short one.
+        was_alone = self._stopwatch.started_ms == -inf and self._stopwatch.downtime is not None
+        is_outage = now * 1000 - self._stopwatch.started_ms > _OUTAGE_MS and not was_alone
+        self._grace_end = now + _GRACE_S if is_outage else -inf
+        if self._store.leases.count:  # refresh the earliest deadline, which bounds the first interval of a new leader
+            self._store.leases.due(0, count_max=1)
+
+    @property
+    def is_behind_downtime(self) -> bool:
+        """Whether a sole voter has yet to end the leases that ran out while it was down."""
+        downtime, leases = self._stopwatch.downtime, self._store.leases
+        if downtime is None:
+            return False
+        is_uncounted = (
+            self._stopwatch.started_ms == -inf or bool(self._proposals.in_flight) or self._applier.has_backlog
+        )
+        is_replaying = self._store.applied_end < downtime.batches_end
+        return is_replaying or (leases.count > 0 and (is_uncounted or leases.earliest_expiry_ms <= leases.clock.now_ms))
 
     def next_proposal_at(self) -> float:
         """Return when a leader that has room for a proposal must call `propose_due`."""
@@ -218,7 +235,7 @@ class LeaseManager:
         return True
 
     def _next_tick_at(self) -> float:
-        return (self._stopwatch.started_ms + TICK_MS) / 1000 if self._store.leases.count else inf
+        return (self._stopwatch.started_ms + self._store.leases.tick_ms) / 1000 if self._store.leases.count else inf
 
     def _next_expiry_at(self) -> float:
         if self._applier.has_backlog or not self._store.leases.count:  # the backlog may hold the same expiries

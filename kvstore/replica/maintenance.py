@@ -4,6 +4,7 @@ Every replica commits its state machine's SQLite transaction, collects garbage a
 The leader also expires unused sessions and compacts MVCC history. It times these two tasks with its own clock and
 proposes them as log entries, so that all replicas agree whatever their clocks say. Followers keep the same timers, so
 that elections do not put the tasks off. Time without a leader does not count, because clients cannot retry during it.
+A starting node takes the age of the history from its stamps, so that restarts do not put off compaction either.
 
 Entries with `INTERNAL_CREDENTIAL` are authorized as coming from the node itself rather than from a user.
 """
@@ -20,6 +21,7 @@ from kvstore.paxos.types import Slot
 from kvstore.replica.config import HistoryRetention, ReplicaConfig
 from kvstore.replica.log_truncation import LogRetention
 from kvstore.state.auth import INTERNAL_CREDENTIAL
+from kvstore.state.stamps import Stamps
 from kvstore.state.store import Store
 
 _SAMPLES_PER_AGE: Final = 8  # samples that a `CounterSampler` takes per `age_s`
@@ -43,6 +45,12 @@ class CounterSampler:
         self._age_s = age_s
         self._samples: deque[tuple[float, int]] = deque()
         self._last_returned: int | None = None
+        self.next_deadline = -inf
+
+    def recall(self, now: float, value_before: Callable[[float], int | None]) -> None:
+        """Replace the samples by the counter's past. `value_before` takes an age in seconds, and may not know."""
+        ages_s = (self._age_s * step / _SAMPLES_PER_AGE for step in range(_SAMPLES_PER_AGE, 0, -1))
+        self._samples = deque((now - age_s, value) for age_s in ages_s if (value := value_before(age_s)) is not None)
         self.next_deadline = -inf
 
     def resume(self, *, paused_s: float) -> None:
@@ -80,6 +88,16 @@ class AutoCompactor:
         self._sampler = None if retention.seconds is None else CounterSampler(age_s=retention.seconds)
         self._revisions = retention.revisions
         self._proposed_revision = 0
+
+    def recall(self, now: float, stamps: Stamps, *, time_ms: int) -> None:
+        """Take the ages of the existing revisions from their stamps. `time_ms` is the Unix time at `now`."""
+
+        def revision_before(age_s: float) -> int | None:
+            revision = stamps.revision_at(time_ms - int(age_s * 1000))
+            return None if revision == 1 else revision  # the empty store
+
+        for sampler in filter(None, (self._sampler, self._quiet_sampler)):
+            sampler.recall(now, revision_before)
 
     def resume(self, *, paused_s: float) -> None:
         """Continue under a new leader. The previous one may not have proposed the last revision."""
@@ -167,9 +185,22 @@ class GarbageCollectionScheduler:
 
 
 class MaintenanceScheduler:
-    """Runs the maintenance tasks. `first_slot` and `log_bytes` describe the log at start-up."""
+    """Runs the maintenance tasks. `first_slot` and `log_bytes` describe the log at start-up.
 
-    def __init__(self, config: ReplicaConfig, store: Store, *, first_slot: Slot, log_bytes: int) -> None:
+    `time_ms` returns the cluster's Unix time, or None while that is unknown.
+    """
+
+    def __init__(
+        self,
+        config: ReplicaConfig,
+        store: Store,
+        *,
+        first_slot: Slot,
+        log_bytes: int,
+        time_ms: Callable[[], int | None] = lambda: None,
+    ) -> None:
+        self._time_ms = time_ms
+        self._has_recalled = False
         self.log_retention = LogRetention(
             slots_max=config.log_slots_max,
             bytes_max=config.log_bytes_max,
@@ -199,6 +230,9 @@ class MaintenanceScheduler:
         if not self._has_leader:
             return []
         store, commands = self._store, []
+        if not self._has_recalled and (time_ms := self._time_ms()) is not None:
+            self._has_recalled = True
+            self._compactor.recall(now, store.stamps, time_ms=time_ms)
         slot = self._slot_sampler.poll(now, counter=store.applied_end)
         if slot is not None and store.has_session_unused_since(slot):
             commands.append(Entry(expire_sessions=ExpireRetrySessions(unused_since_slot=slot)))

@@ -72,6 +72,7 @@ from kvstore.replica.steps import (
     Step,
     TruncateLog,
 )
+from kvstore.replica.stopwatch import Downtime, Stopwatch
 from kvstore.replica.writes import Proposals, WritePipeline
 from kvstore.state.apply import decode_batch
 from kvstore.state.errors import StateCorrupt
@@ -106,6 +107,7 @@ class Replica:
         encode_configurations: Serializes membership configurations for the store, as (first slot, bytes) pairs.
         log_bytes: Size of the log at start-up.
         clock: The source of the stamps' times. Without one, they are unknown.
+        downtime: Known if this node is the only voter, and was when it last proposed.
     """
 
     def __init__(
@@ -119,6 +121,7 @@ class Replica:
         encode_configurations: Callable[[Sequence[EffectiveConfiguration]], Sequence[tuple[int, bytes]]],
         log_bytes: int,
         clock: ClusterClock | None,
+        downtime: Downtime | None,
     ) -> None:
         self._clock = clock
         self._paxos = paxos
@@ -132,13 +135,18 @@ class Replica:
         )
         self._reads = LinearizableReads(config)
         self._maintenance = MaintenanceScheduler(
-            config, store, first_slot=paxos.status().first_slot, log_bytes=log_bytes
+            config,
+            store,
+            first_slot=paxos.status().first_slot,
+            log_bytes=log_bytes,
+            time_ms=lambda: clock.agreed_ms(self.membership.configuration) if clock else None,
         )
         self._proposals = Proposals(
             paxos,
             self.writes,
             Quota(config, store),
             requests_max=config.batch_requests_max,
+            stopwatch=Stopwatch(paxos, store, downtime),
             stamp_time=self._stamp_time,
         )
         self._corruption_check = CorruptionCheck(config.acceptor_id, store, send=self._send, write=self._write_internal)
@@ -231,6 +239,15 @@ class Replica:
     def cancel_keep_alive(self, request_id: int) -> None:
         """Cancel a `keep_alive`, which then gets no response."""
         self._leases.renewals.cancel(request_id)
+
+    def lease_remaining_s(self, lease_id: int, now: float) -> int:
+        """Return the whole seconds that are left of an existing lease's TTL."""
+        return self.store.leases.remaining_s(lease_id, since_batch_ms=now * 1000 - self._proposals.stopwatch.started_ms)
+
+    @property
+    def is_behind_downtime(self) -> bool:
+        """Whether this node, as the only voter, has yet to end the leases that ran out while it was down."""
+        return self._leases.is_behind_downtime
 
     def cancel_write(self, request_id: int) -> bool:
         """Cancel a `write`, and return whether it is certain never to be proposed."""

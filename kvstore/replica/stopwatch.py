@@ -1,20 +1,31 @@
 """The proposer's half of the lease clock, which `kvstore.state.leases.LeaseClock` describes."""
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from math import inf
-from typing import Final
+from typing import Final, NamedTuple
 
 from kvproto.command_pb2 import Origin
 
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.effects import DecidedValue
 from kvstore.paxos.types import Payload
+from kvstore.state import Store
 
-_ELAPSED_MAX_MS: Final = 1000
-"""The most that one batch advances the clock. A longer gap is a stall or an outage, in which nobody could renew.
+_LATE_MAX_MS: Final = 600
+"""A batch advances the clock by at most a tick and this. A longer gap is a stall or an outage, when nobody could renew.
 
 A holder that renews after a third of the shortest TTL has 1.5 s left at worst, so no single gap costs it the lease.
 """
+
+
+class Downtime(NamedTuple):
+    """What a sole voter knows at its start: the slot after its last batch, and how to measure the time since then.
+
+    That time counts in full. Otherwise the leases of a store that is open only for moments would never end.
+    """
+
+    batches_end: int
+    elapsed_ms: Callable[[], int]
 
 
 class Stopwatch:
@@ -24,14 +35,20 @@ class Stopwatch:
         started_ms: The local time of the last restart, or -inf if this process has seen no batch.
     """
 
-    def __init__(self, paxos: Paxos) -> None:
+    def __init__(self, paxos: Paxos, store: Store, downtime: Downtime | None) -> None:
         self._paxos = paxos
+        self._store = store
+        self.downtime = downtime
         self.started_ms = -inf
-        self._decided_end = 0  # the slots below were proposed before the last restart
+        self._decided_end = (
+            downtime.batches_end if downtime else 0
+        )  # the slots below were proposed before the last restart
 
     def elapsed_ms(self, now: float) -> int:
         """Return how far a batch that is proposed now would advance the lease clock."""
-        return 0 if self.started_ms == -inf else int(min(max(0, int(now * 1000) - self.started_ms), _ELAPSED_MAX_MS))
+        if self.started_ms == -inf:
+            return self.downtime.elapsed_ms() if self.downtime else 0
+        return int(min(max(0, int(now * 1000) - self.started_ms), self._store.leases.tick_ms + _LATE_MAX_MS))
 
     def stamp(self, origin: Origin, now: float) -> None:
         """Record the elapsed time in a batch that is about to be proposed, and restart."""
@@ -41,6 +58,8 @@ class Stopwatch:
     def on_decided(self, decided: Iterable[DecidedValue], now: float) -> None:
         """Restart if another node proposed a batch among these slots."""
         for item in decided:
+            if self.downtime and item.slot < self.downtime.batches_end:
+                continue  # replayed from this node's own log
             if item.proposal_id is not None or not isinstance(item.value, Payload):
                 # Keep the interval valid even if this node goes on in another ballot.
                 if item.slot == self._decided_end:

@@ -337,6 +337,7 @@ class Proposals:
         quota: Quota,
         *,
         requests_max: int,
+        stopwatch: Stopwatch,
         stamp_time: Callable[[Origin], None],
     ) -> None:
         self._stamp_time = stamp_time
@@ -344,7 +345,7 @@ class Proposals:
         self._writes = writes
         self._quota = quota
         self._requests_max = requests_max
-        self.stopwatch = Stopwatch(paxos)
+        self.stopwatch = stopwatch
         self.in_flight: dict[ProposalId, ProposedBatch] = {}
 
     @property

@@ -365,6 +365,10 @@ class Node(ClientRequests):
             async for chunk in chunks:
                 yield chunk
 
+    def lease_remaining_s(self, lease_id: int) -> int:
+        """Return the whole seconds that are left of an existing lease's TTL."""
+        return self.replica.lease_remaining_s(lease_id, monotonic_clock())
+
     def time_ms(self) -> int:
         """Return the cluster's Unix time."""
         return self.replica.time_ms()

@@ -79,7 +79,7 @@ from kvstore.storage.errors import LogRollbackDetected
 from kvstore.storage.opening import reassign_unused_log
 from kvstore.storage.space import DirectoryVolume, DiskSpace
 from kvstore.system.node_output import READY_MESSAGE
-from kvstore.system.platform import monotonic_clock, notify_systemd_ready
+from kvstore.system.platform import boot_id, monotonic_clock, notify_systemd_ready
 from kvstore.system.release import RELEASE
 from kvstore.system.timing import StageTimers
 from kvstore.transport.codec import PeerMessage
@@ -96,7 +96,8 @@ _CLIENT_GRACE_S: Final = 1.5
 _PEER_GRACE_S: Final = 0.5
 _QUARANTINE_TIMEOUT_S: Final = 5.0
 _COMPARISON_TIMEOUT_S: Final = 3.0  # how long a starting node waits for a peer that neither answers nor refuses
-_COMPARISON_POLL_S: Final = 0.005
+_EXPIRY_TIMEOUT_S: Final = 3.0  # further leases expire while the node serves, so that live holders can renew theirs
+_START_POLL_S: Final = 0.005
 _REBUILD_BACKOFF_S: Final = 60.0
 
 
@@ -157,7 +158,12 @@ class Server(PeerHandler):
             on_corruption=lambda error: self._started_node().quarantine(error),
         )
         self._start_id = secrets.randbits(64)
-        self._clock = ClusterClock(wall=time.time, monotonic=monotonic_clock)
+        self._clock = ClusterClock(
+            wall=time.time,
+            monotonic=monotonic_clock,
+            boot_id=boot_id(),
+            has_remote_clients=not all(address.is_unix for address in config.client_listeners),
+        )
         self._crashing = False
         self._is_verified = False  # whether state.db was closed cleanly or has been checked for corruption
         self.has_been_member = False
@@ -264,6 +270,7 @@ class Server(PeerHandler):
         if not self._is_verified:
             return  # quarantined: the node has connected to its peers only to raise the CORRUPT alarm
         await self._compare_timelines(transport)
+        await self._expire_overdue_leases(replica)
         frontend.add_methods(methods)
         self._set_start_step(None)
         self._start_maintenance(node, log)
@@ -494,7 +501,14 @@ class Server(PeerHandler):
                 while not self._divergence.is_confirmed(self.configuration()):
                     if transport.has_dialed_all_peers:
                         return
-                    await asyncio.sleep(_COMPARISON_POLL_S)
+                    await asyncio.sleep(_START_POLL_S)
+
+    async def _expire_overdue_leases(self, replica: Replica) -> None:
+        """Wait until the leases that ran out while a sole voter was down have ended, so that no client sees them."""
+        self._set_start_step(StartStep("this node is starting and ending the leases that ran out while it was down"))
+        deadline = monotonic_clock() + _EXPIRY_TIMEOUT_S
+        while replica.is_behind_downtime and monotonic_clock() < deadline:  # noqa: ASYNC110 - no event marks this
+            await asyncio.sleep(_START_POLL_S)
 
     # `PeerHandler`, which documents these methods. Until the node has started, peers can only say hello.
 

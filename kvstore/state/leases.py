@@ -23,12 +23,13 @@ TTL_MIN_S: Final = 2
 """etcd's default minimum. A shorter lease would not survive a leader election."""
 TTL_MAX_S: Final = 9_000_000_000
 TICK_MS: Final = 400
-"""While leases exist, the leader proposes a batch at least this often. A crash loses no more time than this."""
+"""While a lease is close to its deadline, the leader proposes a batch at least this often."""
 PAGE_LEASES: Final = 512
 """The leases that one step of listing them handles."""
 PAGE_UNITS: Final = 16
 """What such a step costs. This stands for its memory, about 64 bytes per lease, with the response."""
 
+_TICK_MAX_MS: Final = 20_000
 _DELETE: Final = "DELETE FROM leases WHERE id = ?"
 _CACHED_MAX: Final = 16_384
 _PENDING_MAX: Final = 1024
@@ -87,6 +88,11 @@ def lifetime_ms(ttl_s: int) -> int:
     return ttl_s * 1000 + min(ttl_s * 1000 // 9 + 2, 1000)  # 2 ms for rounding
 
 
+def _tick_ms(left_ms: int) -> int:
+    """Return the longest pause between batches that a lease allows. A crash of all nodes loses that much time."""
+    return min(max(TICK_MS, left_ms // 100), _TICK_MAX_MS)
+
+
 def restart_leases(connection: sqlite3.Connection, *, clock_ms: int) -> None:
     """Give every lease of a database that no store is using its full TTL."""
     rows = [(id_, ttl_s, clock_ms + lifetime_ms(ttl_s)) for id_, ttl_s, _ in LEASES.read(connection)]
@@ -108,6 +114,11 @@ class Leases:
         self.clock = clock
         self.count: int = self._connection.execute("SELECT count(*) FROM leases").fetchone()[0]
         self.earliest_expiry_ms = 0
+
+    @property
+    def tick_ms(self) -> int:
+        """How long an idle leader may wait before it advances the clock."""
+        return _tick_ms(self.earliest_expiry_ms - self.clock.now_ms if self.count else 0)
 
     def all(self) -> list[Lease]:
         """Return the leases, sorted by id."""
@@ -139,12 +150,16 @@ class Leases:
     def __contains__(self, lease_id: int) -> bool:
         return lease_id in self._cache or self._find(lease_id) is not None
 
-    def remaining_s(self, lease_id: int) -> int:
-        """Return the whole seconds that are left of an existing lease's TTL, allowing for a tick that is under way."""
+    def remaining_s(self, lease_id: int, *, since_batch_ms: float = 0) -> int:
+        """Return the whole seconds that are left of an existing lease's TTL, allowing for a tick that is under way.
+
+        `since_batch_ms` is the time since this node saw the latest batch, or infinite if it does not know.
+        """
         with self._database.translated_errors():
             found = self._find(lease_id)
         assert found is not None, f"lease {lease_id} does not exist"
-        age_ms = self.clock.now_ms + TICK_MS - (found.expires_at_ms - lifetime_ms(found.ttl_s))
+        pending_ms = int(min(max(TICK_MS, since_batch_ms), _tick_ms(found.expires_at_ms - self.clock.now_ms)))
+        age_ms = self.clock.now_ms + pending_ms - (found.expires_at_ms - lifetime_ms(found.ttl_s))
         return max(0, (found.ttl_s * 1000 - age_ms) // 1000)
 
     def due(self, clock_ms: int, *, count_max: int) -> list[int]:

@@ -39,7 +39,7 @@ from kvstore.state.database.schema import (
     read_progress,
     write_progress,
 )
-from kvstore.state.database.tables import CONFIGURATIONS, META, read_meta_value
+from kvstore.state.database.tables import CONFIGURATIONS, META, delete_meta_value, read_meta_value
 from kvstore.state.errors import (
     KeyNotProvided,
     ReadInterruptedBySnapshot,
@@ -68,6 +68,7 @@ from kvstore.system.timing import StageTimers
 # Up to this size, decoding a range's pairs into the response is cheaper than sending their stored bytes separately.
 _PARSED_BYTES_MAX = 2048
 _BUMPED_TO = "revision_bumped_to"  # the `meta` row that holds the first revision after a restore
+_GC_RESUME_ROW = "gc_resume_row"  # without this `meta` row, a series of short runs would never finish a long pass
 
 
 T = TypeVar("T")
@@ -139,7 +140,8 @@ class Store:
             compacted_revision=progress.compacted_revision,
         )
         # `gc_revision` is the latest compacted revision whose garbage has been deleted completely.
-        self._gc = GarbageCollector(self._keyspace, gc_revision=progress.gc_revision)
+        resume_row = int(read_meta_value(self._connection, _GC_RESUME_ROW) or 0)
+        self._gc = GarbageCollector(self._keyspace, gc_revision=progress.gc_revision, resume_row=resume_row)
         self.changes = ChangeReader(self._database, self._keyspace, self._gc)
         self._budget = CostBudget(self._keyspace, self._gc)  # limits how much a batch may read and return
         self._sessions = RetrySessions(
@@ -444,6 +446,10 @@ class Store:
         self.history_version += 1
         with self._transaction():
             self._gc.step(rows_max)
+            if self._gc.resume_row:
+                META.write(self._connection, [(_GC_RESUME_ROW, str(self._gc.resume_row))])
+            else:
+                delete_meta_value(self._connection, _GC_RESUME_ROW)
         return self._gc.has_garbage
 
     @property

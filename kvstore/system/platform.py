@@ -11,6 +11,7 @@ import socket
 import sqlite3
 import time
 from contextlib import suppress
+from pathlib import Path
 from typing import Final
 
 # From macOS's <netinet/tcp.h>; Python has no names for them. Both take seconds.
@@ -72,6 +73,13 @@ def monotonic_clock() -> float:
     `time.monotonic` stops during suspend, so leases and timeouts would outlast their duration.
     """
     return time.clock_gettime(_CLOCK)
+
+
+def boot_id() -> int:
+    """Return 64 bits that identify the boot from which `monotonic_clock` counts, or 0 on systems other than Linux."""
+    with suppress(OSError, ValueError):
+        return int(Path("/proc/sys/kernel/random/boot_id").read_text().replace("-", "")[:16], 16)
+    return 0
 
 
 def notify_systemd_ready() -> None:

@@ -173,6 +173,9 @@ class FakeReplica:
         progress = tuple(MemberProgress(n, is_reachable=n in changed.storage_ids, lag_slots=0) for n in changed.members)
         return ChangeOutcome(changed, progress=progress)
 
+    def lease_remaining_s(self, lease_id: int) -> int:
+        return self.store.leases.remaining_s(lease_id)
+
     def time_ms(self) -> int:
         return self.store.stamps.time_ms
 

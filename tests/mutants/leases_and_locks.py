@@ -9,6 +9,7 @@ service, so `leader_key` is the waiter's own key, and `rev` is that key's create
 from typing import Final
 
 from kvstore.api.concurrency import WaitQueues
+from kvstore.replica.cluster_clock import ClusterClock
 from kvstore.replica.leases import LeaseManager, Renewals
 from kvstore.replica.stopwatch import Stopwatch
 from kvstore.state import leases
@@ -18,6 +19,7 @@ from kvstore.state.mvcc.key_index import KeyIndex
 from tests.mutants.mutant import Edit, Mutant
 
 _TESTS: Final = "tests/replica/test_leases.py"
+_DOWNTIME: Final = "tests/sim/test_downtime.py"
 
 MUTANTS: Final = (
     # The lease clock
@@ -37,7 +39,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "counts an outage towards leases",
-        Edit(Stopwatch.elapsed_ms, "_ELAPSED_MAX_MS", "inf"),
+        Edit(Stopwatch.elapsed_ms, "_LATE_MAX_MS", "inf"),
         test=f"{_TESTS}::test_renewal_that_arrives_during_a_stall_of_the_leader_counts[1]",
     ),
     Mutant(
@@ -50,6 +52,27 @@ MUTANTS: Final = (
         Edit(LeaseManager._next_tick_at, "self._store.leases.count", "True"),
         Edit(LeaseManager.next_proposal_at, "self._store.leases.count", "True"),
         test=f"{_TESTS}::test_revoked_lease_is_neither_renewed_nor_expired",
+    ),
+    Mutant(
+        "stops the lease clock while a sole voter is down",
+        Edit(Stopwatch.elapsed_ms, "self.downtime.elapsed_ms()", "0"),
+        test=f"{_DOWNTIME}::test_lease_ends_on_time_in_a_series_of_short_runs",
+    ),
+    Mutant(
+        "measures a sole voter's downtime on the wall clock",
+        Edit(ClusterClock.since_ms, "origin.boot_id == self._boot_id", "False"),
+        Edit(ClusterClock.since_ms, "min(wall_ms, uptime_ms)", "wall_ms"),
+        test=f"{_DOWNTIME}::test_clock_that_is_set_forward_ends_no_lease",
+    ),
+    Mutant(
+        "loses a sole voter's downtime while replaying its log",
+        Edit(Stopwatch.on_decided, "item.slot < self.downtime.batches_end", "False"),
+        test=f"{_DOWNTIME}::test_lease_ends_on_time_in_a_series_of_short_runs",
+    ),
+    Mutant(
+        "loses most of a long tick in an election",
+        Edit(LeaseManager.on_leadership_changed, "self._store.leases.due(0, count_max=1)", "pass"),
+        test=f"{_DOWNTIME}::test_long_lease_costs_few_writes_and_ends_on_time",
     ),
     # Expiry
     Mutant(

@@ -3,6 +3,7 @@
 from typing import Final
 
 from kvstore.replica.cluster_clock import ClusterClock
+from kvstore.replica.maintenance import MaintenanceScheduler
 from kvstore.state import Store
 from kvstore.state.stamps import Stamper
 from tests.mutants.mutant import Edit, Mutant
@@ -14,6 +15,11 @@ MUTANTS: Final = (
         "stamps batches with the leader's own clock",
         Edit(ClusterClock._read, "readings[-majority]", "local_ms"),
         test="tests/sim/test_stamps.py::test_wrong_clocks_do_not_spoil_the_times",
+    ),
+    Mutant(
+        "restarts the retention of history with the node",
+        Edit(MaintenanceScheduler.take_due_commands, "not self._has_recalled", "False"),
+        test="tests/sim/test_downtime.py::test_retention_follows_the_stamps_across_short_runs",
     ),
     Mutant(
         "lets the time of stamps go back",

@@ -33,3 +33,23 @@ def test_stamp(voters: int, errors_s: list[int], latest_s: int, expected_s: int,
     configuration = SimpleNamespace(voters=range(1, voters + 1), quorum_size=voters // 2 + 1)
     clock.stamp(origin, configuration, latest_ms=(NOW_S + latest_s) * 1000)
     assert (origin.time_ms / 1000 - NOW_S, origin.resets_time) == (expected_s, resets_time)
+
+
+@pytest.mark.parametrize(
+    ("boot_id", "uptime_s", "wall_s", "has_remote_clients", "expected_s"),
+    [
+        pytest.param(1, 130, YEAR_S, False, 30, id="set forward"),
+        pytest.param(1, 130, -YEAR_S, False, 30, id="set back"),
+        pytest.param(2, 20, 900, False, 900, id="reboot"),
+        pytest.param(2, 20, -900, False, 0, id="reboot and set back"),
+        pytest.param(2, 20, 900, True, 20, id="reboot with holders elsewhere"),
+        pytest.param(2, YEAR_S, 900, True, 900, id="another machine"),
+    ],
+)
+def test_downtime(boot_id: int, uptime_s: int, wall_s: int, has_remote_clients: bool, expected_s: int) -> None:
+    origin, alone = Origin(), SimpleNamespace(voters=[1], quorum_size=1)
+    ClusterClock(wall=lambda: NOW_S, monotonic=lambda: 100, boot_id=1).stamp(origin, alone, latest_ms=0)
+    later = ClusterClock(
+        wall=lambda: NOW_S + wall_s, monotonic=lambda: uptime_s, boot_id=boot_id, has_remote_clients=has_remote_clients
+    )
+    assert later.since_ms(origin) == expected_s * 1000

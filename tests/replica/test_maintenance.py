@@ -21,7 +21,7 @@ from kvstore.state import Store, open_state
 from kvstore.state.errors import Compacted
 from kvstore.storage.directory import open_state_read_only
 from tests.replica.cluster import Cluster, put
-from tests.state.helpers import apply_batches, batch, compact, entry, new_store, run, txn
+from tests.state.helpers import apply_batches, batch, compact, crash_and_reopen, dump, entry, get, new_store, run, txn
 from tests.state.helpers import put as put_request
 
 
@@ -258,3 +258,16 @@ def test_extra_history_gives_way_to_the_quotas(quotas: dict[str, int], is_compac
     scheduler.on_leadership_changed(0.0, has_leader=True)
     commands = [command for now in range(20) for command in scheduler.take_due_commands(now)]
     assert [command.compaction.revision for command in commands] == ([2] if is_compacted else [])
+
+
+def test_short_runs_finish_a_long_pass_of_garbage_collection() -> None:
+    store = new_store()
+    keys = [b"live/%d" % number for number in range(500)] + [b"hot"] * 100
+    apply_batches(store, batch(*(entry(put_request(key)) for key in keys)), batch(entry(compact(601))))
+    for _ in range(7):
+        has_garbage = store.collect_garbage(rows_max=100)
+        store.commit_to_sqlite()
+        store = crash_and_reopen(store)
+    assert not has_garbage
+    assert store.range(get(b"hot")).kvs[0].version == 100
+    assert sum(line.startswith('INSERT INTO "revisions"') for line in dump(store)) == 501

@@ -20,6 +20,7 @@ from kvstore.paxos.core import Paxos
 from kvstore.paxos.effects import Status
 from kvstore.paxos.types import AcceptorId, NodeId, Slot
 from kvstore.recovery.replica import SnapshotNeeded, load_configurations
+from kvstore.replica.cluster_clock import ClusterClock
 from kvstore.replica.replica import Replica
 from kvstore.replica.steps import Step
 from kvstore.sim.checkers.consensus import ConsensusChecker
@@ -88,6 +89,7 @@ class Machine:
         is_in_service: Whether the machine has a node that should be running, even if it is down now.
         snapshots_sent: The number of snapshot transfers that the machine has begun.
         snapshot_problem: Why the node has no room for a snapshot that it needs, or None.
+        wall_clock_start_s: As in `NodeSettings`. Changing it sets the wall clock.
     """
 
     def __init__(
@@ -109,6 +111,8 @@ class Machine:
         self.id = machine_id
         self.disk = disk
         self.clock = Clock(scheduler)
+        self.wall_clock_start_s = settings.wall_clock_start_s
+        self._booted_at = -1.0
         self._settings = settings
         self._machines = machines
         self._join_options = JoinOptions()
@@ -148,6 +152,8 @@ class Machine:
             rows_from_unapplied_slots=self.state_file.rows_from_unapplied_slots(),
             exceeded_limits=self.state_file.exceeded_limits(self._settings.limits),
         )
+        if self._power_lost:
+            self._booted_at = self._scheduler.now
         self._power_lost = False
         self.is_in_service = True
         self._tasks = BackgroundTasks(self._scheduler, self.clock, is_paused=lambda: self.state is ProcessState.PAUSED)
@@ -308,6 +314,7 @@ class Machine:
             log=log,
             scheduler=self._scheduler,
             clock=self.clock,
+            cluster_clock=self._new_cluster_clock(),
             network=self._network,
             disk=self.disk,
             state_file=self.state_file,
@@ -351,6 +358,15 @@ class Machine:
         )
         self._network.reconnect()
         process.wake()
+
+    def _new_cluster_clock(self) -> ClusterClock | None:
+        if self.wall_clock_start_s is None:
+            return None
+        return ClusterClock(
+            wall=lambda: (self.wall_clock_start_s or 0.0) + self._scheduler.now,
+            monotonic=lambda: self._scheduler.now - self._booted_at,
+            boot_id=hash(self._booted_at) % 2**64,
+        )
 
     def kill(self, reason: str, *, power_lost: bool = False) -> None:
         """Crash the process unless it is down. With `power_lost`, unsynced data may be lost too."""

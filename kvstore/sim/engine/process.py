@@ -127,6 +127,7 @@ class SimulatedProcess:
         log: MemoryAcceptorLog,
         scheduler: Scheduler,
         clock: Clock,
+        cluster_clock: ClusterClock | None,
         network: Network,
         disk: SimulatedDisk,
         state_file: StateFile,
@@ -172,9 +173,6 @@ class SimulatedProcess:
         )
         self._traced_applied_end = Slot(self.store.applied_end)  # the first slot not yet traced as applied
         start_id = hash(clock.now())  # each start sets the clock to a random reading
-        cluster_clock = None
-        if (start_s := settings.wall_clock_start_s) is not None:
-            cluster_clock = ClusterClock(wall=lambda: start_s + scheduler.now, monotonic=clock.now)
         self.replica = recover_replica(
             self.log,
             self.store,

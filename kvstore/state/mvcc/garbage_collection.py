@@ -31,12 +31,14 @@ class GarbageCollector:
     starts at C must receive them.
 
     Attributes:
-        gc_revision: Revision of the last completed pass. A restart repeats an interrupted pass.
+        gc_revision: Revision of the last completed pass.
+        resume_row: The row at which a pass continues after a restart, or 0 if no pass is unfinished.
         first_intact_revision: Reads at this revision or a later one still find all the rows that they need.
     """
 
-    def __init__(self, keyspace: Keyspace, *, gc_revision: int) -> None:
+    def __init__(self, keyspace: Keyspace, *, gc_revision: int, resume_row: int) -> None:
         self.gc_revision = gc_revision
+        self.resume_row = resume_row
         self.first_intact_revision = keyspace.compacted_revision  # an interrupted pass may have deleted older rows
         self._keyspace = keyspace
         self._pass: _Pass | None = None
@@ -78,7 +80,7 @@ class GarbageCollector:
         # The rows of `gc_revision` are visited again, because the previous pass kept their tombstones.
         return _Pass(
             revision,
-            next_row=keyspace.first_row_id_after(self.gc_revision - 1),
+            next_row=max(keyspace.first_row_id_after(self.gc_revision - 1), self.resume_row),
             first_row_of_revision=keyspace.first_row_id_after(revision - 1),
             row_id_end=keyspace.first_row_id_after(revision),
         )
@@ -101,6 +103,7 @@ class GarbageCollector:
         rows.delete(garbage)
         # The key index keeps a journal of creations and deletions, to count the keys at past revisions.
         self._keyspace.index.discard_journal_before(current.next_row)
+        self.resume_row = min(current.next_row, current.first_row_of_revision)  # a later pass has tombstones to delete
         if not page or current.next_row >= current.row_id_end:
-            self.gc_revision = current.revision
+            self.gc_revision, self.resume_row = current.revision, 0
             self._pass = None

@@ -8,16 +8,18 @@ import shutil
 import signal
 import sqlite3
 import ssl
+from collections.abc import Iterable, Sequence
 from dataclasses import asdict
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
 from threading import Event
-from typing import Any, Final, Literal, TextIO
+from typing import Any, Final, TextIO
 
 import click
 import sqlite_utils
 from kvclient import Client, KvError, PermissionDenied
+from kvclient.cli.common import OUTPUT_FORMATS, ExitCode
 from kvclient.cli.credentials import CredentialOptions, credential_options
 from kvclient.history import format_time, parse_moment
 from prometheus_client import Gauge, start_http_server
@@ -41,6 +43,7 @@ from kvstore.admin.retention import prepare_backup_path, prune_backups
 from kvstore.admin.urls import Location, fetched, is_local, saving_to
 from kvstore.api.auth.root_reset import schedule_root_password_reset
 from kvstore.cli.certs import certs
+from kvstore.cli.exit_status import NegativeResult, ReportingGroup
 from kvstore.configuration.changes import format_nodes
 from kvstore.net.tls import TlsConfigError
 from kvstore.storage.directory import refuse_older_format
@@ -50,19 +53,8 @@ _console: Final = Console(highlight=False, emoji=False, soft_wrap=True)
 _errors: Final = Console(stderr=True, highlight=False, emoji=False)
 
 
-class _Cli(click.Group):
-    """Reports expected failures as one-line errors."""
-
-    def invoke(self, ctx: click.Context) -> Any:
-        try:
-            return super().invoke(ctx)
-        except (AdminError, TlsConfigError, StorageError, KvError) as error:
-            raise click.ClickException(str(error)) from error
-        except BrokenPipeError:
-            raise  # click exits silently on a closed pipe
-        except OSError as error:
-            where = "" if error.filename is None else f"{error.filename}: "
-            raise click.ClickException(f"{where}{error.strerror or error}") from error
+class _Cli(ReportingGroup):
+    expected_errors = (AdminError, TlsConfigError, StorageError, KvError)
 
 
 def _check_format(_ctx: click.Context, _parameter: click.Parameter, directory: Path) -> Path:
@@ -72,7 +64,15 @@ def _check_format(_ctx: click.Context, _parameter: click.Parameter, directory: P
 
 _DIRECTORY: Final = click.Path(path_type=Path, file_okay=False)
 _directory = click.argument("directory", metavar="DIR", type=_DIRECTORY, callback=_check_format)
-_output = click.option("-o", "--output", type=click.Choice(["text", "json"]), default="text", help="Output format.")
+_output = click.option("-o", "--output", type=OUTPUT_FORMATS, default="table", help="Output format, as in kv-client.")
+_endpoints = click.argument(
+    "endpoints",
+    metavar="[ENDPOINTS]",
+    nargs=-1,
+    required=True,
+    envvar="KV_ENDPOINTS",
+    callback=lambda _ctx, _parameter, values: ",".join(values),
+)
 
 
 @click.group(cls=_Cli, context_settings={"help_option_names": ["-h", "--help"], "show_default": True})
@@ -83,7 +83,10 @@ def cli() -> None:
     A data directory holds the acceptor log (acceptor.db, like etcd's WAL), whose positions are called slots, and the
     state database (state.db, like etcd's backend).
 
-    The exit status is 0 on success, 1 if the operation fails or finds corruption, and 2 for a usage error.
+    ENDPOINTS are client addresses such as HOST:PORT, separated by commas. They default to $KV_ENDPOINTS.
+
+    The exit statuses are those of kv-client: 0 on success, 1 if a check finds a problem or you decline, 2 for a usage
+    error, 3 if the command fails, and 130 if it is interrupted.
     """
 
 
@@ -94,7 +97,7 @@ cli.add_command(certs)
 @_directory
 @_output
 @click.pass_context
-def check(ctx: click.Context, *, directory: Path, output: Literal["text", "json"]) -> None:
+def check(ctx: click.Context, *, directory: Path, output: str) -> None:
     """Verify the acceptor log and the state database in DIR.
 
     The check is read-only, and the node may be running. The exit status is 1 if a check fails.
@@ -108,30 +111,26 @@ def check(ctx: click.Context, *, directory: Path, output: Literal["text", "json"
     if output == "json":
         click.echo(json.dumps([asdict(result) for result in results]))
     else:
-        table = Table("check", "result", "detail", box=None)
-        for result in results:
-            table.add_row(result.name, "ok" if result.ok else "[red]failed[/red]", escape(result.detail))
-        _console.print(table)
-    ctx.exit(0 if all(result.ok for result in results) else 1)
+        rows = [(result.name, "ok" if result.ok else "failed", result.detail) for result in results]
+        _print_rows(("check", "result", "detail"), rows, output)
+    ctx.exit(0 if all(result.ok for result in results) else ExitCode.NEGATIVE_RESULT)
 
 
 @cli.command(epilog="\b\nExample:\n  kv-admin doctor db1:2379,db2:2379,db3:2379 --bundle report.json")
-@click.argument("endpoints", nargs=-1, required=True, envvar="KV_ENDPOINTS")
+@_endpoints
 @click.option("--bundle", type=click.File("w"), help="Save the findings, members and metrics as JSON for a bug report.")
 @click.option("--timeout", type=click.FloatRange(min=0.1), default=5.0, help="Seconds to wait for each request.")
 @credential_options
-def doctor(
-    *, endpoints: tuple[str, ...], bundle: TextIO | None, timeout: float, credentials: CredentialOptions
-) -> None:
+def doctor(*, endpoints: str, bundle: TextIO | None, timeout: float, credentials: CredentialOptions) -> None:
     """Check a running cluster, and suggest remedies.
 
     ENDPOINTS are the client addresses of all nodes, by default $KV_ENDPOINTS. The checks cover failure tolerance,
     releases, differing settings, clocks, sync latency, space, alarms and certificate expiry. The exit status is 1 if
     there is a finding. The bundle has addresses, but no keys, values or secrets.
     """
-    with credentials.connect(Client, ",".join(endpoints).split(","), timeout=timeout) as client:
+    with credentials.connect(Client, endpoints, timeout=timeout) as client:
         tls = None
-        if credentials.cacert or credentials.cert or "https://" in endpoints[0]:
+        if credentials.cacert or credentials.cert or "https://" in endpoints:
             tls = ssl.create_default_context(cafile=credentials.cacert or None)
             if credentials.cert:
                 tls.load_cert_chain(credentials.cert, credentials.key)
@@ -148,7 +147,7 @@ def doctor(
     if bundle:
         contents = {"findings": findings, "members": [*map(asdict, members)], "nodes": [*map(asdict, nodes)]}
         bundle.write(json.dumps(contents).replace("Infinity", "null"))
-    click.get_current_context().exit(1 if findings else 0)
+    click.get_current_context().exit(ExitCode.NEGATIVE_RESULT if findings else 0)
 
 
 @cli.command("dump-log", epilog="\b\nExample:\n  kv-admin dump-log kv-data/1 --from 100 --to 110")
@@ -156,7 +155,7 @@ def doctor(
 @click.option("--from", "from_slot", type=click.IntRange(min=0), metavar="SLOT", help="First slot to print.")
 @click.option("--to", "to_slot", type=click.IntRange(min=0), metavar="SLOT", help="Stop before this slot.")
 @_output
-def dump_log(*, directory: Path, from_slot: int | None, to_slot: int | None, output: Literal["text", "json"]) -> None:
+def dump_log(*, directory: Path, from_slot: int | None, to_slot: int | None, output: str) -> None:
     """Print the acceptor log in DIR, in write order.
 
     Records are promises, accepted values (not necessarily chosen) and learned values (known to be chosen). A slot's
@@ -176,14 +175,14 @@ def dump_log(*, directory: Path, from_slot: int | None, to_slot: int | None, out
             prefix = f"{record.pop('sequence'):>8}  {record.pop('kind'):<7}  {record.pop('ballot'):>7}  {slot}"
             click.echo(prefix + " ".join(f"{name} {json.dumps(content)}" for name, content in record.items()))
     if isinstance(metadata_or_error, Exception):
-        raise metadata_or_error
+        raise NegativeResult(str(metadata_or_error))
 
 
 @cli.command(epilog='\b\nExample:\n  kv-admin sql kv-data/1 "select * from current_keys limit 5"')
 @_directory
 @click.argument("query", required=False)
 @_output
-def sql(*, directory: Path, query: str | None, output: Literal["text", "json"]) -> None:
+def sql(*, directory: Path, query: str | None, output: str) -> None:
     """Run a read-only SQL QUERY on the state database in DIR.
 
     Without QUERY, open the sqlite3 shell. Start with the views current_keys and history, and the table leases. The
@@ -203,16 +202,14 @@ def sql(*, directory: Path, query: str | None, output: Literal["text", "json"]) 
     if output == "json":
         click.echo(json.dumps(rows, default=lambda value: f"0x{value.hex()}"))
         return
-    table = Table(*map(escape, rows[0] if rows else ()), box=None)
-    for row in rows:
-        table.add_row(*(escape(f"0x{cell.hex()}" if isinstance(cell, bytes) else str(cell)) for cell in row.values()))
-    _console.print(table)
+    cells = ([f"0x{cell.hex()}" if isinstance(cell, bytes) else str(cell) for cell in row.values()] for row in rows)
+    _print_rows(rows[0] if rows else (), cells, output)
 
 
 @cli.command(
     epilog="\b\nExamples:\n  kv-admin backup 127.0.0.1:2379 backup.db\n  kv-admin backup db1:2379 /backups --keep 7"
 )
-@click.argument("endpoint", metavar="ENDPOINT")
+@_endpoints
 @click.argument("path")
 @click.option(
     "--keep",
@@ -221,16 +218,17 @@ def sql(*, directory: Path, query: str | None, output: Literal["text", "json"]) 
     help="PATH is a directory: save kvstore-TIME.db in it, then delete all but the newest N such files.",
 )
 @credential_options
-def backup(*, endpoint: str, path: str, keep: int | None, credentials: CredentialOptions) -> None:
+def backup(*, endpoints: str, path: str, keep: int | None, credentials: CredentialOptions) -> None:
     """Save a snapshot of a node to PATH: a file, a URL such as s3://bucket/name, or - for standard output.
 
-    ENDPOINT is the node's client address, as HOST:PORT. With authentication enabled, this needs the role root.
+    It comes from the first of ENDPOINTS, by default $KV_ENDPOINTS, that can provide one. With authentication enabled,
+    this needs the role root.
     """
     if (is_local(path) and Path(path).is_dir()) != bool(keep):
         raise click.UsageError(f"{path} must be an existing directory with --keep, and a file name without it")
     target = str(prepare_backup_path(Path(path))) if keep else path
-    with saving_to(target) as backup, credentials.connect(Client, endpoint) as client, _progress() as progress:
-        task = progress.add_task(f"downloading from {endpoint}", total=None)
+    with saving_to(target) as backup, credentials.connect(Client, endpoints) as client, _progress() as progress:
+        task = progress.add_task(f"downloading from {endpoints}", total=None)
         size_bytes = client.maintenance.snapshot(
             backup, progress=lambda done, remaining: progress.update(task, completed=done, total=done + remaining)
         )
@@ -243,7 +241,7 @@ def backup(*, endpoint: str, path: str, keep: int | None, credentials: Credentia
     epilog="\b\nExamples:\n  kv-admin archive db1:2379,db2:2379,db3:2379 s3://backups/kvstore\n"
     "  kv-admin archive 127.0.0.1:2379 archive --once"
 )
-@click.argument("endpoints")
+@_endpoints
 @click.argument("url")
 @click.option("--keep-hours", type=click.FloatRange(min=0), default=48, help="How far back a restore must be possible.")
 @click.option("--base-hours", type=click.FloatRange(min=0.001), default=6, help="Time between two full backups.")
@@ -262,8 +260,8 @@ def archive(
 ) -> None:
     """Back up a cluster continuously to URL, a directory or a location such as s3://bucket/prefix.
 
-    ENDPOINTS are the nodes' client addresses, separated by commas. With authentication enabled, this needs the role
-    root. `kv-admin restore URL --to MOMENT` rebuilds the state at any archived moment.
+    ENDPOINTS are the nodes' client addresses, by default $KV_ENDPOINTS. With authentication enabled, this needs the
+    role root. `kv-admin restore URL --to MOMENT` rebuilds the state at any archived moment.
     """
     logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")
     logging.getLogger("kvstore").setLevel(logging.INFO)
@@ -299,7 +297,7 @@ def spans(*, url: str, verify: bool) -> None:
             task = progress.add_task("replaying", total=None)
             problems = archive.verify(lambda done, total: progress.update(task, completed=done, total=total))
     if problems:
-        raise AdminError("\n".join(problems))
+        raise NegativeResult("\n".join(problems))
 
 
 def _parse_moment(_ctx: click.Context, _parameter: click.Parameter, text: str | None) -> int | datetime | None:
@@ -317,21 +315,21 @@ def _parse_moment(_ctx: click.Context, _parameter: click.Parameter, text: str | 
     epilog="\b\nExamples:\n  kv-admin import-etcd 10.0.0.1:2379 etcd.db\n"
     "  kv-admin import-etcd https://10.0.0.1:2379 etcd.db --cacert ca.crt --cert client.crt --key client.key",
 )
-@click.argument("endpoint", metavar="ENDPOINT")
+@_endpoints
 @click.argument("backup", metavar="FILE", type=click.Path(path_type=Path, dir_okay=False))
 @click.option("--timeout", type=click.FloatRange(min=0.1), default=15.0, help="Seconds to wait for each request.")
 @_output
 @credential_options
 def import_etcd_command(
-    *, endpoint: str, backup: Path, timeout: float, output: Literal["text", "json"], credentials: CredentialOptions
+    *, endpoints: str, backup: Path, timeout: float, output: str, credentials: CredentialOptions
 ) -> None:
-    """Copy a running etcd into the backup FILE.
+    """Copy the running etcd at ENDPOINTS, by default $KV_ENDPOINTS, into the backup FILE.
 
     The backup has all keys at one revision, with their revisions, versions and leases, and is compared with etcd
     before FILE appears. etcd is only read, and may be in use. With authentication enabled, this needs the role root.
     """
     # Pipelining (batching calls on one stream) is a kvstore extension that etcd lacks.
-    with credentials.connect(Client, endpoint, timeout=timeout, pipelined=False) as client, _progress() as progress:
+    with credentials.connect(Client, endpoints, timeout=timeout, pipelined=False) as client, _progress() as progress:
         task = progress.add_task("connecting", total=None)
         summary = import_etcd(
             client,
@@ -516,6 +514,17 @@ def force_new_cluster_command(*, directory: Path, accept_data_loss: bool, to_bac
 def _warn_about_log(salvaged: SalvageSummary) -> None:
     if (error := salvaged.log_error) is not None:
         click.echo(f"warning: the acceptor log is unusable, so its unapplied writes are lost: {error}", err=True)
+
+
+def _print_rows(columns: Iterable[str], rows: Iterable[Sequence[str]], output: str) -> None:
+    if output == "plain":
+        for row in rows:
+            click.echo("\t".join(row))
+        return
+    table = Table(*map(escape, columns), box=None)
+    for row in rows:
+        table.add_row(*map(escape, row))
+    _console.print(table)
 
 
 def _progress() -> Progress:

@@ -6,13 +6,14 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import click
 from rich.console import Console
 from rich.markup import escape
 from rich.table import Table
 
+from kvstore.cli.exit_status import ReportingGroup
 from kvstore.devcluster.base import ClusterError
 from kvstore.devcluster.cluster import Health, LocalCluster, ProcessState
 from kvstore.net.tls import TlsConfigError
@@ -31,14 +32,8 @@ _HEALTH_LABELS: Final = {
 _console = Console(highlight=False, soft_wrap=True)
 
 
-class _Cli(click.Group):
-    """Reports a `ClusterError` without a traceback."""
-
-    def invoke(self, ctx: click.Context) -> Any:
-        try:
-            return super().invoke(ctx)
-        except (ClusterError, TlsConfigError) as error:
-            raise click.ClickException(str(error)) from error
+class _Cli(ReportingGroup):
+    expected_errors = (ClusterError, TlsConfigError)
 
 
 _data_dir = click.option(
@@ -58,7 +53,7 @@ def cli() -> None:
     """Run a local cluster of kv-server processes and inject faults.
 
     Start with `kv-cluster up`, which runs three nodes on ports 2379, 2389 and 2399, and use the other commands from a
-    second terminal. The exit status is 0 on success, 1 on failure and 2 for a usage error.
+    second terminal. The exit status is 0 on success, 2 for a usage error and 3 on failure.
     """
 
 

@@ -35,7 +35,7 @@ def test_survivor_becomes_a_cluster_that_others_join(kv_cluster, caplog):
     directory = kv_cluster.data_dir / "2"
     with Client(kv_cluster.endpoint(2), timeout=WAIT_S, pipelined=False) as client:
         revision = client.put("key", "value").revision
-        assert force_new_cluster(directory).exit_code == 1  # the node is running
+        assert force_new_cluster(directory).exit_code == 3  # the node is running
         for node_id in kv_cluster.node_ids:
             kv_cluster.kill(node_id)
         log = (directory / "acceptor.db").read_bytes()
@@ -94,4 +94,4 @@ def test_corrupt_log_is_a_warning_and_corrupt_state_an_error(survivor):
     (survivor / "state.db").write_bytes(b"garbage" * 1000)
     for directory in (survivor, survivor / "missing"):
         result = force_new_cluster(directory)
-        assert (result.exit_code, "Error: " in result.output) == (1, True)
+        assert (result.exit_code, "Error: " in result.output) == (3, True)

@@ -37,7 +37,7 @@ def test_failed_backup_deletes_nothing(tmp_path: Path, monkeypatch: pytest.Monke
     monkeypatch.setattr("kvstore.cli.admin.Client", partial(Client, timeout=0.1))
     backups = create_backups(tmp_path, 2001, 2002)
     failed = admin("backup", "127.0.0.1:1", tmp_path, "--keep=1")
-    assert (failed.exit_code, "127.0.0.1:1" in failed.output) == (1, True)
+    assert (failed.exit_code, "127.0.0.1:1" in failed.output) == (3, True)
     assert sorted(tmp_path.iterdir()) == backups
 
 

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 from kvclient import Client
+from kvclient.cli.credentials import CredentialOptions
 
 from kvstore.admin import check
 from kvstore.admin.restore import restore
@@ -113,13 +114,39 @@ def test_sql_is_read_only(directory: Path) -> None:
     result = admin("sql", directory, "select key, value from current_keys", "-o", "json")
     assert json.loads(result.output) == [{"key": "ada", "value": "Lovelace"}, {"key": "grace", "value": "Hopper"}]
     result = admin("sql", directory, "delete from revisions")
-    assert result.exit_code == 1
+    assert result.exit_code == 3
     assert "readonly" in result.output
 
 
 def test_sql_prints_emoji_codes_and_markup_verbatim(directory: Path) -> None:
     result = admin("sql", directory, """select 'user:100:name' as "[/key]" """)
     assert result.output.split() == ["[/key]", "user:100:name"]
+
+
+def test_output_formats_are_those_of_kv_client(directory: Path) -> None:
+    query = ("sql", directory, "select key, value from current_keys")
+    assert admin(*query, "-o", "plain").output == "ada\tLovelace\ngrace\tHopper\n"
+    assert admin(*query, "-o", "table").output == admin(*query).output
+    assert {line.split("\t")[1] for line in admin("check", directory, "-o", "plain").output.splitlines()} == {"ok"}
+    assert admin(*query, "-o", "text").exit_code == 2
+
+
+@pytest.mark.parametrize("command", ["doctor", "backup backup.db", "archive archive --once", "import-etcd etcd.db"])
+def test_endpoints_default_to_the_environment(monkeypatch: pytest.MonkeyPatch, command: str, tmp_path: Path) -> None:
+    seen = []
+
+    def interrupt(_credentials, _client_class, endpoints, **_options):
+        seen.append(endpoints)
+        raise KeyboardInterrupt
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(CredentialOptions, "connect", interrupt)
+    monkeypatch.delenv("KV_ENDPOINTS", raising=False)
+    name, *arguments = command.split()
+    assert admin(name, *arguments).exit_code == 2
+    monkeypatch.setenv("KV_ENDPOINTS", "a:1,b:1")
+    assert [admin(name, *arguments).exit_code, admin(name, "c:1,d:1", *arguments).exit_code] == [130, 130]
+    assert seen == ["a:1,b:1", "c:1,d:1"]
 
 
 def test_salvage_to_a_backup_leaves_the_directory_as_it_is(directory: Path, tmp_path: Path) -> None:
@@ -140,7 +167,7 @@ def test_salvage_does_not_touch_snapshot_in_progress(directory: Path, tmp_path: 
 def test_rebuild_rejects_log_reset_on_single_node(directory: Path) -> None:
     before = {file.name: file.read_bytes() for file in directory.iterdir()}
     result = admin("rebuild", "--log", directory)
-    assert (result.exit_code, "no quorum" in " ".join(result.output.split())) == (1, True)
+    assert (result.exit_code, "no quorum" in " ".join(result.output.split())) == (3, True)
     after = {file.name: file.read_bytes() for file in directory.iterdir()}
     assert {name: after.get(name) for name in before} == before
 
@@ -170,7 +197,7 @@ def test_unwritable_backup_path_gives_one_line_error(directory: Path, tmp_path: 
     else:
         with InProcessCluster(tmp_path / "cluster", nodes=1) as cluster:
             result = admin("backup", cluster.endpoint(1), file)
-    assert result.exit_code == 1
+    assert result.exit_code == 3
     assert result.output.lstrip().startswith(f"Error: {tmp_path / 'nowhere'}")  # rich 13 prints an empty line
     assert result.output.endswith(": No such file or directory\n")
 
@@ -179,7 +206,7 @@ def test_salvage_reports_a_database_of_another_format(tmp_path: Path) -> None:
     with closing(sqlite3.connect(tmp_path / "state.db")) as connection:
         connection.execute("CREATE TABLE other (column)")
     result = admin("force-new-cluster", tmp_path, "--to-backup", tmp_path / "backup.db")
-    assert (result.exit_code, "not a state database" in result.output) == (1, True), result
+    assert (result.exit_code, "not a state database" in result.output) == (3, True), result
 
 
 def test_restore_rejects_corrupt_backup(directory: Path, tmp_path: Path) -> None:
@@ -187,7 +214,7 @@ def test_restore_rejects_corrupt_backup(directory: Path, tmp_path: Path) -> None
     admin("force-new-cluster", directory, "--to-backup", backup)
     flip_bit(backup, backup.read_bytes().index(b"Hopper"))
     result = admin("restore", backup, "--data-dir", tmp_path / "new")
-    assert result.exit_code == 1
+    assert result.exit_code == 3
     assert "is corrupt: checksum mismatch" in result.output
     assert not (tmp_path / "new").exists()
 
@@ -204,7 +231,7 @@ def test_restore_can_be_repeated_after_it_was_killed(directory: Path, tmp_path: 
 def test_restore_rejects_non_empty_directory(directory: Path, tmp_path: Path) -> None:
     admin("force-new-cluster", directory, "--to-backup", tmp_path / "backup.db")
     result = admin("restore", tmp_path / "backup.db", "--data-dir", directory)
-    assert (result.exit_code, "is not empty" in result.output) == (1, True)
+    assert (result.exit_code, "is not empty" in result.output) == (3, True)
 
 
 @pytest.mark.parametrize(

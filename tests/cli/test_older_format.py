@@ -53,7 +53,7 @@ def contents(directory: Path) -> dict[str, object]:
 def test_kv_admin(old: Path, command: str) -> None:
     before, new = contents(old), old.with_name("new")
     result = CliRunner().invoke(admin.cli, command.format(old=old, new=new).split())
-    assert (result.exit_code, REMEDY in result.output) == (1, True), result.output
+    assert (result.exit_code, REMEDY in result.output) == (3, True), result.output
     assert contents(old) == before
     assert not new.exists()
 

@@ -31,7 +31,7 @@ def test_kill_restart_pause_resume_and_down(cluster: RunningCluster) -> None:
     assert " dead " in cluster.status_row(2)
     assert cluster.kv_client("put", "key", "without node 2") == "OK\n"
     second_kill = cluster.run_unchecked("kill", "2")
-    assert second_kill.returncode == 1
+    assert second_kill.returncode == 3
     assert second_kill.stderr.startswith("Error: node 2 is already dead")
 
     assert cluster.run("restart", "2") == f"node 2 is ready on {cluster.endpoints[1]}\n"
@@ -42,14 +42,14 @@ def test_kill_restart_pause_resume_and_down(cluster: RunningCluster) -> None:
     assert cluster.run("resume", "3") == "node 3 is running\n"
     block_until(lambda: " serving " in cluster.status_row(3))
     unknown_node = cluster.run_unchecked("pause", "9")
-    assert unknown_node.returncode == 1
+    assert unknown_node.returncode == 3
     assert unknown_node.stderr.startswith("Error: there is no node 9")
 
     assert cluster.run("down") == "the cluster is down\n"
     assert cluster.up_process.wait(timeout=WAIT_S) == 0
     assert all(map(is_free, cluster.endpoints))
     status = cluster.run_unchecked("status")
-    assert status.returncode == 1
+    assert status.returncode == 3
     assert status.stderr.startswith("Error: no cluster is running in ")
 
 

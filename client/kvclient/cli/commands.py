@@ -15,6 +15,7 @@ from kvclient.cli.callers import callers
 from kvclient.cli.common import (
     BYTES,
     INT64_MAX,
+    OUTPUT_FORMATS,
     ErrorHandlingGroup,
     ExitCode,
     Settings,
@@ -92,7 +93,7 @@ PREFIX_OPTION = click.option("--prefix", is_flag=True, help="Treat KEY as a pref
 @click.option(
     "-o",
     "--output",
-    type=click.Choice(["plain", "json", "table"]),
+    type=OUTPUT_FORMATS,
     help="Output format. JSON encodes keys and values in base64.  "
     "[default: table for status, member list and hashkv; otherwise plain]",
 )

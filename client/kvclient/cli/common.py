@@ -24,6 +24,7 @@ from kvclient.sync_client import Client
 
 BYTES = os.fsencode  # click type that recovers an argument's raw bytes
 INT64_MAX = 2**63 - 1
+OUTPUT_FORMATS: Final = click.Choice(["plain", "json", "table"])
 PREVIEW_BYTES_MAX = 200
 SIGNAL_EXIT_BASE: Final = 128  # shells report termination by signal N as 128 + N
 
@@ -100,8 +101,7 @@ class ErrorHandlingGroup(click.Group):
         except UnicodeError:
             _fail(ExitCode.USAGE, "names and passwords must be valid UTF-8")
         except BrokenPipeError:
-            _silence_stdout()
-            sys.exit(ExitCode.BROKEN_PIPE)
+            exit_after_broken_pipe()
         except OSError as error:  # commands handle input errors themselves, so this is an output error
             _silence_stdout()
             _fail(ExitCode.FAILED, f"cannot write to standard output: {error.strerror}")
@@ -135,6 +135,12 @@ def parse_timeout_option(ctx: click.Context, param: click.Parameter, value: floa
 def _fail(code: ExitCode, text: str) -> NoReturn:
     print_error(text)
     sys.exit(code)
+
+
+def exit_after_broken_pipe() -> NoReturn:
+    """Exit silently, as a program that SIGPIPE has ended."""
+    _silence_stdout()
+    sys.exit(ExitCode.BROKEN_PIPE)
 
 
 def _silence_stdout() -> None:

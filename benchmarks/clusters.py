@@ -87,7 +87,7 @@ class Cluster(ABC):
         self.node_ids = tuple(i for i in self.node_ids if i != node_id)
         with self._connect(self.node_ids, _STOP_TIMEOUT_S) as client:
             (member,) = (member for member in client.members() if self._peer_url(node_id) in member.peer_urls)
-            client.membership.remove(member.member_id)
+            client.cluster.remove_member(member.member_id)
         processes.stop([self._processes[node_id]], timeout_s=_STOP_TIMEOUT_S)
         shutil.rmtree(self.node_dir(node_id))
 
@@ -308,7 +308,7 @@ class EtcdCluster(Cluster):
 
         def try_add() -> bool:
             with suppress(KvError):  # etcd refuses for a few seconds after another node has connected
-                return bool(client.membership.add(self._peer_url(node_id)))
+                return bool(client.cluster.add_member(self._peer_url(node_id)))
             return False
 
         with Client(self.endpoints_leader_first(), pipelined=False) as client:

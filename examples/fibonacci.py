@@ -161,7 +161,7 @@ def verify_cluster(cluster: LocalCluster, terms: int, reported_counts: dict[str,
     for node_id in cluster.node_ids:
         print(f"verifying {terms} terms through node {node_id}")
         with Client(cluster.endpoint(node_id)) as client:
-            kvs = client.get_prefix(PREFIX).kvs
+            kvs = client.get(PREFIX, prefix=True).kvs
         counts = verify_sequence(kvs, terms)
     print("terms per worker: " + ", ".join(f"{name} {count}" for name, count in sorted(counts.items())))
     print(f"last term: {Term.parse(kvs[-1].value).number}")
@@ -188,7 +188,7 @@ def verify_sequence(kvs: Sequence[KeyValue], terms: int) -> Counter[str]:
 
 def count_terms(client: Client) -> int:
     """Return the number of terms written so far."""
-    return retry(lambda: client.get_prefix(PREFIX, count_only=True).count)
+    return retry(lambda: client.get(PREFIX, prefix=True, count_only=True).count)
 
 
 def wait_for_terms(client: Client, terms: int) -> None:

@@ -96,12 +96,12 @@ def run_scenario(endpoints: list[str]) -> None:
 
         print(f"resuming {second}, which has lost leadership and campaigns again")
         candidates[second].send_signal(signal.SIGCONT)
-        wait_until(lambda: len(client.get_prefix(f"{ELECTION}/").kvs) == 2, f"{second} to campaign")
+        wait_until(lambda: len(client.get(f"{ELECTION}/", prefix=True).kvs) == 2, f"{second} to campaign")
 
         print(f"killing {third}")
         candidates[third].kill()
         wait_for_leader(client, exclude={first, third})
-        verify_journal(client.get_prefix(JOURNAL).kvs)
+        verify_journal(client.get(JOURNAL, prefix=True).kvs)
 
 
 def wait_for_leader(client: Client, *, exclude: set[str]) -> str:
@@ -111,7 +111,7 @@ def wait_for_leader(client: Client, *, exclude: set[str]) -> str:
         leader = client.election(ELECTION).leader()
         if leader is None or leader.value.decode() in exclude:
             return None
-        entries = client.get_prefix(f"{JOURNAL}{leader.create_revision:08}/", count_only=True)
+        entries = client.get(f"{JOURNAL}{leader.create_revision:08}/", prefix=True, count_only=True)
         return leader.value.decode() if entries.count else None
 
     name = wait_until(poll, "a new leader")

@@ -87,6 +87,13 @@ def run_inline(function: Callable[[], Coroutine[Any, Any, T]]) -> T:
     except StopIteration as stop:
         result: T = stop.value
         return result
+    except RuntimeError as error:
+        # Python replaces a StopIteration that leaves a coroutine. The caller, whose code raised it, sees no coroutine.
+        cause = error.__cause__
+        traceback = cause.__traceback__ if isinstance(cause, StopIteration) else None
+        if cause and traceback and traceback.tb_frame.f_code.co_flags & inspect.CO_COROUTINE:
+            raise cause from None
+        raise
     finally:
         if created:
             created[0].close()
@@ -109,7 +116,14 @@ def _derive(method: Callable[..., Any], finish: Callable[[Any, Any], T], *, retu
         signature = signature.replace(return_annotation=returns[parameters] if parameters else returns)
 
     def derived(self: _Twin[Any], /, *args: Any, **kwargs: Any) -> T:
-        return finish(self, partial(getattr(self._inner, name), *args, **kwargs))  # subclasses override `method`
+        try:
+            return finish(self, partial(getattr(self._inner, name), *args, **kwargs))  # subclasses override `method`
+        except TypeError:
+            try:  # Python's own message for wrong arguments would name the asyncio class
+                signature.bind(self, *args, **kwargs)
+            except TypeError as error:
+                raise TypeError(f"{derived.__qualname__}(): {error}") from None
+            raise
 
     # Not `functools.wraps`: `unittest.mock` follows `__wrapped__`, and would take this for a coroutine function.
     derived.__name__, derived.__qualname__ = name, method.__qualname__.removeprefix("Async")

@@ -81,35 +81,39 @@ def get(key: Text, *, revision: int, serializable: bool) -> Call[KeyValue | None
 
 
 class RangeOptions(TypedDict, total=False):
-    """Optional keyword arguments of `Client.range` and `Client.get_prefix`.
+    """Optional keyword arguments of `Client.range`, and of `Client.get` with `prefix=True`.
 
     Attributes:
         limit: Maximum number of keys to return; 0 for no limit.
-        revision: Revision to read at; 0 for the latest.
         keys_only: Omit the values.
         count_only: Return only the number of keys.
-        serializable: Read the endpoint's local state, which may be stale.
         descending: Sort by key in descending order.
     """
 
     limit: int
-    revision: int
     keys_only: bool
     count_only: bool
-    serializable: bool
     descending: bool
 
 
-def range_(key_range: KeyRange, namespace: bytes = b"", /, **options: Unpack[RangeOptions]) -> Call[RangeResult]:
+def range_(
+    key_range: KeyRange,
+    namespace: bytes = b"",
+    /,
+    *,
+    revision: int = 0,
+    serializable: bool = False,
+    **options: Unpack[RangeOptions],
+) -> Call[RangeResult]:
     """Build a Range call, raising TypeError for an unknown option."""
     if unknown := options.keys() - RangeOptions.__optional_keys__:
         raise TypeError(f"unexpected keyword argument {min(unknown)!r}; see kvclient.RangeOptions")
     request = _range_request(key_range)
     request.limit = options.get("limit", 0)
-    request.revision = options.get("revision", 0)
+    request.revision = revision
     request.keys_only = options.get("keys_only", False)
     request.count_only = options.get("count_only", False)
-    request.serializable = options.get("serializable", False)
+    request.serializable = serializable
     if options.get("descending", False):
         request.sort_order = rpc.RangeRequest.DESCEND
     return _range_call(request, partial(_parse_range, namespace=namespace))
@@ -353,7 +357,7 @@ class Scan:
     def __init__(self, key_range: KeyRange, *, revision: int, keys_only: bool) -> None:
         self._key_range = key_range
         self._revision = revision
-        self.keys_only = keys_only
+        self._keys_only = keys_only
         self._limit = FIRST_PAGE_KEYS
         self.next_page_call: Call[RangeResult] | None = self._next_call()
 
@@ -368,4 +372,4 @@ class Scan:
         return page.kvs
 
     def _next_call(self) -> Call[RangeResult]:
-        return range_(self._key_range, limit=self._limit, revision=self._revision, keys_only=self.keys_only)
+        return range_(self._key_range, limit=self._limit, revision=self._revision, keys_only=self._keys_only)

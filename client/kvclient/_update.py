@@ -100,7 +100,9 @@ class UpdateState(Generic[V]):
         revision, lease = (0, 0) if self.current is None else (self.current.mod_revision, self.current.lease)
         raw = None if value is None else encode_value(self._values, value)
         self.new_value = None if raw is None else decode_value(self._values, self._key, raw)
-        write = Delete(self._key) if raw is None else Put(self._key, raw, 0 if self._ttl_s else lease, self._ttl_s)
+        write = (
+            Delete(self._key) if raw is None else Put(self._key, raw, 0 if self._ttl_s else lease, self._ttl_s or None)
+        )
         self._attempted_at = monotonic()
         return txn.when(Compare.mod(self._key) == revision).then(write).otherwise(Get(self._key))
 

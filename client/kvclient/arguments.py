@@ -13,10 +13,10 @@ class _HasLeaseId(Protocol):
 
 
 Duration: TypeAlias = float | timedelta
-"""A number of seconds or a `timedelta`. A TTL is rounded up to whole seconds."""
+"""A number of seconds or a `timedelta`. A TTL must be positive, and is rounded up to whole seconds."""
 
 LeaseRef: TypeAlias = int | _HasLeaseId
-"""A lease id, or an object that has one: a `Lease`, a held `Lock`, or the result of `leases.grant`."""
+"""A lease id, or an object that has one: a `Lease`, a held `Lock`, or the result of `Client.grant_lease`."""
 
 
 @overload
@@ -32,10 +32,22 @@ def to_seconds(duration: Duration | None) -> float | None:
     return duration
 
 
+def to_wait_s(timeout: Duration | None) -> float | None:
+    """Convert the `timeout` of a wait to seconds, or to None for no limit. Raise ValueError if it is negative."""
+    if (seconds := to_seconds(timeout)) is not None and not seconds >= 0:
+        raise ValueError(f"timeout must be a non-negative duration, or None to wait without limit, not {timeout!r}")
+    return None if seconds == math.inf else seconds
+
+
 def to_ttl_s(ttl: Duration | None) -> int:
-    """Round a TTL up, so that nothing expires early. None becomes 0. Raise ValueError if it is negative or infinite."""
-    if not 0 <= (seconds := to_seconds(ttl) or 0) < math.inf:
-        raise ValueError(f"ttl must be a finite, non-negative duration, got {ttl!r}")
+    """Convert the TTL of a key like that of a lease, but return 0 for None, which means that it never expires."""
+    return 0 if ttl is None else to_lease_ttl_s(ttl)
+
+
+def to_lease_ttl_s(ttl: Duration) -> int:
+    """Round a TTL up, so that nothing expires early. Raise ValueError unless it is positive and finite."""
+    if not 0 < (seconds := to_seconds(ttl) or 0) < math.inf:
+        raise ValueError(f"ttl must be a positive, finite duration, not {ttl!r}")
     return math.ceil(seconds)
 
 

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
 from contextlib import suppress
 from functools import partial
 from os import PathLike
-from typing import Any, Generic, Protocol, Self, TypeVar, Unpack, cast, overload
+from typing import Any, Generic, Literal, Protocol, Self, TypeVar, Unpack, cast, overload
 
 from kvclient import _calls, _counter
 from kvclient._calls import Call, MultiGet, RangeOptions, Scan
@@ -22,19 +22,40 @@ from kvclient._endpoints import DEFAULT_ENDPOINT
 from kvclient._session.pending import PendingCall
 from kvclient._session.pipeline import StreamUnsupported
 from kvclient._update import ATTEMPTS_PER_READ, AsyncUpdater, UpdateState
-from kvclient.arguments import Duration, LeaseRef, to_lease_id, to_seconds, to_ttl_s
+from kvclient.arguments import Duration, LeaseRef, to_lease_id, to_lease_ttl_s, to_seconds, to_ttl_s
 from kvclient.auth import AsyncAuth
+from kvclient.cluster import AsyncCluster
 from kvclient.concurrency import AsyncElection, AsyncLock
 from kvclient.errors import ClientClosed, FailedPrecondition, OutOfRange
 from kvclient.group import AsyncGroup
-from kvclient.history import Change, Diff, History, Moment, Rollback
+from kvclient.history import Change, Diff, History, Moment, Rollback, parse_moment, to_revision
 from kvclient.keys import KeyRange, Text, bounded_range, prefix_range, single_key, to_bytes, to_printable
-from kvclient.lease import DEFAULT_TTL_S, AsyncLease, AsyncLeases, commit_with_ttls, ttls_in, write_with_ttl
+from kvclient.lease import (
+    DEFAULT_TTL_S,
+    AsyncLease,
+    commit_with_ttls,
+    grant_call,
+    keep_alive_call,
+    list_call,
+    revoke_call,
+    time_to_live_call,
+    ttls_in,
+    write_with_ttl,
+)
 from kvclient.maintenance import AsyncMaintenance
-from kvclient.membership import AsyncMembership
 from kvclient.mirror import CHECK_INTERVAL_S, AsyncMirror, MirrorUpdater
 from kvclient.options import ClientOptions, parse_environment, parse_url
-from kvclient.results import DeleteResult, EndpointStatus, KeyValue, Member, PutResult, RangeResult, TxnResult, V
+from kvclient.results import (
+    DeleteResult,
+    EndpointStatus,
+    KeyValue,
+    LeaseStatus,
+    Member,
+    PutResult,
+    RangeResult,
+    TxnResult,
+    V,
+)
 from kvclient.semaphore import AsyncReadWriteLock, AsyncSemaphore
 from kvclient.transaction import TransactionBuilder
 from kvclient.values import (
@@ -167,35 +188,71 @@ class AsyncClient(Generic[V]):
 
     # Reads
 
+    @overload
     async def get(
-        self, key: Text, *, revision: int = 0, serializable: bool = False, timeout: Duration | None = None
-    ) -> KeyValue[V] | None:
-        """Read one key, or return None if it does not exist.
+        self,
+        key: Text,
+        *,
+        prefix: Literal[False] = False,
+        revision: Moment = 0,
+        serializable: bool = False,
+        timeout: Duration | None = None,
+    ) -> KeyValue[V] | None: ...
+    @overload
+    async def get(
+        self,
+        key: Text,
+        *,
+        prefix: Literal[True],
+        revision: Moment = 0,
+        serializable: bool = False,
+        timeout: Duration | None = None,
+        **options: Unpack[RangeOptions],
+    ) -> RangeResult[V]: ...
+    async def get(
+        self,
+        key: Text,
+        *,
+        prefix: bool = False,
+        revision: Moment = 0,
+        serializable: bool = False,
+        timeout: Duration | None = None,
+        **options: Unpack[RangeOptions],
+    ) -> KeyValue[V] | RangeResult[V] | None:
+        """Read one key, or return None if it does not exist. With `prefix`, read a range in the order of its keys.
 
         By default the read is linearizable: it sees every write that completed before it started.
 
         Args:
-            revision: Revision to read at; 0 for the latest.
+            prefix: Read all keys that start with `key`, in one response. Use `scan` for large results.
+            revision: The revision to read at, or a time such as `"15m"` ago; 0 for the latest.
             serializable: Read the endpoint's local state, which needs no quorum but may be stale.
+            **options: With `prefix`, see `RangeOptions`.
 
         Raises:
             Compacted: If `revision` has been compacted.
             FutureRevision: If `revision` is newer than the current revision.
         """
         key = self._key(key)
-        if revision or serializable:
+        if prefix:
+            return await self._range(prefix_range(key), revision, serializable, options, timeout)
+        if options:
+            raise TypeError(f"get() of a single key got an unexpected keyword argument {min(options)!r}")
+        if revision != 0 or serializable:
+            revision, timeout = await self._resolve(revision, timeout)
             kv = await self._run(_calls.get(key, revision=revision, serializable=serializable), timeout)
         else:
             kv = await self._dispatcher.run_pipelined(PendingCall.get(key), timeout)
         return None if kv is None else decode_kv(self._values, _calls.strip_namespace(kv, self.prefix))
 
     async def get_many(
-        self, keys: Iterable[Text], *, revision: int = 0, serializable: bool = False, timeout: Duration | None = None
+        self, keys: Iterable[Text], *, revision: Moment = 0, serializable: bool = False, timeout: Duration | None = None
     ) -> list[KeyValue[V] | None]:
         """Read several keys at one revision, and return them in the given order, with None for each missing key.
 
         The other arguments and the errors are those of `get`. Each 128 keys take one request.
         """
+        revision, timeout = await self._resolve(revision, timeout)
         reads = MultiGet(keys, self.prefix, revision=revision, serializable=serializable)
         deadline = monotonic() + self._context.timeout_or_default(timeout)
         while call := reads.next_call():
@@ -203,76 +260,69 @@ class AsyncClient(Generic[V]):
         return [None if kv is None else decode_kv(self._values, kv) for kv in reads.kvs]
 
     async def range(
-        self, start: Text, end: Text | None, *, timeout: Duration | None = None, **options: Unpack[RangeOptions]
+        self,
+        start: Text,
+        end: Text | None,
+        *,
+        revision: Moment = 0,
+        serializable: bool = False,
+        timeout: Duration | None = None,
+        **options: Unpack[RangeOptions],
     ) -> RangeResult[V]:
-        """Read the keys in [start, end), sorted by their bytes.
+        """Read the keys in [start, end), sorted by their bytes. An `end` of None means no bound.
 
-        Args:
-            end: Exclusive upper bound, or None for no bound.
-            **options: See `RangeOptions`.
+        The other arguments and errors are those of `get` with `prefix=True`.
 
         Raises:
             ValueError: If `end` is empty or a single zero byte.
-            OutOfRange: If the requested revision is compacted or in the future.
         """
-        return await self._range(bounded_range(start, end, self.prefix), options, timeout)
-
-    async def get_prefix(
-        self, prefix: Text, *, timeout: Duration | None = None, **options: Unpack[RangeOptions]
-    ) -> RangeResult[V]:
-        """Read the keys that start with `prefix`, sorted by their bytes. Use `scan` for large results.
-
-        Args:
-            prefix: The key prefix; empty for all keys.
-            **options: See `RangeOptions`.
-
-        Raises:
-            OutOfRange: If the requested revision is compacted or in the future.
-        """
-        return await self._range(prefix_range(self._key(prefix)), options, timeout)
+        return await self._range(bounded_range(start, end, self.prefix), revision, serializable, options, timeout)
 
     def scan(
-        self, prefix: Text, *, revision: int = 0, keys_only: bool = False, timeout: Duration | None = None
+        self, prefix: Text, *, revision: Moment = 0, keys_only: bool = False, timeout: Duration | None = None
     ) -> AsyncIterator[KeyValue[V]]:
         """Iterate over the keys that start with `prefix`, fetching them in pages at a single revision.
 
         Args:
             prefix: The key prefix; empty for all keys.
-            revision: Revision to read at; 0 for the latest when the first page is read.
+            revision: The revision or time to read at; 0 for the latest when the first page is read.
             keys_only: Omit the values.
             timeout: Time limit per page in seconds.
 
         Raises:
             Compacted: If the revision is compacted before the iteration ends.
         """
-        return self._scan(Scan(prefix_range(self._key(prefix)), revision=revision, keys_only=keys_only), timeout)
+        return self._scan(prefix_range(self._key(prefix)), revision, timeout, keys_only=keys_only)
 
     def watch(
         self,
         key: Text,
         *,
         prefix: bool = False,
-        start_revision: int = 0,
+        start_revision: Moment = 0,
         prev_kv: bool = False,
         puts: bool = True,
         deletes: bool = True,
-        timeout: Duration | None = None,
     ) -> AsyncWatch[V]:
         """Create a watch on a key or prefix. It starts when entered or first iterated.
 
         Args:
             prefix: Watch all keys that start with `key`.
-            start_revision: First revision to deliver; 0 for changes made after the watch starts.
+            start_revision: First revision to deliver, or a time for the changes after it; 0 for changes made after the
+                watch starts.
             prev_kv: Include the key's previous state in each event.
-            timeout: Time limit for starting the watch, in seconds.
         """
-        key_range = (prefix_range if prefix else single_key)(self._key(key))
+        start = parse_moment(start_revision) if isinstance(start_revision, str) else start_revision
         cursor = WatchCursor(
-            key_range, start_revision=start_revision, prev_kv=prev_kv, puts=puts, deletes=deletes, namespace=self.prefix
+            self._keys(key, prefix=prefix),
+            start_revision=start if isinstance(start, int) else 0,
+            look_up_start=None if isinstance(start, int) else partial(to_revision, self._connections, start, None),
+            prev_kv=prev_kv,
+            puts=puts,
+            deletes=deletes,
+            namespace=self.prefix,
         )
-        return AsyncWatch(
-            self._connections, cursor, timeout_s=self._context.timeout_or_default(timeout), values=self._values
-        )
+        return AsyncWatch(self._connections, cursor, timeout_s=self._context.timeout_s, values=self._values)
 
     def mirror(
         self, prefix: Text, *, check_interval: Duration = CHECK_INTERVAL_S, timeout: Duration | None = None
@@ -302,24 +352,24 @@ class AsyncClient(Generic[V]):
         key: Text,
         value: V | str,
         *,
-        lease: LeaseRef | None = 0,
-        ttl: Duration | None = 0,
+        lease: LeaseRef | None = None,
+        ttl: Duration | None = None,
         timeout: Duration | None = None,
     ) -> PutResult:
         """Set the value of a key.
 
         Args:
             lease: A lease, or its id, whose end deletes the key.
-            ttl: Delete the key after this time, using a new lease; 0 for never.
+            ttl: Delete the key after this time, using a new lease; None for never.
 
         Raises:
-            ValueError: If both `lease` and `ttl` are given.
+            ValueError: If `ttl` is not positive, or both `lease` and `ttl` are given.
             InvalidArgument: If the key is empty or the request is too large.
             NotFound: If the lease does not exist.
             UnknownOutcome: If the write may or may not have been applied.
         """
         key, raw = self._key(key), encode_value(self._values, value)
-        if ttl:
+        if ttl is not None:
             if lease:
                 raise ValueError("lease and ttl are mutually exclusive")
             return await self._write_with_ttl(partial(_calls.put, key, raw), to_ttl_s(ttl), timeout)
@@ -328,27 +378,16 @@ class AsyncClient(Generic[V]):
         result: PutResult = await self._dispatcher.run_pipelined(PendingCall.put(key, raw), timeout)
         return result
 
-    async def delete(self, key: Text, *, timeout: Duration | None = None) -> DeleteResult:
-        """Delete one key.
+    async def delete(self, key: Text, *, prefix: bool = False, timeout: Duration | None = None) -> DeleteResult:
+        """Delete one key, or with `prefix` atomically all keys that start with it.
 
         Returns:
-            The store's revision and the number of keys deleted, which is 0 if the key did not exist.
+            The store's revision and the number of keys deleted, which is 0 if none existed.
 
         Raises:
             UnknownOutcome: If the delete may or may not have been applied.
         """
-        return await self._run(_calls.delete(single_key(self._key(key))), timeout)
-
-    async def delete_prefix(self, prefix: Text, *, timeout: Duration | None = None) -> DeleteResult:
-        """Atomically delete the keys that start with `prefix`.
-
-        Args:
-            prefix: The key prefix. An empty prefix deletes all keys.
-
-        Raises:
-            UnknownOutcome: If the delete may or may not have been applied.
-        """
-        return await self._run(_calls.delete(prefix_range(self._key(prefix))), timeout)
+        return await self._run(_calls.delete(self._keys(key, prefix=prefix)), timeout)
 
     async def delete_range(self, start: Text, end: Text | None, *, timeout: Duration | None = None) -> DeleteResult:
         """Atomically delete the keys in [start, end). An `end` of None means no bound.
@@ -365,14 +404,14 @@ class AsyncClient(Generic[V]):
         expected: V | str | None,
         new: V | str,
         *,
-        ttl: Duration | None = 0,
+        ttl: Duration | None = None,
         timeout: Duration | None = None,
     ) -> bool:
         """Atomically set a key if it has the expected value.
 
         Args:
             expected: The required current value, or None if the key must not exist.
-            ttl: Delete the key after this time, using a new lease; 0 for never.
+            ttl: Delete the key after this time, using a new lease; None for never.
 
         Raises:
             UnknownOutcome: If the write may or may not have been applied.
@@ -398,7 +437,7 @@ class AsyncClient(Generic[V]):
         return await self._dispatcher.run_on_loop(write_with_ttl(self._connections, ttl_s, write, timeout_s))
 
     async def update(
-        self, key: Text, function: AsyncUpdater[V], *, ttl: Duration | None = 0, timeout: Duration | None = None
+        self, key: Text, function: AsyncUpdater[V], *, ttl: Duration | None = None, timeout: Duration | None = None
     ) -> V | None:
         """Atomically replace a key's value with a function of that value.
 
@@ -512,66 +551,68 @@ class AsyncClient(Generic[V]):
                 yield change
 
     async def revision_at(self, moment: Moment, *, timeout: Duration | None = None) -> int:
-        """Return the revision that was current at a moment, such as `"15m"` ago, for the `revision` of a read.
+        """Return the revision that was current at a moment, such as `"15m"` ago.
 
         Raises:
             OutOfRange: If the moment is compacted or in the future. The message names the available span.
             Unsupported: For a time or a duration, if the server is etcd.
         """
-        return await self._dispatcher.run_on_loop(self._history(b"", timeout).revision_at(moment))
+        return await self._dispatcher.run_on_loop(self._history(b"", timeout, prefix=True).revision_at(moment))
 
     async def diff(
-        self, prefix: Text, since: Moment, until: Moment | None = None, *, timeout: Duration | None = None
+        self,
+        key: Text,
+        since: Moment,
+        until: Moment | None = None,
+        *,
+        prefix: bool = False,
+        timeout: Duration | None = None,
     ) -> Diff[V]:
-        """Compare the keys under a prefix at two moments. A key that was changed and changed back does not differ.
+        """Compare a key or prefix at two moments. A key that was changed and changed back does not differ.
 
         Args:
-            prefix: The key prefix; empty for all keys.
             until: The new moment; by default the latest.
+            prefix: Include all keys that start with `key`.
             timeout: Time limit per request in seconds.
 
         Raises:
             OutOfRange: If a moment is compacted or in the future. The message names the available span.
         """
-        return await self._dispatcher.run_on_loop(self._history(prefix, timeout).diff(since, until))
+        return await self._dispatcher.run_on_loop(self._history(key, timeout, prefix=prefix).diff(since, until))
 
     async def rollback(
         self,
-        prefix: Text,
+        key: Text,
         to: Moment,
         *,
+        prefix: bool = False,
         dry_run: bool = False,
-        unchanged_since: int | None = None,
+        unchanged_since: Moment | None = None,
         timeout: Duration | None = None,
     ) -> Rollback:
-        """Atomically restore the keys under a prefix to their earlier values, except for keys with a lease.
+        """Atomically restore a key or prefix to its earlier values. Keys with a lease are left alone, and may change.
 
         The rollback is a new write, so watchers see it and it can be rolled back too.
 
         Args:
-            prefix: The key prefix; empty for all keys.
             to: The moment whose values to restore.
+            prefix: Include all keys that start with `key`.
             dry_run: Write nothing, but let the server check the size and the permissions.
             unchanged_since: The `base_revision` of a dry run, to write exactly what that showed or nothing.
             timeout: Time limit per request in seconds.
 
         Raises:
             OutOfRange: If a moment is compacted or in the future. The message names the available span. Also if
-                `to` is a time before the cluster's first write; to delete all keys under the prefix, pass revision 1.
+                `to` is a time before the cluster's first write; to delete the keys, pass revision 1.
             RollbackConflict: If the keys changed after `unchanged_since`, or during the call.
             RollbackTooLarge: If the writes do not fit in one transaction.
             UnknownOutcome: If the rollback may or may not have been applied.
         """
         return await self._dispatcher.run_on_loop(
-            self._history(prefix, timeout).rollback(to, unchanged_since=unchanged_since, dry_run=dry_run)
+            self._history(key, timeout, prefix=prefix).rollback(to, unchanged_since=unchanged_since, dry_run=dry_run)
         )
 
     # Leases and coordination
-
-    @property
-    def leases(self) -> AsyncLeases:
-        """The low-level lease API. Use `lease` for automatic renewal."""
-        return AsyncLeases(self._connections)
 
     def lease(self, ttl: Duration = DEFAULT_TTL_S, *, timeout: Duration | None = None) -> AsyncLease:
         """Create an automatically renewed lease.
@@ -582,145 +623,106 @@ class AsyncClient(Generic[V]):
         """
         return AsyncLease(self._connections, ttl_s=ttl, timeout_s=self._context.timeout_or_default(timeout))
 
-    def lock(
-        self,
-        name: Text,
-        ttl: Duration = DEFAULT_TTL_S,
-        *,
-        wait: Duration | None = None,
-        timeout: Duration | None = None,
-    ) -> AsyncLock:
+    async def grant_lease(self, ttl: Duration, *, lease_id: int = 0, timeout: Duration | None = None) -> LeaseStatus:
+        """Create a lease that, unlike one from `lease`, is not renewed automatically.
+
+        Args:
+            ttl: Requested time to live in seconds. The server may grant more.
+            lease_id: The id to use; 0 lets the server choose.
+
+        Raises:
+            FailedPrecondition: If `lease_id` is already in use.
+        """
+        return await self._run_unary(grant_call(to_lease_ttl_s(ttl), lease_id=lease_id), timeout)
+
+    async def renew_lease(self, lease: LeaseRef, *, timeout: Duration | None = None) -> int:
+        """Renew a lease once, and return its new TTL in seconds, or 0 if it does not exist."""
+        return await self._run_unary(keep_alive_call(to_lease_id(lease)), timeout, cluster_id=self._context.cluster.id)
+
+    async def revoke_lease(self, lease: LeaseRef, *, timeout: Duration | None = None) -> int:
+        """Revoke a lease and delete its keys atomically. Return the store's revision afterwards.
+
+        Raises:
+            NotFound: If the lease does not exist.
+        """
+        return await self._run_unary(revoke_call(to_lease_id(lease)), timeout)
+
+    async def get_lease(
+        self, lease: LeaseRef, *, keys: bool = False, timeout: Duration | None = None
+    ) -> LeaseStatus | None:
+        """Look up a lease without renewing it, with its attached keys if `keys` is set. None if it does not exist."""
+        return await self._run_unary(time_to_live_call(to_lease_id(lease), keys=keys), timeout)
+
+    async def list_leases(self, *, timeout: Duration | None = None) -> tuple[int, ...]:
+        """Return the ids of all leases."""
+        return await self._run_unary(list_call(), timeout)
+
+    def lock(self, name: Text, ttl: Duration = DEFAULT_TTL_S, *, timeout: Duration | None = None) -> AsyncLock:
         """Create a distributed lock.
 
         Args:
-            name: The non-empty lock name. Keys under `name/` are reserved for the lock.
+            name: The non-empty lock name. Keys under `name/` are reserved for locks; `name/1` is a separate one.
             ttl: Seconds until the lock is released if its holder dies, at least 1.
-            wait: Maximum time to wait for other holders, after which `with` raises `NotAcquired`. It defaults to
-                `timeout` if that is given, and otherwise to no limit.
-            timeout: Time limit for joining or leaving the lock's queue, in seconds. Acquiring takes at most the longer
-                of `wait` and `timeout`.
+            timeout: How long to wait for other holders: 0 not at all, and None without limit. After that, `with`
+                raises `NotAcquired` and `acquire` returns False.
         """
-        timeout_s = self._context.timeout_or_default(timeout)
-        return AsyncLock(
-            self._connections,
-            name,
-            ttl_s=ttl,
-            wait_s=timeout if wait is None else wait,
-            timeout_s=timeout_s,
-            namespace=self.prefix,
-        )
+        return AsyncLock(self._connections, name, ttl_s=ttl, wait_s=timeout, namespace=self.prefix)
 
-    def election(self, name: Text, ttl: Duration = DEFAULT_TTL_S, *, timeout: Duration | None = None) -> AsyncElection:
+    def election(self, name: Text, ttl: Duration = DEFAULT_TTL_S) -> AsyncElection:
         """Create a handle for campaigning in or observing a leader election.
 
         Args:
-            name: The non-empty election name. Keys under `name/` are reserved for the election.
+            name: The non-empty election name, as for `lock`.
             ttl: Seconds until the leadership ends if the leader dies, at least 1.
-            timeout: Time limit per request. If given, it is also the default `wait` of `Election.campaign`.
         """
-        timeout_s = self._context.timeout_or_default(timeout)
-        return AsyncElection(
-            self._connections, name, ttl_s=ttl, timeout_s=timeout_s, wait_s=timeout, namespace=self.prefix
-        )
+        return AsyncElection(self._connections, name, ttl_s=ttl, namespace=self.prefix)
 
     def semaphore(
-        self,
-        name: Text,
-        limit: int,
-        ttl: Duration = DEFAULT_TTL_S,
-        *,
-        wait: Duration | None = None,
-        timeout: Duration | None = None,
+        self, name: Text, limit: int, ttl: Duration = DEFAULT_TTL_S, *, timeout: Duration | None = None
     ) -> AsyncSemaphore:
-        """Create a distributed semaphore.
+        """Create a distributed semaphore. The other arguments are those of `lock`.
 
         Args:
-            name: The non-empty name. Keys under `name/` are reserved for the semaphore.
             limit: How many may hold it at once. Each caller waits until fewer than its own `limit` are ahead of it.
-            ttl: Seconds until a permit is released if its holder dies.
-            wait: Maximum time to wait for other holders, as for `lock`.
-            timeout: Time limit for joining or leaving the wait queue, as for `lock`.
         """
-        timeout_s = self._context.timeout_or_default(timeout)
-        return AsyncSemaphore(
-            self._connections,
-            name,
-            limit,
-            ttl_s=ttl,
-            wait_s=timeout if wait is None else wait,
-            timeout_s=timeout_s,
-            namespace=self.prefix,
-        )
+        return AsyncSemaphore(self._connections, name, limit, ttl_s=ttl, wait_s=timeout, namespace=self.prefix)
 
     def rwlock(
-        self,
-        name: Text,
-        ttl: Duration = DEFAULT_TTL_S,
-        *,
-        wait: Duration | None = None,
-        timeout: Duration | None = None,
+        self, name: Text, ttl: Duration = DEFAULT_TTL_S, *, timeout: Duration | None = None
     ) -> AsyncReadWriteLock:
-        """Create a distributed lock for many readers or one writer.
+        """Create a distributed lock for many readers or one writer. The arguments are those of `lock`."""
+        return AsyncReadWriteLock(self._connections, name, ttl_s=ttl, wait_s=timeout, namespace=self.prefix)
 
-        Args:
-            name: The non-empty name. Keys under `name/` are reserved for the lock.
-            ttl: Seconds until the lock is released if its holder dies.
-            wait: Maximum time to wait for other holders, as for `lock`.
-            timeout: Time limit for joining or leaving the wait queue, as for `lock`.
-        """
-        timeout_s = self._context.timeout_or_default(timeout)
-        return AsyncReadWriteLock(
-            self._connections,
-            name,
-            ttl_s=ttl,
-            wait_s=timeout if wait is None else wait,
-            timeout_s=timeout_s,
-            namespace=self.prefix,
-        )
-
-    def group(self, name: Text, ttl: Duration = DEFAULT_TTL_S, *, timeout: Duration | None = None) -> AsyncGroup[V]:
+    def group(self, name: Text, ttl: Duration = DEFAULT_TTL_S) -> AsyncGroup[V]:
         """Create a handle for joining or observing a group of live members.
 
         Args:
             name: The non-empty name. Keys directly under `name/` are reserved; `name/web` is a separate group.
             ttl: Seconds until a member that has died is dropped.
-            timeout: Time limit per request in seconds. If given, it is also the default `timeout` of `Group.wait_for`.
         """
-        timeout_s = self._context.timeout_or_default(timeout)
         return AsyncGroup(
             self._connections,
             name,
-            ttl_s=ttl,
-            wait_s=timeout,
-            timeout_s=timeout_s,
+            ttl_s=to_lease_ttl_s(ttl),
+            timeout_s=self._context.timeout_s,
             namespace=self.prefix,
             values=self._values,
         )
 
-    def queue(
-        self,
-        name: Text,
-        ttl: Duration = DEFAULT_TTL_S,
-        *,
-        attempts: int = DEFAULT_ATTEMPTS,
-        timeout: Duration | None = None,
-    ) -> AsyncQueue[V]:
+    def queue(self, name: Text, ttl: Duration = DEFAULT_TTL_S, *, attempts: int = DEFAULT_ATTEMPTS) -> AsyncQueue[V]:
         """Create a handle for a work queue.
 
         Args:
             name: The non-empty name. Keys under `name/` are reserved for the queue.
             ttl: Seconds until the job of a worker that has died returns to the queue.
             attempts: How often a job is given to a worker before it is set aside as failed.
-            timeout: Time limit per request in seconds. If given, it is also the default `timeout` of `Queue.get`.
         """
-        timeout_s = self._context.timeout_or_default(timeout)
         return AsyncQueue(
             self._connections,
             name,
-            ttl_s=ttl,
+            ttl_s=to_lease_ttl_s(ttl),
             attempts=attempts,
-            wait_s=timeout,
-            timeout_s=timeout_s,
+            timeout_s=self._context.timeout_s,
             namespace=self.prefix,
             values=self._values,
         )
@@ -743,14 +745,12 @@ class AsyncClient(Generic[V]):
         Args:
             serializable: Accept the endpoint's own list, which needs no quorum but may be stale.
         """
-        return await self._dispatcher.run_on_loop(
-            self._connections.run_unary(_calls.members(serializable=serializable), timeout)
-        )
+        return await self._run_unary(_calls.members(serializable=serializable), timeout)
 
     @property
-    def membership(self) -> AsyncMembership:
+    def cluster(self) -> AsyncCluster:
         """The API that adds, promotes and removes members, and changes their peer addresses."""
-        return AsyncMembership(self._connections)
+        return AsyncCluster(self._connections)
 
     @property
     def auth(self) -> AsyncAuth:
@@ -768,6 +768,17 @@ class AsyncClient(Generic[V]):
         result: T = await self._dispatcher.run_pipelined(PendingCall.from_call(call), timeout)
         return result
 
+    async def _run_unary(self, call: Call[T], timeout: Duration | None, *, cluster_id: int = 0) -> T:
+        return await self._dispatcher.run_on_loop(self._connections.run_unary(call, timeout, cluster_id=cluster_id))
+
+    async def _resolve(self, moment: Moment, timeout: Duration | None) -> tuple[int, Duration | None]:
+        """Return the revision of a moment, and what looking it up has left of `timeout`."""
+        if isinstance(moment, int):
+            return moment, timeout
+        deadline = monotonic() + self._context.timeout_or_default(timeout)
+        revision = await self._dispatcher.run_on_loop(to_revision(self._connections, moment, timeout))
+        return revision, remaining_s(deadline, monotonic())
+
     async def _commit(self, txn: TransactionBuilder[V], timeout: Duration | None) -> TxnResult[V]:
         if ttls_in(txn.success + txn.failure):
             timeout_s = self._context.timeout_or_default(timeout)
@@ -776,11 +787,14 @@ class AsyncClient(Generic[V]):
             result = await self._run(_calls.transaction(txn), timeout)
         return decode_txn(txn.codec, result)
 
-    async def _range(self, keys: KeyRange, options: RangeOptions, timeout: Duration | None) -> RangeResult[V]:
-        result = await self._run(_calls.range_(keys, self.prefix, **options), timeout)
-        return decode_range(self._values, result, keys_only=options.get("keys_only", False))
+    async def _range(
+        self, keys: KeyRange, moment: Moment, serializable: bool, options: RangeOptions, timeout: Duration | None
+    ) -> RangeResult[V]:
+        revision, timeout = await self._resolve(moment, timeout)
+        call = _calls.range_(keys, self.prefix, revision=revision, serializable=serializable, **options)
+        return decode_range(self._values, await self._run(call, timeout), keys_only=options.get("keys_only", False))
 
-    def _history(self, key: Text, timeout: Duration | None, *, prefix: bool = True) -> History[V]:
+    def _history(self, key: Text, timeout: Duration | None, *, prefix: bool) -> History[V]:
         timeout_s = self._context.timeout_or_default(timeout)
         return History(
             self._connections,
@@ -794,8 +808,15 @@ class AsyncClient(Generic[V]):
     def _key(self, key: Text) -> bytes:
         return self.prefix + to_bytes(key)
 
-    async def _scan(self, scan: Scan, timeout: Duration | None) -> AsyncIterator[KeyValue[V]]:
-        values = cast("Codec[V]", BYTES) if scan.keys_only else self._values
+    def _keys(self, key: Text, *, prefix: bool) -> KeyRange:
+        return (prefix_range if prefix else single_key)(self._key(key))
+
+    async def _scan(
+        self, keys: KeyRange, moment: Moment, timeout: Duration | None, *, keys_only: bool
+    ) -> AsyncIterator[KeyValue[V]]:
+        revision, _ = await self._resolve(moment, timeout)
+        scan = Scan(keys, revision=revision, keys_only=keys_only)
+        values = cast("Codec[V]", BYTES) if keys_only else self._values
         while scan.next_page_call is not None:
             page = await self._run(scan.next_page_call, timeout)
             for kv in scan.consume_page(page):

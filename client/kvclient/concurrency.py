@@ -4,15 +4,19 @@ Each contender creates the key `NAME/<lease id in hex>`, attached to its lease, 
 when the lease expires. The key with the lowest create revision holds the lock, and that revision is the fencing token.
 A waiter watches only its predecessor, the key just ahead of its own, so a release wakes one waiter.
 An election is a lock whose key carries a value.
+
+The keys of the lock NAME/part lie in the range of the lock NAME. etcd's clients wait for them; this one skips them.
 """
 
 import asyncio
 import math
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Self
+from functools import partial
+from types import EllipsisType
+from typing import Any, Self, TypeVar
 
 from kvproto.etcd import rpc_pb2 as rpc
 
@@ -20,8 +24,7 @@ from kvclient._blocking import Blocking, blocking, documented_by, wrapping
 from kvclient._calls import Call, parse_key_value, strip_namespace
 from kvclient._connection import ConnectionManager
 from kvclient._context import remaining_s
-from kvclient._retry import TIMEOUT_MAX_S
-from kvclient.arguments import Duration, to_seconds
+from kvclient.arguments import Duration, to_lease_ttl_s, to_wait_s
 from kvclient.errors import (
     ClientClosed,
     ClusterChanged,
@@ -51,11 +54,9 @@ __all__ = [
     "Lock",
 ]
 
+T = TypeVar("T")
+
 _TXN_METHOD = "/etcdserverpb.KV/Txn"
-# With a timeout shorter than this, `acquire` returns False instead of raising if the server does not answer in time.
-_MIN_WAIT_TO_REPORT_OUTAGE_S = 0.5
-# A waiter gives up this much before its deadline, to have time to delete its key: the caller may exit right afterwards.
-_LEAVE_QUEUE_RESERVE_S = 0.1
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,19 +75,17 @@ def reserved_range(name: Text, namespace: bytes) -> KeyRange:
     return prefix_range(namespace + to_bytes(name) + b"/")
 
 
-def _check_is_contender(connections: ConnectionManager, queue: KeyRange, kv: KeyValue, *, may_be_nested: bool) -> None:
-    """Raise if a key in a lock's range is data, which would never be released.
-
-    With `may_be_nested`, a contender for a lock such as NAME/part passes too: that lock will be released.
-    """
-    suffix = b"%x" % kv.lease
-    if kv.lease and (kv.key.endswith(b"/" + suffix) if may_be_nested else kv.key == queue.key + suffix):
-        return
-    message = (
-        f"the key {to_printable(kv.key)} is not a contender, but all keys under {to_printable(queue.key)} are "
-        "reserved for this lock or election; choose a name that is not a prefix of other keys"
-    )
-    raise FailedPrecondition(code=Code.FAILED_PRECONDITION, message=message, endpoint=connections.context.endpoints[0])
+def _contenders(connections: ConnectionManager, queue: KeyRange, kvs: Sequence[KeyValue]) -> list[KeyValue]:
+    """Leave out the contenders for longer names such as NAME/part. Raise if a key is data, which is never released."""
+    for kv in kvs:
+        if not (kv.lease and kv.key.endswith(b"/%x" % kv.lease)):
+            message = (
+                f"the key {to_printable(kv.key)} is not a contender, but all keys under {to_printable(queue.key)} are "
+                "reserved for this lock or election; choose a name that is not a prefix of other keys"
+            )
+            endpoint = connections.context.endpoints[0]
+            raise FailedPrecondition(code=Code.FAILED_PRECONDITION, message=message, endpoint=endpoint)
+    return [kv for kv in kvs if kv.key == queue.key + b"%x" % kv.lease]
 
 
 def _enqueue_call(key: bytes, value: bytes, lease_id: int) -> Call[int]:
@@ -117,21 +116,25 @@ def _position_call(queue: KeyRange, key: bytes, create_revision: int, *, limit: 
             revision=response.header.revision,
         )
 
-    ahead = _first_by_create_revision(queue, "DESCEND")
-    ahead.max_create_revision, ahead.limit = create_revision - 1, limit
+    ahead = _by_create_revision(queue, "DESCEND", limit=limit)
+    ahead.max_create_revision = create_revision - 1
     ranges = (rpc.RangeRequest(key=key), ahead)
     request = rpc.TxnRequest(success=[rpc.RequestOp(request_range=read) for read in ranges])
     return Call(_TXN_METHOD, request, rpc.TxnResponse, parse, is_read=True)
 
 
-def _holder_call(queue: KeyRange) -> Call[tuple[KeyValue | None, int]]:
-    """Build a call that returns the holder's key, if any, and the store's revision."""
-
-    def parse(response: rpc.RangeResponse) -> tuple[KeyValue | None, int]:
-        return (parse_key_value(response.kvs[0]) if response.kvs else None), response.header.revision
-
-    request = _first_by_create_revision(queue, "ASCEND")
-    return Call("/etcdserverpb.KV/Range", request, rpc.RangeResponse, parse, is_read=True)
+async def _find_holder(
+    connections: ConnectionManager, queue: KeyRange, *, cluster_id: int = 0
+) -> tuple[KeyValue | None, int]:
+    """Return the holder's key, if any, and the store's revision."""
+    for limit in (1, 0):  # all keys are needed only if the first belongs to a longer name
+        request = _by_create_revision(queue, "ASCEND", limit=limit)
+        call = Call("/etcdserverpb.KV/Range", request, rpc.RangeResponse, lambda response: response, is_read=True)
+        response = await connections.run_unary(call, None, cluster_id=cluster_id)
+        contenders = _contenders(connections, queue, [*map(parse_key_value, response.kvs)])
+        if contenders or not response.more:
+            break
+    return next(iter(contenders), None), response.header.revision
 
 
 def _proclaim_call(key: bytes, value: bytes, lease_id: int, create_revision: int) -> Call[bool]:
@@ -143,9 +146,9 @@ def _proclaim_call(key: bytes, value: bytes, lease_id: int, create_revision: int
     return Call(_TXN_METHOD, request, rpc.TxnResponse, lambda response: response.succeeded, is_read=False)
 
 
-def _first_by_create_revision(queue: KeyRange, order: str) -> rpc.RangeRequest:
+def _by_create_revision(queue: KeyRange, order: str, *, limit: int) -> rpc.RangeRequest:
     return rpc.RangeRequest(
-        key=queue.key, range_end=queue.range_end, sort_target=rpc.RangeRequest.CREATE, sort_order=order, limit=1
+        key=queue.key, range_end=queue.range_end, sort_target=rpc.RangeRequest.CREATE, sort_order=order, limit=limit
     )
 
 
@@ -177,16 +180,15 @@ class AsyncLock(AsyncLeaseHolder):
         *,
         ttl_s: Duration,
         wait_s: Duration | None,
-        timeout_s: float,
         value: Text = b"",
         namespace: bytes = b"",
     ) -> None:
-        super().__init__(connections, ttl_s=ttl_s, timeout_s=timeout_s)
+        super().__init__(connections, ttl_s=ttl_s, timeout_s=connections.context.timeout_s)
         self._queue = reserved_range(name, namespace)
         self._namespace = namespace
         self._name = name
         self._value = to_bytes(value)
-        self._wait_s = to_seconds(wait_s)
+        self._wait_s = to_wait_s(wait_s)
         self._lookahead = 1  # how many of the contenders ahead `_blockers` must see; 0 for all
         self._create_revision = 0
         self._is_acquired = False
@@ -227,26 +229,24 @@ class AsyncLock(AsyncLeaseHolder):
         """Check the local state of the lock. `is_held` also checks its lease."""
         return self._is_acquired and self._pid == os.getpid()
 
-    async def acquire(self, blocking: bool = True, timeout: Duration | None = -1) -> bool:
+    async def acquire(self, blocking: bool = True, timeout: Duration | EllipsisType | None = ...) -> bool:
         """Take the lock, like `threading.Lock.acquire`. Threads or tasks may share one lock object.
 
         Args:
             blocking: If False, give up at once if the lock is taken.
-            timeout: Time limit in seconds, including the three round trips that even a free lock needs. 0 is the same
-                as `blocking=False`; -1 or None means the `wait` of `Client.lock`, which defaults to no limit.
+            timeout: How long to wait for other holders: 0 not at all, and None or -1 without limit. By default it is
+                the `timeout` that the lock was created with. The requests use the client's timeout.
 
         Returns:
-            True if the lock is now held. False if it was still taken when last seen, or if `timeout` left the
-            server less than half a second and no answer came in that time.
+            True if the lock is now held, and False if it was still taken when last seen.
 
         Raises:
             ValueError: If `timeout` is negative but not -1, or is combined with `blocking=False`.
-            NotAcquired: If no `timeout` was given and the `wait` limit passed to `Client.lock` expired.
             LeaseLost: If the lock's lease was lost while waiting.
             FailedPrecondition: If an ordinary key lies under the lock's name.
             KvError: If a request fails, for example because the cluster is unreachable.
         """
-        return await self._acquire(object(), blocking=blocking, wait_s=to_seconds(timeout))
+        return await self._acquire(object(), blocking=blocking, timeout=timeout)
 
     async def release(self) -> None:
         """Free the lock; call this even if it was lost. If the cluster is unreachable, the lock is left to expire.
@@ -258,30 +258,22 @@ class AsyncLock(AsyncLeaseHolder):
             raise RuntimeError("cannot release a lock that has not been acquired")
         await self._release()
 
-    async def _acquire(self, owner: object, *, blocking: bool, wait_s: float | None) -> bool:
-        """Implement `acquire`. `owner` is unique to this attempt, so that its cleanup cannot undo other attempts."""
-        if wait_s is None or wait_s == -1:
-            if blocking:
-                await self._enqueue_and_wait(owner, wait_s=self._wait_s, timeout_s=self._timeout_s)
-                return True
-            wait_s = 0
-        elif not blocking:
+    async def _enter(self) -> None:
+        await self._enqueue_and_wait(object(), self._wait_s)
+
+    async def _acquire(self, owner: object, *, blocking: bool, timeout: Duration | EllipsisType | None) -> bool:
+        if not blocking and timeout not in (..., None, -1):
             raise ValueError("cannot specify a timeout for a non-blocking call")
-        elif not wait_s >= 0:
-            raise ValueError(f"timeout must be non-negative or -1, not {wait_s}")
-        # A wait of 0 only rules out waiting for another holder. The requests still get the usual timeout.
-        timeout_s = wait_s if 0 < wait_s < TIMEOUT_MAX_S else self._timeout_s
+        wait_s = self._wait_s if isinstance(timeout, EllipsisType) else to_wait_s(None if timeout == -1 else timeout)
         try:
-            await self._enqueue_and_wait(owner, wait_s=wait_s, timeout_s=timeout_s)
+            await self._enqueue_and_wait(owner, wait_s if blocking else 0)
         except NotAcquired:
             return False
         return True
 
-    async def _enqueue_and_wait(self, owner: object, *, wait_s: float | None, timeout_s: float) -> None:
-        """Enter the queue within `timeout_s` and reach its front within `wait_s`. The longer one limits the total."""
+    async def _enqueue_and_wait(self, owner: object, wait_s: float | None) -> None:
+        """Take the lock or raise. `owner` is unique to this attempt, so that its cleanup cannot undo other attempts."""
         wait_until = math.inf if wait_s is None else clock() + wait_s
-        deadline = max(wait_until, clock() + timeout_s)
-        wait_until = min(wait_until, deadline - min(_LEAVE_QUEUE_RESERVE_S, timeout_s / 10))
         if self._pid != os.getpid():  # a forked child contends with its parent like any other process
             self._pid, self._mutex = os.getpid(), asyncio.Lock()
             self._keep_alive, self._is_acquired = None, False
@@ -292,25 +284,21 @@ class AsyncLock(AsyncLeaseHolder):
             message = f"not acquired within {wait_s} s; this lock object is in use"
             raise self._error(NotAcquired, Code.DEADLINE_EXCEEDED, message) from None
         self._mutex_owner = owner
-        enqueue_deadline = min(deadline, clock() + timeout_s)
-        is_too_short_to_report_outage = bool(wait_s) and deadline - clock() < _MIN_WAIT_TO_REPORT_OUTAGE_S
+        deadline = clock() + self._timeout_s  # for all requests up to the first look at the queue
         try:
-            keep_alive = await self._start_lease(remaining_s(enqueue_deadline, clock()))
+            keep_alive = await self._start_lease(self._timeout_s)
             call = _enqueue_call(self._stored_key, self._value, keep_alive.lease_id)
             create_revision = await self._connections.run_unary(
-                call, remaining_s(enqueue_deadline, clock()), is_idempotent=True
+                call, remaining_s(deadline, clock()), is_idempotent=True
             )
             if keep_alive.is_lost:
                 raise keep_alive.lease_lost_error()
             await keep_alive.run_while_held(self._wait_until_first(create_revision, wait_until, deadline))
         except BaseException as error:
             is_outage = isinstance(error, Unavailable | DeadlineExceeded | UnknownOutcome)
-            cleanup_deadline = enqueue_deadline if is_outage else deadline
             # Leaving the queue revokes the lease. After Ctrl-C or a cancellation, wait for that only briefly.
-            self._require_keep_alive().limit_revocation_wait(type(error), deadline=cleanup_deadline)
+            self._require_keep_alive().limit_revocation_wait(type(error), deadline=deadline if is_outage else math.inf)
             await self._leave_queue(owner)
-            if is_too_short_to_report_outage and isinstance(error, KvError) and error.is_timeout:
-                raise self._error(NotAcquired, Code.DEADLINE_EXCEEDED, f"not acquired within {wait_s} s") from error
             raise
         self._create_revision, self._is_acquired = create_revision, True
 
@@ -332,12 +320,13 @@ class AsyncLock(AsyncLeaseHolder):
                 self._mutex.release()
 
     async def _wait_until_first(self, create_revision: int, wait_until: float, deadline: float) -> None:
-        """Wait for other contenders until `wait_until`, and for the server's answers until `deadline`."""
-        call = _position_call(self._queue, self._stored_key, create_revision, limit=self._lookahead)
-        blocker = None
+        """Wait for other contenders until `wait_until`. The server's first answer may take until `deadline`."""
+        blocker, limit = None, self._lookahead
         while blocker is None or clock() < wait_until:
+            call = _position_call(self._queue, self._stored_key, create_revision, limit=limit)
+            left_s = remaining_s(max(deadline, wait_until) if blocker is None else wait_until, clock())
             try:
-                position = await self._connections.run_unary(call, min(self._timeout_s, remaining_s(deadline, clock())))
+                position = await self._connections.run_unary(call, min(self._timeout_s, left_s))
             except (Unavailable, DeadlineExceeded):
                 if blocker is None and clock() >= wait_until:
                     raise
@@ -345,9 +334,11 @@ class AsyncLock(AsyncLeaseHolder):
                 continue  # the queue position is safe while the lease is alive
             if not position.create_revision:
                 raise self._error(LeaseLost, Code.NOT_FOUND, f"{to_printable(self._stored_key)} was deleted")
-            for contender in position.ahead:
-                _check_is_contender(self._connections, self._queue, contender, may_be_nested=True)
-            if not (blockers := [contender.key for contender in self._blockers(position.ahead)]):
+            ahead = _contenders(self._connections, self._queue, position.ahead)
+            if len(ahead) < len(position.ahead) == limit:
+                limit = 0  # the keys of longer names may hide contenders
+                continue
+            if not (blockers := [contender.key for contender in self._blockers(ahead[: self._lookahead or None])]):
                 return
             blocker = blockers[0]
             if clock() < wait_until:
@@ -385,14 +376,17 @@ class Lock(LeaseHolder):
     _inner: AsyncLock
 
     def __enter__(self) -> Self:
-        self.acquire()
+        self._attempt(partial(self._inner._enqueue_and_wait, wait_s=self._inner._wait_s))  # noqa: SLF001
         return self
 
     @documented_by(AsyncLock.acquire)
-    def acquire(self, blocking: bool = True, timeout: Duration | None = -1) -> bool:
+    def acquire(self, blocking: bool = True, timeout: Duration | EllipsisType | None = ...) -> bool:
+        return self._attempt(partial(self._inner._acquire, blocking=blocking, timeout=timeout))  # noqa: SLF001
+
+    def _attempt(self, take: Callable[[object], Coroutine[Any, Any, T]]) -> T:
         owner = object()
         try:
-            return self._run(self._inner._acquire(owner, blocking=blocking, wait_s=to_seconds(timeout)))  # noqa: SLF001
+            return self._run(take(owner))
         except BaseException:  # after Ctrl-C, leave the queue before the caller closes the client
             with suppress(ClientClosed):
                 self._run(self._inner._leave_queue(owner))  # noqa: SLF001
@@ -420,46 +414,27 @@ class Lock(LeaseHolder):
 class AsyncElection:
     """The asyncio version of `Election`, returned by `AsyncClient.election`."""
 
-    def __init__(
-        self,
-        connections: ConnectionManager,
-        name: Text,
-        *,
-        ttl_s: Duration,
-        timeout_s: float,
-        wait_s: Duration | None = None,
-        namespace: bytes = b"",
-    ) -> None:
-        self._wait_s = wait_s
+    def __init__(self, connections: ConnectionManager, name: Text, *, ttl_s: Duration, namespace: bytes) -> None:
         self._connections = connections
         self._name = name
-        self._ttl_s = ttl_s
-        self._timeout_s = timeout_s
+        self._ttl_s = to_lease_ttl_s(ttl_s)
         self._queue = reserved_range(name, namespace)
         self._namespace = namespace
 
-    def campaign(self, value: Text, *, wait: Duration | None = None) -> "AsyncLeadership":
+    def campaign(self, value: Text, *, timeout: Duration | None = None) -> "AsyncLeadership":
         """Create a candidacy. Entering it or calling `acquire` waits until this client is the leader.
 
         Args:
             value: The value that observers see while this client leads, such as its address.
-            wait: Maximum time to wait for the leadership. It defaults to the `timeout` of `Client.election`, if any.
+            timeout: How long to wait for the leadership, as for `Client.lock`.
         """
         return AsyncLeadership(
-            self._connections,
-            self._name,
-            ttl_s=self._ttl_s,
-            wait_s=self._wait_s if wait is None else wait,
-            timeout_s=self._timeout_s,
-            value=value,
-            namespace=self._namespace,
+            self._connections, self._name, ttl_s=self._ttl_s, wait_s=timeout, value=value, namespace=self._namespace
         )
 
     async def leader(self) -> KeyValue | None:
         """Return the leader's key and value, or None if there are no candidates."""
-        leader, _ = await self._connections.run_unary(_holder_call(self._queue), self._timeout_s)
-        if leader is not None:
-            _check_is_contender(self._connections, self._queue, leader, may_be_nested=False)
+        leader, _ = await _find_holder(self._connections, self._queue)
         return leader and strip_namespace(leader, self._namespace)
 
     def observe(self) -> "AsyncLeaderObserver":
@@ -470,7 +445,7 @@ class AsyncElection:
         Returns:
             An iterator over the current leader and then each change, with None for no leader.
         """
-        return AsyncLeaderObserver(self._connections, self._queue, timeout_s=self._timeout_s, namespace=self._namespace)
+        return AsyncLeaderObserver(self._connections, self._queue, namespace=self._namespace)
 
 
 class AsyncLeadership(AsyncLock):
@@ -495,13 +470,10 @@ class AsyncLeadership(AsyncLock):
 class AsyncLeaderObserver:
     """An async iterator over an election's leaders. It runs until closed or garbage collected."""
 
-    def __init__(
-        self, connections: ConnectionManager, key_range: KeyRange, *, timeout_s: float, namespace: bytes
-    ) -> None:
+    def __init__(self, connections: ConnectionManager, key_range: KeyRange, *, namespace: bytes) -> None:
         self._namespace = namespace
         self._connections = connections
         self._key_range = key_range
-        self._timeout_s = timeout_s
         self._watch: AsyncWatch | None = None
         self._cluster_id = 0
         self._has_yielded = False
@@ -515,14 +487,11 @@ class AsyncLeaderObserver:
         while not self._is_closed:
             if self._watch is not None and not await self._wait_for_change(self._watch):
                 break
-            call = _holder_call(self._key_range)
-            leader, revision = await self._connections.run_unary(call, self._timeout_s, cluster_id=self._cluster_id)
-            if leader is not None:
-                _check_is_contender(self._connections, self._key_range, leader, may_be_nested=False)
+            leader, revision = await _find_holder(self._connections, self._key_range, cluster_id=self._cluster_id)
             self._cluster_id = self._connections.context.cluster.id
             if self._watch is None:
                 cursor = WatchCursor(self._key_range, start_revision=revision + 1, prev_kv=False)
-                self._watch = AsyncWatch(self._connections, cursor, timeout_s=self._timeout_s)
+                self._watch = AsyncWatch(self._connections, cursor, timeout_s=self._connections.context.timeout_s)
             if leader != self._leader or not self._has_yielded:
                 self._leader, self._has_yielded = leader, True
                 return leader and strip_namespace(leader, self._namespace)

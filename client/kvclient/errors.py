@@ -28,6 +28,7 @@ __all__ = [
     "NotFound",
     "OutOfRange",
     "PermissionDenied",
+    "QueueEmpty",
     "RequestRejected",
     "ResourceExhausted",
     "RetrySessionExpired",
@@ -197,7 +198,7 @@ class ClusterChangedUnknownOutcome(ClusterChanged, UnknownOutcome):
 
 
 class NotAcquired(KvError):
-    """A lock or leadership was not acquired within the time allowed by the call's `wait` argument."""
+    """A `with` block did not get its lock, permit or leadership within `timeout`. `acquire` returns False instead."""
 
 
 class QueueEmpty(KvError):

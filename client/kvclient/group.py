@@ -10,7 +10,7 @@ from typing import Any, Generic, Self
 from kvclient import _calls
 from kvclient._blocking import Blocking, blocking, documented_by, wrapping
 from kvclient._connection import ConnectionManager
-from kvclient.arguments import Duration, to_seconds
+from kvclient.arguments import Duration, to_wait_s
 from kvclient.concurrency import reserved_range
 from kvclient.errors import ClientClosed, Code, Compacted, DeadlineExceeded, FailedPrecondition
 from kvclient.keys import Text, to_printable
@@ -31,7 +31,6 @@ class AsyncGroup(Generic[V]):
         name: Text,
         *,
         ttl_s: Duration,
-        wait_s: Duration | None,
         timeout_s: float,
         namespace: bytes,
         values: Codec[V],
@@ -39,7 +38,6 @@ class AsyncGroup(Generic[V]):
         self._connections = connections
         self._range = reserved_range(name, namespace)
         self._ttl_s = ttl_s
-        self._wait_s = to_seconds(wait_s)
         self._timeout_s = timeout_s
         self._values = values
         # The members that have joined through this object and have yet to `wait_for`, with their thread or task.
@@ -70,15 +68,14 @@ class AsyncGroup(Generic[V]):
         barrier thus opens for all who were there together, even if some have left before the others look.
 
         Args:
-            timeout: Maximum time to wait. None means the group's `timeout` if it was given one, and otherwise no limit.
+            timeout: How long to wait: 0 not at all, and None without limit.
 
         Raises:
             DeadlineExceeded: If there are still too few members after `timeout`.
         """
-        return await self._wait_for(count, to_seconds(timeout), caller=asyncio.current_task())
+        return await self._wait_for(count, to_wait_s(timeout), caller=asyncio.current_task())
 
     async def _wait_for(self, count: int, timeout_s: float | None, *, caller: object) -> dict[str, V]:
-        timeout_s = self._wait_s if timeout_s is None else timeout_s
         arrival = next((member for member, owner in self._arrivals.items() if owner == caller), None)
         watch = AsyncGroupWatch(self, revision=0 if arrival is None else arrival._revision)
         try:
@@ -257,7 +254,7 @@ class Group(Blocking[AsyncGroup[V]]):
 
     @documented_by(AsyncGroup.wait_for)
     def wait_for(self, count: int, *, timeout: Duration | None = None) -> dict[str, V]:
-        return self._run(self._inner._wait_for(count, to_seconds(timeout), caller=threading.get_ident()))
+        return self._run(self._inner._wait_for(count, to_wait_s(timeout), caller=threading.get_ident()))
 
 
 class GroupMember(LeaseHolder):

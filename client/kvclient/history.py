@@ -17,6 +17,7 @@ from kvclient import _calls
 from kvclient._clock import monotonic
 from kvclient._connection import ConnectionManager
 from kvclient._retry import SIZE_MESSAGE_PARTS
+from kvclient.arguments import Duration
 from kvclient.errors import (
     Code,
     Compacted,
@@ -32,7 +33,7 @@ from kvclient.errors import (
 from kvclient.keys import KeyRange, prefix_range, single_key, to_printable
 from kvclient.results import Event, KeyValue, TxnResult, V
 from kvclient.transaction import Compare, Delete, Put, TransactionBuilder
-from kvclient.values import Codec, decode_kv
+from kvclient.values import BYTES, Codec, decode_kv
 from kvclient.watch import AsyncWatch, WatchCursor
 
 __all__ = ["Change", "Diff", "Difference", "Moment", "Rollback", "format_time", "parse_moment"]
@@ -41,6 +42,7 @@ Moment: TypeAlias = int | datetime | timedelta | str
 """A revision, a time, a duration ago on the cluster's clock, or text for `parse_moment`. A naive time is local."""
 
 _PROGRESS_POLL_S: Final = 0.02
+_REVISION_MAX: Final = 2**63 - 1
 _SERVICE: Final = "/kvstore.history.v1.History"
 _STAMPS_PER_REQUEST: Final = 1000
 _STAMP_KEY_BYTES: Final = 256 << 10  # per request
@@ -62,6 +64,15 @@ def parse_moment(text: str) -> int | datetime | timedelta:
     except (ValueError, OverflowError):
         pass
     raise ValueError(f"{text!r} is not a revision, an ISO 8601 time or a duration such as 15m")
+
+
+async def to_revision(connections: ConnectionManager, moment: Moment, timeout: Duration | None) -> int:
+    """Look up the revision of a time. A revision is returned unchecked, and 0 keeps its meaning."""
+    if isinstance(moment := parse_moment(moment) if isinstance(moment, str) else moment, int):
+        return moment
+    timeout_s = connections.context.timeout_or_default(timeout)
+    history = History(connections, b"", prefix=True, namespace=b"", values=BYTES, timeout_s=timeout_s)
+    return await history.revision_at(moment)
 
 
 def format_time(time: datetime | int) -> str:
@@ -142,6 +153,7 @@ class History(Generic[V]):
         self._connections = connections
         self._key = namespace + key
         self._keys = prefix_range(self._key) if prefix else single_key(self._key)
+        self._name = f"{'keys under' if prefix else 'the key'} '{to_printable(self._key)}'"
         self._namespace = namespace
         self._values = values
         self._timeout_s = timeout_s
@@ -255,20 +267,20 @@ class History(Generic[V]):
             differences.append(Difference(item.key, old, new))
         return Diff(since, until, tuple(differences))
 
-    async def rollback(self, to: Moment, *, unchanged_since: int | None, dry_run: bool) -> Rollback:
+    async def rollback(self, to: Moment, *, unchanged_since: Moment | None, dry_run: bool) -> Rollback:
         """Restore the values of a moment. See `Client.rollback`."""
         moment = parse_moment(to) if isinstance(to, str) else to
         to = await self.revision_at(moment)
         if to == 1 and not isinstance(moment, int):  # more likely a mistyped time than a wish to delete everything
             message = (
-                f"{_describe_time(moment)} is before the cluster's first write, so a rollback would delete all keys "
-                f"under '{to_printable(self._key)}'; choose a later time, or roll back to revision 1 if you want that"
+                f"{_describe_time(moment)} is before the cluster's first write, so a rollback would delete "
+                f"{self._name}; choose a later time, or roll back to revision 1 if you want that"
             )
             raise OutOfRange(code=Code.OUT_OF_RANGE, message=message, endpoint=self._endpoint)
         base = await (self._current_revision() if unchanged_since is None else self.revision_at(unchanged_since))
         writes, leased = [], []
         for item in await self._compare(base, to):
-            if any(kv and kv.lease for kv in (item.old, item.new)):
+            if _is_leased(item):
                 leased.append(item.key)
             else:
                 writes.append(item)
@@ -279,22 +291,27 @@ class History(Generic[V]):
             return plan
         # The transaction notices every put, and the deletion of a key that it writes. No comparison can notice the
         # deletion of any other key, so count them. One that slips in after the count commutes with the rollback.
+        result = None
         if await self._count(0) == await self._count(base):
             result = await self._commit(plan, mod_revision_end=base + 1)
-            if result.succeeded:
-                return replace(plan, revision=result.revision if writes else None)
+        # No comparison of a range can exempt the leased keys, which may change all the time. If only they have changed,
+        # guard just the keys that are written. A write to another key that slips in commutes with the rollback too.
+        if not result:
+            changes = await self._compare(base, await self._current_revision())
+            if {item.key for item in changes if not _is_leased(item)} <= set(leased):
+                result = await self._commit(plan, mod_revision_end=_REVISION_MAX)
+        if result:
+            return replace(plan, revision=result.revision if writes else None)
         message = (
-            f"keys under '{to_printable(self._key)}' changed after revision {base}, so nothing was rolled back; "
-            "review the changes and try again"
+            f"{self._name} changed after revision {base}, so nothing was rolled back; review the changes and try again"
         )
         raise RollbackConflict(code=Code.ABORTED, message=message, endpoint=self._endpoint)
 
     async def _commit(self, plan: Rollback, *, mod_revision_end: int) -> TxnResult:
         txn: TransactionBuilder[bytes] = TransactionBuilder(self._namespace)
         for item in plan.differences:
+            txn.when(Compare.mod(item.key) == (0 if item.old is None else item.old.mod_revision))
             txn.then(Delete(item.key) if item.new is None else Put(item.key, item.new.value))
-            if item.old is not None:
-                txn.when(Compare.exists(item.key))
         call = _calls.transaction(txn)
         assert isinstance(call.request, rpc.TxnRequest)
         key, end = self._keys
@@ -379,6 +396,10 @@ class History(Generic[V]):
     @property
     def _endpoint(self) -> str:
         return self._connections.context.endpoints[0]
+
+
+def _is_leased(item: Difference[bytes]) -> bool:
+    return any(kv and kv.lease for kv in (item.old, item.new))
 
 
 def _describe_time(time: datetime | timedelta) -> str:

@@ -24,7 +24,7 @@ from kvclient._calls import Call
 from kvclient._connection import ConnectionManager
 from kvclient._context import remaining_s
 from kvclient._retry import Failure, parse_new_cluster_id
-from kvclient.arguments import Duration, LeaseRef, to_lease_id, to_seconds, to_ttl_s
+from kvclient.arguments import Duration, to_lease_ttl_s, to_ttl_s, to_wait_s
 from kvclient.errors import (
     ClientClosed,
     ClusterChanged,
@@ -40,7 +40,7 @@ from kvclient.errors import (
 from kvclient.results import LeaseStatus, TxnResult
 from kvclient.transaction import Operation, Put, TransactionBuilder
 
-__all__ = ["AsyncLease", "AsyncLeases", "Lease", "Leases"]
+__all__ = ["AsyncLease", "Lease"]
 
 DEFAULT_TTL_S: Final = 10  # outlasts a leader election, yet frees a crashed holder's lock quickly
 RENEWALS_PER_TTL: Final = 3  # renewing after a third of the TTL leaves two thirds for retries
@@ -61,7 +61,7 @@ def _new_lease_id() -> int:
     return secrets.randbits(62) + 1
 
 
-def _grant_call(ttl_s: int, *, lease_id: int) -> Call[LeaseStatus]:
+def grant_call(ttl_s: int, *, lease_id: int) -> Call[LeaseStatus]:
     def parse(response: rpc.LeaseGrantResponse) -> LeaseStatus:
         return LeaseStatus(lease_id=response.ID, granted_ttl_s=response.TTL, ttl_s=response.TTL)
 
@@ -69,13 +69,13 @@ def _grant_call(ttl_s: int, *, lease_id: int) -> Call[LeaseStatus]:
     return Call("/etcdserverpb.Lease/LeaseGrant", request, rpc.LeaseGrantResponse, parse, is_read=False)
 
 
-def _revoke_call(lease_id: int) -> Call[int]:
+def revoke_call(lease_id: int) -> Call[int]:
     request = rpc.LeaseRevokeRequest(ID=lease_id)
     method = "/etcdserverpb.Lease/LeaseRevoke"
     return Call(method, request, rpc.LeaseRevokeResponse, lambda response: response.header.revision, is_read=False)
 
 
-def _keep_alive_call(lease_id: int) -> Call[int]:
+def keep_alive_call(lease_id: int) -> Call[int]:
     # LeaseKeepAlive is a streaming RPC, but one request and one response look like a unary call on the wire.
     # It counts as a read because it is safe to repeat.
     request = rpc.LeaseKeepAliveRequest(ID=lease_id)
@@ -83,7 +83,7 @@ def _keep_alive_call(lease_id: int) -> Call[int]:
     return Call(method, request, rpc.LeaseKeepAliveResponse, lambda response: response.TTL, is_read=True)
 
 
-def _time_to_live_call(lease_id: int, *, keys: bool) -> Call[LeaseStatus | None]:
+def time_to_live_call(lease_id: int, *, keys: bool) -> Call[LeaseStatus | None]:
     def parse(response: rpc.LeaseTimeToLiveResponse) -> LeaseStatus | None:
         if response.TTL < 0:
             return None
@@ -93,7 +93,7 @@ def _time_to_live_call(lease_id: int, *, keys: bool) -> Call[LeaseStatus | None]
     return Call("/etcdserverpb.Lease/LeaseTimeToLive", request, rpc.LeaseTimeToLiveResponse, parse, is_read=True)
 
 
-def _list_call() -> Call[tuple[int, ...]]:
+def list_call() -> Call[tuple[int, ...]]:
     def parse(response: rpc.LeaseLeasesResponse) -> tuple[int, ...]:
         return tuple(lease.ID for lease in response.leases)
 
@@ -150,7 +150,7 @@ class CancelScope:
 
 async def _grant_idempotent(connections: ConnectionManager, lease_id: int, ttl_s: int, timeout_s: float) -> int:
     """Grant a lease with a fresh client-chosen id and return its TTL in seconds."""
-    call = _grant_call(ttl_s, lease_id=lease_id)
+    call = grant_call(ttl_s, lease_id=lease_id)
     try:
         return (await connections.run_unary(call, timeout_s, is_idempotent=True)).granted_ttl_s
     except FailedPrecondition:  # an earlier attempt created the lease, but its response was lost
@@ -210,7 +210,7 @@ class KeepAlive:
             if clock() < self._deadline.renew_at:
                 break
             # The grant was slow, so little or none of the TTL is certain to be left.
-            requested_at, call = clock(), _keep_alive_call(self.lease_id)
+            requested_at, call = clock(), keep_alive_call(self.lease_id)
             ttl_s = await self._connections.run_unary(call, remaining_s(deadline, requested_at))
             self._deadline.reset(ttl_s, requested_at=requested_at)
             if self.is_held:
@@ -251,7 +251,7 @@ class KeepAlive:
         with suppress(KvError, asyncio.CancelledError):
             while clock() < deadline:
                 with suppress(Unavailable, DeadlineExceeded, UnknownOutcome):
-                    await self._connections.run_unary(_revoke_call(self.lease_id), timeout_s, is_idempotent=True)
+                    await self._connections.run_unary(revoke_call(self.lease_id), timeout_s, is_idempotent=True)
                     return
                 await asyncio.sleep(RETRY_INTERVAL_S)
 
@@ -306,7 +306,7 @@ class KeepAlive:
 
     async def _renew(self, now: float) -> None:
         try:
-            call = _keep_alive_call(self.lease_id)
+            call = keep_alive_call(self.lease_id)
             ttl_s = await self._connections.run_unary(call, self._deadline.expires_at - now, cluster_id=self.cluster_id)
         except ClusterChanged:
             self._deadline.reset(0, requested_at=now)  # `_on_cluster_changed` has recorded the reason
@@ -335,7 +335,7 @@ async def write_with_ttl(
     result = await connections.run(write(lease_id), remaining_s(deadline, clock()))
     if result is False:
         with suppress(KvError):
-            await connections.run_unary(_revoke_call(lease_id), remaining_s(deadline, clock()))
+            await connections.run_unary(revoke_call(lease_id), remaining_s(deadline, clock()))
     return result
 
 
@@ -354,7 +354,7 @@ async def commit_with_ttls(connections: ConnectionManager, txn: TransactionBuild
     result = await connections.run(call, remaining_s(deadline, clock()))
     for ttl_s in leases.keys() - ttls_in(txn.success if result.succeeded else txn.failure):
         with suppress(KvError):
-            await connections.run_unary(_revoke_call(leases[ttl_s]), remaining_s(deadline, clock()))
+            await connections.run_unary(revoke_call(leases[ttl_s]), remaining_s(deadline, clock()))
     return result
 
 
@@ -362,10 +362,8 @@ class AsyncLeaseHolder:
     """Base class of `AsyncLease` and `AsyncLock`: a resource that is held while its lease is alive."""
 
     def __init__(self, connections: ConnectionManager, *, ttl_s: Duration, timeout_s: float) -> None:
-        if not (to_seconds(ttl_s) or 0) > 0:
-            raise ValueError(f"ttl must be at least 1 second, got {ttl_s}")
         self._connections = connections
-        self._ttl_s = to_ttl_s(ttl_s)
+        self._ttl_s = to_lease_ttl_s(ttl_s)
         self._timeout_s = timeout_s
         self._keep_alive: KeepAlive | None = None
 
@@ -382,14 +380,17 @@ class AsyncLeaseHolder:
     async def wait_until_lost(self, *, timeout: Duration | None = None) -> bool:
         """Wait until the lease is lost or released. Return False after `timeout`, for which None means no limit."""
         try:
-            async with asyncio.timeout(to_seconds(timeout)):
+            async with asyncio.timeout(to_wait_s(timeout)):
                 keep_alive = self._require_keep_alive()
                 return keep_alive.is_inherited or await keep_alive.stopped.wait()
         except TimeoutError:
             return False
 
-    async def __aenter__(self) -> Self:
+    async def _enter(self) -> None:
         await self.acquire()
+
+    async def __aenter__(self) -> Self:
+        await self._enter()
         keep_alive = self._require_keep_alive()
         scope = keep_alive.enter_scope()
         if keep_alive.is_lost:
@@ -502,59 +503,3 @@ class Lease(LeaseHolder):
     If the lease is revoked or cannot be renewed in time, `is_held` becomes False and leaving the block raises
     `LeaseLost`.
     """
-
-
-class AsyncLeases:
-    """The asyncio version of `Leases`, available as `AsyncClient.leases`."""
-
-    def __init__(self, connections: ConnectionManager) -> None:
-        self._connections = connections
-
-    async def grant(self, ttl: Duration, *, lease_id: int = 0, timeout: Duration | None = None) -> LeaseStatus:
-        """Create a lease that is not renewed automatically.
-
-        Args:
-            ttl: Requested time to live in seconds. The server may grant more.
-            lease_id: The id to use; 0 lets the server choose.
-
-        Raises:
-            FailedPrecondition: If `lease_id` is already in use.
-        """
-        return await self._connections.run_unary(_grant_call(to_ttl_s(ttl), lease_id=lease_id), timeout)
-
-    async def revoke(self, lease_id: LeaseRef, *, timeout: Duration | None = None) -> int:
-        """Revoke a lease and delete its keys atomically.
-
-        Returns:
-            The store's revision afterwards.
-
-        Raises:
-            NotFound: If the lease does not exist.
-        """
-        return await self._connections.run_unary(_revoke_call(to_lease_id(lease_id)), timeout)
-
-    async def keep_alive(self, lease_id: LeaseRef, *, timeout: Duration | None = None) -> int:
-        """Renew a lease once, and return its new TTL in seconds, or 0 if it does not exist."""
-        return await self._connections.run_unary(
-            _keep_alive_call(to_lease_id(lease_id)), timeout, cluster_id=self._connections.context.cluster.id
-        )
-
-    async def time_to_live(
-        self, lease_id: LeaseRef, *, keys: bool = False, timeout: Duration | None = None
-    ) -> LeaseStatus | None:
-        """Look up a lease without renewing it, with its attached keys if `keys` is set. None if it does not exist."""
-        return await self._connections.run_unary(_time_to_live_call(to_lease_id(lease_id), keys=keys), timeout)
-
-    async def all(self, *, timeout: Duration | None = None) -> tuple[int, ...]:
-        """List all leases."""
-        return await self._connections.run_unary(_list_call(), timeout)
-
-
-class Leases(Blocking[AsyncLeases]):
-    """The RPCs of etcd's Lease service, available as `Client.leases`. Timeouts and errors are as for `Client`."""
-
-    grant = blocking(AsyncLeases.grant)
-    revoke = blocking(AsyncLeases.revoke)
-    keep_alive = blocking(AsyncLeases.keep_alive)
-    time_to_live = blocking(AsyncLeases.time_to_live)
-    all = blocking(AsyncLeases.all)

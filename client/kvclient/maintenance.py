@@ -23,6 +23,7 @@ from kvclient._process import run_in_thread
 from kvclient._retry import Failure, decide_retry, more_informative_failure, to_error
 from kvclient.arguments import Duration
 from kvclient.errors import Code, FutureRevision, NoLeader
+from kvclient.history import Moment, to_revision
 from kvclient.keys import single_key
 from kvclient.results import Alarm, CallerUsage, EndpointCallers, EndpointHash
 
@@ -133,20 +134,22 @@ class AsyncMaintenance:
     def __init__(self, connections: ConnectionManager) -> None:
         self._connections = connections
 
-    async def compact(self, revision: int, *, physical: bool = False, timeout: Duration | None = None) -> None:
+    async def compact(self, revision: Moment, *, physical: bool = False, timeout: Duration | None = None) -> None:
         """Discard history older than `revision`. Reads and watches of older revisions then raise `Compacted`.
 
         Args:
-            revision: Oldest revision that stays readable.
+            revision: Oldest revision that stays readable, or a time such as `"1h"` ago.
             physical: Wait until the old versions have been deleted from the database.
 
         Raises:
             Compacted: If `revision` is not newer than the last compaction.
             FutureRevision: If `revision` is newer than the current revision.
         """
+        deadline = monotonic() + self._connections.context.timeout_or_default(timeout)
+        revision = await to_revision(self._connections, revision, timeout)
         request = rpc.CompactionRequest(revision=revision, physical=physical)
         call = Call("/etcdserverpb.KV/Compact", request, rpc.CompactionResponse, lambda _: None, is_read=False)
-        await self._connections.run_unary(call, timeout)
+        await self._connections.run_unary(call, remaining_s(deadline, monotonic()))
 
     async def alarms(self, *, timeout: Duration | None = None) -> tuple[Alarm, ...]:
         """List the active alarms."""
@@ -163,26 +166,27 @@ class AsyncMaintenance:
         call = Call(f"{_SERVICE}/Alarm", request, rpc.AlarmResponse, _parse_alarms, is_read=False)
         await self._connections.run_unary(call, timeout)
 
-    async def hash_kv(self, revision: int = 0, *, timeout: Duration | None = None) -> tuple[EndpointHash, ...]:
+    async def hash_kv(self, revision: Moment = 0, *, timeout: Duration | None = None) -> tuple[EndpointHash, ...]:
         """Hash the key history on every endpoint.
 
         Hashes that differ at the same compact revision indicate corruption.
 
         Args:
-            revision: The last revision to include; 0 for the latest.
+            revision: The last revision to include, or a time; 0 for the latest.
 
         Returns:
             One entry per endpoint. A failure sets that entry's `error` instead of raising.
         """
         timeout_s = self._connections.context.timeout_or_default(timeout)
         deadline = monotonic() + timeout_s
-        if not revision:  # any read returns the current revision
+        last = await to_revision(self._connections, revision, timeout_s)
+        if not last:  # any read returns the current revision
             cheap_read = range_(single_key(b"\0"), count_only=True)
-            revision = (await self._connections.run_unary(cheap_read, timeout_s)).revision
+            last = (await self._connections.run_unary(cheap_read, timeout_s)).revision
 
         async def fetch_hash(endpoint: str) -> EndpointHash:
             while True:
-                call, left_s = _hash_kv_call(endpoint, revision), remaining_s(deadline, monotonic())
+                call, left_s = _hash_kv_call(endpoint, last), remaining_s(deadline, monotonic())
                 result = await self._connections.call_endpoint(call, endpoint, left_s)
                 if not isinstance(result, Failure):
                     return result

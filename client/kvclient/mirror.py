@@ -16,8 +16,9 @@ from kvclient import _calls
 from kvclient._blocking import Runner, documented_by
 from kvclient._connection import ConnectionManager
 from kvclient._context import remaining_s
-from kvclient.arguments import Duration, to_seconds
+from kvclient.arguments import Duration, to_wait_s
 from kvclient.errors import ClientClosed, DeadlineExceeded, KvError, Unavailable
+from kvclient.history import Moment, to_revision
 from kvclient.keys import Text, prefix_range, single_key, to_bytes
 from kvclient.lease import clock
 from kvclient.results import Event, V
@@ -119,11 +120,12 @@ class MirrorUpdater(Generic[V]):
             self._task.cancel()
             await asyncio.wait([self._task])
 
-    async def wait_for(self, revision: int, timeout_s: float | None) -> bool:
+    async def wait_for(self, revision: Moment, timeout_s: float | None) -> bool:
         """Return whether the contents reach `revision` in time. Polls, as an `asyncio.Event` breaks after a fork."""
+        revision = await to_revision(self._connections, revision, self._timeout_s)
+        await self.start()
         with suppress(TimeoutError):
-            async with asyncio.timeout(self._timeout_s if timeout_s is None else timeout_s):
-                await self.start()
+            async with asyncio.timeout(timeout_s):
                 while self._revision < revision and not self._is_closed:  # noqa: ASYNC110
                     await asyncio.sleep(_POLL_INTERVAL_S)
         return self._revision >= revision
@@ -301,18 +303,18 @@ class AsyncMirror(_MirrorBase[V]):
         """Load the keys and keep them current."""
         await self._updater.start()
 
-    async def wait_for(self, revision: int, *, timeout: Duration | None = None) -> bool:
+    async def wait_for(self, revision: Moment, *, timeout: Duration | None = None) -> bool:
         """Wait until the mirror reflects `revision`, for example to read your own write.
 
         Args:
-            revision: The revision of a write. A write outside the prefix causes no watch event, so the mirror takes up
-                to `check_interval` to notice it.
-            timeout: Maximum seconds to wait; None for the mirror's timeout.
+            revision: The revision of a write, or a time. A write outside the prefix causes no watch event, so the
+                mirror takes up to `check_interval` to notice it.
+            timeout: How long to wait once the keys are loaded: 0 not at all, and None without limit.
 
         Returns:
             Whether the revision was reached.
         """
-        return await self._updater.wait_for(revision, to_seconds(timeout))
+        return await self._updater.wait_for(revision, to_wait_s(timeout))
 
     async def close(self) -> None:
         """Stop updating. The last contents stay readable."""
@@ -351,8 +353,8 @@ class Mirror(_MirrorBase[V]):
         self.close()
 
     @documented_by(AsyncMirror.wait_for)
-    def wait_for(self, revision: int, *, timeout: Duration | None = None) -> bool:
-        return self._run(self._updater.wait_for(revision, to_seconds(timeout)))
+    def wait_for(self, revision: Moment, *, timeout: Duration | None = None) -> bool:
+        return self._run(self._updater.wait_for(revision, to_wait_s(timeout)))
 
     def close(self) -> None:
         """Stop updating. The last contents stay readable."""

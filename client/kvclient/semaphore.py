@@ -7,12 +7,13 @@ both are fair, and a writer is not starved by readers.
 import asyncio
 import threading
 from collections.abc import Callable, Sequence
+from types import EllipsisType
 from typing import Any, Final, Generic, TypeVar
 
 from kvclient._blocking import Blocking, Runner, documented_by, wrapping
 from kvclient._connection import ConnectionManager
 from kvclient.arguments import Duration
-from kvclient.concurrency import AsyncLock, Lock, reserved_range
+from kvclient.concurrency import AsyncLock, Lock
 from kvclient.keys import Text
 from kvclient.results import KeyValue
 
@@ -89,13 +90,8 @@ class AsyncSemaphore:
     async def __aexit__(self, exc_type: type[BaseException] | None, *exc_info: object) -> None:
         await self._held.take(is_block=True).__aexit__(exc_type)
 
-    async def acquire(self, blocking: bool = True, timeout: Duration | None = -1) -> bool:
-        """Take a permit and return whether that succeeded. The errors are those of `Lock.acquire`.
-
-        Args:
-            blocking: If False, give up at once if all permits are taken.
-            timeout: Time limit in seconds; -1 or None means the `wait` of `Client.semaphore`.
-        """
+    async def acquire(self, blocking: bool = True, timeout: Duration | EllipsisType | None = ...) -> bool:
+        """Take a permit and return whether that succeeded. The arguments and errors are those of `Lock.acquire`."""
         permit = self._new_permit()
         if is_acquired := await permit.acquire(blocking, timeout):
             self._held.add(permit, is_block=False)
@@ -138,7 +134,7 @@ class Semaphore:
         self._held.take(is_block=True).__exit__(exc_type)
 
     @documented_by(AsyncSemaphore.acquire)
-    def acquire(self, blocking: bool = True, timeout: Duration | None = -1) -> bool:
+    def acquire(self, blocking: bool = True, timeout: Duration | EllipsisType | None = ...) -> bool:
         permit = self._new_permit()
         if is_acquired := permit.acquire(blocking, timeout):
             self._held.add(permit, is_block=False)
@@ -158,10 +154,10 @@ class AsyncReadWriteLock:
     """The asyncio version of `ReadWriteLock`, returned by `AsyncClient.rwlock`."""
 
     def __init__(self, connections: ConnectionManager, name: Text, **lock_options: Any) -> None:
-        reserved_range(name, b"")  # checks the name
         self._connections = connections
         self._name = name
         self._options = lock_options
+        self.write()  # checks the arguments
 
     def read(self) -> AsyncLock:
         """Create a lock that waits only for the writers that arrived before it."""

@@ -6,28 +6,30 @@ They therefore run on the caller's thread, and so does the application's code th
 
 # ruff: noqa: SLF001  # the two clients are one implementation
 
-from collections.abc import Iterable
+from collections.abc import Callable, Coroutine, Iterable
 from functools import partial
 from os import PathLike
-from typing import Any, Self, TypeVar, Unpack, overload
+from typing import Any, Literal, Self, TypeVar, Unpack, overload
 
 from kvclient._blocking import Blocking, Runner, documented_by, inline, inline_iterator, run_inline, wrapping
 from kvclient._bridge import BlockingDispatcher
+from kvclient._calls import RangeOptions
 from kvclient._context import DEFAULT_TIMEOUT_S
 from kvclient._endpoints import DEFAULT_ENDPOINT
 from kvclient._update import Updater
 from kvclient.arguments import Duration
 from kvclient.async_client import AsyncClient, AsyncTransaction
 from kvclient.auth import Auth
+from kvclient.cluster import Cluster
 from kvclient.concurrency import Election, Lock
 from kvclient.group import Group
+from kvclient.history import Moment
 from kvclient.keys import Text
-from kvclient.lease import Lease, Leases
+from kvclient.lease import Lease
 from kvclient.maintenance import Maintenance
-from kvclient.membership import Membership
 from kvclient.mirror import Mirror
 from kvclient.options import ClientOptions, parse_environment, parse_url
-from kvclient.results import TxnResult, V
+from kvclient.results import KeyValue, RangeResult, TxnResult, V
 from kvclient.semaphore import ReadWriteLock, Semaphore
 from kvclient.transaction import TransactionBuilder
 from kvclient.values import Codec
@@ -46,8 +48,11 @@ class Client(Blocking[AsyncClient[V]]):
             client.put("greeting", "hello")
 
     Keys and values may be bytes or str, which is encoded as UTF-8; results contain bytes. `values` changes that.
-    A duration is a number of seconds or a `timedelta`. Unless a method says otherwise, its `timeout` limits the whole
-    call, including retries, and None means the client's default.
+    A `key` means exactly that key unless `prefix=True`. A duration is a number of seconds or a `timedelta`.
+
+    On whatever waits for other clients (locks, elections, queues, groups, watches), `timeout` is that wait: 0 not at
+    all, and None without limit. Its requests use the client's timeout. Elsewhere, unless a method says otherwise,
+    `timeout` limits the whole call, including retries, and None means the client's default.
 
     Any call can raise a `KvError`, such as `Unavailable` if no server accepts it or `DeadlineExceeded` if a read times
     out. A write that raises `UnknownOutcome` may have been applied; after any other error it was not.
@@ -143,10 +148,46 @@ class Client(Blocking[AsyncClient[V]]):
 
     # Reads
 
-    get = inline(AsyncClient.get)
+    @overload
+    def get(
+        self,
+        key: Text,
+        *,
+        prefix: Literal[False] = False,
+        revision: Moment = 0,
+        serializable: bool = False,
+        timeout: Duration | None = None,
+    ) -> KeyValue[V] | None: ...
+    @overload
+    def get(
+        self,
+        key: Text,
+        *,
+        prefix: Literal[True],
+        revision: Moment = 0,
+        serializable: bool = False,
+        timeout: Duration | None = None,
+        **options: Unpack[RangeOptions],
+    ) -> RangeResult[V]: ...
+    @documented_by(AsyncClient.get)
+    def get(
+        self,
+        key: Text,
+        *,
+        prefix: bool = False,
+        revision: Moment = 0,
+        serializable: bool = False,
+        timeout: Duration | None = None,
+        **options: Unpack[RangeOptions],
+    ) -> KeyValue[V] | RangeResult[V] | None:
+        # Not derived, because a derived method has the type of only the first overload.
+        get: Callable[..., Coroutine[Any, Any, KeyValue[V] | RangeResult[V] | None]] = self._inner.get
+        return run_inline(
+            partial(get, key, prefix=prefix, revision=revision, serializable=serializable, timeout=timeout, **options)
+        )
+
     get_many = inline(AsyncClient.get_many)
     range = inline(AsyncClient.range)
-    get_prefix = inline(AsyncClient.get_prefix)
     scan = inline_iterator(AsyncClient.scan)
     watch = wrapping(AsyncClient.watch, Watch)
     mirror = wrapping(AsyncClient.mirror, Mirror)
@@ -155,13 +196,12 @@ class Client(Blocking[AsyncClient[V]]):
 
     put = inline(AsyncClient.put)
     delete = inline(AsyncClient.delete)
-    delete_prefix = inline(AsyncClient.delete_prefix)
     delete_range = inline(AsyncClient.delete_range)
     compare_and_swap = inline(AsyncClient.compare_and_swap)
 
     @documented_by(AsyncClient.update)
     def update(
-        self, key: Text, function: Updater[V], *, ttl: Duration | None = 0, timeout: Duration | None = None
+        self, key: Text, function: Updater[V], *, ttl: Duration | None = None, timeout: Duration | None = None
     ) -> V | None:
         return run_inline(partial(self._inner._update, key, function, ttl, timeout, can_await=False))
 
@@ -180,12 +220,12 @@ class Client(Blocking[AsyncClient[V]]):
 
     # Leases and coordination
 
-    @property
-    def leases(self) -> Leases:
-        """The low-level lease API. Use `lease` for automatic renewal."""
-        return Leases(self._inner.leases, self._run)
-
     lease = wrapping(AsyncClient.lease, Lease)
+    grant_lease = inline(AsyncClient.grant_lease)
+    renew_lease = inline(AsyncClient.renew_lease)
+    revoke_lease = inline(AsyncClient.revoke_lease)
+    get_lease = inline(AsyncClient.get_lease)
+    list_leases = inline(AsyncClient.list_leases)
     lock = wrapping(AsyncClient.lock, Lock)
     election = wrapping(AsyncClient.election, Election)
     semaphore = wrapping(AsyncClient.semaphore, Semaphore)
@@ -199,9 +239,9 @@ class Client(Blocking[AsyncClient[V]]):
     members = inline(AsyncClient.members)
 
     @property
-    def membership(self) -> Membership:
+    def cluster(self) -> Cluster:
         """The API that adds, promotes and removes members, and changes their peer addresses."""
-        return Membership(self._inner.membership, self._run)
+        return Cluster(self._inner.cluster, self._run)
 
     @property
     def auth(self) -> Auth:

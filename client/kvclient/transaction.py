@@ -113,11 +113,11 @@ class Put(Generic[V]):
 
     key: Text
     value: V | str
-    lease: LeaseRef | None = 0
-    ttl: Duration | None = 0
+    lease: LeaseRef | None = None
+    ttl: Duration | None = None
 
     def __post_init__(self) -> None:
-        if to_lease_id(self.lease) and to_ttl_s(self.ttl):
+        if to_ttl_s(self.ttl) and to_lease_id(self.lease):
             raise ValueError("lease and ttl are mutually exclusive")
 
 

@@ -9,7 +9,7 @@ import os
 import re
 import weakref
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from copy import copy
 from typing import Final, Generic, NamedTuple, Self
@@ -36,7 +36,7 @@ from kvclient._retry import (
     more_informative_failure,
     to_error,
 )
-from kvclient.arguments import Duration, to_seconds
+from kvclient.arguments import Duration, to_wait_s
 from kvclient.errors import ClientClosed, Code, Compacted, KvError, RequestRejected, ResourceExhausted
 from kvclient.keys import KeyRange, single_key
 from kvclient.results import Event, V
@@ -60,6 +60,7 @@ class WatchCursor:
 
     Attributes:
         next_revision: The first revision not yet received; 0 until the server reports its current revision.
+        look_up_start: For a watch from a time, returns the revision that was current then.
         past_revision: A revision that preceded the watch, although the server may not have applied it yet.
         is_created: Whether any server has accepted the watch. After that, a server that refuses to resume it
             makes the client try another server, unless access is denied or the events are compacted or too large.
@@ -75,7 +76,9 @@ class WatchCursor:
         puts: bool = True,
         deletes: bool = True,
         namespace: bytes = b"",
+        look_up_start: Callable[[], Awaitable[int]] | None = None,
     ) -> None:
+        self.look_up_start = look_up_start
         self._namespace = namespace  # a prefix to remove from the keys of events
         self.key_range = key_range
         self.next_revision = start_revision
@@ -282,8 +285,12 @@ class _WatchTask:
     async def _run(self) -> None:
         loop = asyncio.get_running_loop()
         try:
-            if not self._cursor.next_revision:
-                await self._read_past_revision()
+            if not (cursor := self._cursor).next_revision:
+                if cursor.look_up_start is None:
+                    await self._read_past_revision()
+                else:
+                    cursor.next_revision = await cursor.look_up_start() + 1
+                cursor.cluster_id = self._connections.context.cluster.id
             while True:
                 endpoint, started_at = self._selector.endpoint, loop.time()
                 failure = await self._read_stream(endpoint)
@@ -303,7 +310,6 @@ class _WatchTask:
         call = range_(single_key(self._cursor.key_range.key), count_only=True)
         timeout_s = remaining_s(self._create_deadline, asyncio.get_running_loop().time())
         self._cursor.past_revision = (await self._connections.run_unary(call, timeout_s)).revision
-        self._cursor.cluster_id = self._connections.context.cluster.id
 
     def _on_task_done(self, _task: object) -> None:
         self._error = self._error or ClientClosed()
@@ -433,7 +439,7 @@ class AsyncWatch(Generic[V]):
         """Wait for the next event.
 
         Args:
-            timeout: Maximum seconds to wait; None for no limit.
+            timeout: How long to wait: 0 not at all, and None without limit.
 
         Returns:
             The event, or None on timeout or if the watch is closed.
@@ -445,9 +451,9 @@ class AsyncWatch(Generic[V]):
             ClientClosed: If the client was closed.
             UndecodableValue: If the event's value is not in the client's format. The next call continues after it.
         """
-        event = self.next_nowait()
+        wait_s, event = to_wait_s(timeout), self.next_nowait()
         with suppress(TimeoutError):
-            async with asyncio.timeout(to_seconds(timeout)):
+            async with asyncio.timeout(wait_s):
                 while event is None and not self._is_closed:
                     await self.start()
                     event = self.next_nowait()

@@ -25,7 +25,7 @@ from kvclient import _calls
 from kvclient._blocking import Blocking, blocking
 from kvclient._calls import Call, Scan
 from kvclient._connection import ConnectionManager
-from kvclient.arguments import Duration, to_seconds
+from kvclient.arguments import Duration, to_wait_s
 from kvclient.concurrency import reserved_range, wait_for_event
 from kvclient.errors import (
     ClientClosed,
@@ -92,7 +92,6 @@ class AsyncQueue(Generic[V]):
         *,
         ttl_s: Duration,
         attempts: int,
-        wait_s: Duration | None,
         timeout_s: float,
         namespace: bytes,
         values: Codec[V],
@@ -102,7 +101,6 @@ class AsyncQueue(Generic[V]):
         self._connections = connections
         self._range = reserved_range(name, namespace)
         self._ttl_s = ttl_s
-        self._wait_s = to_seconds(wait_s)
         self._attempts = attempts
         self._timeout_s = timeout_s
         self._values = values
@@ -131,7 +129,7 @@ class AsyncQueue(Generic[V]):
 
     def get(self, *, timeout: Duration | None = None) -> "AsyncJob[V]":
         """Create a job, which is taken from the queue when awaited or entered with `async with`. See `Queue.get`."""
-        return AsyncJob(self, wait_s=self._wait_s if timeout is None else to_seconds(timeout))
+        return AsyncJob(self, wait_s=to_wait_s(timeout))
 
     async def size(self) -> int:
         """Return the number of jobs that are waiting or being worked on."""
@@ -279,8 +277,6 @@ class AsyncJob(AsyncLeaseHolder, Generic[V]):
     """The asyncio version of `Job`. If its lease is lost, `async with` is cancelled and raises `LeaseLost`."""
 
     def __init__(self, queue: AsyncQueue[V], *, wait_s: float | None) -> None:
-        if wait_s is not None and not wait_s >= 0:
-            raise ValueError(f"timeout must be non-negative or None, not {wait_s}")
         super().__init__(queue._connections, ttl_s=queue._ttl_s, timeout_s=queue._timeout_s)
         self._queue = queue
         self._wait_s = wait_s
@@ -414,8 +410,7 @@ class Queue(Blocking[AsyncQueue[V]]):
         """Take the oldest job that no worker has. Once it has reached the cluster, the call outlasts outages.
 
         Args:
-            timeout: Maximum time to wait for a job; 0 not to wait. None means the queue's `timeout` if it was given
-                one, and otherwise no limit.
+            timeout: How long to wait for a job: 0 not at all, and None without limit.
 
         Raises:
             QueueEmpty: If there is no job within `timeout`.

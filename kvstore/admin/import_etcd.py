@@ -198,10 +198,10 @@ def _read_leases(source: Client, copy: sqlite3.Connection, progress: Progress) -
     deletes those keys, as etcd already has.
     """
     in_use = {lease_id for (lease_id,) in copy.execute("SELECT DISTINCT lease FROM pairs WHERE lease != 0")}
-    ids = sorted(in_use.union(source.leases.all()))
+    ids = sorted(in_use.union(source.list_leases()))
     leases = []
     for done, lease_id in enumerate(ids, start=1):
-        status = source.leases.time_to_live(lease_id)
+        status = source.get_lease(lease_id)
         leases.append(Lease(lease_id, max(TTL_MIN_S, 0 if status is None else status.granted_ttl_s)))
         progress("copying leases", done, len(ids))
     return leases

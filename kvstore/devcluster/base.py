@@ -224,14 +224,14 @@ class Cluster(ClusterLayout, ABC):
 
         def is_removed() -> bool:
             with suppress(Unavailable):  # the leader has not heard from enough of the remaining voters
-                client.membership.remove(node_id)
+                client.cluster.remove_member(node_id)
                 return True
             return False
 
         try:
             with self._connect(node_ids) as client, suppress(NotFound):
                 if not wait_until(is_removed, timeout_s=_STALL_S):
-                    client.membership.remove(node_id)  # raises the reason
+                    client.cluster.remove_member(node_id)  # raises the reason
         except KvError as error:
             raise ClusterError(f"cannot remove node {node_id}: {error}") from error
         with self._changing():

@@ -135,7 +135,7 @@ def test_random_revisions_after_random_kills_equal_the_cluster(tmp_path, object_
         cluster.add(learner=True)  # configurations count toward the state hash
         client.auth.add_role("auditor")
         revisions = rng.sample(range(1, retry(client.put, "k0", "last").revision + 1), 50)
-        ranges = {revision: retry(client.get_prefix, "", revision=revision) for revision in revisions}
+        ranges = {revision: retry(client.get, "", prefix=True, revision=revision) for revision in revisions}
         held = {r: {kv.key.decode(): kv.value.decode() for kv in pairs} for r, pairs in ranges.items()}
         wait_until_archived()
 

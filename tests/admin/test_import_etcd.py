@@ -28,8 +28,8 @@ pytestmark = [pytest.mark.e2e, pytest.mark.needs("etcd")]
 def source() -> Iterator[Client]:
     # `pipelined=False` turns off the batching of calls on one stream, which etcd does not support.
     with etcd() as server, Client(server.endpoint, timeout=WAIT_S, pipelined=False) as client:
-        client.leases.grant(900, lease_id=7)
-        client.leases.grant(800, lease_id=8)  # has no keys
+        client.grant_lease(900, lease_id=7)
+        client.grant_lease(800, lease_id=8)  # has no keys
         for number in range(60):
             client.put(f"key/{number * 7 % 40:02}", str(number), lease=7 if number % 3 == 0 else 0)
         for key, value in ((b"\0", b""), (b"\xff\xff", bytes(range(256)) * 5000), (b"deleted", b"")):
@@ -48,7 +48,7 @@ def fields(pairs) -> list[tuple]:
 
 
 def test_restored_node_continues_where_etcd_stopped(source: Client, tmp_path: Path) -> None:
-    backup, expected = tmp_path / "etcd.db", source.get_prefix("")
+    backup, expected = tmp_path / "etcd.db", source.get("", prefix=True)
     summary = json.loads(kv_admin("import-etcd", source.endpoints[0], backup, "-o", "json"))
     assert summary.pop("not_imported")  # names the kinds of data that an import never copies
     assert not summary.pop("auth_enabled")
@@ -57,8 +57,8 @@ def test_restored_node_continues_where_etcd_stopped(source: Client, tmp_path: Pa
     with unstarted_nodes(tmp_path, count=1) as nodes, Client(nodes[1].client_address, timeout=WAIT_S) as client:
         restore(backup, nodes[1].directory, bump_revision=0)
         nodes[1].start("--listen-peer", nodes[1].peer_address).wait_voting()
-        assert client.get_prefix("") == expected
-        assert [client.leases.time_to_live(lease).granted_ttl_s for lease in client.leases.all()] == [800, 900]
+        assert client.get("", prefix=True) == expected
+        assert [client.get_lease(lease).granted_ttl_s for lease in client.list_leases()] == [800, 900]
         with pytest.raises(Compacted):
             client.get("key/00", revision=expected.revision - 1)
 
@@ -66,24 +66,26 @@ def test_restored_node_continues_where_etcd_stopped(source: Client, tmp_path: Pa
         with client.watch("key/00", start_revision=expected.revision + 1, prev_kv=True) as watch:
             event, old = next(watch), source.get("key/00")
         assert (event.revision, event.prev_kv, event.kv.version) == (expected.revision + 1, old, old.version + 1)
-        client.maintenance.compact(client.leases.revoke(7))
-        assert {kv.key for kv in client.get_prefix("")} == {kv.key for kv in expected if not kv.lease} | {b"key/00"}
+        client.maintenance.compact(client.revoke_lease(7))
+        assert {kv.key for kv in client.get("", prefix=True)} == {kv.key for kv in expected if not kv.lease} | {
+            b"key/00"
+        }
         kv_admin("check", nodes[1].directory)
 
 
 def test_source_is_written_and_compacted_after_every_page(source: Client, tmp_path: Path) -> None:
     steps, keys_by_revision = count(), {}
-    source.put("ends meanwhile", "", lease=source.leases.grant(900, lease_id=9).lease_id)
+    source.put("ends meanwhile", "", lease=source.grant_lease(900, lease_id=9).lease_id)
 
     def write_during_import(stage: str, done: int, _total: int) -> None:
         step = next(steps)
         if (stage, done) == ("copying leases", 1):
-            source.leases.revoke(9)
+            source.revoke_lease(9)
         source.delete(f"key/{step:02}")
         for key in (f"early/{step}", f"late/{step}", "\0"):
             revision = source.put(key, str(step)).revision
         source.maintenance.compact(revision)
-        keys_by_revision[revision] = fields(source.get_prefix(""))
+        keys_by_revision[revision] = fields(source.get("", prefix=True))
 
     summary = import_etcd(source, tmp_path / "etcd.db", progress=write_during_import)
 

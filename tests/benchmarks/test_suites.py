@@ -59,7 +59,7 @@ def test_workloads_accept_right_and_reject_wrong_responses(tmp_path: Path) -> No
             assert workloads.run(workload, cluster, TINY)["per_second"] > 0
         with Client(cluster.endpoint(1)) as client:
             # Delete keys that the single-key, paginated and count-only reads below expect to find.
-            client.delete_prefix("key-")
+            client.delete("key-", prefix=True)
             client.delete("objects/000000599")
         for workload in (workloads.gets, workloads.pages, workloads.counts):
             with pytest.raises(BenchmarkError, match="wrong response"):

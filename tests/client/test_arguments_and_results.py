@@ -4,6 +4,8 @@ import importlib.metadata
 import subprocess
 import sys
 from datetime import timedelta
+from functools import partial
+from itertools import product
 from secrets import token_hex
 
 import kvclient
@@ -46,22 +48,22 @@ def kv(cluster, connect):
 
 
 def granted_ttl(kv, key) -> int:
-    return kv.leases.time_to_live(kv.get(key).lease).granted_ttl_s
+    return kv.get_lease(kv.get(key).lease).granted_ttl_s
 
 
 def test_results_are_true_only_if_something_matched(kv):
-    assert not kv.get_prefix("k")
+    assert not kv.get("k", prefix=True)
     assert not kv.delete("k1")
     assert not kv.txn().when(Compare.exists("k1")).otherwise(Put("k1", ""), Put("k2", "")).commit()
     assert kv.txn().when(Compare.exists("k1")).commit()
-    assert (len(kv.get_prefix("k")), len(kv.get_prefix("k", limit=1))) == (2, 1)
-    assert kv.get_prefix("k")[-1].key == b"k2"
-    assert kv.get_prefix("k", count_only=True)
-    assert [key in kv.get_prefix("k") for key in ("k1", b"k2", kv.get("k1"), "k3")] == [True, True, True, False]
-    assert kv.delete_prefix("k")
+    assert (len(kv.get("k", prefix=True)), len(kv.get("k", prefix=True, limit=1))) == (2, 1)
+    assert kv.get("k", prefix=True)[-1].key == b"k2"
+    assert kv.get("k", prefix=True, count_only=True)
+    assert [key in kv.get("k", prefix=True) for key in ("k1", b"k2", kv.get("k1"), "k3")] == [True, True, True, False]
+    assert kv.delete("k", prefix=True)
 
 
-@pytest.mark.parametrize("ttl", [0, 60])
+@pytest.mark.parametrize("ttl", [None, 60])
 def test_data_under_a_lock_name_is_an_error(kv, ttl):
     kv.put("orders/17", "new", ttl=ttl)
     election = kv.election("orders")
@@ -73,23 +75,52 @@ def test_data_under_a_lock_name_is_an_error(kv, ttl):
     ):
         with pytest.raises(FailedPrecondition, match="orders/17 is not a contender"):
             operation()
-    assert [entry.key for entry in kv.get_prefix("")] == [b"orders/17"]
+    assert [entry.key for entry in kv.get("", prefix=True)] == [b"orders/17"]
 
 
-def test_nested_lock_is_waited_for_but_does_not_lead(kv):
+def test_locks_with_nested_names_are_separate(kv):
+    election = kv.election("a")
     with kv.lock("a/b"):
-        assert not kv.lock("a").acquire(blocking=False)
-        with pytest.raises(FailedPrecondition, match="a/b/"):
-            kv.election("a").leader()
+        assert election.leader() is None
+        with election.campaign("me", timeout=0), kv.lock("a/c", timeout=0), kv.lock("a/d/e", timeout=0):
+            assert election.leader().value == next(election.observe()).value == b"me"
+            for contender in (kv.lock("a"), kv.semaphore("a", 2)):
+                assert not contender.acquire(blocking=False), "the holder is behind the keys of the longer names"
+    semaphore = kv.semaphore("s", 2, timeout=0)
+    with kv.lock("s/1"), semaphore, kv.lock("s/2"), semaphore, kv.lock("s/3"):
+        assert not semaphore.acquire()
 
 
-def test_timeout_limits_the_wait_for_a_lock(kv):
-    brief = timedelta(milliseconds=200)
-    with kv.lock("b"):
-        for lock in (kv.lock("b", timeout=brief), kv.lock("b", wait=brief), kv.election("b", timeout=0.2).campaign("")):
-            with pytest.raises(NotAcquired), lock:
-                pytest.fail("the lock has two holders")
-        assert not kv.lock("b").acquire(timeout=brief)
+def test_with_raises_and_acquire_returns_false_wherever_the_timeout_was_given(kv):
+    for brief in (0, timedelta(milliseconds=1)):  # too short for a request, which has the client's timeout instead
+        for create in (
+            partial(kv.lock, "b"),
+            partial(kv.semaphore, "b", 1),
+            partial(kv.election("b").campaign, ""),
+            lambda **options: kv.rwlock("b", **options).write(),
+        ):
+            with create(timeout=brief):
+                with pytest.raises(NotAcquired), create(timeout=brief):
+                    pytest.fail("the lock has two holders")
+                assert create(timeout=brief).acquire() is create().acquire(timeout=brief) is False
+
+
+def test_negative_wait_is_an_error(kv):
+    with kv.watch("k") as watch, kv.mirror("") as mirror, kv.lease() as lease:
+        for wait in (
+            partial(kv.lock, "l"),
+            partial(kv.semaphore, "l", 1),
+            partial(kv.rwlock, "l"),
+            partial(kv.election("l").campaign, ""),
+            partial(kv.group("g").wait_for, 1),
+            partial(mirror.wait_for, 1),
+            kv.lock("l").acquire,
+            kv.queue("q").get,
+            watch.next,
+            lease.wait_until_lost,
+        ):
+            with pytest.raises(ValueError, match="timeout must be a non-negative"):
+                wait(timeout=-2)
 
 
 @pytest.mark.parametrize(("ttl", "seconds"), [(60.0, 60), (60.2, 61), (MINUTE, 60)])
@@ -98,25 +129,25 @@ def test_ttl_is_rounded_up_to_seconds(kv, ttl, seconds):
     kv.compare_and_swap("swap", None, "", ttl=ttl)
     kv.update("update", lambda _: "", ttl=ttl)
     kv.txn().then(Put("txn", "", ttl=ttl)).commit()
-    kv.put("granted", "", lease=kv.leases.grant(ttl))
+    kv.put("granted", "", lease=kv.grant_lease(ttl))
     with kv.lease(ttl) as lease, kv.lock("lock", ttl=ttl) as lock:
         kv.put("lease", "", lease=lease)
         assert kv.txn().when(Compare.lease("lease") == lease).then(Put("locked", "", lease=lock)).commit()
-        assert [granted_ttl(kv, entry.key) for entry in kv.get_prefix("")] == [seconds] * 8
+        assert [granted_ttl(kv, entry.key) for entry in kv.get("", prefix=True)] == [seconds] * 8
 
 
 def test_transaction_keeps_only_the_leases_that_it_uses(kv):
-    before = set(kv.leases.all())
+    before = set(kv.list_leases())
     kv.txn().then(Put("a", "", ttl=60), Put("b", "", ttl=60)).otherwise(Put("c", "", ttl=90)).commit()
-    assert set(kv.leases.all()) - before == {kv.get("a").lease} == {kv.get("b").lease}
-    kv.leases.revoke(kv.leases.time_to_live(kv.get("a").lease))
-    assert not kv.get_prefix("")
+    assert set(kv.list_leases()) - before == {kv.get("a").lease} == {kv.get("b").lease}
+    kv.revoke_lease(kv.get_lease(kv.get("a").lease))
+    assert not kv.get("", prefix=True)
 
 
 def test_none_and_timedelta_are_accepted(cluster, connect, kv):
     connect(cluster.endpoints, timeout=None, refresh_members=MINUTE).put("k", "", lease=None, ttl=None, timeout=MINUTE)
     instant = timedelta(milliseconds=1)
-    with kv.watch("k", timeout=MINUTE) as watch, kv.lease() as lease, kv.mirror("", check_interval=MINUTE) as mirror:
+    with kv.watch("k") as watch, kv.lease() as lease, kv.mirror("", check_interval=MINUTE) as mirror:
         assert watch.next(timeout=instant) is None
         assert not lease.wait_until_lost(timeout=instant)
         assert mirror.wait_for(kv.put("k", "").revision, timeout=MINUTE)
@@ -173,9 +204,9 @@ def test_codec_applies_to_every_operation(kv, codec, old, new, stored):
     txn = typed.txn().when(Compare.value("k") == new).then(Put("k", old), Get("k")).commit()
     assert txn.results[1][0].value == old
     assert typed.update("k", lambda value: new if value == old else None) == new
-    for entries in ([typed.get("k")], typed.get_many(["k"]), typed.get_prefix(""), typed.scan("")):
+    for entries in ([typed.get("k")], typed.get_many(["k"]), typed.get("", prefix=True), typed.scan("")):
         assert [entry.value for entry in entries] == [new]
-    assert [entry.key for entry in (*typed.get_prefix("", keys_only=True), *typed.scan("", keys_only=True))] == [
+    assert [entry.key for entry in (*typed.get("", prefix=True, keys_only=True), *typed.scan("", keys_only=True))] == [
         b"k"
     ] * 2
     with typed.mirror("") as mirror:
@@ -208,7 +239,8 @@ from typing import assert_type
 import kvclient, kvstore
 
 def takes_client(client: kvclient.Client) -> None:
-    assert_type(client.get_prefix("")[0].value, bytes)
+    assert_type(client.get("", prefix=True)[0].value, bytes)
+    assert_type(client.get("a", revision="15m"), kvclient.KeyValue[bytes] | None)
     client.txn().then(kvclient.Put("a", "text"), kvclient.Put("b", b"bytes")).commit()
     takes_client(client.namespace("a/"))
     text = client.namespace("a/", values=kvclient.TEXT)
@@ -232,9 +264,22 @@ def test_uncommitted_transaction_has_no_truth_value():
         bool(client.txn().when(Compare.exists("k")))
 
 
-def test_lock_needs_a_ttl(kv):
-    with pytest.raises(ValueError, match="ttl must be at least 1 second, got None"):
-        kv.lock("l", ttl=None)
+def test_ttl_of_zero_is_an_error_and_only_keys_may_have_none(kv):
+    writes = (
+        partial(kv.put, "k", ""),
+        partial(kv.compare_and_swap, "k", "", ""),
+        partial(kv.update, "k", lambda _: ""),
+        partial(Put, "k", ""),
+    )
+    named = (partial(create, "name") for create in (kv.lock, kv.rwlock, kv.election, kv.group, kv.queue))
+    leases = (kv.lease, kv.grant_lease, partial(kv.semaphore, "name", 1), *named)
+    for call, ttl in (*product(writes + leases, (0, timedelta())), *product(leases, [None])):
+        with pytest.raises(ValueError, match="ttl must be a positive"):
+            call(ttl=ttl)
+    assert kv.get("k") is None
+    for write in writes:
+        write(ttl=None)
+        assert not kv.get("k").lease
 
 
 def take_job(queue, **options) -> None:
@@ -244,11 +289,14 @@ def take_job(queue, **options) -> None:
         queue.get(**options)
 
 
-def test_timeout_of_a_queue_or_group_limits_its_waits(kv):
-    with pytest.raises((QueueEmpty, DeadlineExceeded)):  # the latter if a request is slow
-        take_job(kv.queue("q", timeout=0.3))
-    with pytest.raises(DeadlineExceeded):
-        kv.group("g", timeout=0.3).wait_for(1)
+def test_timeout_of_zero_does_not_wait_but_still_asks_the_server(kv):
+    with pytest.raises(QueueEmpty):
+        take_job(kv.queue("q"), timeout=0)
+    with pytest.raises(DeadlineExceeded, match="0 of 1 members"):
+        kv.group("g").wait_for(1, timeout=0)
+    assert kv.group("g").wait_for(0, timeout=0) == {}
+    revision, mirror = kv.put("k", "").revision, kv.mirror("")
+    assert [mirror.wait_for(revision, timeout=0), mirror.wait_for(2**62, timeout=0)] == [True, False]
 
 
 @pytest.mark.parametrize("key", ["q/jobs/report", "q/jobs/17", "q/jobs/jobs/0000000000000000017"])
@@ -258,7 +306,7 @@ def test_data_among_the_jobs_of_a_queue_is_an_error(kv, key):
         take_job(kv.queue("q"), timeout=0)
 
 
-@pytest.mark.parametrize("ttl", [0, 60])
+@pytest.mark.parametrize("ttl", [None, 60])
 def test_compare_and_swap_matches_json_that_another_program_wrote(kv, ttl):
     documents = kv.namespace("", values=JSON)
     kv.put("k", '{"b": 1, "a": 2}')

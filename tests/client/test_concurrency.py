@@ -16,7 +16,7 @@ ETCDCTL = shutil.which("etcdctl")
 
 def queue_length(client, name: str) -> int:
     """Count the contenders for a lock, including its holder."""
-    return client.get_prefix(f"{name}/", count_only=True).count
+    return client.get(f"{name}/", prefix=True, count_only=True).count
 
 
 def test_mutual_exclusion_and_increasing_fencing_tokens(client, endpoint):
@@ -41,7 +41,7 @@ def test_mutual_exclusion_and_increasing_fencing_tokens(client, endpoint):
     assert tokens == sorted(set(tokens))
     assert len(tokens) == 5
     assert queue_length(client, "job") == 0
-    assert client.leases.all() == ()
+    assert client.list_leases() == ()
 
 
 def test_acquire_and_release_without_a_with_block(client):
@@ -56,14 +56,14 @@ def test_acquire_and_release_without_a_with_block(client):
 def test_waiter_leaves_the_queue_on_timeout(client):
     with client.lock("job") as lock:
         with pytest.raises(NotAcquired, match=rf"job: not acquired within 0.1 s; blocked by {lock.key.decode()}"):
-            client.lock("job", wait=0.1).__enter__()
+            client.lock("job", timeout=0.1).__enter__()
         assert queue_length(client, "job") == 1
-    with client.lock("job", wait=0.0):
+    with client.lock("job", timeout=0.0):
         pass
 
 
 def test_locks_with_a_common_name_prefix_are_independent(client):
-    with client.lock("job"), client.lock("job2", wait=0.0), client.lock("jo", wait=0.0):
+    with client.lock("job"), client.lock("job2", timeout=0.0), client.lock("jo", timeout=0.0):
         pass
     with pytest.raises(ValueError, match="non-empty name"):
         client.lock("")
@@ -77,8 +77,8 @@ def test_waiter_fails_if_its_key_is_deleted(client, endpoint):
     with client.lock("job"), ThreadPoolExecutor(1) as pool:
         future = pool.submit(wait)
         block_until(lambda: queue_length(client, "job") == 2)
-        last = max(client.get_prefix("job/"), key=lambda kv: kv.create_revision)
-        client.delete_prefix("job/")
+        last = max(client.get("job/", prefix=True), key=lambda kv: kv.create_revision)
+        client.delete("job/", prefix=True)
         with pytest.raises(LeaseLost, match=f"job: {last.key.decode()} was deleted"):
             future.result()
 
@@ -90,11 +90,11 @@ def test_lock_interoperates_with_etcdctl(client, endpoint):
         other = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
         block_until(lambda: queue_length(client, "job") == 2)
         with pytest.raises(NotAcquired):
-            client.lock("job", wait=0.1).__enter__()
+            client.lock("job", timeout=0.1).__enter__()
         assert other.poll() is None
     out, _ = other.communicate(timeout=20)
     assert out == "etcdctl has it\n"
-    with client.lock("job", wait=20.0):
+    with client.lock("job", timeout=20.0):
         pass
 
 
@@ -106,7 +106,7 @@ def test_campaign_proclaim_and_observe(client, endpoint):
         assert next(leaders).value == b"ada"
         assert election.leader().value == b"ada"
         with pytest.raises(NotAcquired):
-            election.campaign("grace", wait=0.1).__enter__()
+            election.campaign("grace", timeout=0.1).__enter__()
         leadership.proclaim("ada, at work")
         assert next(leaders).value == b"ada, at work"
         assert election.leader().create_revision == leadership.fencing_token
@@ -151,7 +151,7 @@ async def test_lock_cancelled_while_enqueuing_leaves_no_key(endpoint, monkeypatc
             await asyncio.sleep(0)
         monkeypatch.undo()
 
-        async with client.lock("job", ttl=600, wait=30) as successor:
+        async with client.lock("job", ttl=600, timeout=30) as successor:
             assert successor.is_held
 
 
@@ -193,4 +193,4 @@ def test_threads_share_one_lock_object(client):
     client.put("n", "0")
     with ThreadPoolExecutor(4) as pool:
         assert len(set(pool.map(increment, range(8)))) == 8
-    assert (client.get("n").value, client.leases.all()) == (b"8", ())
+    assert (client.get("n").value, client.list_leases()) == (b"8", ())

@@ -32,7 +32,7 @@ CALLS = {
     "put with ttl": lambda client: client.put("b", "1", ttl=60),
     "lock": lambda client: enter_and_exit(client.lock("job")),
     "lease shorter than the outage": lambda client: enter_and_exit(client.lease(ttl=2)),
-    "grant": lambda client: client.leases.grant(60),
+    "grant": lambda client: client.grant_lease(60),
     "watch": lambda client: enter_and_exit(client.watch("a")),
     "members": lambda client: client.members(),
 }
@@ -102,7 +102,7 @@ async def test_calls_and_watches_abandon_a_connection_that_drops_all_packets(vir
         proxy.new_connections_to_black_hole = 1  # the first new connection gets no answer either
         await asyncio.gather(client.put("a", "1"), client.members(), client.put("c", "1", ttl=60))
         assert (await watch.next(timeout=WAIT_S)).value == b"1"
-        assert ((await client.get("a")).version, len(await client.leases.all())) == (1, 1)
+        assert ((await client.get("a")).version, len(await client.list_leases())) == (1, 1)
 
 
 @pytest.fixture
@@ -162,7 +162,7 @@ def test_unread_watch_does_not_block_large_messages(client):
     with client.watch("", prefix=True) as watch:
         for number, value in enumerate(values):
             client.put(str(number), value, timeout=WAIT_S)
-        assert [kv.value for kv in client.get_prefix("", timeout=WAIT_S).kvs] == values
+        assert [kv.value for kv in client.get("", prefix=True, timeout=WAIT_S).kvs] == values
         assert [watch.next(timeout=WAIT_S).value for _ in values] == values
 
 

@@ -15,7 +15,7 @@ INT64_MAX = 2**63 - 1
 def test_counter_is_decimal_text_and_keeps_its_lease(client) -> None:
     assert [client.incr("n"), client.incr("n", -6), client.incr("n", by=0)] == [1, -5, -5]
     assert client.get("n").value == b"-5"
-    lease_id = client.leases.grant(600).lease_id
+    lease_id = client.grant_lease(600).lease_id
     client.put("app/n", "41", lease=lease_id)
     assert client.namespace("app/").incr("n") == 42
     assert client.get("app/n").lease == lease_id

@@ -205,7 +205,7 @@ async def test_logging_in_again_keeps_watches_leases_and_writes(endpoint, caplog
         for _ in range(2):
             await app.get("a")
             await root.auth.change_password("app", "secret")  # revokes the user's tokens
-            assert await app.leases.keep_alive(lock.lease_id)
+            assert await app.renew_lease(lock.lease_id)
         done.set()
         await writers
         assert (await app.get("a")).version == len(revisions)

@@ -9,7 +9,6 @@ from kvclient._pool import ConnectionPool
 from kvclient._retry import Failure
 from kvclient.errors import Code
 
-from tests.frontend.helpers import serve
 from tests.waiting import WAIT_S
 
 pytestmark = pytest.mark.kv_cluster(nodes=1)
@@ -52,6 +51,8 @@ async def test_each_request_gets_only_the_remaining_time(client, monkeypatch):
             lambda: client.put("k", "", ttl=FOREVER_S),
             lambda: client.compare_and_swap("k", None, "", ttl=FOREVER_S),
             lambda: client.update("k", lambda _: "new"),
+            lambda: client.get("k", revision="0s"),
+            lambda: client.maintenance.compact("0s"),
             client.mirror("c/").start,
         ):
             timeouts.clear()
@@ -66,20 +67,19 @@ async def test_acquire_gives_up_at_any_step(client, monkeypatch):
         # The waiter makes five requests: it obtains a lease, joins the lock's queue, reads its place in the queue,
         # watches the key ahead of its own, and revokes the lease.
         for requests in range(5):
-            async with AsyncClient(client.endpoints, timeout=FOREVER_S) as waiter, asyncio.timeout(WAIT_S):
+            async with AsyncClient(client.endpoints, timeout=5) as waiter, asyncio.timeout(7):
                 lock = waiter.lock("job", ttl=FOREVER_S)
                 with monkeypatch.context() as patch:
                     begin_outage(patch, after_requests=requests)
-                    (outcome,) = await asyncio.gather(lock.acquire(timeout=0.15), return_exceptions=True)
-                # Once the waiter has seen the holder, an outage no longer matters. Before that, it is reported,
-                # unless a request ran out of time first.
-                assert outcome is False or (requests < 3 and isinstance(outcome, Unavailable)), (requests, outcome)
+                    (outcome,) = await asyncio.gather(lock.acquire(timeout=1), return_exceptions=True)
+                # Once the waiter has seen the holder, an outage no longer matters. Before that, it is reported.
+                assert isinstance(outcome, Unavailable) if requests < 3 else outcome is False, (requests, outcome)
                 assert not lock.locked()
 
 
 async def test_lock_released_during_an_outage_is_freed_afterwards(client, monkeypatch):
-    async with client:
-        lock = client.lock("job", ttl=FOREVER_S, timeout=0.3)
+    async with client, AsyncClient(client.endpoints) as holder:
+        lock = holder.lock("job", ttl=FOREVER_S)
         assert await lock.acquire(timeout=WAIT_S)
         with monkeypatch.context() as patch:
             begin_outage(patch, after_requests=0)
@@ -94,7 +94,13 @@ async def test_update_cancels_a_function_that_outlasts_the_timeout(client):
             await asyncio.wait_for(client.update("k", lambda _: asyncio.sleep(FOREVER_S), timeout=0.2), WAIT_S)
 
 
-async def test_acquire_returns_false_if_the_timeout_is_too_short_for_an_answer():
-    async with serve() as server, AsyncClient(server.endpoint) as client:
-        server.replica.lose_quorum()  # `server` is the real API on top of a fake replica
-        assert not await client.lock("job").acquire(timeout=0.05)
+async def test_timeout_of_none_waits_without_limit(virtual_cluster):
+    async with AsyncClient(virtual_cluster.endpoints) as client, client.mirror("") as mirror:
+        async with client.lock("job"), client.lock("permits"):
+            waits = asyncio.gather(
+                client.lock("job", timeout=1).acquire(timeout=None),
+                client.semaphore("permits", 1, timeout=1).acquire(timeout=-1),
+                mirror.wait_for(7, timeout=None),  # the revision of the second release
+            )
+            await asyncio.sleep(12)  # more than twice the client's timeout
+        assert await waits == [True] * 3

@@ -47,7 +47,7 @@ RANGE_OK = Respond(rpc.RangeResponse(header={"revision": 2}, kvs=[{"key": b"a", 
 WRITES = {
     "put": lambda client: client.put("a", "1"),
     "delete": lambda client: client.delete("a"),
-    "delete_prefix": lambda client: client.delete_prefix("a"),
+    "delete_prefix": lambda client: client.delete("a", prefix=True),
     "delete_range": lambda client: client.delete_range("a", "b"),
     "compare_and_swap": lambda client: client.compare_and_swap("a", "1", "2"),
     "put in a txn": lambda client: client.txn().when(Compare.exists("a")).otherwise(Put("a", "1")).commit(),
@@ -209,7 +209,7 @@ async def test_read_fails_over_from_stalled_server():
     with scripted_server(Hang()) as stalled, scripted_server(RANGE_OK) as healthy:
         async with AsyncClient([stalled.endpoint, healthy.endpoint]) as client:
             assert (await client.get("a")).value == b"1"
-            assert (await client.get_prefix("a")).kvs[0].value == b"1"
+            assert (await client.get("a", prefix=True)).kvs[0].value == b"1"
     assert (len(stalled.calls), len(healthy.calls)) == (1, 2)
 
 

@@ -18,7 +18,7 @@ def test_members_are_listed_and_watched(endpoint) -> None:
         with group.join({"port": 1}, member_id="z"):
             other = group.join([2])
             assert list(group.members().items()) == [("z", {"port": 1}), (other.member_id, [2])]
-            client.leases.revoke(other.lease_id)
+            client.revoke_lease(other.lease_id)
         assert [len(next(changes)) for _ in range(4)] == [1, 2, 1, 0]
         changes.close()
         assert list(changes) == []

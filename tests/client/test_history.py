@@ -30,7 +30,7 @@ def changes(events):
 
 
 def contents(client):
-    return {kv.key: kv.value for kv in client.get_prefix("")}
+    return {kv.key: kv.value for kv in client.get("", prefix=True)}
 
 
 def test_history_lists_puts_and_deletes_in_pages_that_never_split_a_revision(client, monkeypatch):
@@ -59,38 +59,41 @@ def test_history_starts_with_what_compaction_kept_and_errors_name_the_span(clien
 
 
 def test_rollback_is_one_write_that_spares_leased_keys_and_can_be_undone(client):
-    lease = client.leases.grant(600).lease_id
+    lease = client.grant_lease(600).lease_id
     app = client.namespace("app/", values=JSON)
     app.put("was-leased", 1, lease=lease)
     good = app.txn().then(Put("changed", 1), Put("deleted", 1), Put("same", 1)).commit().revision
     app.txn().then(Put("changed", 2), Put("created", 2), Put("same", 1), Put("leased", 2, lease=lease)).commit()
     app.delete("deleted")
     app.delete("was-leased")
-    assert [(item.key, item.old and item.old.value, item.new and item.new.value) for item in app.diff("c", good)] == [
+    assert [
+        (item.key, item.old and item.old.value, item.new and item.new.value)
+        for item in app.diff("c", good, prefix=True)
+    ] == [
         (b"changed", 1, 2),
         (b"created", None, 2),
     ]
     client.put("app/changed", "not JSON")
     bad, before = client.put("other", "x").revision, contents(client)
 
-    assert app.rollback("", good, dry_run=True).revision is None
-    result = app.rollback("", good)
+    assert app.rollback("", good, prefix=True, dry_run=True).revision is None
+    result = app.rollback("", good, prefix=True)
     assert (result.revision, result.leased_keys) == (bad + 1, (b"leased", b"was-leased"))
     assert contents(app) == {b"changed": 1, b"deleted": 1, b"same": 1, b"leased": 2}
-    assert app.rollback("", good).revision is None
-    app.rollback("", result.base_revision)
+    assert app.rollback("", good, prefix=True).revision is None
+    app.rollback("", result.base_revision, prefix=True)
     assert contents(client) == before
 
 
 def test_rollback_writes_nothing_if_the_prefix_changed_after_the_preview(client, monkeypatch):
-    def assert_conflict(method, *arguments):
+    def assert_conflict(method, *arguments, **options):
         client.put("a/same", "1")
         good = client.put("a/changed", "1").revision
         base = client.put("a/changed", "2").revision
-        getattr(client, method)(*arguments)
+        getattr(client, method)(*arguments, **options)
         before = contents(client)
         with pytest.raises(RollbackConflict, match=f"changed after revision {base}"):
-            client.rollback("a/", good, unchanged_since=base)
+            client.rollback("a/", good, prefix=True, unchanged_since=base)
         assert contents(client) == before
 
     assert_conflict("put", "a/same", "2")
@@ -102,16 +105,47 @@ def test_rollback_writes_nothing_if_the_prefix_changed_after_the_preview(client,
 
     monkeypatch.setattr(History, "_count", count_before_the_delete)
     assert_conflict("delete", "a/changed")
+    assert_conflict("put", "a/changed", "3", lease=client.grant_lease(600))
+
+
+def test_diff_and_rollback_take_an_exact_key_unless_told_otherwise(client):
+    good = client.put("limit", "1").revision
+    base = client.txn().then(Put("limit", "2"), Put("limit_burst", "2")).commit().revision
+    client.put("limit_burst", "3")
+    assert [item.key for item in client.diff("limit", good)] == [b"limit"]
+    client.rollback("limit", good, unchanged_since=base)
+    assert contents(client) == {b"limit": b"1", b"limit_burst": b"3"}
+
+
+def test_leased_keys_may_change_at_any_moment_of_a_rollback(client, endpoint, monkeypatch):
+    lease, commit = client.grant_lease(600), History._commit
+    for key in ("a/beats", "a/ends", "a/was-leased"):
+        client.put(key, "1", lease=lease)
+    good = client.put("a/k", "good").revision
+    client.put("a/was-leased", "2")
+    base = client.put("a/k", "bad").revision
+    client.put("a/was-leased", "3")
+    client.put("a/new", "1", lease=lease)
+    client.delete("a/ends")
+
+    async def beat_and_commit(history, plan, **options):
+        async with AsyncClient(endpoint, timeout=WAIT_S) as other:
+            await other.put("a/beats", "2", lease=lease)
+        return await commit(history, plan, **options)
+
+    monkeypatch.setattr(History, "_commit", beat_and_commit)
+    client.rollback("a/", good, prefix=True, unchanged_since=base)
+    assert contents(client) == {b"a/beats": b"2", b"a/k": b"good", b"a/new": b"1", b"a/was-leased": b"3"}
 
 
 @pytest.mark.parametrize(("count", "size"), [(129, 1), (2, 900_000)])
 def test_rollback_that_cannot_be_atomic_is_refused(client, count, size):
     for number in range(count):
         good = client.put(f"a/{number}", b"x" * size).revision
-    client.delete_prefix("a/")
+    client.delete("a/", prefix=True)
     for dry_run in (True, False):
         with pytest.raises(RollbackTooLarge, match=f"rollback of {count} keys"):
-            client.rollback("a/", good, dry_run=dry_run)
+            client.rollback("a/", good, prefix=True, dry_run=dry_run)
     assert not contents(client)
 
 
@@ -133,13 +167,13 @@ def test_ordinary_permissions_apply(address):
         root.auth.enable()
     with Client(address, user="reader", password="password", timeout=WAIT_S) as reader:
         assert changes(reader.history("a/", prefix=True)) == [(3, b"a/k", b"x")]
-        assert len(reader.diff("a/", 1)) == 1
+        assert len(reader.diff("a/", 1, prefix=True)) == 1
         for call in (
             lambda: list(reader.history("secret")),
             lambda: list(reader.history("", prefix=True)),
-            lambda: reader.diff("", 1),
-            lambda: reader.rollback("a/", 1, dry_run=True),
-            lambda: reader.rollback("a/", 1),
+            lambda: reader.diff("", 1, prefix=True),
+            lambda: reader.rollback("a/", 1, prefix=True, dry_run=True),
+            lambda: reader.rollback("a/", 1, prefix=True),
         ):
             with pytest.raises(PermissionDenied):
                 call()
@@ -163,17 +197,42 @@ def test_moments_are_times_or_durations_and_errors_name_the_span(address):
         moments = (second.time - timedelta(microseconds=1), naive, format_time(second.time), "1d", timedelta(0), "3")
         assert [client.revision_at(moment) for moment in moments] == [2, 3, 3, 1, 4, 3]
         assert list(client.history("k", since=second.time)) == [third]
-        assert [(item.old.value, item.new.value) for item in client.diff("", first.time, second.time)] == [(b"1", b"2")]
-        assert client.rollback("", first.time).to == 2
+        assert [(item.old.value, item.new.value) for item in client.diff("", first.time, second.time, prefix=True)] == [
+            (b"1", b"2")
+        ]
+        assert client.rollback("", first.time, prefix=True).to == 2
         client.maintenance.compact(3)
         span = f"; revisions 3 to 5 are available, from {format_time(second.time)} until 2"
         for moment in (first.time, "1d", 2, timedelta.max):
             with pytest.raises(Compacted, match=f"has been compacted{span}"):
-                client.rollback("", moment)
+                client.rollback("", moment, prefix=True)
         for moment in ("2999-01-01", timedelta(days=-1), 6):
             with pytest.raises(FutureRevision, match=f"is in the future{span}"):
-                client.diff("", moment)
+                client.diff("", moment, prefix=True)
         assert next(client.history("k")) == second
+
+
+def test_a_time_is_accepted_wherever_a_revision_is(connect, address):
+    client = connect(address)
+    first, second, third = put_apart(client, "1", "2", "3")
+    for moment in (second.time, format_time(second.time), str(second.revision)):
+        for read in (
+            [client.get("k", revision=moment)],
+            client.get("k", prefix=True, revision=moment),
+            client.get_many(["k"], revision=moment),
+            client.range("k", None, revision=moment),
+            client.scan("k", revision=moment),
+        ):
+            assert [kv.value for kv in read] == [b"2"]
+        assert client.maintenance.hash_kv(moment)[0].revision == second.revision
+    assert [client.get("k", revision=ago) for ago in ("15m", timedelta(0))] == [None, third.kv]
+    with client.watch("k", start_revision=first.time) as watch, client.mirror("") as mirror:
+        assert (watch.revision, next(watch).kv) == (first.revision, second.kv)
+        assert mirror.wait_for("0s", timeout=0)
+    assert next(client.watch("k", start_revision=str(second.revision))).kv == second.kv
+    client.maintenance.compact(second.time)
+    with pytest.raises(Compacted):
+        next(client.watch("k", start_revision=first.time))
 
 
 def test_rollback_to_a_time_before_the_first_write_is_refused(address):
@@ -181,9 +240,9 @@ def test_rollback_to_a_time_before_the_first_write_is_refused(address):
         client.put("k", "1")
         for moment, name in (("36h90s", "the time 1d12h1m30s ago"), ("2001-02-03T00:00Z", "2001-02-03T00:00:00.000Z")):
             with pytest.raises(OutOfRange, match=f"{name} is before the cluster's first write"):
-                client.rollback("", moment)
+                client.rollback("", moment, prefix=True)
         assert contents(client) == {b"k": b"1"}
-        client.rollback("", "1")
+        client.rollback("", "1", prefix=True)
         assert contents(client) == {}
 
 
@@ -205,7 +264,7 @@ async def test_async_client_shows_the_author_of_more_changes_than_one_request_ho
     async with AsyncClient(virtual_cluster.endpoints, user="root", password="password", timeout=WAIT_S) as client:
         for group in range(9):
             await client.txn().then(*(Put(f"{group}/{number}", "") for number in range(128))).commit()
-        await client.delete_prefix("")
+        await client.delete("", prefix=True)
         assert [change.author async for change in client.history("", prefix=True, since="1d")] == ["root"] * 2304
         assert await client.revision_at("0s") == 11
 
@@ -238,12 +297,28 @@ def test_command_line_takes_moments(address, monkeypatch):
     with Client(address, timeout=WAIT_S) as client:
         put_apart(client, "good", "bad")
     time = json.loads(cli.ok("-o", "json", "history", "k").splitlines()[0])["time"]
-    assert cli.ok("get", "k", "--at", time) == b"good\n"
-    assert "mutually exclusive" in cli("get", "k", "--at", time, "--rev", "2").err
-    assert "revisions 1 to 3 are available" in cli("get", "k", "--at", "2999-01-01").err
+    assert cli.ok("get", "k", "--rev", time) == b"good\n"
+    assert json.loads(cli.ok("export", "--rev", time))["value"] == "good"
+    assert cli.ok("hashkv", "--rev", time) == cli.ok("hashkv", "--rev", "2") != cli.ok("hashkv", "--rev", "0")
+    assert cli("watch", "k", "--rev", time, "--", "sh", "-c", "grep -q bad && exit 7").code == 7
+    assert "revisions 1 to 3 are available" in cli("get", "k", "--rev", "2999-01-01").err
     assert cli.ok("diff", "k", "--since", "1d").endswith(b"+bad\n")
     assert "to revision 2?" in cli("rollback", "k", "--to", time, stdin=b"y\n").err
     assert cli.ok("get", "k") == b"good\n"
+    cli.ok("compaction", "0s")
+    assert "compacted" in cli("get", "k", "--rev", "3").err
+
+
+def test_commands_take_an_exact_key_unless_told_otherwise(address, monkeypatch):
+    cli = CliRunner(monkeypatch, KV_ENDPOINTS=address)
+    for key in ("limit", "limit_burst"):
+        cli.ok("put", key, "1")
+    for command in (("diff", "--since", "1"), ("rollback", "--to", "1", "--dry-run")):
+        assert b"limit_burst" not in cli.ok(*command, "limit")
+        assert b"limit_burst" in cli.ok(*command, "limit", "--prefix")
+        assert cli(*command, "").code == 2
+    cli.ok("rollback", "limit", "--to", "1", "--yes")
+    assert cli.ok("get", "--prefix", "", "--keys-only") == b"limit_burst\n"
 
 
 def test_command_line_escapes_values_and_asks_before_a_rollback(address, monkeypatch):

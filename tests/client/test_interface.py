@@ -23,10 +23,9 @@ from kvclient import (
     TxnResult,
     __version__,
     auth,
+    cluster,
     concurrency,
-    lease,
     maintenance,
-    membership,
 )
 from kvclient._update import AsyncUpdater, Updater
 from kvproto.command_pb2 import Entry, PublishMember
@@ -58,9 +57,8 @@ def public_signatures(cls: type) -> dict[str, str]:
         *((kvclient, name) for name in ("Semaphore", "ReadWriteLock", "Group", "GroupMember", "Queue", "Job")),
         (kvclient, "Namespace"),
         (auth, "Auth"),
-        (lease, "Leases"),
         (maintenance, "Maintenance"),
-        (membership, "Membership"),
+        (cluster, "Cluster"),
     ],
 )
 def test_sync_and_async_signatures_match(module, name):
@@ -91,6 +89,36 @@ def test_application_code_runs_on_the_calling_thread(server):
     assert set(threads) == {threading.get_ident()}
 
 
+def test_argument_errors_name_the_blocking_class(server):
+    with kvclient.Client(server.endpoint) as client:
+        for call, name in (
+            (client.get, "Client.get"),
+            (client.put, "Client.put"),
+            (client.scan, "Client.scan"),
+            (lambda: client.lock("a", unknown=1), "Client.lock"),
+            (client.auth.add_user, "Auth.add_user"),
+        ):
+            with pytest.raises(TypeError, match=rf"^{name}\(\)"):
+                call()
+        with pytest.raises(TypeError, match=r"^keys and values"):
+            client.put(1, "")
+
+
+def test_update_passes_on_what_its_function_raises(server):
+    with kvclient.Client(server.endpoint) as client:
+        with pytest.raises(StopIteration):
+            client.update("a", lambda _: next(iter(())))
+        with pytest.raises(RuntimeError):  # what Python makes of it in the application's own generator
+            client.update("a", lambda _: b"".join(next(iter(())) for _ in "a"))
+
+
+def test_every_error_is_exported():
+    errors = {
+        name for name, each in vars(kvclient.errors).items() if inspect.isclass(each) and issubclass(each, Exception)
+    }
+    assert errors <= set(kvclient.errors.__all__) <= set(kvclient.__all__)
+
+
 def test_namespace_stands_in_for_a_client(client):
     with client.namespace("shop/") as shop:
         assert shop.endpoints == client.endpoints
@@ -112,11 +140,11 @@ def test_read_only_transaction_is_not_proposed(client, server):
 
 def test_linearizable_unless_serializable(client, server):
     client.get("a")
-    client.get_prefix("a")
+    client.get("a", prefix=True)
     client.range("a", None)
     assert server.replica.read_index_requests == 3
     client.get("a", serializable=True)
-    client.get_prefix("a", serializable=True)
+    client.get("a", prefix=True, serializable=True)
     client.range("a", None, serializable=True)
     assert server.replica.read_index_requests == 3
 
@@ -206,13 +234,15 @@ def test_rejections_preserve_the_server_message(client, server):
         (lambda client: client.put(1, "1"), TypeError),
         (lambda client: client.put("a", "1", lease=7, ttl=60), ValueError),
         (lambda client: client.put("a", None), TypeError),
-        (lambda client: client.get("a", revision="1"), TypeError),
+        (lambda client: client.get("a", revision=1.5), TypeError),
+        (lambda client: client.get("a", revision="yesterday"), ValueError),
+        (lambda client: client.get("a", limit=1), TypeError),
         (lambda client: client.get("a", revision=2**63), ValueError),
         (lambda client: client.get("a", timeout=0), ValueError),
         (lambda client: client.get("a", timeout=float("nan")), ValueError),
         (lambda client: client.put("a", "1", timeout=float("inf")), ValueError),
         (lambda client: client.status(timeout=-1), ValueError),
-        (lambda client: client.get_prefix("a", rev=2), TypeError),
+        (lambda client: client.get("a", prefix=True, rev=2), TypeError),
         (lambda client: client.range("a", ""), ValueError),
         (lambda client: client.range("a", b"\0"), ValueError),
         (lambda client: client.delete_range("a", ""), ValueError),

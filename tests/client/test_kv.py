@@ -70,7 +70,7 @@ def test_prefixes(client):
         client.put(key, "")
 
     def keys(prefix, **options):
-        return [item.key for item in client.get_prefix(prefix, **options)]
+        return [item.key for item in client.get(prefix, prefix=True, **options)]
 
     assert keys("user/") == [b"user/1", b"user/2"]
     assert keys("user/", descending=True, limit=1) == [b"user/2"]
@@ -79,8 +79,8 @@ def test_prefixes(client):
     assert keys(b"\xff\xff") == [b"\xff\xff1"]
     assert keys("") == [b"user/1", b"user/2", b"user0", b"\xff", b"\xff\xff1"]
     assert keys("missing") == []
-    assert client.get_prefix("user/", count_only=True).count == 2
-    assert client.get_prefix("user/", keys_only=True).kvs[0].value == b""
+    assert client.get("user/", prefix=True, count_only=True).count == 2
+    assert client.get("user/", prefix=True, keys_only=True).kvs[0].value == b""
 
 
 def test_deletes(client):
@@ -89,11 +89,11 @@ def test_deletes(client):
 
     assert client.delete("a") == DeleteResult(deleted=1, revision=8)
     assert client.delete("a") == DeleteResult(deleted=0, revision=8)
-    assert client.delete_prefix("c/") == DeleteResult(deleted=2, revision=9)
+    assert client.delete("c/", prefix=True) == DeleteResult(deleted=2, revision=9)
     assert client.delete_range("b", "d") == DeleteResult(deleted=1, revision=10)
     assert client.delete_range("e", None) == DeleteResult(deleted=1, revision=11)
-    assert [item.key for item in client.get_prefix("")] == [b"d"]
-    assert client.delete_prefix("").deleted == 1
+    assert [item.key for item in client.get("", prefix=True)] == [b"d"]
+    assert client.delete("", prefix=True).deleted == 1
 
 
 def test_compare_and_swap(client):
@@ -173,7 +173,7 @@ def test_scan_reads_a_single_revision(client):
     keys = []
     for kv in client.scan("k/"):
         if not keys:
-            client.delete_prefix("k/")
+            client.delete("k/", prefix=True)
             client.put("k/9999", "too late")
         keys.append(kv.key)
     assert keys == [b"k/%04d" % number for number in range(1000)]

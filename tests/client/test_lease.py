@@ -29,7 +29,7 @@ async def test_keep_alive_outlasts_the_ttl(endpoint):
     async with AsyncClient(endpoint) as client, client.lease(5) as lease:
         await asyncio.sleep(6)
         assert lease.is_held
-        assert (await client.leases.time_to_live(lease.lease_id)).ttl_s > 0
+        assert (await client.get_lease(lease.lease_id)).ttl_s > 0
 
 
 def test_wait_until_lost_times_out(client):
@@ -41,7 +41,7 @@ def test_revoked_lease_raises_lease_lost(client):
 
     def work() -> None:
         with client.lease(9) as lease:  # the next renewal, after a third of this time, finds it revoked
-            client.leases.revoke(lease.lease_id)
+            client.revoke_lease(lease.lease_id)
             assert lease.wait_until_lost()
             assert not lease.is_held
 
@@ -72,23 +72,23 @@ async def test_lease_is_lost_when_the_client_closes_right_after_the_grant():
 
 
 def test_low_level_lease_calls(client):
-    lease = client.leases.grant(60)
+    lease = client.grant_lease(60)
     assert lease.granted_ttl_s == 60
     client.put("a", "1", lease=lease.lease_id)
-    status = client.leases.time_to_live(lease.lease_id, keys=True)
+    status = client.get_lease(lease.lease_id, keys=True)
     assert (status.lease_id, status.granted_ttl_s, status.keys) == (lease.lease_id, 60, (b"a",))
     assert 0 < status.ttl_s <= 60
-    assert client.leases.keep_alive(lease.lease_id) == 60
-    assert client.leases.all() == (lease.lease_id,)
-    assert client.leases.revoke(lease.lease_id) == 3  # the revision that deleted the key
+    assert client.renew_lease(lease.lease_id) == 60
+    assert client.list_leases() == (lease.lease_id,)
+    assert client.revoke_lease(lease.lease_id) == 3  # the revision that deleted the key
     assert client.get("a") is None
 
 
 def test_unknown_lease(client):
-    assert client.leases.time_to_live(7) is None
-    assert client.leases.keep_alive(7) == 0
+    assert client.get_lease(7) is None
+    assert client.renew_lease(7) == 0
     with pytest.raises(NotFound, match="etcdserver: requested lease not found"):
-        client.leases.revoke(7)
+        client.revoke_lease(7)
     with pytest.raises(NotFound, match="etcdserver: requested lease not found"):
         client.put("a", "1", lease=7)
 
@@ -99,7 +99,7 @@ def test_held_lease_cannot_be_acquired_again(connect, server):
 
 
 def test_ttl_must_be_positive(client):
-    with pytest.raises(ValueError, match="at least 1 second"):
+    with pytest.raises(ValueError, match="must be a positive"):
         client.lease(0)
 
 
@@ -108,7 +108,7 @@ async def test_lease_loss_cancels_the_async_block(endpoint):
 
     async def work(client: AsyncClient) -> None:
         async with client.lease(TTL_S) as lease:
-            await client.leases.revoke(lease.lease_id)
+            await client.revoke_lease(lease.lease_id)
             steps.append("revoked")
             await asyncio.Event().wait()
             steps.append("continued")
@@ -122,10 +122,10 @@ async def test_lease_loss_cancels_the_async_block(endpoint):
 async def test_put_with_ttl_expires(endpoint):
     async with AsyncClient(endpoint) as client, client.watch("session", start_revision=3) as watch:
         await client.put("session", "ada", ttl=5)  # revision 2
-        (lease,) = await client.leases.all()
+        (lease,) = await client.list_leases()
         assert (await client.get("session")).lease == lease
         assert await anext(watch) == Event(b"session", revision=3, kv=None)  # a deletion
-        assert await client.leases.all() == ()
+        assert await client.list_leases() == ()
 
 
 def test_compare_and_swap_with_ttl(client):
@@ -134,12 +134,12 @@ def test_compare_and_swap_with_ttl(client):
     assert client.compare_and_swap("leader", "ada", "grace", ttl=60) is True
     item = client.get("leader")
     assert item.value == b"grace"
-    assert client.leases.time_to_live(item.lease).granted_ttl_s == 60
-    assert len(client.leases.all()) == 2, "each swap obtains a lease, and only the failed swap revokes it"
+    assert client.get_lease(item.lease).granted_ttl_s == 60
+    assert len(client.list_leases()) == 2, "each swap obtains a lease, and only the failed swap revokes it"
 
 
 def test_transaction_put_with_lease(client):
-    lease = client.leases.grant(60).lease_id
+    lease = client.grant_lease(60).lease_id
     client.txn().then(Put("a", "1", lease=lease)).commit()
     assert client.get("a").lease == lease
 

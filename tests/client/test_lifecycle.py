@@ -31,7 +31,7 @@ def test_threads_share_a_client(server, connect):
 
     with ThreadPoolExecutor(16) as pool:
         list(pool.map(work, range(16)))
-    assert (server.proposed_writes, client.get_prefix("", count_only=True).count) == (160, 160)
+    assert (server.proposed_writes, client.get("", prefix=True, count_only=True).count) == (160, 160)
     assert len(getattr(client, "_inner", client)._connections._pool.channels) == 1
 
 
@@ -97,7 +97,7 @@ def test_close_racing_with_calls_raises_only_client_closed(server):
 async def test_tasks_share_a_client():
     async with serve() as server, AsyncClient(server.endpoint, timeout=WAIT_S) as client:
         await asyncio.gather(*(client.put(f"{number:03}", str(number)) for number in range(200)))
-        assert len((await client.get_prefix("")).kvs) == 200
+        assert len((await client.get("", prefix=True)).kvs) == 200
         assert len(client._connections._pool.channels) == 1
 
     assert sum(len(entry.put_batch.keys) or 1 for entry in server.replica.proposed) == 200
@@ -222,7 +222,7 @@ with kvclient.Client(sys.argv[1], timeout=100) as client:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("call", ["client.put('a', '1')", "client.get('a')", "client.get_prefix('')"])
+@pytest.mark.parametrize("call", ["client.put('a', '1')", "client.get('a')", "client.get('', prefix=True)"])
 def test_client_is_usable_after_keyboard_interrupt(server, call):
     server.lose_quorum()
     with stream_server(on_batch=ignore_batch) as stalled:
@@ -325,7 +325,7 @@ with kvclient.Client(sys.argv[1], timeout=100) as client:
         except KeyboardInterrupt:
             interrupts += 1
         client.put("main", "1")  # otherwise abandoned calls arrive faster than a busy machine can answer them
-    print(interrupts > 0, client.get_prefix("", count_only=True).count >= 600)
+    print(interrupts > 0, client.get("", prefix=True, count_only=True).count >= 600)
 """
 
 

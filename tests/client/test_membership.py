@@ -17,27 +17,27 @@ def member_at(endpoint: str, *, is_learner: bool = False) -> Member:
 
 def test_learner_is_added_updated_and_removed(connect, endpoint):
     client = connect(endpoint, timeout=WAIT_S)
-    added = client.membership.add("127.0.0.1:1", learner=True)
+    added = client.cluster.add_member("127.0.0.1:1", learner=True)
     assert (added.peer_urls, added.role, added.name) == (("http://127.0.0.1:1",), "learner", "")
     with pytest.raises(FailedPrecondition, match="already exist"):
-        client.membership.add("http://127.0.0.1:1", learner=True)
+        client.cluster.add_member("http://127.0.0.1:1", learner=True)
     with pytest.raises(InvalidArgument):
-        client.membership.add("no-port")
+        client.cluster.add_member("no-port")
     with pytest.raises(FailedPrecondition, match="in sync with leader"):
-        client.membership.promote(added.member_id)
-    client.membership.update(added.member_id, "127.0.0.1:2")
+        client.cluster.promote_member(added.member_id)
+    client.cluster.update_member(added.member_id, "127.0.0.1:2")
     assert ("http://127.0.0.1:2",) in [member.peer_urls for member in client.members()]
-    client.membership.remove(added.member_id)
+    client.cluster.remove_member(added.member_id)
     assert len(client.members()) == 1
     with pytest.raises(NotFound):
-        client.membership.remove(added.member_id)
+        client.cluster.remove_member(added.member_id)
 
 
 def test_removal_that_would_lose_the_quorum_is_refused(kv_cluster, kv_client):
     dead, alive = set(kv_cluster.node_ids) - {kv_cluster.leader()}
     kv_cluster.kill(dead)
     with pytest.raises(Unavailable, match=f"not responding: {dead}"):
-        kv_client.membership.remove(alive, timeout=WAIT_S)
+        kv_client.cluster.remove_member(alive, timeout=WAIT_S)
     block_until(lambda: [m.member_id for m in kv_client.members() if not m.is_reachable] == [dead])
     kv_cluster.kill(alive)
     # `is_reachable` says whether a member answers the leader, so it is None (unknown) without a leader.

@@ -16,7 +16,7 @@ def endpoints():
 @pytest.fixture
 def client(connect, endpoints):
     client = connect(endpoints, timeout=WAIT_S)
-    client.delete_prefix("")
+    client.delete("", prefix=True)
     return client
 
 
@@ -31,16 +31,16 @@ def test_ranges_stay_inside(client, prefix, outside):
     client.txn().then(*(Put(key, "outside") for key in outside)).commit()
     view, inside = client.namespace(prefix), [b"a", b"m/m", b"\xff\xff"]
     for delete_all in (
-        lambda: view.delete_prefix(""),
+        lambda: view.delete("", prefix=True),
         lambda: view.delete_range("", None),
         lambda: view.txn().then(Delete("", prefix=True)).commit(),
     ):
         view.txn().then(*(Put(key, "inside") for key in inside)).commit()
-        assert keys(view.get_prefix("")) == keys(view.range("", None)) == keys(view.scan("")) == inside
+        assert keys(view.get("", prefix=True)) == keys(view.range("", None)) == keys(view.scan("")) == inside
         assert keys(view.range("b", "n")) == [b"m/m"]
-        assert keys(view.get_prefix(b"\xff")) == [b"\xff\xff"]
+        assert keys(view.get(b"\xff", prefix=True)) == [b"\xff\xff"]
         delete_all()
-        assert keys(client.get_prefix("")) == outside
+        assert keys(client.get("", prefix=True)) == outside
 
 
 def test_keys_transactions_watches_and_mirrors(client):
@@ -65,7 +65,7 @@ def test_keys_transactions_watches_and_mirrors(client):
 
 def test_locks_and_elections(client):
     view = client.namespace("a/")
-    with view.lock("job") as lock, client.lock("job", wait=0):
+    with view.lock("job") as lock, client.lock("job", timeout=0):
         assert not client.lock("a/job").acquire(blocking=False)
         assert view.txn().when(Compare.create(lock.key) == lock.fencing_token).commit().succeeded
     election = view.election("primary")

@@ -5,13 +5,13 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from kvclient import AsyncClient, Client, FailedPrecondition, LeaseLost, NotAcquired
+from kvclient import AsyncClient, Client, FailedPrecondition, LeaseLost
 
 from tests.waiting import WAIT_S, block_until
 
 
 def contenders(client, name: str) -> int:
-    return client.get_prefix(f"{name}/", count_only=True).count
+    return client.get(f"{name}/", prefix=True, count_only=True).count
 
 
 def test_semaphore_admits_its_limit_in_arrival_order(endpoint) -> None:
@@ -38,14 +38,13 @@ def test_semaphore_admits_its_limit_in_arrival_order(endpoint) -> None:
             event.set()
         tokens = [holder.result() for holder in holders]
         assert tokens == sorted(set(tokens))
-        assert client.leases.all() == ()
+        assert client.list_leases() == ()
 
 
 def test_permits_can_be_taken_and_returned_one_by_one(client) -> None:
-    semaphore = client.semaphore("s", 2, wait=0.1)
+    semaphore = client.semaphore("s", 2, timeout=0.1)
     assert [semaphore.acquire(blocking=False) for _ in range(3)] == [True, True, False]
-    with pytest.raises(NotAcquired):
-        semaphore.acquire()
+    assert not semaphore.acquire()
     semaphore.release()
     semaphore.release()
     assert contenders(client, "s") == 0
@@ -66,13 +65,13 @@ async def test_lost_permit_cancels_its_block_and_admits_the_next(endpoint) -> No
             async with semaphore as permit:
                 assert await semaphore.acquire()  # leaving the block must not return this one
                 waiters.append(asyncio.create_task(semaphore.acquire(timeout=WAIT_S)))
-                await client.leases.revoke(permit.lease_id)
+                await client.revoke_lease(permit.lease_id)
                 await asyncio.sleep(WAIT_S)
 
         with pytest.raises(LeaseLost):
             await hold_until_lost()
         assert await waiters[0]
-        assert (await client.get_prefix("s/")).count == 2
+        assert (await client.get("s/", prefix=True)).count == 2
 
 
 def test_readers_share_but_do_not_pass_a_waiting_writer(endpoint) -> None:

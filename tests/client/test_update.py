@@ -22,7 +22,7 @@ def test_concurrent_updates_are_each_applied_once(connect, server) -> None:
 
 
 def test_lease_is_kept_and_none_deletes(client) -> None:
-    lease_id = client.leases.grant(600).lease_id
+    lease_id = client.grant_lease(600).lease_id
     client.put("n", "1", lease=lease_id)
     assert client.update("n", increment) == b"2"
     assert client.get("n").lease == lease_id

@@ -27,8 +27,8 @@ def test_jobs_are_taken_in_order_and_leave_nothing_behind(client) -> None:
     for job in jobs:
         with job:
             pass
-    assert [kv.key for kv in client.get_prefix("")] == [b"app/q/sequence"]
-    assert client.leases.all() == ()
+    assert [kv.key for kv in client.get("", prefix=True)] == [b"app/q/sequence"]
+    assert client.list_leases() == ()
 
 
 def test_failing_job_returns_to_the_front_and_is_then_set_aside(client) -> None:
@@ -50,12 +50,12 @@ def test_job_of_a_dead_worker_goes_to_a_waiting_one_until_it_is_set_aside(client
     first = queue.get()
     with ThreadPoolExecutor(1) as pool:
         waiting = pool.submit(queue.get, timeout=WAIT_S)
-        client.leases.revoke(first.lease_id)
+        client.revoke_lease(first.lease_id)
         second = waiting.result()
     with pytest.raises(LeaseLost):
         first.finish()
     assert (second.attempt, queue.size()) == (2, 1)
-    client.leases.revoke(second.lease_id)
+    client.revoke_lease(second.lease_id)
     with pytest.raises(QueueEmpty):
         queue.get(timeout=0)
     assert queue.failed() == {job_id: b"job"}

@@ -183,7 +183,9 @@ def check_test_keys_on_all_nodes(cluster: LocalCluster, *, value: int) -> None:
     cluster.wait_settled(*cluster.node_ids)
     for node_id in cluster.node_ids:
         with connect(cluster, node_id) as client:
-            assert [kv.value for kv in client.get_prefix("key/", serializable=True)] == [b"%d" % value] * TEST_KEY_COUNT
+            assert [kv.value for kv in client.get("key/", prefix=True, serializable=True)] == [
+                b"%d" % value
+            ] * TEST_KEY_COUNT
 
 
 def restart_to_drop_send_queues(cluster: LocalCluster) -> None:

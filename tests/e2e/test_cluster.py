@@ -95,4 +95,4 @@ def test_killed_leader_rejoins_as_follower(cluster: LocalCluster) -> None:
 
     assert cluster.wait_settled() != leader
     with connect(cluster, leader) as client:
-        assert [kv.value for kv in client.get_prefix("key/")] == [b"1"] * TEST_KEY_COUNT
+        assert [kv.value for kv in client.get("key/", prefix=True)] == [b"1"] * TEST_KEY_COUNT

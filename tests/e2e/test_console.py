@@ -81,7 +81,7 @@ def test_failure_tolerance_on_a_follower(page):
     with InProcessCluster(**TIMING) as cluster, Client(cluster.endpoints, timeout=60) as client:
         client.put("survivor", "1")
         cluster.add(learner=True)
-        client.membership.add("127.0.0.1:1")  # a future voter that never starts
+        client.cluster.add_member("127.0.0.1:1")  # a future voter that never starts
         leader = cluster.leader()
         follower, other = {1, 2, 3} - {leader}
         page.goto(f"http://{cluster.endpoint(follower)}/ui")
@@ -217,7 +217,7 @@ def test_leases_and_lock_holders(page, client):
     # Columns: name, holder's lease, value, fencing token (the key's create revision), number of waiters.
     expect(page.locator("#locks td")).to_have_text(["jobs", f"{LARGEST_ID:x}", "", "2", "1"])
     expect(page.locator("#lease-list tbody tr")).to_contain_text(["jobs/1", "too many to list", "of 900 s"])
-    client.leases.revoke(LARGEST_ID)
+    client.revoke_lease(LARGEST_ID)
     expect(page.locator("#locks td")).to_have_text(["jobs", "1", "", "3", "0"])
 
 

@@ -93,7 +93,7 @@ def test_node_votes_again_after_log_corruption(cluster: LocalCluster, tmp_path: 
         cluster.wait_started(other)
         with client_per_node(cluster) as clients:
             for client in clients.values():
-                assert {kv.value for kv in retry(client.get_prefix, "key/")} == {b"%d" % (100 + round_)}
+                assert {kv.value for kv in retry(client.get, "key/", prefix=True)} == {b"%d" % (100 + round_)}
 
 
 def test_leader_detects_rolled_back_data_directory(cluster: LocalCluster, tmp_path: Path) -> None:

@@ -109,8 +109,8 @@ def test_clients_fail_over_during_verification(tmp_path: Path) -> None:
         for pipelined in (True, False):  # kvstore's stream of batched calls, then etcd's unary RPCs
             with connect(cluster, victim, *peers_of(cluster, victim), pipelined=pipelined) as client:
                 client.put("key/0", "0")
-                assert [kv.value for kv in client.get_prefix("key/", serializable=True)] == expected
-                assert [kv.value for kv in client.get_prefix("key/")] == expected
+                assert [kv.value for kv in client.get("key/", prefix=True, serializable=True)] == expected
+                assert [kv.value for kv in client.get("key/", prefix=True)] == expected
         hold.unlink()
 
         check_rebuilt(cluster, victim, value=0)

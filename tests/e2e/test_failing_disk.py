@@ -125,7 +125,7 @@ def test_io_error_at_startup_names_the_file(tmp_path: Path, disk: FailingDisk) -
             disk.repair()
             cluster.restart(1)
             with connect(cluster, 1) as client:
-                assert client.get_prefix("key/", count_only=True).count == number
+                assert client.get("key/", prefix=True, count_only=True).count == number
                 client.put(f"key/{number}", "value")
 
 

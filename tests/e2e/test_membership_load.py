@@ -73,7 +73,7 @@ def check_history(cluster: LocalCluster, load: MixedLoad) -> None:
             client.watch("", prefix=True, start_revision=2) as watch,
         ):
             # The first write has revision 2, and each revision has one event.
-            events = [next(watch) for _ in range(client.get_prefix("").revision - 1)]
+            events = [next(watch) for _ in range(client.get("", prefix=True).revision - 1)]
         assert not puts - {(event.revision, event.key, event.value) for event in events}
     with connect(cluster) as client:
         ((error, _hash),) = {(result.error, result.hash) for result in client.maintenance.hash_kv()}
@@ -92,7 +92,7 @@ def test_cluster_grows_and_shrinks_until_no_original_node_is_left(tmp_path: Path
     ):
         load = MembershipAwareLoad(cluster, pause_s=0.03)  # the mean pause between a client's operations
         # Record the put of the lock's key, because the linearizability check must know the write behind every revision.
-        (holder,) = client.get_prefix("lock/")
+        (holder,) = client.get("lock/", prefix=True)
         operation = load.recorder.record_invocation("lock", Put(holder.key, holder.value), at=time.monotonic())
         load.recorder.record_return(operation, Response(holder.mod_revision), at=time.monotonic())
         revisions = [holder.mod_revision]
@@ -100,7 +100,7 @@ def test_cluster_grows_and_shrinks_until_no_original_node_is_left(tmp_path: Path
         def check_progress() -> None:
             load.wait_for_progress()
             block_until(lambda: set(client.endpoints) == set(cluster.endpoints))
-            holders = client.get_prefix("lock/")
+            holders = client.get("lock/", prefix=True)
             assert lock.is_held
             assert list(holders) == [holder]
             while revisions[-1] < holders.revision:

@@ -66,4 +66,4 @@ def test_no_write_fails_while_peer_tls_is_turned_on(nodes: dict[int, Node], tmp_
     for node in members.values():
         assert all(member.peerURLs[0].startswith("https://") for member in node.member_rpc("List").members)
         with Client(node.client_address, timeout=WAIT_S) as client:
-            assert len(client.get_prefix("key/")) == len(written)
+            assert len(client.get("key/", prefix=True)) == len(written)

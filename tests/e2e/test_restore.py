@@ -159,13 +159,13 @@ def test_restore_ends_leases_locks_and_elections(single_node: LocalCluster, monk
         leaders = clients[3].election("election").observe()
         assert next(leaders).value == b"me"
         observer = pool.submit(next, leaders)
-        manually_renewed_lease = clients[4].leases.grant(TTL_S).lease_id
+        manually_renewed_lease = clients[4].grant_lease(TTL_S).lease_id
         command = [script_path("kv-client"), "--endpoints", single_node.endpoint(1), "--timeout", str(WAIT_S)]
         command += ["lock", "lock", "--ttl", str(TTL_S)]
         waiter = stack.enter_context(subprocess.Popen(command, stderr=subprocess.PIPE, text=True))
         stack.callback(waiter.kill)
         # The lock's holder and the waiting process each have a key under this prefix.
-        block_until(lambda: clients[4].get_prefix("lock/").count == 2)
+        block_until(lambda: clients[4].get("lock/", prefix=True).count == 2)
 
         restore_all(single_node, back_up(single_node))
 
@@ -178,7 +178,7 @@ def test_restore_ends_leases_locks_and_elections(single_node: LocalCluster, monk
         with pytest.raises(ClusterChanged):
             observer.result(WAIT_S)
         with pytest.raises(ClusterChanged):
-            clients[4].leases.keep_alive(manually_renewed_lease)
+            clients[4].renew_lease(manually_renewed_lease)
         assert "cluster id changed" in waiter.communicate(timeout=WAIT_S)[1]
         assert waiter.returncode == ExitCode.FAILED
         for client in clients:

@@ -137,7 +137,7 @@ def test_member_joins_with_kubeadm_certificates(tmp_path):
         start("a", a, a_peer, f"a={a_peer}", "new")
         with Client(a, timeout=WAIT_S, **files) as client:
             client.put("key", "value")
-            client.membership.add(b_peer)
+            client.cluster.add_member(b_peer)
         start("b", b, b_peer, f"a={a_peer},b={b_peer}", "existing")
         with Client(b, timeout=WAIT_S, **files) as client:
             assert client.get("key").value == b"value"

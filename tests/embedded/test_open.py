@@ -148,10 +148,10 @@ def test_processes_share_one_supervised_node(data, start_user):
     parent, survivor, other = sorted(users, key=lambda user: user.pid != node.ppid())
     parent.kill()
     ask(other, "kv.close()")
-    assert ask(survivor, "kv.get_prefix('key/').count") == "3"
+    assert ask(survivor, "kv.get('key/', prefix=True).count") == "3"
     assert nodes_of(data) == [node]
     kill_node(data)
-    assert ask(survivor, "kv.get_prefix('key/').count") == "3"
+    assert ask(survivor, "kv.get('key/', prefix=True).count") == "3"
     survivor.kill()  # the fixture checks that the node ends
 
 

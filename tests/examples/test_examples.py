@@ -83,7 +83,7 @@ def test_fibonacci_workers_agree_after_leader_failure(
             kv_cluster.partition(leader, set(kv_cluster.node_ids) - {leader})
         fault_injected.set()
     kv_cluster.heal()
-    counts = fibonacci.verify_sequence(kv_client.get_prefix(fibonacci.PREFIX, timeout=30).kvs, terms=60)
+    counts = fibonacci.verify_sequence(kv_client.get(fibonacci.PREFIX, prefix=True, timeout=30).kvs, terms=60)
     # Each worker returns how many terms it wrote, which must match the authors recorded in the store.
     assert {name: worker.result() for name, worker in workers.items() if worker.result()} == counts
 
@@ -112,7 +112,7 @@ def test_deposed_leader_cannot_write(kv_client: Client) -> None:
             assert ada.is_held  # The old leader has not noticed the deletion.
             assert not append_entry(kv_client, ada, "Ada")
             assert append_entry(kv_client, bob, "Bob")
-    assert [entry.value for entry in kv_client.get_prefix(JOURNAL)] == [b"Ada", b"Bob"]
+    assert [entry.value for entry in kv_client.get(JOURNAL, prefix=True)] == [b"Ada", b"Bob"]
 
 
 def test_journal_verification_detects_stale_and_shared_tokens() -> None:

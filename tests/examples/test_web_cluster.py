@@ -104,7 +104,7 @@ def test_no_order_is_lost_or_counted_twice_when_copies_are_killed(tmp_path: Path
             each.result()
         block_until(lambda: (copies[0].request("/") or {}).get("waiting") == 0)
         with Client(f"127.0.0.1:{base_port}", timeout=WAIT_S) as client:
-            assert {kv.key.decode().removeprefix(RECEIPTS) for kv in client.get_prefix(RECEIPTS)} == set(accepted)
+            assert {kv.key.decode().removeprefix(RECEIPTS) for kv in client.get(RECEIPTS, prefix=True)} == set(accepted)
         for copy in copies:
             block_until(lambda copy=copy: copy.request("/"))
             assert copy.request("/") == {"waiting": 0, "shipped": len(accepted)}

@@ -44,7 +44,7 @@ def _write(node: Node, directory: Path) -> None:
     kv_admin("archive", endpoint, directory / "archive", "--once", login)
     with Client(endpoint, user="ada", password=PASSWORD, timeout=WAIT_S) as client:
         client.put("app/color", "blue")
-        client.put("app/leased", "held", lease=client.leases.grant(LEASE_TTL_S, lease_id=LEASE_ID))
+        client.put("app/leased", "held", lease=client.grant_lease(LEASE_TTL_S, lease_id=LEASE_ID))
         client.txn().then(Put(b"app/\xff", LARGE_VALUE), Put("app/deleted", "soon")).commit()
         client.incr("app/count", 41)
         client.txn().then(Delete("app/deleted")).commit()

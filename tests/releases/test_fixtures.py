@@ -46,14 +46,14 @@ def start_and_check(node, *, revision):
     history = [change for change in HISTORY if change[0] <= revision]
     latest = {key: value for _, key, value, _ in history}
     with Client(node.client_address, user="ada", password=PASSWORD, timeout=WAIT_S) as client:
-        assert {kv.key: kv.value for kv in client.get_prefix("app/")} == {k: v for k, v in latest.items() if v}
+        assert {kv.key: kv.value for kv in client.get("app/", prefix=True)} == {k: v for k, v in latest.items() if v}
         assert [(c.revision, c.key, c.value, c.author) for c in client.history("app/", prefix=True)] == history
         with pytest.raises(Compacted):
             client.get("app/color", revision=2)
         with pytest.raises(PermissionDenied):
             client.get("other")
-        assert client.leases.time_to_live(LEASE_ID).granted_ttl_s == LEASE_TTL_S
-        assert client.leases.revoke(LEASE_ID) == revision + 1
+        assert client.get_lease(LEASE_ID).granted_ttl_s == LEASE_TTL_S
+        assert client.revoke_lease(LEASE_ID) == revision + 1
         assert client.get("app/leased") is None
         assert client.incr("app/count") == int(latest[b"app/count"]) + 1
     kv_admin("check", node.directory)

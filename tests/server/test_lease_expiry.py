@@ -56,12 +56,12 @@ async def test_renewing_holder_keeps_its_lease_when_the_leader_is_killed(virtual
 async def test_first_call_sees_no_lease_that_ran_out_while_the_only_voter_was_down(virtual_cluster, stop) -> None:
     client = virtual_cluster.client()
     await asyncio.gather(*(client.put(f"short/{n}", "", ttl=10) for n in range(300)))  # more than one batch expires
-    lease = await client.leases.grant(3600)
+    lease = await client.grant_lease(3600)
     await stop(virtual_cluster, 1)
-    reading = asyncio.ensure_future(virtual_cluster.client(timeout=120).get_prefix("short/"))
+    reading = asyncio.ensure_future(virtual_cluster.client(timeout=120).get("short/", prefix=True))
     await asyncio.sleep(90)
     await virtual_cluster.restart(1)
     assert not virtual_cluster.node(1).store.range(RangeRequest(key=b"s", range_end=b"t")).count
     assert not (await reading).count
     await asyncio.sleep(15)  # less than a tick
-    assert 3490 <= (await client.leases.time_to_live(lease.lease_id)).ttl_s < 3495
+    assert 3490 <= (await client.get_lease(lease.lease_id)).ttl_s < 3495

@@ -47,7 +47,7 @@ async def run_node(directory, *, members=1, **settings):
 async def test_each_request_counts_once_under_its_method_and_code(tmp_path, pipelined):
     async with run_node(tmp_path) as endpoint, AsyncClient([endpoint], pipelined=pipelined, timeout=WAIT_S) as client:
         await asyncio.gather(*(client.put(f"key/{i}", bytes(1000)) for i in range(50)))
-        await asyncio.gather(*(client.get(f"key/{i}") for i in range(30)), client.get_prefix("key/"))
+        await asyncio.gather(*(client.get(f"key/{i}") for i in range(30)), client.get("key/", prefix=True))
         await client.delete("key/0")
         await client.compare_and_swap("key/1", "other", "new")
         await asyncio.gather(

@@ -92,7 +92,7 @@ async def test_crash_of_all_nodes_keeps_data_revisions_and_ballots(cluster: Virt
 
     assert cluster.node(await cluster.settled()).replica.promised > ballot
     for client in clients.values():
-        assert [kv.value for kv in await client.get_prefix("key")] == [b"value 1", b"value 2", b"value 3"]
+        assert [kv.value for kv in await client.get("key", prefix=True)] == [b"value 1", b"value 2", b"value 3"]
     assert (await clients[1].put("after", "the crash")).revision == last + 1
 
 

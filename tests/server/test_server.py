@@ -131,7 +131,7 @@ async def test_hidden_rows_cause_a_rebuild_before_serving(config: ServerConfig) 
             await client.put(f"key/{number}", "value")
     hide_rows(state)  # damages a page so that SQLite skips rows without an error
     async with running_server(config) as (_, client):
-        assert len(list(await client.get_prefix("key/"))) == 100
+        assert len(list(await client.get("key/", prefix=True))) == 100
     assert state.with_name("state.db.damaged").exists()
 
 

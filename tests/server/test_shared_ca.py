@@ -112,14 +112,14 @@ def test_lagging_node_follows_a_leader_that_was_added_meanwhile(monkeypatch, is_
     use_host_certificates(monkeypatch)
     cluster = InProcessCluster(nodes=1, secure=True, heartbeat_ms=100, election_timeout_ms=1000)
     with cluster, connect_as_root(cluster) as root:
-        root.membership.add(peer_address(cluster, 2), learner=True)
+        root.cluster.add_member(peer_address(cluster, 2), learner=True)
         cluster.add(learner=True)  # starts the node that was just announced
         if is_down:
             cluster.kill(2)
         else:
             cluster.partition(1, 2)  # drops messages, but leaves the connections open
         root.put("key", "value")
-        root.membership.add(peer_address(cluster, 3))
+        root.cluster.add_member(peer_address(cluster, 3))
         cluster.add()
         with Client([cluster.endpoint(n) for n in (1, 3)], timeout=WAIT_S, **cluster.client_options) as voters:
             voters.maintenance.move_leader(3)

@@ -49,7 +49,7 @@ class SoakLoad:
             await asyncio.wait([group.create_task(client) for client in (*clients, self._use_leases())])
 
             async def is_complete() -> bool:
-                leased = await client.get_prefix(_LEASED_PREFIX)
+                leased = await client.get(_LEASED_PREFIX, prefix=True)
                 return not leased.count and set(self._last_revisions.values()) == {leased.revision}
 
             async with self._cluster.connect("app") as client:
@@ -95,15 +95,15 @@ class SoakLoad:
                 key = b"%s%d" % (_LEASED_PREFIX, number)
                 with suppress(KvError):
                     self._earliest_deletes[key] = time.monotonic() + _LEASE_TTL_S
-                    lease_id = (await client.leases.grant(_LEASE_TTL_S)).lease_id
+                    lease_id = (await client.grant_lease(_LEASE_TTL_S)).lease_id
                     await send_and_record(self.recorder, client, "leases", Put(key, b""), lease=lease_id)
                     await asyncio.sleep(1)
                     renewed_at = time.monotonic()
-                    if await client.leases.keep_alive(lease_id):
+                    if await client.renew_lease(lease_id):
                         self._earliest_deletes[key] = renewed_at + _LEASE_TTL_S
                     if number % 2:
                         self._earliest_deletes[key] = min(self._earliest_deletes[key], time.monotonic())
-                        await client.leases.revoke(lease_id)
+                        await client.revoke_lease(lease_id)
 
     async def _watch(self, name: str, *, events_per_connection: int) -> None:
         self._last_revisions[name] = 1  # the revision of an empty store

@@ -2,7 +2,7 @@
 
 import pytest
 from kvclient import Client, Unavailable
-from kvclient.membership import Membership
+from kvclient.cluster import Cluster
 
 from kvstore.devcluster.base import next_node_id
 from kvstore.testing.cluster import ClusterError
@@ -37,7 +37,7 @@ def test_learner_is_no_part_of_a_quorum(kv_cluster, kv_client):
 
     kv_cluster.replace(learner)
     assert [member.role for member in kv_client.members()] == ["leader", "learner"]
-    kv_client.membership.remove(learner, timeout=WAIT_S)
+    kv_client.cluster.remove_member(learner, timeout=WAIT_S)
     # A removed node exits by itself. The `kv_cluster` fixture must not report that as a failure.
     block_until(lambda: not kv_cluster.is_alive(learner))
 
@@ -45,7 +45,7 @@ def test_learner_is_no_part_of_a_quorum(kv_cluster, kv_client):
 def test_removal_outlasts_a_voter_that_is_briefly_silent(kv_cluster, monkeypatch):
     silent, removed = set(kv_cluster.node_ids) - {kv_cluster.leader()}
     kv_cluster.kill(silent)
-    remove = Membership.remove
+    remove = Cluster.remove_member
 
     def restart_once_refused(membership, member_id):
         try:
@@ -55,7 +55,7 @@ def test_removal_outlasts_a_voter_that_is_briefly_silent(kv_cluster, monkeypatch
                 kv_cluster.restart(silent)
             raise
 
-    monkeypatch.setattr(Membership, "remove", restart_once_refused)
+    monkeypatch.setattr(Cluster, "remove_member", restart_once_refused)
     kv_cluster.remove(removed)
     assert removed not in kv_cluster.node_ids
 

@@ -161,7 +161,7 @@ class Workload:
         def txn(key: bytes) -> Awaitable[object]:
             return client.txn().when(Compare.exists(key)).then(Put(key, value)).otherwise(Put(key, b"")).commit()
 
-        return {"put": put, "get": client.get, "mixed": mixed, "txn": txn}[self.kind]
+        return client.get if self.kind == "get" else {"put": put, "mixed": mixed, "txn": txn}[self.kind]
 
 
 def _key(index: int) -> bytes:

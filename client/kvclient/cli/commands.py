@@ -16,9 +16,11 @@ from kvclient.cli.common import (
     BYTES,
     INT64_MAX,
     OUTPUT_FORMATS,
+    PREFIX_OPTION,
     ErrorHandlingGroup,
     ExitCode,
     Settings,
+    check_key,
     check_non_negative,
     parse_endpoints_option,
     parse_lease_id,
@@ -37,11 +39,9 @@ from kvclient.cli.leases import elect, lease, lock
 from kvclient.cli.maintenance import alarm, compaction, hashkv, move_leader
 from kvclient.cli.members import member
 from kvclient.cli.txn_text import TxnSyntaxError, parse_transaction
-from kvclient.history import Moment, parse_moment
+from kvclient.history import Moment
 from kvclient.results import Event, RangeResult
 from kvclient.transaction import Compare, Get, Put
-
-PREFIX_OPTION = click.option("--prefix", is_flag=True, help="Treat KEY as a prefix; '' matches all keys.")
 
 
 @click.group(
@@ -138,7 +138,7 @@ def put(settings: Settings, key: bytes, value: bytes, *, lease_id: int | None, t
         raise click.UsageError("--lease and --ttl are mutually exclusive")
     if value == b"-":
         value = _read_input(None if sys.stdin is None else sys.stdin.buffer)
-    render.print_put(settings.connect().put(key, value, lease=lease_id or 0, ttl=ttl or 0), settings.output)
+    render.print_put(settings.connect().put(key, value, lease=lease_id, ttl=ttl), settings.output)
 
 
 @main.command()
@@ -148,20 +148,11 @@ def put(settings: Settings, key: bytes, value: bytes, *, lease_id: int | None, t
     "--limit", type=int, default=0, metavar="N", callback=check_non_negative, help="Maximum keys; 0 for no limit."
 )
 @revision_option("Revision to read at; 0 for the latest.")
-@click.option("--at", type=parse_moment, metavar="MOMENT", help="Revision, ISO 8601 time or duration ago to read at.")
 @click.option("--keys-only", is_flag=True, help="Print keys without their values.")
 @click.option("--serializable", is_flag=True, help="Read the endpoint's local state, which may be stale.")
 @click.pass_context
 def get(
-    ctx: click.Context,
-    key: bytes,
-    *,
-    prefix: bool,
-    limit: int,
-    rev: int,
-    at: Moment | None,
-    keys_only: bool,
-    serializable: bool,
+    ctx: click.Context, key: bytes, *, prefix: bool, limit: int, rev: Moment, keys_only: bool, serializable: bool
 ) -> None:
     """Print the value of KEY.
 
@@ -174,18 +165,13 @@ def get(
       kv-client get --prefix user/ --limit 10
       kv-client get --prefix '' --keys-only
       kv-client get greeting --rev 17
-      kv-client get greeting --at 2026-12-24T09:00:00Z
+      kv-client get greeting --rev 2026-12-24T09:00:00Z
     """
-    if not key and not prefix:
-        raise click.UsageError("KEY is empty; to get all keys, use --prefix ''", ctx)
+    check_key(key, prefix=prefix)
     settings: Settings = ctx.obj
-    if rev and at is not None:
-        raise click.UsageError("--rev and --at are mutually exclusive", ctx)
     client = settings.connect()
-    if at is not None:
-        rev = client.revision_at(at)
     if prefix:
-        result = client.get_prefix(key, limit=limit, revision=rev, keys_only=keys_only, serializable=serializable)
+        result = client.get(key, prefix=True, limit=limit, revision=rev, keys_only=keys_only, serializable=serializable)
     else:
         result = client.range(  # unlike get(), returns a RangeResult
             key, key + b"\0", limit=limit, revision=rev, keys_only=keys_only, serializable=serializable
@@ -208,9 +194,7 @@ def delete(settings: Settings, key: bytes, *, prefix: bool) -> None:
       kv-client del greeting
       kv-client del --prefix user/
     """
-    client = settings.connect()
-    result = client.delete_prefix(key) if prefix else client.delete(key)
-    render.print_delete(result, settings.output)
+    render.print_delete(settings.connect().delete(key, prefix=prefix), settings.output)
 
 
 @main.command()
@@ -290,7 +274,9 @@ def txn(settings: Settings, file: BinaryIO) -> None:
 @revision_option("First revision to report; 0 for new changes only.")
 @click.option("--prev-kv", is_flag=True, help="Also print the previous value.")
 @click.pass_context
-def watch(ctx: click.Context, key: bytes, command: tuple[bytes, ...], *, prefix: bool, rev: int, prev_kv: bool) -> None:
+def watch(
+    ctx: click.Context, key: bytes, command: tuple[bytes, ...], *, prefix: bool, rev: Moment, prev_kv: bool
+) -> None:
     """Print changes to KEY until interrupted.
 
     The watch survives server failures without losing events. Each event is printed as three lines: PUT or DELETE, the
@@ -306,8 +292,7 @@ def watch(ctx: click.Context, key: bytes, command: tuple[bytes, ...], *, prefix:
       kv-client -o json watch --prefix config/ --rev 17 --prev-kv
       kv-client watch --prefix config/ -- sh -c 'echo "$KV_EVENT_KEY changed" && systemctl reload web'
     """
-    if not key and not prefix:
-        raise click.UsageError("KEY is empty; to watch all keys, use --prefix ''", ctx)
+    check_key(key, prefix=prefix)
     settings: Settings = ctx.obj
     client = settings.connect()
     with client.watch(key, prefix=prefix, start_revision=rev, prev_kv=prev_kv) as events:

@@ -18,6 +18,7 @@ from kvclient._endpoints import parse_endpoints
 from kvclient._retry import validate_timeout
 from kvclient.cli.credentials import CredentialOptions
 from kvclient.errors import KvError, UnknownOutcome
+from kvclient.history import Moment, parse_moment
 from kvclient.keys import to_printable
 from kvclient.lease import LeaseHolder
 from kvclient.sync_client import Client
@@ -173,9 +174,23 @@ def check_non_negative(ctx: click.Context, param: click.Parameter, value: int) -
     return value
 
 
+PREFIX_OPTION: Final = click.option("--prefix", is_flag=True, help="Treat KEY as a prefix; '' matches all keys.")
+
+
+def check_key(key: bytes, *, prefix: bool) -> None:
+    """Raise a usage error if KEY is empty without `--prefix`."""
+    if not key and not prefix:
+        raise click.UsageError("KEY is empty; for all keys, use --prefix ''", click.get_current_context())
+
+
 def revision_option(help_text: str) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """Return a decorator that adds the `--rev` option."""
-    return click.option("--rev", type=int, default=0, metavar="N", callback=check_non_negative, help=help_text)
+    """Return a decorator that adds the `--rev` option, which is 0 unless given."""
+
+    def parse(text: object) -> Moment:
+        return 0 if str(text) == "0" else parse_moment(str(text))
+
+    help_text += " An ISO 8601 time or a duration ago, such as 15m, works too."
+    return click.option("--rev", type=parse, default="0", metavar="MOMENT", help=help_text)
 
 
 def preview(raw: bytes) -> str:

@@ -11,6 +11,7 @@ import click
 
 from kvclient.cli.common import BYTES, Settings, preview, print_error, revision_option
 from kvclient.cli.render import progress_bars
+from kvclient.history import Moment
 from kvclient.keys import to_bytes
 from kvclient.results import KeyValue
 from kvclient.transaction import Put
@@ -28,7 +29,7 @@ class LineError(ValueError):
 @click.argument("file", type=click.Path(dir_okay=False, allow_dash=True), default="-")
 @revision_option("Revision to export; 0 for the latest.")
 @click.pass_obj
-def export(settings: Settings, prefix: bytes, file: str, *, rev: int) -> None:
+def export(settings: Settings, prefix: bytes, file: str, *, rev: Moment) -> None:
     """Export the keys under PREFIX as JSON Lines.
 
     Reads at a single revision and writes to FILE or standard output, one line per key, such as
@@ -41,10 +42,11 @@ def export(settings: Settings, prefix: bytes, file: str, *, rev: int) -> None:
       kv-client export user/ users.jsonl
     """
     client = settings.connect()
-    summary = client.get_prefix(prefix, revision=rev, count_only=True)
+    revision = rev if isinstance(rev, int) else client.revision_at(rev)
+    summary = client.get(prefix, prefix=True, revision=revision, count_only=True)
     with _open_output(file) as output, progress_bars() as progress:
         task = progress.add_task("export", total=summary.count, note="")  # no text after the bar
-        for kv in client.scan(prefix, revision=rev or summary.revision):
+        for kv in client.scan(prefix, revision=revision or summary.revision):
             output.write(encode_line(kv))
             progress.advance(task)
         output.flush()

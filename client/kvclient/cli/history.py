@@ -10,7 +10,7 @@ from typing import Any
 import click
 
 from kvclient.cli import render
-from kvclient.cli.common import BYTES, ExitCode, Settings, preview, print_error
+from kvclient.cli.common import BYTES, PREFIX_OPTION, ExitCode, Settings, check_key, preview, print_error
 from kvclient.history import Difference, Moment, Rollback, format_time, parse_moment
 from kvclient.keys import to_printable
 from kvclient.results import KeyValue
@@ -21,7 +21,7 @@ _MATCHED_LINES_MAX = 5000  # difflib takes quadratic time
 
 @click.command()
 @click.argument("key", type=BYTES)
-@click.option("--prefix", is_flag=True, help="Treat KEY as a prefix; '' matches all keys.")
+@PREFIX_OPTION
 @click.option("--since", type=parse_moment, metavar="MOMENT", help="Show only the changes after this moment.")
 @click.pass_context
 def history(ctx: click.Context, key: bytes, *, prefix: bool, since: Moment | None) -> None:
@@ -37,8 +37,7 @@ def history(ctx: click.Context, key: bytes, *, prefix: bool, since: Moment | Non
       kv-client history app/limit
       kv-client -o table history --prefix app/ --since 2h
     """
-    if not key and not prefix:
-        raise click.UsageError("KEY is empty; for the history of all keys, use --prefix ''", ctx)
+    check_key(key, prefix=prefix)
     settings: Settings = ctx.obj
     rows, is_empty = [], True
     for event in settings.connect().history(key, prefix=prefix, since=since):
@@ -61,21 +60,23 @@ def history(ctx: click.Context, key: bytes, *, prefix: bool, since: Moment | Non
 
 
 @click.command()
-@click.argument("prefix", type=BYTES)
+@click.argument("key", type=BYTES)
+@PREFIX_OPTION
 @click.option("--since", type=parse_moment, required=True, metavar="MOMENT", help="The old moment.")
 @click.option("--until", type=parse_moment, metavar="MOMENT", help="The new moment; by default the latest.")
 @click.pass_obj
-def diff(settings: Settings, prefix: bytes, *, since: Moment, until: Moment | None) -> None:
-    """Print how the keys under PREFIX differ between two moments.
+def diff(settings: Settings, key: bytes, *, prefix: bool, since: Moment, until: Moment | None) -> None:
+    """Print how KEY differs between two moments.
 
     The output is a unified diff, in color on a terminal. A MOMENT is a revision, an ISO 8601 time, or a duration ago.
 
     \b
     Examples:
-      kv-client diff app/ --since 15m
-      kv-client -o json diff app/ --since 17 --until 20
+      kv-client diff app/limit --since 15m
+      kv-client -o json diff --prefix app/ --since 17 --until 20
     """
-    result = settings.connect().diff(prefix, since, until)
+    check_key(key, prefix=prefix)
+    result = settings.connect().diff(key, since, until, prefix=prefix)
     if settings.output == "json":
         click.echo(json.dumps({"since": result.since, "until": result.until, "differences": _to_json(result)}))
     else:
@@ -83,13 +84,14 @@ def diff(settings: Settings, prefix: bytes, *, since: Moment, until: Moment | No
 
 
 @click.command()
-@click.argument("prefix", type=BYTES)
+@click.argument("key", type=BYTES)
+@PREFIX_OPTION
 @click.option("--to", type=parse_moment, required=True, metavar="MOMENT", help="The moment whose values to restore.")
 @click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")
 @click.option("--dry-run", is_flag=True, help="Show the changes and check that they are allowed, but write nothing.")
 @click.pass_context
-def rollback(ctx: click.Context, prefix: bytes, *, to: Moment, yes: bool, dry_run: bool) -> None:
-    """Restore the keys under PREFIX to their values at an earlier moment.
+def rollback(ctx: click.Context, key: bytes, *, prefix: bool, to: Moment, yes: bool, dry_run: bool) -> None:
+    """Restore KEY to its value at an earlier moment.
 
     Shows the changes and asks, then writes them in one transaction. Keys with a lease are left alone. Exits with 1 if
     you decline, and with 3 if the keys changed meanwhile or the transaction would be too large.
@@ -98,25 +100,26 @@ def rollback(ctx: click.Context, prefix: bytes, *, to: Moment, yes: bool, dry_ru
 
     \b
     Examples:
-      kv-client rollback app/ --to 15m
-      kv-client -o json rollback app/ --to 17 --dry-run
+      kv-client rollback app/limit --to 15m
+      kv-client -o json rollback --prefix app/ --to 17 --dry-run
     """
+    check_key(key, prefix=prefix)
     settings: Settings = ctx.obj
     is_json = settings.output == "json"
     if is_json and not (yes or dry_run):
         raise click.UsageError("with JSON output, pass --yes or --dry-run", ctx)
     client = settings.connect()
-    plan = client.rollback(prefix, to, dry_run=True)
+    plan = client.rollback(key, to, prefix=prefix, dry_run=True)
     if not is_json:
         _print_differences(plan.differences)
-        for key in plan.leased_keys:
-            click.echo(f"left alone because of its lease: {to_printable(key)}")
+        for leased in plan.leased_keys:
+            click.echo(f"left alone because of its lease: {to_printable(leased)}")
     if plan.differences and not dry_run:
         if not yes and not _confirm(f"Roll back {len(plan.differences)} key(s) to revision {plan.to}?"):
             print_error("nothing was rolled back; answer y, or pass --yes")
             ctx.exit(ExitCode.NEGATIVE_RESULT)
-        plan = client.rollback(prefix, plan.to, unchanged_since=plan.base_revision)
-    _print_outcome(plan, is_json=is_json)
+        plan = client.rollback(key, plan.to, prefix=prefix, unchanged_since=plan.base_revision)
+    _print_outcome(plan, is_json=is_json, prefix=prefix)
 
 
 def _confirm(question: str) -> bool:
@@ -125,7 +128,7 @@ def _confirm(question: str) -> bool:
     return sys.stdin is not None and sys.stdin.readline().strip().lower() in {"y", "yes"}
 
 
-def _print_outcome(plan: Rollback, *, is_json: bool) -> None:
+def _print_outcome(plan: Rollback, *, is_json: bool, prefix: bool) -> None:
     if is_json:
         revisions = {"to": plan.to, "base_revision": plan.base_revision, "revision": plan.revision}
         leased_keys = [base64.b64encode(key).decode() for key in plan.leased_keys]
@@ -133,7 +136,7 @@ def _print_outcome(plan: Rollback, *, is_json: bool) -> None:
     elif plan.revision is not None:
         click.echo(f"rolled back in revision {plan.revision}; to undo, roll back to {plan.base_revision}")
     elif not plan.differences:
-        click.echo("nothing to roll back")
+        click.echo("nothing to roll back" + ("" if prefix else "; for all keys that start with KEY, add --prefix"))
 
 
 def _to_json(differences: Iterable[Difference]) -> list[dict[str, Any]]:

@@ -64,7 +64,7 @@ def grant(settings: Settings, ttl: int) -> None:
     Example:
       kv-client lease grant 30
     """
-    render.print_grant(settings.connect().leases.grant(ttl), settings.output)
+    render.print_grant(settings.connect().grant_lease(ttl), settings.output)
 
 
 @lease.command()
@@ -77,7 +77,7 @@ def revoke(settings: Settings, lease_id: int) -> None:
     Example:
       kv-client lease revoke 694d8a1f0c3e
     """
-    render.print_ok(settings.output, revision=settings.connect().leases.revoke(lease_id))
+    render.print_ok(settings.output, revision=settings.connect().revoke_lease(lease_id))
 
 
 @lease.command()
@@ -94,7 +94,7 @@ def timetolive(ctx: click.Context, lease_id: int, *, keys: bool) -> None:
       kv-client lease timetolive 694d8a1f0c3e --keys
     """
     settings: Settings = ctx.obj
-    status = settings.connect().leases.time_to_live(lease_id, keys=keys)
+    status = settings.connect().get_lease(lease_id, keys=keys)
     if status is None:
         _exit_not_found(ctx, lease_id)
     else:
@@ -110,7 +110,7 @@ def list_(settings: Settings) -> None:
     Example:
       kv-client lease list
     """
-    render.print_lease_ids(settings.connect().leases.all(), settings.output)
+    render.print_lease_ids(settings.connect().list_leases(), settings.output)
 
 
 @lease.command(name="keep-alive")
@@ -131,7 +131,7 @@ def keep_alive(ctx: click.Context, lease_id: int, *, once: bool) -> None:
     timeout_s = settings.timeout_s
     client = settings.connect()
     try:
-        while ttl_s := client.leases.keep_alive(lease_id, timeout=timeout_s):
+        while ttl_s := client.renew_lease(lease_id, timeout=timeout_s):
             if once:
                 return
             timeout_s = max(settings.timeout_s, ttl_s * 2 / 3)  # keep retrying for as long as the lease can last
@@ -171,7 +171,7 @@ def lock(ctx: click.Context, name: bytes, command: tuple[bytes, ...], *, ttl: in
     settings: Settings = ctx.obj
     client = settings.connect()
     with raise_on_sigterm():
-        _run_with_lock(ctx, client.lock(name, ttl, wait=wait), command)
+        _run_with_lock(ctx, client.lock(name, ttl, timeout=wait), command)
 
 
 @click.command()
@@ -214,7 +214,7 @@ def elect(
     with raise_on_sigterm():
         election = client.election(name, ttl)
         if value is not None:
-            _run_with_lock(ctx, election.campaign(value, wait=wait), command)
+            _run_with_lock(ctx, election.campaign(value, timeout=wait), command)
             return
         try:
             for leader in election.observe():

@@ -3,15 +3,16 @@
 import click
 
 from kvclient.cli import render
-from kvclient.cli.common import INT64_MAX, ExitCode, Settings, print_error, revision_option
+from kvclient.cli.common import ExitCode, Settings, print_error, revision_option
+from kvclient.history import Moment, parse_moment
 
 
 @click.command()
-@click.argument("revision", type=click.IntRange(1, INT64_MAX))
+@click.argument("revision", type=parse_moment)
 @click.option("--physical", is_flag=True, help="Wait until the old versions are deleted from the database.")
 @click.pass_obj
-def compaction(settings: Settings, revision: int, *, physical: bool) -> None:
-    """Discard the key history older than REVISION.
+def compaction(settings: Settings, revision: Moment, *, physical: bool) -> None:
+    """Discard the key history older than REVISION, which may also be an ISO 8601 time or a duration ago.
 
     \b
     Example:
@@ -62,7 +63,7 @@ def disarm(settings: Settings) -> None:
 @click.command()
 @revision_option("Hash the history up to this revision; 0 for the latest.")
 @click.pass_context
-def hashkv(ctx: click.Context, *, rev: int) -> None:
+def hashkv(ctx: click.Context, *, rev: Moment) -> None:
     """Print and compare each endpoint's key history hash.
 
     Exits with 1 if hashes with the same compact revision differ, or with 3 if an endpoint fails.

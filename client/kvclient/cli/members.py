@@ -57,7 +57,7 @@ def add(settings: Settings, peer_address: str, *, member_id: int | None, learner
     Example:
       kv-client member add 10.0.0.4:2380
     """
-    added = settings.connect().membership.add(peer_address, learner=learner, member_id=member_id or 0)
+    added = settings.connect().cluster.add_member(peer_address, learner=learner, member_id=member_id or 0)
     render.print_added_member(added, settings.output)
 
 
@@ -71,7 +71,7 @@ def promote(settings: Settings, member_id: int) -> None:
     Example:
       kv-client member promote 4
     """
-    settings.connect().membership.promote(member_id)
+    settings.connect().cluster.promote_member(member_id)
     render.print_ok(settings.output)
 
 
@@ -88,7 +88,7 @@ def update(settings: Settings, member_id: int, peer_address: str) -> None:
     Example:
       kv-client member update 4 10.0.1.4:2380
     """
-    settings.connect().membership.update(member_id, peer_address)
+    settings.connect().cluster.update_member(member_id, peer_address)
     render.print_ok(settings.output)
 
 
@@ -104,5 +104,5 @@ def remove(settings: Settings, member_id: int) -> None:
     Example:
       kv-client member remove 4
     """
-    settings.connect().membership.remove(member_id)
+    settings.connect().cluster.remove_member(member_id)
     render.print_ok(settings.output)

@@ -114,7 +114,7 @@ def test_invalid_lease_id(cli):
 
 def test_put_with_ttl(cli, client):
     cli.ok("put", "--ttl", "60", "a", "1")
-    assert client.leases.time_to_live(client.get("a").lease).granted_ttl_s == 60
+    assert client.get_lease(client.get("a").lease).granted_ttl_s == 60
 
 
 # lock, elect
@@ -126,7 +126,7 @@ def test_lock_passes_token_and_exit_code_then_releases(cli, client, tmp_path):
     assert (result.code, result.out, result.err) == (7, b"", "")
     key, token = output.read_text().split()
     assert (key.startswith("job/"), int(token)) == (True, 2)  # the token is the lock key's create revision
-    assert client.get_prefix("job/").count == 0
+    assert client.get("job/", prefix=True).count == 0
 
 
 def test_lock_wait_timeout_exits_with_1(cli, client):
@@ -152,8 +152,8 @@ def test_lock_loss_terminates_the_command(start_cli, client):
     script = "import signal; print('started', flush=True); signal.pause()"
     holder = start_cli("lock", "job", "--ttl", "2", "--", sys.executable, "-c", script)
     assert holder.stdout.readline() == "started\n"
-    (lease,) = client.leases.all()
-    client.leases.revoke(lease)
+    (lease,) = client.list_leases()
+    client.revoke_lease(lease)
     assert holder.wait(WAIT_S) == ExitCode.FAILED
     assert "was lost: expired or revoked" in error_line(holder.stderr.read())
 
@@ -190,11 +190,11 @@ def test_export_import_round_trip(cli, client, tmp_path):
     ]
     assert cli.ok("export", "user/").decode() == lines
     assert len(cli.ok("export").splitlines()) == 3
-    before = client.get_prefix("user/")
-    client.delete_prefix("user/")
+    before = client.get("user/", prefix=True)
+    client.delete("user/", prefix=True)
     assert cli.ok("export", "user/", "-", "--rev", str(before.revision)).decode() == lines
     assert cli.ok("import", str(file)) == b"2\n"
-    assert [(item.key, item.value) for item in client.get_prefix("user/")] == [
+    assert [(item.key, item.value) for item in client.get("user/", prefix=True)] == [
         (item.key, item.value) for item in before
     ]
 

@@ -19,5 +19,5 @@ def shared_node() -> Iterator[str]:
 def client(shared_node) -> Iterator[Client]:
     """Return a client of a node that has no keys."""
     with Client(shared_node, timeout=WAIT_S) as client:
-        client.delete_prefix("")
+        client.delete("", prefix=True)
         yield client

@@ -70,7 +70,7 @@ def test_all_key_value_calls_use_the_stream(connect):
         assert client.compare_and_swap("a", "1", "3") is False
         assert client.txn().when(Compare.value("a") == "2").then(Put("b", "1")).commit().succeeded
         assert client.txn().then(Get("a")).commit().succeeded
-        assert [kv.key for kv in client.get_prefix("")] == [b"a", b"b"]
+        assert [kv.key for kv in client.get("", prefix=True)] == [b"a", b"b"]
         assert client.range("a", "b", revision=3, limit=5, descending=True).count == 1
         assert client.delete("a").deleted == 1
         assert (server.requested_sessions, server.open_streams) == ([0], 1)

@@ -11,7 +11,7 @@ from kvclient._connection import ConnectionManager
 from kvclient.arguments import Duration
 from kvclient.results import Member
 
-__all__ = ["AsyncMembership", "Membership"]
+__all__ = ["AsyncCluster", "Cluster"]
 
 _SERVICE: Final = "/etcdserverpb.Cluster"
 
@@ -26,13 +26,13 @@ def _parse_added(response: rpc.MemberAddResponse) -> Member:
     return parse_member(response.member)
 
 
-class AsyncMembership:
-    """The asyncio version of `Membership`, available as `AsyncClient.membership`."""
+class AsyncCluster:
+    """The asyncio version of `Cluster`, available as `AsyncClient.cluster`."""
 
     def __init__(self, connections: ConnectionManager) -> None:
         self._connections = connections
 
-    async def add(
+    async def add_member(
         self, peer_address: str, *, learner: bool = False, member_id: int = 0, timeout: Duration | None = None
     ) -> Member:
         """Register a member before starting its node. A node started with `kv-server --join` can register itself.
@@ -53,7 +53,7 @@ class AsyncMembership:
         call = Call(method, request, rpc.MemberAddResponse, _parse_added, is_read=False, wants_error_details=True)
         return await self._connections.run_unary(call, timeout)
 
-    async def promote(self, member_id: int, *, timeout: Duration | None = None) -> None:
+    async def promote_member(self, member_id: int, *, timeout: Duration | None = None) -> None:
         """Make a learner a voter.
 
         Raises:
@@ -62,7 +62,7 @@ class AsyncMembership:
         """
         await self._change("MemberPromote", rpc.MemberPromoteRequest(ID=member_id), rpc.MemberPromoteResponse, timeout)
 
-    async def update(self, member_id: int, peer_address: str, *, timeout: Duration | None = None) -> None:
+    async def update_member(self, member_id: int, peer_address: str, *, timeout: Duration | None = None) -> None:
         """Change the address at which other members reach a member. Restart its node on that address afterwards.
 
         Args:
@@ -77,7 +77,7 @@ class AsyncMembership:
         request = rpc.MemberUpdateRequest(ID=member_id, peerURLs=[url])
         await self._change("MemberUpdate", request, rpc.MemberUpdateResponse, timeout)
 
-    async def remove(self, member_id: int, *, timeout: Duration | None = None) -> None:
+    async def remove_member(self, member_id: int, *, timeout: Duration | None = None) -> None:
         """Remove a member. Its node exits, after transferring leadership if it is the leader.
 
         Raises:
@@ -95,15 +95,15 @@ class AsyncMembership:
         await self._connections.run_unary(call, timeout)
 
 
-class Membership(Blocking[AsyncMembership]):
-    """Membership changes, available as `Client.membership`. Each method returns once its change is in effect.
+class Cluster(Blocking[AsyncCluster]):
+    """Membership changes, available as `Client.cluster`. Each method returns once its change is in effect.
 
     A change raises `Unavailable` if it would leave no quorum of running voters, and `FailedPrecondition` if another
     change is in progress. After an `UnknownOutcome`, `Client.members` shows whether the change was made.
     Timeouts are as for `Client`.
     """
 
-    add = blocking(AsyncMembership.add)
-    promote = blocking(AsyncMembership.promote)
-    update = blocking(AsyncMembership.update)
-    remove = blocking(AsyncMembership.remove)
+    add_member = blocking(AsyncCluster.add_member)
+    promote_member = blocking(AsyncCluster.promote_member)
+    update_member = blocking(AsyncCluster.update_member)
+    remove_member = blocking(AsyncCluster.remove_member)

@@ -4,15 +4,17 @@ import re
 from typing import Final
 
 from kvproto.command_pb2 import Increment, IncrementResponse
+from kvproto.etcd.rpc_pb2 import LeaseGrantRequest
 
 from kvclient._calls import Call
 from kvclient.errors import Code, FailedPrecondition, OutOfRange
+from kvclient.lease import new_lease_id
 
 _VALUES: Final = range(-(2**63), 2**63)
 _DECIMAL: Final = re.compile(rb"-?[0-9]{1,19}")
 
 
-def increment_call(key: bytes, by: int) -> Call[tuple[int, bool]]:
+def increment_call(key: bytes, by: int, ttl_s: int) -> Call[tuple[int, bool]]:
     """Build a call that returns the counter's value, and whether it was left unchanged to avoid an overflow."""
     if not isinstance(by, int) or isinstance(by, bool):
         raise TypeError(f"by must be an integer, not {by!r}")
@@ -23,7 +25,8 @@ def increment_call(key: bytes, by: int) -> Call[tuple[int, bool]]:
         (value,) = response.values
         return value, bool(response.overflowed)
 
-    return Call("", Increment(key=key, deltas=[by]), IncrementResponse, parse, is_read=False)
+    lease = LeaseGrantRequest(ID=new_lease_id(), TTL=ttl_s) if ttl_s else None
+    return Call("", Increment(key=key, deltas=[by], lease_if_missing=lease), IncrementResponse, parse, is_read=False)
 
 
 def add(value: bytes | None, *, by: int, endpoint: str) -> bytes:

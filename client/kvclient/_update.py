@@ -67,9 +67,11 @@ class UpdateState(Generic[V]):
         endpoint_for_errors: str,
         values: Codec[V],
         ttl: Duration | None,
+        keeps_lease: bool,
     ) -> None:
         self._values = values
         self._ttl_s = to_ttl_s(ttl)
+        self._keeps_lease = keeps_lease  # whether the TTL is only for a missing key
         self.current: KeyValue | None = None
         self.new_value: V | None = None
         self._key = to_bytes(key)
@@ -100,9 +102,8 @@ class UpdateState(Generic[V]):
         revision, lease = (0, 0) if self.current is None else (self.current.mod_revision, self.current.lease)
         raw = None if value is None else encode_value(self._values, value)
         self.new_value = None if raw is None else decode_value(self._values, self._key, raw)
-        write = (
-            Delete(self._key) if raw is None else Put(self._key, raw, 0 if self._ttl_s else lease, self._ttl_s or None)
-        )
+        ttl_s = 0 if revision and self._keeps_lease else self._ttl_s
+        write = Delete(self._key) if raw is None else Put(self._key, raw, 0 if ttl_s else lease, ttl_s or None)
         self._attempted_at = monotonic()
         return txn.when(Compare.mod(self._key) == revision).then(write).otherwise(Get(self._key))
 

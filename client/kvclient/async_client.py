@@ -460,7 +460,14 @@ class AsyncClient(Generic[V]):
         return await self._update(key, function, ttl, timeout, can_await=True)
 
     async def _update(
-        self, key: Text, function: AsyncUpdater[V], ttl: Duration | None, timeout: Duration | None, *, can_await: bool
+        self,
+        key: Text,
+        function: AsyncUpdater[V],
+        ttl: Duration | None,
+        timeout: Duration | None,
+        *,
+        can_await: bool,
+        keeps_lease: bool = False,
     ) -> V | None:
         caller = self._dispatcher.current_caller()
         raw = self.namespace(b"", values=BYTES)
@@ -473,6 +480,7 @@ class AsyncClient(Generic[V]):
             endpoint_for_errors=self.endpoints[0],
             values=self._values,
             ttl=ttl,
+            keeps_lease=keeps_lease,
         )
         has_waited = False
         try:
@@ -494,7 +502,9 @@ class AsyncClient(Generic[V]):
                 with suppress(ClientClosed):
                     await self._dispatcher.run_on_loop(state.end_turn())
 
-    async def incr(self, key: Text, by: int = 1, *, timeout: Duration | None = None) -> int:
+    async def incr(
+        self, key: Text, by: int = 1, *, ttl: Duration | None = None, timeout: Duration | None = None
+    ) -> int:
         """Atomically add to a counter, and return its new value. The key keeps its lease.
 
         The counter is stored as decimal text, and a missing key counts as 0. kvstore applies the increment itself,
@@ -502,13 +512,15 @@ class AsyncClient(Generic[V]):
 
         Args:
             by: The amount to add, which may be negative.
+            ttl: If this call creates the counter, delete it after this time. Later calls do not extend that, so the
+                counter counts within a fixed window, as a rate limit needs.
 
         Raises:
             FailedPrecondition: If the key holds anything but a signed 64-bit integer.
             OutOfRange: If the sum would not fit in 64 bits.
             UnknownOutcome: If the increment may or may not have been applied.
         """
-        call, endpoint = _counter.increment_call(self._key(key), by), self.endpoints[0]
+        call, endpoint = _counter.increment_call(self._key(key), by, to_ttl_s(ttl)), self.endpoints[0]
         deadline = monotonic() + self._context.timeout_or_default(timeout)
         try:
             with suppress(StreamUnsupported):
@@ -517,7 +529,8 @@ class AsyncClient(Generic[V]):
                     raise _counter.overflow_error(value, by, endpoint=endpoint)
                 return value
             raw, add = self.namespace(b"", values=BYTES), partial(_counter.add, by=by, endpoint=endpoint)
-            return int(await raw.update(key, add, timeout=remaining_s(deadline, monotonic())) or 0)
+            left_s = remaining_s(deadline, monotonic())
+            return int(await raw._update(key, add, ttl, left_s, can_await=False, keeps_lease=True) or 0)
         except (FailedPrecondition, OutOfRange) as error:
             message = f"cannot increment {to_printable(self._key(key))}: {error.message}"
             raise type(error)(code=error.code, message=message, endpoint=error.endpoint) from None

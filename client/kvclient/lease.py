@@ -56,7 +56,7 @@ _CLOCK_ID: Final = getattr(time, "CLOCK_MONOTONIC" if sys.platform == "darwin" e
 clock: Callable[[], float] = time.monotonic if _CLOCK_ID is None else partial(time.clock_gettime, _CLOCK_ID)
 
 
-def _new_lease_id() -> int:
+def new_lease_id() -> int:
     """Return a random lease id. Choosing the id on the client makes LeaseGrant safe to retry."""
     return secrets.randbits(62) + 1
 
@@ -161,7 +161,7 @@ class KeepAlive:
     """Grants one lease, renews it in the background and detects its loss. Bound to one event loop."""
 
     def __init__(self, connections: ConnectionManager, *, ttl_s: int) -> None:
-        self.lease_id = _new_lease_id()
+        self.lease_id = new_lease_id()
         self.cluster_id = 0  # the cluster that granted the lease
         self.ttl_s = ttl_s
         self.stopped = asyncio.Event()
@@ -330,7 +330,7 @@ async def write_with_ttl(
         The result of the write.
     """
     deadline = clock() + timeout_s
-    lease_id = _new_lease_id()
+    lease_id = new_lease_id()
     await _grant_idempotent(connections, lease_id, ttl_s, timeout_s)
     result = await connections.run(write(lease_id), remaining_s(deadline, clock()))
     if result is False:
@@ -347,7 +347,7 @@ def ttls_in(operations: Iterable[Operation[Any]]) -> set[int]:
 async def commit_with_ttls(connections: ConnectionManager, txn: TransactionBuilder[Any], timeout_s: float) -> TxnResult:
     """Grant a lease for each TTL in `txn`, commit it, and revoke the leases of the branch that did not run."""
     deadline = clock() + timeout_s
-    leases = {ttl_s: _new_lease_id() for ttl_s in ttls_in(txn.success + txn.failure)}
+    leases = {ttl_s: new_lease_id() for ttl_s in ttls_in(txn.success + txn.failure)}
     call = _calls.transaction(txn, leases)
     for ttl_s, lease_id in leases.items():
         await _grant_idempotent(connections, lease_id, ttl_s, remaining_s(deadline, clock()))

@@ -162,7 +162,8 @@ def added_bytes(entry: Entry, index: KeyIndex) -> int:
         case "txn":
             return _txn_bytes(entry.txn, index)
         case "increment":
-            return len(entry.increment.deltas) * _puts_bytes([entry.increment.key], [])
+            lease_bytes = _ROW_OVERHEAD_BYTES if entry.increment.HasField("lease_if_missing") else 0
+            return len(entry.increment.deltas) * _puts_bytes([entry.increment.key], []) + lease_bytes
         case "lease_grant":
             return _ROW_OVERHEAD_BYTES
         case _:

@@ -40,6 +40,8 @@ def execute_increment(keyspace: Keyspace, request: Increment) -> IncrementRespon
         if not _DECIMAL.fullmatch(text) or int(text) not in _VALUES:
             raise NotAnInteger
         value, lease = int(text), header.lease
+    elif request.HasField("lease_if_missing"):
+        lease = keyspace.leases.grant(request.lease_if_missing.ID, request.lease_if_missing.TTL).id
     response, texts = IncrementResponse(), []
     for index, delta in enumerate(request.deltas):
         if value + delta in _VALUES:

@@ -149,12 +149,14 @@ class PutBatch(_message.Message):
     def __init__(self, keys: _Optional[_Iterable[bytes]] = ..., values: _Optional[_Iterable[bytes]] = ..., leases: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Increment(_message.Message):
-    __slots__ = ("key", "deltas")
+    __slots__ = ("key", "deltas", "lease_if_missing")
     KEY_FIELD_NUMBER: _ClassVar[int]
     DELTAS_FIELD_NUMBER: _ClassVar[int]
+    LEASE_IF_MISSING_FIELD_NUMBER: _ClassVar[int]
     key: bytes
     deltas: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, key: _Optional[bytes] = ..., deltas: _Optional[_Iterable[int]] = ...) -> None: ...
+    lease_if_missing: _rpc_pb2.LeaseGrantRequest
+    def __init__(self, key: _Optional[bytes] = ..., deltas: _Optional[_Iterable[int]] = ..., lease_if_missing: _Optional[_Union[_rpc_pb2.LeaseGrantRequest, _Mapping]] = ...) -> None: ...
 
 class IncrementResponse(_message.Message):
     __slots__ = ("header", "values", "overflowed")

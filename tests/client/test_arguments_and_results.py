@@ -270,6 +270,7 @@ def test_ttl_of_zero_is_an_error_and_only_keys_may_have_none(kv):
         partial(kv.compare_and_swap, "k", "", ""),
         partial(kv.update, "k", lambda _: ""),
         partial(Put, "k", ""),
+        partial(kv.incr, "n"),
     )
     named = (partial(create, "name") for create in (kv.lock, kv.rwlock, kv.election, kv.group, kv.queue))
     leases = (kv.lease, kv.grant_lease, partial(kv.semaphore, "name", 1), *named)

@@ -21,6 +21,26 @@ def test_counter_is_decimal_text_and_keeps_its_lease(client) -> None:
     assert client.get("app/n").lease == lease_id
 
 
+def test_ttl_is_set_only_when_the_counter_is_created(client) -> None:
+    assert [client.incr("n", ttl=600), client.incr("n", ttl=900), client.incr("n")] == [1, 2, 3]
+    assert [client.incr("permanent"), client.incr("permanent", ttl=600)] == [1, 2]
+    (lease_id,) = client.list_leases()
+    lease = client.get_lease(lease_id, keys=True)
+    assert (lease.granted_ttl_s, lease.keys) == (600, (b"n",))
+
+
+@pytest.mark.kv_cluster(nodes=1)
+@pytest.mark.parametrize("pipelined", [True, False])
+async def test_counter_with_a_ttl_counts_in_fixed_windows(virtual_cluster, pipelined) -> None:
+    async with AsyncClient(virtual_cluster.endpoints, pipelined=pipelined) as client:
+        for _window in range(2):
+            assert sorted(await asyncio.gather(*(client.incr("n", ttl=6) for _ in range(3)))) == [1, 2, 3]
+            await asyncio.sleep(4)
+            assert await client.incr("n", ttl=6) == 4
+            await asyncio.sleep(4)
+            assert await client.list_leases() == ()
+
+
 def test_errors_change_nothing(client) -> None:
     for value in ("", "ten", "1.5", " 1", "1\n", "+1", "1_0", "\u0661", str(INT64_MAX + 1), "1" * 5000):
         client.put("n", value)
@@ -93,5 +113,7 @@ def test_each_increment_is_applied_once_while_leaders_crash() -> None:
 def test_shell_command(cli) -> None:
     assert cli.ok("incr", "n") == b"1\n"
     assert cli.ok("-o", "json", "incr", "--by", "-5", "n") == b'{"value": -4}\n'
+    cli.ok("incr", "--ttl", "600", "window")
+    assert len(cli.ok("lease", "list").split()) == 1
     cli.ok("put", "n", "ten")
     assert cli("incr", "n").code == 3

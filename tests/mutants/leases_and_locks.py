@@ -12,7 +12,7 @@ from kvstore.api.concurrency import WaitQueues
 from kvstore.replica.cluster_clock import ClusterClock
 from kvstore.replica.leases import LeaseManager, Renewals
 from kvstore.replica.stopwatch import Stopwatch
-from kvstore.state import leases
+from kvstore.state import counters, leases
 from kvstore.state.apply import Executor
 from kvstore.state.leases import LeaseClock, LeaseTable
 from kvstore.state.mvcc.key_index import KeyIndex
@@ -75,6 +75,11 @@ MUTANTS: Final = (
         test=f"{_DOWNTIME}::test_long_lease_costs_few_writes_and_ends_on_time",
     ),
     # Expiry
+    Mutant(
+        "restarts a counter's TTL at each increment",
+        Edit(counters.execute_increment, "elif request.HasField", "if request.HasField"),
+        test="tests/state/test_counters.py::test_only_the_increment_that_creates_a_counter_grants_its_lease",
+    ),
     Mutant(
         "restarts all leases on election",
         Edit(

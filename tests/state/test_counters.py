@@ -2,16 +2,17 @@
 
 import pytest
 from kvproto.command_pb2 import Entry, Increment, OpenRetrySession
-from kvproto.etcd.rpc_pb2 import NOSPACE, AlarmRequest, Permission
+from kvproto.etcd.rpc_pb2 import NOSPACE, AlarmRequest, LeaseGrantRequest, LeaseRevokeRequest, Permission, RangeRequest
 
 from kvstore.state.permissions import Permissions
 from kvstore.state.results import Rejection
 from tests.state.helpers import batch, crash_and_reopen, run
 
 
-def increment(store, key: bytes, deltas: list[int], **fields: int):
+def increment(store, key: bytes, deltas: list[int], lease: dict[str, int] | None = None, **fields: int):
+    request = Increment(key=key, deltas=deltas, lease_if_missing=lease)
     store.begin_applying()
-    (result,) = store.apply(store.applied_end, batch(Entry(increment=Increment(key=key, deltas=deltas), **fields)))
+    (result,) = store.apply(store.applied_end, batch(Entry(increment=request, **fields)))
     store.commit_to_sqlite()
     return result
 
@@ -22,6 +23,24 @@ def test_retry_gets_the_first_values_after_a_restart(store):
     store = crash_and_reopen(store)
     assert increment(store, b"n", [2, 3], session=session, sequence=1) == first
     assert (list(first.values), store.get(b"n")[0], store.revision) == ([2, 5], b"5", 3)
+
+
+def test_only_the_increment_that_creates_a_counter_grants_its_lease(store):
+    session = run(store, OpenRetrySession()).session
+    first = increment(store, b"n", [1], {"ID": 7, "TTL": 60}, session=session, sequence=1)
+    assert list(increment(store, b"n", [1], {"ID": 8, "TTL": 90}).values) == [2]
+    store = crash_and_reopen(store)
+    assert store.leases.all() == [(7, 60)]
+    run(store, LeaseRevokeRequest(ID=7))
+    assert increment(store, b"n", [1], {"ID": 7, "TTL": 60}, session=session, sequence=1) == first
+    assert (store.range(RangeRequest(key=b"n")).count, store.leases.all()) == (0, [])
+
+
+@pytest.mark.parametrize("lease", [{"ID": 7, "TTL": 60}, {"ID": 0, "TTL": 60}, {"ID": 8, "TTL": 2**62}])
+def test_counter_is_not_created_if_its_lease_cannot_be(store, lease):
+    run(store, LeaseGrantRequest(ID=7, TTL=60))
+    assert isinstance(increment(store, b"n", [1], lease), Rejection)
+    assert (store.revision, store.leases.all()) == (1, [(7, 60)])
 
 
 def test_stored_increment_with_several_deltas_makes_a_revision_for_each_that_fits(store):

@@ -319,8 +319,9 @@ def _event_environment(event: Event) -> dict[str, bytes]:
 @click.option(
     "--by", type=click.IntRange(-INT64_MAX - 1, INT64_MAX), default=1, metavar="N", help="Amount to add; 1 by default."
 )
+@click.option("--ttl", type=parse_ttl, metavar="S", help="If this creates the counter, delete it after S seconds.")
 @click.pass_obj
-def incr(settings: Settings, key: bytes, by: int) -> None:
+def incr(settings: Settings, key: bytes, by: int, ttl: int | None) -> None:
     """Add to the counter KEY and print its new value.
 
     A missing key counts as 0. Exits with 3 if the value is not a decimal integer, or would overflow 64 bits.
@@ -329,8 +330,9 @@ def incr(settings: Settings, key: bytes, by: int) -> None:
     Examples:
       kv-client incr visits
       kv-client incr --by -5 stock/pencils
+      kv-client incr --ttl 60 requests/ada
     """
-    render.print_number("value", settings.connect(pipelined=True).incr(key, by), settings.output)
+    render.print_number("value", settings.connect(pipelined=True).incr(key, by, ttl=ttl), settings.output)
 
 
 @main.command()

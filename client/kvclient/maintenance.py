@@ -1,9 +1,12 @@
 """Operator calls: compaction and etcd's Maintenance service (alarms, hashes, leadership transfer, snapshots)."""
 
 import asyncio
+import errno
 import hashlib
 import os
+import sys
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import fields
 from pathlib import Path
 from typing import BinaryIO, Final, TypeAlias, TypeVar
@@ -126,6 +129,14 @@ def _create_private(path: Path) -> BinaryIO:
 def _sync(file: BinaryIO) -> None:
     file.flush()
     os.fsync(file.fileno())
+    if sys.platform == "darwin":  # its fsync leaves the data in the drive's volatile cache
+        import fcntl  # noqa: PLC0415  # Windows lacks it
+
+        try:
+            fcntl.fcntl(file.fileno(), fcntl.F_FULLFSYNC)
+        except OSError as error:
+            if error.errno != errno.ENOTSUP:  # as on network file systems
+                raise
 
 
 class AsyncMaintenance:
@@ -264,14 +275,15 @@ class AsyncMaintenance:
         """
         target = Path(path)
         part = target.with_name(f"{target.name}.part")
-        with await run_in_thread(_create_private, part) as file:
-            try:
+        try:
+            with await run_in_thread(_create_private, part) as file:
                 size = await _download(self._connections, file, progress)
                 await run_in_thread(_sync, file)
-                part.replace(target)
-            except BaseException:
+            part.replace(target)  # Windows can neither rename nor delete an open file
+        except BaseException:
+            with suppress(OSError):
                 part.unlink()
-                raise
+            raise
         return size
 
     async def read_log(self, first_slot: int, *, timeout: Duration | None = None) -> LogReadResponse:

@@ -234,7 +234,9 @@ def run_command(
         Terminated: On SIGTERM, once the child has exited.
         KeyboardInterrupt: On Ctrl-C, once the child has exited.
     """
-    variables = {**os.environb, **{os.fsencode(name): value for name, value in environment.items()}}
+    # Windows takes only text, and its `os.fsdecode` refuses invalid UTF-8. Elsewhere, the child gets the same bytes.
+    encoding = sys.getfilesystemencoding()
+    variables = os.environ | {name: value.decode(encoding, "surrogateescape") for name, value in environment.items()}
     try:
         stdin_pipe = None if stdin is None else subprocess.PIPE
         child = subprocess.Popen(command, env=variables, stdin=stdin_pipe)  # noqa: S603  # the user's own command

@@ -1,0 +1,79 @@
+"""The client where the rules of Windows or macOS apply, imitated on Linux."""
+
+import errno
+import os
+import runpy
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from kvclient import AsyncClient, maintenance
+from kvclient.cli.common import run_command
+
+from tests.docs.pages import ROOT
+
+pytestmark = pytest.mark.kv_cluster(nodes=1)
+
+
+async def test_snapshot_is_closed_before_it_is_renamed_or_deleted(virtual_cluster, tmp_path, monkeypatch):
+    files, create = [], maintenance._create_private
+    monkeypatch.setattr(maintenance, "_create_private", lambda path: files.append(create(path)) or files[-1])
+
+    def unless_open(operation):
+        def call(path, *arguments, **options):
+            if any(file.name == str(path) and not file.closed for file in files):
+                raise PermissionError(f"{path} is in use")
+            return operation(path, *arguments, **options)
+
+        return call
+
+    for name in ("replace", "unlink"):
+        monkeypatch.setattr(Path, name, unless_open(getattr(Path, name)))
+    async with AsyncClient(virtual_cluster.endpoints) as client:
+        await client.maintenance.snapshot(tmp_path / "good.db")
+        with pytest.raises(ZeroDivisionError):
+            await client.maintenance.snapshot(tmp_path / "bad.db", progress=lambda *_: 1 / 0)
+    assert [path.name for path in tmp_path.glob("*.db*")] == ["good.db"]
+
+
+async def test_snapshot_flushes_the_drive_on_macos(virtual_cluster, tmp_path, monkeypatch):
+    failures = iter((errno.ENOTSUP, errno.EIO))
+
+    def fail(_descriptor, command):
+        assert command == 51
+        raise OSError(next(failures), "F_FULLFSYNC failed")
+
+    monkeypatch.setattr(maintenance, "sys", SimpleNamespace(platform="darwin"))
+    monkeypatch.setitem(sys.modules, "fcntl", SimpleNamespace(F_FULLFSYNC=51, fcntl=fail))
+    async with AsyncClient(virtual_cluster.endpoints) as client:
+        await client.maintenance.snapshot(tmp_path / "on-a-network-share.db")
+        with pytest.raises(OSError, match="F_FULLFSYNC"):
+            await client.maintenance.snapshot(tmp_path / "on-a-failing-drive.db")
+    assert [path.name for path in tmp_path.glob("*.db*")] == ["on-a-network-share.db"]
+
+
+def test_command_gets_its_variables_without_environb(monkeypatch, capfdbinary):
+    monkeypatch.delattr(os, "environb")
+    assert run_command([b"printenv", b"KV_LOCK_KEY"], {"KV_LOCK_KEY": b"caf\xc3\xa9/\xff"}) == 0
+    assert capfdbinary.readouterr().out == b"caf\xc3\xa9/\xff\n"
+
+
+def test_client_builds_in_a_checkout_without_symbolic_links(tmp_path, monkeypatch):
+    checkout = {"LICENSE": "terms", "protos/kvproto/a.py": "code", "client/protos": "../protos"}
+    for name, text in (checkout | {"client/LICENSE": "../LICENSE"}).items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+    built = []
+
+    def setup():
+        built.extend(Path(name).read_text() for name in ("LICENSE", "protos/kvproto/a.py"))
+
+    monkeypatch.chdir(tmp_path / "client")
+    monkeypatch.setitem(sys.modules, "setuptools", SimpleNamespace(setup=setup))
+    runpy.run_path(str(ROOT / "client/setup.py"))
+    assert built == ["terms", "code"]
+    assert {path.name: path.read_text() for path in Path().iterdir()} == {
+        "LICENSE": "../LICENSE",
+        "protos": "../protos",
+    }

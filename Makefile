@@ -14,8 +14,8 @@ RUNTIME_STAMP := $(VENV)/.runtime-set-up
 PYTHON ?=
 # Extra arguments for pytest, the simulator or the benchmarks: make test ARGS="-k quorum -x"
 ARGS ?=
-# Parallel test processes. Many tests wait on timers, so this pays off even with two cores.
-WORKERS ?= 4
+# Parallel test processes. Some tests wait on timers and disks, so one more than the cores pays off.
+WORKERS ?= 3
 
 PYTEST = $(BIN)/pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder
 # Prefer an older wheel to a newer source release, which might need a compiler. Most installed modules are never
@@ -61,6 +61,7 @@ $(RUNTIME_STAMP): pyproject.toml requirements.lock Makefile
 
 $(STAMP): $(RUNTIME_STAMP)
 	@$(call install,.[dev])
+	@$(BIN)/pytest --collect-only --quiet >/dev/null || true # caches the bytecode that each test process would compile
 	@if git rev-parse --git-dir >/dev/null 2>&1 && [ -z "$$CI" ]; then \
 	  $(BIN)/pre-commit install >/dev/null || echo "make setup: the pre-commit hook could not be installed; run make fmt before committing" >&2; \
 	fi

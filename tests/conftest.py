@@ -8,6 +8,7 @@ import os
 import shutil
 import signal
 from collections import defaultdict
+from collections.abc import Iterator
 from contextlib import AsyncExitStack
 from itertools import zip_longest
 from pathlib import Path
@@ -99,10 +100,19 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     items[:] = [item for pair in zip_longest(waiting, computing, fillvalue=()) for file in pair for item in file]
 
 
-def pytest_collection_finish() -> None:
-    """Exempt the collected tests from garbage collection: scanning them pauses in-process nodes for too long."""
-    gc.collect()
-    gc.freeze()
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Iterator[None]:
+    """Exempt the tests and their modules from garbage collection, and collect as rarely as a node does.
+
+    Scanning them takes a quarter of the time to load them, and later pauses in-process nodes for too long.
+    """
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.set_threshold(20_000, 50, 100)
+        gc.enable()
 
 
 def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:

@@ -22,8 +22,10 @@ def loop() -> Iterator[EventLoop]:
 
 
 @pytest.fixture(params=["sync", "async"])
-def connect(request) -> Iterator[Callable]:
+def connect(request, monkeypatch) -> Iterator[Callable]:
     """Return a client factory, once for each kind of client."""
+    # Otherwise a stall of half a second makes a client skip an endpoint, or give up following the leader.
+    monkeypatch.setattr("kvclient._context.CONNECT_TIMEOUT_MAX_S", 10.0)
     with client_factory(request.param) as connect:
         yield connect
 

@@ -19,18 +19,18 @@ from tests.api.fake_replica import FakeReplica, etcd_methods
 from tests.waiting import WAIT_S
 
 
-def expect_error_at_deadline(operation: Callable[[float], object], kind: type[KvError]) -> KvError:
-    """Assert that `operation(timeout_s)` fails with `kind`, and return the error.
+def expect_error_at_deadline(operation: Callable[[float], object], kind: type[KvError], text: str = "") -> KvError:
+    """Assert that `operation(timeout_s)` fails with `kind` and a message that contains `text`, and return the error.
 
     On a busy machine a short timeout can expire before the answer arrives, so longer ones are tried too.
     """
     for timeout_s in (0.3, 3.0, 30.0):
         with pytest.raises(KvError) as error:
             operation(timeout_s)
-        if type(error.value) is kind:
+        if type(error.value) is kind and text in str(error.value):
             return error.value
         assert type(error.value) in {DeadlineExceeded, Unavailable, UnknownOutcome}, repr(error.value)
-    raise AssertionError(f"the request did not reach a server within {timeout_s:g} s")
+    raise AssertionError(f"expected {kind.__name__} {text!r} within {timeout_s:g} s, not {error.value!r}")
 
 
 class EventLoop:

@@ -6,7 +6,7 @@ import pytest
 from kvclient import AsyncClient, DeadlineExceeded, Put, Unavailable
 from kvclient._connection import ConnectionManager
 from kvclient._pool import ConnectionPool
-from kvclient._retry import Failure
+from kvclient._retry import BACKOFF_INITIAL_S, Failure
 from kvclient.errors import Code
 
 from tests.waiting import WAIT_S
@@ -61,7 +61,9 @@ async def test_each_request_gets_only_the_remaining_time(client, monkeypatch):
             assert timeouts == sorted(set(timeouts), reverse=True), "the timeouts strictly decrease"
 
 
-async def test_acquire_gives_up_at_any_step(client, monkeypatch):
+# With less time left than the first backoff, a call fails without suspending. Repeating it must let the loop run.
+@pytest.mark.parametrize("wait_s", [1, BACKOFF_INITIAL_S * 0.9])
+async def test_acquire_gives_up_at_any_step(client, monkeypatch, wait_s):
     async with client:
         await client.lock("job", ttl=FOREVER_S).acquire()
         # The waiter makes five requests: it obtains a lease, joins the lock's queue, reads its place in the queue,
@@ -71,7 +73,7 @@ async def test_acquire_gives_up_at_any_step(client, monkeypatch):
                 lock = waiter.lock("job", ttl=FOREVER_S)
                 with monkeypatch.context() as patch:
                     begin_outage(patch, after_requests=requests)
-                    (outcome,) = await asyncio.gather(lock.acquire(timeout=1), return_exceptions=True)
+                    (outcome,) = await asyncio.gather(lock.acquire(timeout=wait_s), return_exceptions=True)
                 # Once the waiter has seen the holder, an outage no longer matters. Before that, it is reported.
                 assert isinstance(outcome, Unavailable) if requests < 3 else outcome is False, (requests, outcome)
                 assert not lock.locked()

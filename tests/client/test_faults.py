@@ -220,7 +220,7 @@ def test_calls_fail_at_their_deadline(connect):
         expect_error_at_deadline(lambda timeout_s: client.delete("a", timeout=timeout_s), UnknownOutcome)
         expect_error_at_deadline(lambda timeout_s: client.put("a", "1", timeout=timeout_s), UnknownOutcome)
         started_at = time.monotonic()
-        with pytest.raises(DeadlineExceeded):
+        with pytest.raises((DeadlineExceeded, Unavailable)):  # the latter if a stall kept it from being sent
             connect(stalled.endpoint, timeout=0.3).get("a")
         assert time.monotonic() - started_at >= 0.29
 

@@ -63,6 +63,7 @@ def test_member_commands(kv_cluster, monkeypatch):
         assert reason in error_line(result.err)
 
 
+@pytest.mark.slow
 @pytest.mark.kv_cluster(nodes=1)
 def test_client_outlives_its_configured_node(connect, kv_cluster):
     # The client updates its endpoints from the member list every 0.05 seconds.

@@ -84,11 +84,11 @@ async def test_silent_watch_is_not_mistaken_for_freshness(endpoint, monkeypatch,
 def test_serves_old_contents_without_a_quorum_and_recovers(kv_cluster, kv_client):
     kv_client.put("k", "1")
     with Client(kv_cluster.endpoints, timeout=WAIT_S) as client:
-        mirror = client.mirror("", check_interval=0.05, timeout=2)
+        mirror = client.mirror("", check_interval=0.05, timeout=8)
         assert mirror["k"] == b"1"
         kv_cluster.partition(1, 2, 3)  # isolates every node
         partitioned_at = time.monotonic()
-        opened_during_partition = client.mirror("", timeout=2)
+        opened_during_partition = client.mirror("", timeout=8)
         with pytest.raises(KvError):
             opened_during_partition.get("k")
         block_until(lambda: mirror.error is not None)

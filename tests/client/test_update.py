@@ -55,6 +55,7 @@ def test_nothing_is_written_after_the_timeout(server) -> None:
         assert client.get("k") is None
 
 
+@pytest.mark.slow
 def test_contending_updates_take_turns(connect, server) -> None:
     client, calls = connect(server.endpoint, timeout=60), []
     with ThreadPoolExecutor(32) as pool:

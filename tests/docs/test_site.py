@@ -22,7 +22,7 @@ def site(tmp_path_factory):
     pytest.importorskip("mkdocs", reason="run `make docs` first")
     directory = tmp_path_factory.mktemp("site")
     config = ROOT / "docs/config/mkdocs.yml"
-    subprocess.run([sys.executable, "-m", "mkdocs", "build", "-q", "-f", config, "-d", directory], check=True)
+    subprocess.run([sys.executable, "-m", "mkdocs", "build", "--strict", "-f", config, "-d", directory], check=True)
     return directory
 
 

@@ -277,5 +277,6 @@ def test_reflection_lists_services(channel: grpc.Channel) -> None:
     assert {"etcdserverpb.KV", "etcdserverpb.Cluster", "etcdserverpb.Maintenance", "grpc.health.v1.Health"} <= names
 
 
+@pytest.mark.slow
 def test_replicas_converge_after_bad_input(shared_cluster: LocalCluster) -> None:
     shared_cluster.wait_settled(*shared_cluster.node_ids)

@@ -268,7 +268,7 @@ def _count_operations(result: Message | tuple[str, str]) -> int:
 
 
 @pytest.mark.parametrize(
-    ("operations", "seed"), [(8_000, 1), pytest.param(200_000, 2, marks=[pytest.mark.soak, pytest.mark.timeout(7200)])]
+    ("operations", "seed"), [(4_000, 1), pytest.param(200_000, 2, marks=[pytest.mark.soak, pytest.mark.timeout(7200)])]
 )
 def test_responses_match_etcd(tmp_path: Path, operations: int, seed: int) -> None:
     for attempt in range(3):

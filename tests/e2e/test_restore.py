@@ -54,6 +54,7 @@ def restore_all(cluster: LocalCluster, backup: Path) -> None:
     cluster.wait_settled()
 
 
+@pytest.mark.slow
 def test_restored_cluster_keeps_history_and_revisions(tmp_path: Path) -> None:
     backup = tmp_path / "backup.db"
     with run_cluster(tmp_path / "old") as cluster, connect(cluster) as client:

@@ -100,6 +100,7 @@ def range_call_with_separate_end_frame(key: bytes, stream_id: int) -> bytes:
     return headers_frame("KV/Range", stream_id=stream_id) + request + frame(DATA, END_STREAM, stream_id)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("frame_bytes_max", [16 << 10, 1 << 20])
 @pytest.mark.parametrize("call", [range_call, range_call_with_separate_end_frame])
 async def test_reads_wait_while_responses_are_unread(call, frame_bytes_max):

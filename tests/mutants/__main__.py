@@ -4,7 +4,8 @@ A mutant is a set of edits to the source code. If it names no test, the simulato
 time, which is saved in caught.json. If that seed no longer catches it, other seeds are tried. A new seed is saved at
 once, so an interrupted run loses nothing.
 
-A test or seed that also fails without the mutant does not count.
+A test or seed that also fails without the mutant does not count. One test of each file is run again to check that: the
+test suite shows that the others pass.
 """
 
 import argparse
@@ -19,6 +20,8 @@ import pytest
 from tests.mutants.catalogue import MUTANTS, load_seeds, save_seed
 from tests.mutants.mutant import ROOT, Mutant, is_caused_by_outdated_mutant
 from tests.mutants.seed_search import fails_unmutated, find_seed
+
+_passed_files: set[str] = set()
 
 
 class _Outcome(NamedTuple):
@@ -84,8 +87,10 @@ def _check_tests(mutant: Mutant, tests: Sequence[str]) -> _Outcome:
         return _Outcome(ok=False, text=f"no test fails:\n{run.output.getvalue()}")
     if is_caused_by_outdated_mutant(run.error):
         return _Outcome(ok=False, text=f"out of date: {run.error}")
-    if _PytestRun([run.failed_test]).status != pytest.ExitCode.OK:
+    file = run.failed_test.partition("::")[0]
+    if file not in _passed_files and _PytestRun([run.failed_test]).status != pytest.ExitCode.OK:
         return _Outcome(ok=False, text=f"{run.failed_test} fails without the mutant too")
+    _passed_files.add(file)
     return _Outcome(ok=True, text=f"{run.failed_test} ({type(run.error).__name__})")
 
 

@@ -2,18 +2,23 @@
 
 import subprocess
 import sys
+from zlib import crc32
 
 import pytest
 
 from tests.mutants.catalogue import MUTANTS
 from tests.mutants.mutant import ROOT
 
-_PARTS = 4  # each stays far below the time limit of a test
+_PARTS = 2  # each stays far below the time limit of a test
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("part", range(_PARTS))
 def test_named_tests_catch_their_mutants(part: int) -> None:
-    descriptions = [mutant.description for mutant in MUTANTS if mutant.test][part::_PARTS]
+    descriptions = [
+        mutant.description
+        for mutant in MUTANTS
+        if mutant.test and crc32(mutant.test.partition("::")[0].encode()) % _PARTS == part
+    ]
     command = [sys.executable, "-m", "tests.mutants", "--only", "scripted", *descriptions]
     subprocess.run(command, cwd=ROOT, check=True)

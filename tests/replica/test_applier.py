@@ -52,6 +52,7 @@ def renew(cluster: Cluster, member: Member, lease_id: int, *, within_s: float = 
     return member.lease_ttls[request_id][lease_id]
 
 
+@pytest.mark.slow
 def test_long_apply_causes_no_election_and_delays_no_renewal() -> None:
     cluster, leader, follower = slow_cluster()
     ballot, started = leader.replica.promised, cluster.now
@@ -73,6 +74,7 @@ def test_renewal_waits_for_a_decided_revoke() -> None:
     assert renew(cluster, follower, BULK_LEASE) == NOT_FOUND
 
 
+@pytest.mark.slow
 def test_renewal_waits_for_a_decided_grant() -> None:
     cluster, leader, follower = slow_cluster()
     leader.replica.write(entry(delete(b"k", b"l")))

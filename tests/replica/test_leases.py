@@ -100,6 +100,7 @@ def test_lease_and_keys_expire_after_ttl(cluster: Cluster) -> None:
     assert cluster.converged()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("index", [0, 1], ids=["leader", "follower"])
 def test_renewals_keep_lease_alive(cluster: Cluster, index: int) -> None:
     member = cluster.elect_and_put_via_each_member()[index]
@@ -144,6 +145,7 @@ def test_revoked_lease_is_neither_renewed_nor_expired(cluster: Cluster) -> None:
     assert leader.store.applied_end == end, "an idle cluster without leases writes nothing"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("disturb", DISTURBANCES)
 def test_unrenewed_lease_ends_on_time(cluster: Cluster, disturb: Callable[[Cluster], None]) -> None:
     grant(cluster, cluster.elect_and_put_via_each_member()[0], LEASE_ID)
@@ -159,6 +161,7 @@ def test_unrenewed_lease_ends_on_time(cluster: Cluster, disturb: Callable[[Clust
     assert TTL_S <= cluster.now - granted_at < allowed_s
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("period_s", [0.15, 3.5])
 def test_leadership_transfers_do_not_delay_expiry(cluster: Cluster, period_s: float) -> None:
     grant(cluster, cluster.elect_and_put_via_each_member()[0], LEASE_ID)
@@ -170,6 +173,7 @@ def test_leadership_transfers_do_not_delay_expiry(cluster: Cluster, period_s: fl
     cluster.run_until(is_removed(cluster, LEASE_ID), within_s=1.2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("disturb", DISTURBANCES)
 def test_renewing_holder_keeps_the_shortest_lease(cluster: Cluster, disturb: Callable[[Cluster], None]) -> None:
     grant(cluster, cluster.elect_and_put_via_each_member()[0], LEASE_ID, ttl_s=2)
@@ -293,6 +297,7 @@ def test_renewal_is_answered_only_once_it_is_decided(cluster: Cluster) -> None:
     cluster.run_until(lambda: request_id in leader.lease_ttls)
 
 
+@pytest.mark.slow
 def test_stale_expiry_does_not_end_renewed_lease(cluster: Cluster) -> None:
     """A re-elected leader must re-propose the expiry in its log, but another leader has renewed the lease meanwhile."""
     first, *others = cluster.elect_and_put_via_each_member()

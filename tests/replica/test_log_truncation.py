@@ -55,6 +55,7 @@ def test_snapshot_install_resets_first_slot() -> None:
     assert retention.first_slot == 5000
 
 
+@pytest.mark.slow
 def test_truncated_logs_survive_power_loss() -> None:
     cluster = Cluster(log_slots_max=64)
     cluster.elect_and_put_via_each_member()

@@ -23,6 +23,7 @@ async def restart_cluster(cluster: VirtualCluster) -> None:
     await cluster.restart(*cluster.node_ids)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("disturb", [move_leader, restart_cluster])
 async def test_key_expires_although_the_leader_keeps_changing(
     virtual_cluster: VirtualCluster, disturb: Callable[[VirtualCluster], Awaitable[None]]

@@ -11,6 +11,7 @@ from tests.virtual.cluster import VirtualCluster
 TIMEOUT_S = 2.0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("remaining", ["leader", "follower"])
 async def test_quorum_loss_allows_only_serializable_reads(virtual_cluster: VirtualCluster, remaining: str) -> None:
     cluster = virtual_cluster

@@ -64,6 +64,7 @@ async def test_write_is_immediately_visible_on_every_node(cluster: VirtualCluste
     assert revisions == sorted(set(revisions))
 
 
+@pytest.mark.slow
 @pytest.mark.kv_cluster(nodes=5)
 async def test_five_nodes_tolerate_two_failures(cluster: VirtualCluster) -> None:
     clients = client_per_node(cluster)
@@ -96,6 +97,7 @@ async def test_crash_of_all_nodes_keeps_data_revisions_and_ballots(cluster: Virt
     assert (await clients[1].put("after", "the crash")).revision == last + 1
 
 
+@pytest.mark.slow
 async def test_leadership_transfer_causes_no_client_errors(cluster: VirtualCluster) -> None:
     """Covers both kvclient, which retries writes, and plain gRPC clients, which never do."""
     client, put = cluster.client(), PutRequest(key=b"plain").SerializeToString()

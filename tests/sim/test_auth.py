@@ -34,6 +34,7 @@ def start_secured(**settings: object) -> tuple[World, int]:
     return world, leader
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["permission", "password"])
 def test_partitioned_node_cannot_write_for_a_revoked_user(kind: str) -> None:
     world, leader = start_secured(**SHORT_LOG)

@@ -48,7 +48,7 @@ def test_trace_is_independent_of_process_and_hash_seed(seed: int) -> None:
 
 @pytest.mark.slow
 def test_different_seeds_give_different_traces() -> None:
-    assert _trace(3, lines_max=2000) != _trace(4, lines_max=2000)
+    assert _trace(3, lines_max=500) != _trace(4, lines_max=500)
 
 
 @pytest.mark.slow

@@ -55,6 +55,7 @@ def test_fast_leader_clock_does_not_expire_lease_early() -> None:
     wait_for_expiry(world)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("power_lost", [False, True])
 def test_lease_ends_on_time_although_leaders_keep_crashing(power_lost: bool) -> None:
     """The lease checker fails the run if the lease ends early or late."""

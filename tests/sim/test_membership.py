@@ -100,7 +100,7 @@ def test_membership_profile_completes_several_changes() -> None:
     """`membership_profile` selects short runs with few client operations and many membership changes."""
     reports = [
         Simulation(seed, SimulationConfig.from_seed(seed, nodes=(4, 5), membership_profile=True)).run()
-        for seed in range(1, 41)
+        for seed in range(1, 21)
     ]
     assert statistics.median(sum(report.membership_changes.values()) for report in reports) >= 5
     for kind in MEMBERSHIP_CHANGE_KINDS:

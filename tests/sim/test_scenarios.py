@@ -63,6 +63,7 @@ def test_follower_serves_after_only_the_leaders_consensus_stream_is_reset() -> N
     assert world.leader() == leader
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["reset", "half-close", "stall", "black hole", "stalled handshake"])
 def test_every_node_serves_after_any_subset_of_a_pairs_connections_fails(fault: str) -> None:
     world = start_world()

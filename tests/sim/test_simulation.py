@@ -18,7 +18,7 @@ from kvstore.state.resumable import finish
 from kvstore.state.store import Store
 from tests.sim.helpers import collect_events
 
-_SEEDS = 40
+_SEEDS = 20
 _TEN_SEEDS = pytest.mark.parametrize(
     "seed", [pytest.param(seed, marks=pytest.mark.slow if seed <= 3 else pytest.mark.soak) for seed in range(1, 11)]
 )

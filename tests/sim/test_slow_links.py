@@ -123,6 +123,7 @@ def test_follower_catches_up_with_little_sent_twice(
     assert heartbeat_delay_s(deliveries) < 0.7 + 2 * value_bytes / link
 
 
+@pytest.mark.slow
 def test_follower_that_cannot_keep_up_gets_heartbeats_and_then_catches_up() -> None:
     cluster = Cluster.start()
     world = cluster.world
@@ -137,6 +138,7 @@ def test_follower_that_cannot_keep_up_gets_heartbeats_and_then_catches_up() -> N
     assert heartbeat_delay_s(deliveries) < 1.0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("through", ["leader", "fast"])
 @pytest.mark.parametrize(("puts", "value_bytes"), [(40, 100_000), (3, 1_400_000)], ids=["burst", "large values"])
 def test_leader_with_a_slow_uplink_stays_and_sends_each_value_once(through: str, puts: int, value_bytes: int) -> None:

@@ -77,6 +77,7 @@ def check_caught_up(world: World, node: int, value: bytes) -> None:
     world.check_histories()
 
 
+@pytest.mark.slow
 def test_node_that_loses_its_state_gets_a_fresh_snapshot() -> None:
     """The only live peer sent it a snapshot a moment ago, which its own log has since left behind."""
     world, lagging = start_with_lagging_follower()
@@ -96,6 +97,7 @@ def test_node_that_loses_its_state_gets_a_fresh_snapshot() -> None:
     write_keys(world, b"again", [0])
 
 
+@pytest.mark.slow
 def test_snapshot_that_ends_before_the_log_starts_is_not_installed() -> None:
     world, behind = start_with_lagging_follower()
     victim = next(n for n in world.up_nodes if n != world.leader())
@@ -111,6 +113,7 @@ def test_snapshot_that_ends_before_the_log_starts_is_not_installed() -> None:
     check_caught_up(world, victim, b"old")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("head_start_s", [0.0, 0.4, 0.8])
 def test_follower_that_catches_up_from_a_log_during_a_download_keeps_its_own(head_start_s: float) -> None:
     world = start_world(log_slots_max=32, cached_slots_max=8)
@@ -198,6 +201,7 @@ def test_transfer_that_the_log_outruns_continues_with_a_newer_snapshot() -> None
     assert installed[0].end > end
 
 
+@pytest.mark.slow
 def test_transfer_finishes_on_a_link_that_keeps_breaking() -> None:
     world, lagging = start_with_lagging_follower()
     begin_slow_transfer(world, lagging, delay_s=0.1)
@@ -213,6 +217,7 @@ def test_transfer_finishes_on_a_link_that_keeps_breaking() -> None:
     check_caught_up(world, lagging, b"old")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_state", [True, False])
 @pytest.mark.parametrize("fills_up_later", [True, False])
 def test_node_without_room_says_so_and_waits_for_room(has_state: bool, fills_up_later: bool) -> None:

@@ -61,6 +61,7 @@ def ballot_round(world: World) -> int:
     return max(world.machines[node].status().promised.round for node in world.up_nodes)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_leader", [False, True], ids=["follower", "leader"])
 def test_full_disk_stops_only_its_node(is_leader: bool) -> None:
     world = start_world()
@@ -127,6 +128,7 @@ def test_leader_that_gets_nothing_decided_hands_over(nodes: int) -> None:
     assert_recovers(world)
 
 
+@pytest.mark.slow
 def test_handovers_slow_down_if_every_leader_is_stuck() -> None:
     world = start_world()
     leader = wait_for_election(world)

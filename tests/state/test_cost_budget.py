@@ -109,6 +109,7 @@ EXPENSIVE = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", EXPENSIVE)
 def test_expensive_txn_is_rejected_and_changes_nothing(store, name):
     operations, limit = EXPENSIVE[name]
@@ -193,6 +194,7 @@ def test_sessions_share_a_limit_on_cached_responses(store, monkeypatch):
     assert store.revision == revision
 
 
+@pytest.mark.slow
 def test_compacted_tombstones_are_neither_charged_nor_rescanned(store):
     """Without the compaction, this request is rejected: see "tombstones" in `EXPENSIVE`."""
     run(store, compact(store.revision))

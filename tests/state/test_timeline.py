@@ -1,5 +1,6 @@
 """Two stores can tell from one's tail whether they have applied the same slots."""
 
+import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from kvproto.command_pb2 import CommandBatch
@@ -19,6 +20,7 @@ def store_with(slots: list[int | None]) -> Store:
     return store
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(shared=SLOTS, ours=SLOTS, theirs=SLOTS)
 @example(shared=[1], ours=[1], theirs=[2])

@@ -106,6 +106,7 @@ def test_invalid_marker_is_rejected(pytester: pytest.Pytester) -> None:
     result.stdout.fnmatch_lines(["*from 1 to 9 nodes, not 17*"])
 
 
+@pytest.mark.slow
 def test_failing_test_stops_its_cluster(pytester: pytest.Pytester) -> None:
     pytester.makepyfile(
         """
@@ -122,6 +123,7 @@ def test_failing_test_stops_its_cluster(pytester: pytest.Pytester) -> None:
     assert set(psutil.Process().children()) <= children
 
 
+@pytest.mark.slow
 def test_misspelt_setting_raises_node_failed() -> None:
     cluster = ProcessCluster(nodes=1, node=5)
     with pytest.raises(NodeFailed, match=r"(?s)node 1 exited with code 2.*--node"):

@@ -75,6 +75,7 @@ def test_stall_causes_no_election_in_a_background_thread() -> None:
         assert replica.promised == before
 
 
+@pytest.mark.slow
 @pytest.mark.kv_cluster(secure=True)
 async def test_nodes_crash_restart_and_join(virtual_cluster: VirtualCluster) -> None:
     client, old_leader = virtual_cluster.client(), virtual_cluster.leader

@@ -112,6 +112,7 @@ async def send_through_other_apis(
         yield await client.call(request._replace(method="RangeStream"))
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("fast_password_hashing")
 @pytest.mark.parametrize("seed", seeds(range(20), in_ci=1))
 async def test_responses_hold_only_readable_keys(seed):

@@ -13,6 +13,8 @@ from tests.waiting import WAIT_S
 
 COMMAND = [sys.executable, "-W", "error", "-m", "kvclient.cli"]
 
+TIMEOUTS = ("0.1", "3", "30")  # to try in turn: on a busy machine, a short one can expire before anything is sent
+
 
 @dataclass(frozen=True)
 class CliResult:

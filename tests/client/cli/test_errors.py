@@ -14,7 +14,7 @@ from kvclient.cli.common import INT64_MAX
 from kvproto.etcd.rpc_pb2 import RangeRequest
 
 from tests.client import raw_server as raw
-from tests.client.cli.runner import COMMAND, CliRunner, error_line
+from tests.client.cli.runner import COMMAND, TIMEOUTS, CliRunner, error_line
 from tests.client.raw_server import raw_server
 from tests.client.servers import Hang, Reject, scripted_server, unused_endpoint
 from tests.waiting import WAIT_S
@@ -113,9 +113,8 @@ def test_rejection_or_unreachable_server_exits_with_3(cli, server):
     assert (result.code, result.out) == (3, b"")
     assert error_line(result.err) == f"{server.endpoint}: etcdserver: mvcc: required revision is a future revision"
     with unused_endpoint() as unreachable:
-        result = cli("--endpoints", unreachable, "--timeout", "0.1", "put", "a", "1")
-    assert result.code == 3
-    assert "Connection refused" in error_line(result.err)
+        results = (cli("--endpoints", unreachable, "--timeout", t, "put", "a", "1") for t in TIMEOUTS)
+        assert next(result for result in results if "Connection refused" in error_line(result.err)).code == 3
 
 
 def test_unknown_outcome_exits_with_4(cli):
@@ -131,8 +130,8 @@ def test_unknown_outcome_exits_with_4(cli):
 def test_timeout_option(cli):
     with scripted_server(Hang()) as stalled:
         assert cli("--endpoints", stalled.endpoint, "--timeout", "0.1", "get", "a").code == 3
-        # The outcome is unknown only if the put was sent, which can take a busy machine longer than a short timeout.
-        codes = (cli("--endpoints", stalled.endpoint, "--timeout", t, "put", "a", "1").code for t in ("0.1", "3", "30"))
+        # The outcome is unknown only if the put was sent.
+        codes = (cli("--endpoints", stalled.endpoint, "--timeout", t, "put", "a", "1").code for t in TIMEOUTS)
         assert next(code for code in codes if code != 3) == 4
 
 

@@ -150,7 +150,7 @@ def test_signal_releases_the_lock(start_cli, client, signal_number):
 @pytest.mark.slow
 def test_lock_loss_terminates_the_command(start_cli, client):
     script = "import signal; print('started', flush=True); signal.pause()"
-    holder = start_cli("lock", "job", "--ttl", "2", "--", sys.executable, "-c", script)
+    holder = start_cli("lock", "job", "--ttl", "10", "--", sys.executable, "-c", script)
     assert holder.stdout.readline() == "started\n"
     (lease,) = client.list_leases()
     client.revoke_lease(lease)

@@ -127,7 +127,7 @@ def child_contends_for_the_parents_lock():
 @scenario
 def child_does_not_renew_the_lock():
     client = connect()
-    lock = client.lock("job", ttl=2)
+    lock = client.lock("job", ttl=8)
     lock.acquire()
     parent_token = lock.fencing_token
     if os.fork():

@@ -183,6 +183,7 @@ def test_fails_over_after_persistent_rejections(connect):
         assert (good.write_ids, store.applied_writes) == ([(1, 1)], 1)
 
 
+@pytest.mark.slow
 def test_fails_over_when_opening_a_session_fails(connect):
     store = FakeStore()
     for first in (
@@ -191,7 +192,7 @@ def test_fails_over_when_opening_a_session_fails(connect):
         None,  # the server never answers the request to open a session
     ):
         with stream_server(store, open_session_reply=first) as bad, stream_server(store) as good:
-            client = connect([bad.endpoint, good.endpoint], timeout=6.0)  # makes the stall timeout 2 s
+            client = connect([bad.endpoint, good.endpoint], timeout=24)  # makes the stall timeout 8 s
             client.put("a", "1")
             assert (len(bad.requested_sessions), bad.write_ids) == (1, [])
 
@@ -201,10 +202,11 @@ def test_unavailable_when_no_session_opens(connect):
         client = connect(server.endpoint)
         expect_error_at_deadline(lambda timeout_s: client.put("a", "1", timeout=timeout_s), NoLeader)
     with unused_endpoint() as unreachable:
-        for operation in (lambda client: client.put("a", "1"), lambda client: client.get("a")):
-            with pytest.raises(Unavailable) as unavailable:
-                operation(connect(unreachable, timeout=0.3))
-            assert "Connection refused" in unavailable.value.message
+        for operation in (
+            lambda timeout_s: connect(unreachable, timeout=timeout_s).put("a", "1"),
+            lambda timeout_s: connect(unreachable, timeout=timeout_s).get("a"),
+        ):
+            expect_error_at_deadline(operation, Unavailable, "Connection refused")
 
 
 def test_expired_session_is_replaced(connect):
@@ -240,15 +242,16 @@ def test_calls_fail_at_their_deadline(connect):
         expect_error_at_deadline(lambda timeout_s: client.delete("a", timeout=timeout_s), UnknownOutcome)
         expect_error_at_deadline(lambda timeout_s: client.put("a", "1", timeout=timeout_s), UnknownOutcome)
         started_at = time.monotonic()
-        with pytest.raises(DeadlineExceeded):
+        with pytest.raises((DeadlineExceeded, Unavailable)):  # the latter if a stall kept it from being sent
             client.get("a", timeout=0.3)
         assert time.monotonic() - started_at >= 0.29
 
 
+@pytest.mark.slow
 def test_fails_over_from_stalled_server(connect):
     store = FakeStore()
     with stream_server(store, on_batch=ignore_batch) as stalled, stream_server(store) as healthy:
-        client = connect([stalled.endpoint, healthy.endpoint])
+        client = connect([stalled.endpoint, healthy.endpoint], timeout=24)  # makes the stall timeout 8 s
         assert client.put("a", "1") == PutResult(revision=2)
         assert client.get("a").value == b"1"
         assert (stalled.write_ids, healthy.write_ids) == ([(1, 1)], [(1, 1)])

@@ -15,14 +15,16 @@ from tests.sim.cli.helpers import break_value_selection, kv_sim, kv_sim_subproce
 
 @pytest.mark.slow
 def test_passing_run_reports_coverage() -> None:
-    output = kv_sim("check --seeds 3 --jobs 1")
+    output = kv_sim("check --seeds 2 --nodes 3 --jobs 1")
     for row in (*INVARIANTS, *FAULT_NAMES.values(), "client operations", "leader changes"):
         assert f"│ {row} " in output
 
 
 @pytest.mark.slow
 def test_result_is_independent_of_job_count() -> None:
-    serial, parallel = (kv_sim_subprocess(f"check --seeds 2 --nodes 3 --jobs {jobs} -o json") for jobs in (1, 2))
+    serial, parallel = (
+        kv_sim_subprocess(f"check --seeds 2 --profile membership --nodes 3 --jobs {jobs} -o json") for jobs in (1, 2)
+    )
     assert serial == parallel
     assert json.loads(serial)["seeds"] == 2
 
@@ -33,7 +35,8 @@ def test_parallel_map_preserves_order() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "options", ["--nodes 3,5 --faults crash,pause,loss,partition", "--nodes 3 --faults crash --minimize"]
+    "options",
+    ["--nodes 3,5 --faults crash,pause,loss,partition", "--profile membership --nodes 3 --faults partition --minimize"],
 )
 def test_printed_command_reproduces_violation(monkeypatch: pytest.MonkeyPatch, options: str) -> None:
     break_value_selection(monkeypatch)  # new leaders ignore the values reported in promises

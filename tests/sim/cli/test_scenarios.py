@@ -109,6 +109,7 @@ def test_competing_proposers_all_commit(seed: int) -> None:
     assert len(result.leader_ballots) >= 3
 
 
+@pytest.mark.slow
 @each_seed
 def test_rounds_converge_after_faults(seed: int) -> None:
     result, world, _ = run_write_rounds(rounds=5, proposers=1 + seed % 3, faults=tuple(FaultKind), seed=seed)

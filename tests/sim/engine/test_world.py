@@ -137,6 +137,7 @@ def test_committed_state_survives_process_crash() -> None:
     assert read(world, leader, b"k", serializable=True) == b"1"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("power_lost", [True, False])
 @pytest.mark.parametrize("blocks_on_log_writes", [True, False])
 def test_interrupted_log_write_survives_or_is_lost_but_corrupts_nothing(blocks_on_log_writes, power_lost) -> None:

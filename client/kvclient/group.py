@@ -1,25 +1,31 @@
 """Groups, for service discovery and barriers. Each member is the key `NAME/<id>`, attached to the member's lease."""
 
 import asyncio
+import logging
 import secrets
 import threading
 from collections.abc import Generator
 from contextlib import suppress
-from typing import Any, Generic, Self
+from typing import Any, Final, Generic, Self
 
 from kvclient import _calls
 from kvclient._blocking import Blocking, blocking, documented_by, wrapping
 from kvclient._connection import ConnectionManager
 from kvclient.arguments import Duration, to_wait_s
 from kvclient.concurrency import reserved_range
-from kvclient.errors import ClientClosed, Code, Compacted, DeadlineExceeded, FailedPrecondition
+from kvclient.errors import ClientClosed, Code, Compacted, DeadlineExceeded, FailedPrecondition, KvError, LeaseLost
 from kvclient.keys import Text, to_printable
 from kvclient.lease import AsyncLeaseHolder, LeaseHolder
 from kvclient.results import KeyValue, V
+from kvclient.transaction import Compare, Put, TransactionBuilder
 from kvclient.values import Codec, decode_value, encode_value
 from kvclient.watch import AsyncWatch, WatchCursor
 
 __all__ = ["AsyncGroup", "AsyncGroupMember", "AsyncGroupWatch", "Group", "GroupMember", "GroupWatch"]
+
+logger = logging.getLogger(__name__)
+
+_REJOIN_INTERVAL_S: Final = 1.0
 
 
 class AsyncGroup(Generic[V]):
@@ -118,14 +124,17 @@ class AsyncGroup(Generic[V]):
 
 
 class AsyncGroupMember(AsyncLeaseHolder):
-    """The asyncio version of `GroupMember`. If its lease is lost, `async with` is cancelled and raises `LeaseLost`."""
+    """The asyncio version of `GroupMember`. Unlike a lock, it never cancels its `async with` block."""
 
     def __init__(self, group: AsyncGroup[Any], member_id: str, data: bytes) -> None:
         super().__init__(group._connections, ttl_s=group._ttl_s, timeout_s=group._timeout_s)
         self._group = group
         self._member_id = member_id
+        self._key = group._range.key + member_id.encode()
         self._data = data
         self._revision = 0
+        self._rejoiner: asyncio.Task[None] | None = None  # runs for as long as this is meant to be a member
+        self._loss: LeaseLost | None = None  # set if it has given up
 
     @property
     def member_id(self) -> str:
@@ -136,26 +145,85 @@ class AsyncGroupMember(AsyncLeaseHolder):
         yield from self.acquire().__await__()
         return self
 
+    async def __aenter__(self) -> Self:
+        return await self
+
+    async def __aexit__(self, exc_type: type[BaseException] | None, *exc_info: object) -> None:
+        self._require_keep_alive().limit_revocation_wait(exc_type)
+        await self._release()
+        if self._loss is not None and exc_type is None:
+            raise self._loss
+
+    def loss_error(self) -> LeaseLost | None:
+        """Return the reason that this member could not rejoin, or None."""
+        return self._loss
+
+    async def wait_until_lost(self, *, timeout: Duration | None = None) -> bool:
+        """Wait until this member has left for good. Return False after `timeout`, for which None means no limit."""
+        if self._require_keep_alive().is_inherited or self._rejoiner is None:
+            return True
+        return bool((await asyncio.wait([self._rejoiner], timeout=to_wait_s(timeout)))[0])
+
     async def acquire(self) -> bool:
-        """Join the group again after leaving it or losing the lease. Does nothing while this is a member."""
+        """Join the group again after leaving it. Does nothing while this is a member."""
         await self._join(asyncio.current_task())
         return True
 
     async def _join(self, caller: object) -> None:
-        if self.is_held:
+        if self.is_held or self._connections.is_running(self._rejoiner):
             return
+        self._loss = None
         try:
             lease_id = (await self._start_lease(self._timeout_s)).lease_id
-            call = _calls.put(self._group._range.key + self._member_id.encode(), self._data, lease_id)
+            call = _calls.put(self._key, self._data, lease_id)
             self._revision = (await self._connections.run_unary(call, self._timeout_s, is_idempotent=True)).revision
+            self._rejoiner = self._connections.spawn(self._rejoin_when_lost())
         except BaseException as error:
             self._require_keep_alive().limit_revocation_wait(type(error))
             await self._release()
             raise
         self._group._arrivals[self] = caller
 
+    async def _rejoin_when_lost(self) -> None:
+        name = to_printable(self._key)
+        with suppress(asyncio.CancelledError, ClientClosed):  # a stored exception would keep the client alive
+            while self._loss is None:
+                await (keep_alive := self._require_keep_alive()).stopped.wait()
+                loss = keep_alive.lease_lost_error()
+                logger.warning("rejoining the group as %s: %s", name, loss)
+                if await self._rejoin({keep_alive.lease_id}):
+                    logger.warning("rejoined the group as %s", name)
+                else:
+                    logger.warning("not rejoining the group as %s, because another member has taken that id", name)
+                    self._loss = loss
+                    await super()._release()
+
+    async def _rejoin(self, own_leases: set[int]) -> bool:
+        """Put the key on a new lease, retrying until that succeeds. Return False if it belongs to another member."""
+        while True:
+            try:
+                call = _calls.get(self._key, revision=0, serializable=False)
+                kv = await self._connections.run_unary(call, self._timeout_s)
+                if kv is not None and kv.lease not in own_leases:
+                    return False
+                if not self.is_held:
+                    await self._start_lease(self._timeout_s)
+                own_leases.add(self.lease_id)
+                is_unchanged = Compare.mod(self._key) == (kv.mod_revision if kv else 0)
+                txn = TransactionBuilder[Any]().when(is_unchanged).then(Put(self._key, self._data, self.lease_id))
+                if (await self._connections.run_unary(_calls.transaction(txn), self._timeout_s)).succeeded:
+                    return True
+            except ClientClosed:
+                raise
+            except KvError as error:
+                logger.info("cannot rejoin the group as %s yet: %s", to_printable(self._key), error)
+            await asyncio.sleep(_REJOIN_INTERVAL_S)
+
     async def _release(self) -> None:
         self._group._arrivals.pop(self, None)
+        if self._rejoiner is not None and self._connections.is_running(rejoiner := self._rejoiner):
+            self._rejoiner = None
+            rejoiner.cancel()
         await super()._release()
 
 
@@ -238,7 +306,7 @@ class Group(Blocking[AsyncGroup[V]]):
     """
 
     def join(self, data: V | str = "", *, member_id: str | None = None) -> "GroupMember":
-        """Join the group now. The member leaves when it is released, its `with` block ends or its lease expires.
+        """Join the group now. The member leaves when it is released, its `with` block ends or its process dies.
 
         Args:
             data: What the other members see, in the client's `values` format.
@@ -258,7 +326,11 @@ class Group(Blocking[AsyncGroup[V]]):
 
 
 class GroupMember(LeaseHolder):
-    """A membership, returned by `Group.join`. Leaving its `with` block raises `LeaseLost` if it ended early."""
+    """A membership, returned by `Group.join`.
+
+    If its lease is lost, as after a long pause or an outage, it logs a warning and rejoins with a new lease. It gives
+    up only if another member has taken its id. Leaving its `with` block then raises `LeaseLost`.
+    """
 
     _inner: AsyncGroupMember
 
@@ -266,6 +338,10 @@ class GroupMember(LeaseHolder):
     def member_id(self) -> str:
         """The id under which the group lists this member."""
         return self._inner.member_id
+
+    @documented_by(AsyncGroupMember.wait_until_lost)
+    def wait_until_lost(self, *, timeout: Duration | None = None) -> bool:
+        return self._run(self._inner.wait_until_lost(timeout=timeout))
 
     @documented_by(AsyncGroupMember.acquire)
     def acquire(self) -> bool:

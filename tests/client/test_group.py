@@ -3,11 +3,13 @@
 import asyncio
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 
 import pytest
-from kvclient import JSON, AsyncClient, Client, DeadlineExceeded, FailedPrecondition
+from kvclient import JSON, AsyncClient, Client, DeadlineExceeded, FailedPrecondition, LeaseLost, NotFound
 
-from tests.waiting import WAIT_S
+from tests.virtual.cluster import VirtualCluster
+from tests.waiting import WAIT_S, block_until, until
 
 
 def test_members_are_listed_and_watched(endpoint) -> None:
@@ -18,7 +20,7 @@ def test_members_are_listed_and_watched(endpoint) -> None:
         with group.join({"port": 1}, member_id="z"):
             other = group.join([2])
             assert list(group.members().items()) == [("z", {"port": 1}), (other.member_id, [2])]
-            client.revoke_lease(other.lease_id)
+            other.release()
         assert [len(next(changes)) for _ in range(4)] == [1, 2, 1, 0]
         changes.close()
         assert list(changes) == []
@@ -74,6 +76,35 @@ async def test_asyncio_group(endpoint) -> None:
             await group.wait_for(3, timeout=1)
         await first.release()
         assert await group.members() == {}
+
+
+def test_member_rejoins_after_losing_its_lease(endpoint) -> None:
+    with Client(endpoint, timeout=WAIT_S) as client:
+        group = client.group("web", ttl=2)
+        with group.join("data", member_id="a") as member:
+            with suppress(NotFound):  # a stall may have ended it already
+                client.revoke_lease(member.lease_id)
+            block_until(lambda: group.members() == {"a": b"data"})
+            assert not member.wait_until_lost(timeout=0)
+
+
+async def test_member_rejoins_after_an_outage_unless_replaced(virtual_cluster: VirtualCluster, caplog) -> None:
+    client = virtual_cluster.client()
+    group = client.group("web", ttl=3)
+    async with group.join("data", member_id="a") as member:
+        old = await group.join("old", member_id="b")
+        await client.group("web", ttl=600).join("new", member_id="b")
+        await virtual_cluster.kill(1, 2)
+        await asyncio.sleep(10)
+        assert not member.is_held
+        await virtual_cluster.restart(1, 2)
+        await until(lambda: member.is_held)
+        await asyncio.sleep(10)  # the old leases end
+        assert await group.members() == {"a": b"data", "b": b"new"}
+        assert await old.wait_until_lost(timeout=0)
+        assert isinstance(old.loss_error(), LeaseLost)
+    assert await group.members() == {"b": b"new"}
+    assert [record.args[0] for record in caplog.records if record.name == "kvclient.group"].count("web/a") >= 2
 
 
 def test_shell_commands(cli) -> None:

@@ -166,7 +166,8 @@ def join(
     """Be a member of the group NAME, with DATA, while COMMAND runs.
 
     COMMAND receives the member's id in KV_MEMBER_ID. Without COMMAND, prints that id and stays until interrupted.
-    Exits with COMMAND's exit code. If the membership is lost, COMMAND receives SIGTERM and the exit code is 3.
+    Exits with COMMAND's exit code. A member whose lease is lost rejoins. If another has taken its id meanwhile, COMMAND
+    receives SIGTERM and the exit code is 3.
 
     \b
     Example:

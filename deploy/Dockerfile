@@ -16,7 +16,6 @@ RUN install -d -o 10001 -g 10001 -m 0700 /var/lib/kvstore /certs
 ENV PATH=/opt/kvstore/bin:/usr/local/bin:/usr/bin:/bin \
     KV_DATA_DIR=/var/lib/kvstore \
     KV_LISTEN_CLIENT=0.0.0.0:2379 \
-    KV_LISTEN_PEER=0.0.0.0:2380 \
     KV_LISTEN_METRICS_URLS=http://0.0.0.0:2381
 USER 10001:10001
 EXPOSE 2379 2380 2381

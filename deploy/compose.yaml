@@ -8,6 +8,7 @@ x-node: &node
     certs: { condition: service_completed_successfully }
   environment:
     KV_PEERS: 1=kv1:2380,2=kv2:2380,3=kv3:2380
+    KV_LISTEN_PEER: 0.0.0.0:2380
     KV_CERTS_DIR: /certs
     # For `docker compose exec kv1 kv-client`.
     KV_ENDPOINTS: kv1:2379,kv2:2379,kv3:2379

@@ -1,6 +1,7 @@
 """A client's settings, and the state that its calls share: the endpoints and the cluster id."""
 
 import random
+import socket
 from collections.abc import Callable, Iterable
 
 from kvclient._clock import monotonic
@@ -63,6 +64,7 @@ class ClientContext:
         endpoints: Never empty. The list is updated in place, so that running calls and watches see the change.
         refresh_interval_s: Time between fetches of the member list, or None if the endpoints are fixed. Users set it
             with the client option `refresh_members`.
+        check_connection: Sees each new connection before anything is sent, and may refuse it with `OSError`.
     """
 
     def __init__(
@@ -89,6 +91,7 @@ class ClientContext:
         self.timeout_s = validate_timeout(DEFAULT_TIMEOUT_S if timeout_s is None else timeout_s)
         self.preferred_endpoint_index = 0  # the endpoint to try first
         self.cluster = ClusterIdentity()
+        self.check_connection: Callable[[socket.socket], None] | None = None
         self.single_endpoint = len(self.endpoints) == 1 and refresh_interval_s is None
         share_s = self.timeout_s / (len(self.endpoints) + 1)  # leaves time to try every endpoint, and one of them again
         self.connect_timeout_s = min(CONNECT_TIMEOUT_MAX_S, max(CONNECT_TIMEOUT_MIN_S, share_s))

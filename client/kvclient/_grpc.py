@@ -214,6 +214,7 @@ class Connection(asyncio.BufferedProtocol):
         family: The address family.
         address: One of the socket addresses that the host resolves to.
         tls: The certificates, or None for plaintext.
+        check: See `ClientContext.check_connection`.
 
     Attributes:
         handshake: Done once the server has sent its HTTP/2 settings or the connection has failed.
@@ -221,7 +222,15 @@ class Connection(asyncio.BufferedProtocol):
         task: Runs until the socket is closed.
     """
 
-    def __init__(self, endpoint: str, family: int, address: Any, tls: Credentials | None) -> None:
+    def __init__(
+        self,
+        endpoint: str,
+        family: int,
+        address: Any,
+        tls: Credentials | None,
+        check: Callable[[socket.socket], None] | None = None,
+    ) -> None:
+        self._check = check
         self.endpoint = endpoint
         self.address = address
         self.loop = asyncio.get_running_loop()
@@ -322,6 +331,8 @@ class Connection(asyncio.BufferedProtocol):
         try:
             sock.setblocking(False)
             await self.loop.sock_connect(sock, self.address)
+            if self._check is not None:
+                self._check(sock)
         except BaseException:
             sock.close()
             raise

@@ -13,7 +13,6 @@ from kvproto.etcd import rpc_pb2 as rpc
 from kvclient._calls import REQUIRE_LEADER
 from kvclient._clock import monotonic
 from kvclient._context import ClientContext
-from kvclient._credentials import Credentials
 from kvclient._endpoints import UNIX_SCHEME, is_host_name, split_endpoint
 from kvclient._grpc import Connection, Metadata, Stream
 from kvclient._process import run_in_thread, start_task, unpatched_by_gevent
@@ -34,10 +33,11 @@ class Channel:
     means that they take no new calls and close once their current calls have ended.
     """
 
-    def __init__(self, endpoint: str, tls: Credentials | None) -> None:
+    def __init__(self, endpoint: str, context: ClientContext) -> None:
         self.connections: list[Connection] = []
         self._endpoint = endpoint
-        self._tls = None if endpoint.startswith(UNIX_SCHEME) else tls
+        self._tls = context.credentials if context.uses_tls and not endpoint.startswith(UNIX_SCHEME) else None
+        self._check = context.check_connection
         self._dialing: asyncio.Task[Failure | None] | None = None
         self._addresses: list[tuple[int, Any]] = []
         self._last_address: Any = None
@@ -88,7 +88,7 @@ class Channel:
             return self._failure(f"cannot resolve the host name: {error}")
         attempts = []
         for family, address in addresses:
-            attempts.append(Connection(self._endpoint, family, address, self._tls))
+            attempts.append(Connection(self._endpoint, family, address, self._tls, self._check))
             self.connections.append(attempts[-1])
             handshakes = [connection.handshake for connection in self.connections if not connection.handshake.done()]
             timeout_s = REDIAL_AFTER_S if len(attempts) == len(addresses) else NEXT_ADDRESS_AFTER_S
@@ -201,7 +201,7 @@ class ConnectionPool:
         if self.is_closed:
             raise ClientClosed
         if endpoint not in self.channels:
-            self.channels[endpoint] = Channel(endpoint, self._context.credentials if self._context.uses_tls else None)
+            self.channels[endpoint] = Channel(endpoint, self._context)
         return self.channels[endpoint]
 
     async def _log_in(self, stream: Stream, endpoint: str) -> Failure | None:

@@ -64,8 +64,9 @@ def _load_config(context: click.Context, _parameter: click.Parameter, path: str 
     callback=_load_config,
     help="TOML file whose keys are the names of these flags.",
 )
+@click.option("--dry-run", is_flag=True, hidden=True, help="Check the settings and exit.")
 @click.version_option(package_name="paxos-kvstore", message="%(prog)s %(version)s")
-def command(**settings: Any) -> None:
+def command(*, dry_run: bool, **settings: Any) -> None:
     """Run one node of a replicated key-value store with the etcd v3 API."""
     client_tls, peer_tls = TlsFlags.pop_from(settings).for_node(settings["id"] or 1)
     config = ServerConfig.build(client_tls=client_tls, peer_tls=peer_tls, **settings)
@@ -75,6 +76,8 @@ def command(**settings: Any) -> None:
             f"'kv-admin certs init {config.node_id}=HOST ...' and add --certs-dir certs, or add --insecure if everyone "
             "on the network may read and change all data"
         )
+    if dry_run:
+        return
     try:
         failpoints.arm(os.environ.get(failpoints.FAILPOINTS_ENV_VAR, ""))  # lets tests inject crashes
     except ValueError as error:
@@ -86,8 +89,9 @@ def command(**settings: Any) -> None:
         # Suggest --replace, unless the flags already allow this node to replace the member with its id.
         if config.replace or config.auto_join:
             raise
-        command_line = shlex.join(["kv-server", *sys.argv[1:], "--replace"])
-        raise ClusterMismatch(f"{error}. If node {config.node_id} has lost its data, run: {command_line}") from error
+        remedy = "run: " + shlex.join(["kv-server", *sys.argv[1:], "--replace"])
+        remedy = "open it with replace=True" if config.embedded_socket else remedy
+        raise ClusterMismatch(f"{error}. If node {config.node_id} has lost its data, {remedy}") from error
 
 
 def main() -> None:

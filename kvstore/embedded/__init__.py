@@ -5,7 +5,8 @@ from collections.abc import Generator
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
 
-from kvstore.embedded.node import EmbeddedNode, OpenError
+from kvstore.embedded.node import EmbeddedNode
+from kvstore.embedded.settings import OpenError
 
 if TYPE_CHECKING:
     from kvclient import AsyncClient, Client, Codec
@@ -29,13 +30,13 @@ def open(path: str | os.PathLike[str], *, values: "Codec[V] | None" = None, **se
     Args:
         path: A data directory, as for `kv-server --data-dir`.
         values: The format of values, as for `Client`.
-        **settings: The flags of `kv-server`, with underscores: `id=1, peers={1: "db1:2380", 2: "db2:2380"}`. If the
-            node is already running, each must match its setting. `timeout`, `pipelined`, `user` and `password` go to
-            the client instead.
+        **settings: The flags of `kv-server`, with underscores: `id=1, peers={1: "db1:2380", 2: "db2:2380"}`. The
+            directory keeps them for later calls, and None restores a default. A node that runs with other settings or
+            an earlier release is replaced. `timeout`, `pipelined`, `user` and `password` go to the client instead.
 
     Raises:
-        OpenError: If the directory is locked by `kv-server`, holds other files or cannot be written, or if a setting
-            is invalid or conflicts with the directory or the running node.
+        OpenError: If the directory belongs to another user, is locked by `kv-server`, holds other files or cannot be
+            written, if a setting is invalid or conflicts with the directory, or if the program is frozen.
     """
     return cast("Client[V]", _open(path, settings | {"values": values}, is_async=False))
 

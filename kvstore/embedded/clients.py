@@ -15,6 +15,7 @@ class EmbeddedClient(Client):
     def __init__(self, node: EmbeddedNode, options: dict[str, Any]) -> None:
         super().__init__(node.endpoint, **options)
         self._node = node
+        self._inner._context.check_connection = node.check_connection  # noqa: SLF001
         # Namespaces, watches and leases refer to the dispatcher, not to the client.
         weakref.finalize(self._dispatcher, node.release).atexit = False
 
@@ -32,6 +33,7 @@ class EmbeddedAsyncClient(AsyncClient):
     def __init__(self, node: EmbeddedNode, options: dict[str, Any]) -> None:
         super().__init__(node.endpoint, **options)
         self._node = node
+        self._context.check_connection = node.check_connection
         # Watches and leases refer to the connections, not to the client.
         weakref.finalize(self._connections, node.release).atexit = False
 

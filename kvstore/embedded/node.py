@@ -3,34 +3,37 @@
 The users of a directory coordinate only through file locks, which the kernel releases however a process ends:
 
 - Each user owns the directory (`kvstore.system.owners`), and the node stops when no owner is left.
-- `embedded.toml` holds the node's settings, and is locked for as long as the node lives. Each user polls that lock.
-  The one that gets it starts a node, which inherits the lock as its standard input. Thus exactly one user starts a
-  node, and no user is special.
+- `embedded.toml` says how the node was started. The node has it as its standard input, and so keeps it locked for as
+  long as it lives. Each user polls that lock.
+- `node.lock` gives one user at a time the *turn* to start or replace the node. No user is special.
 
-The directory also gets `node.log` and the socket, `node.sock`.
+The directory also gets `settings.toml`, with the settings of the last successful `open`, as well as `node.log` and the
+socket, `node.sock`.
 """
 
 import _thread
 import fcntl
 import hashlib
-import json
 import logging
 import os
 import re
+import socket
 import stat
+import sys
+import tempfile
 import threading
-import tomllib
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
-from datetime import timedelta
 from pathlib import Path
 from typing import Any, Final, Self
 
+from kvstore.embedded.settings import OWN_SETTINGS, OpenError, Settings, convert, from_toml, merge, resolve, to_toml
 from kvstore.system import processes
 from kvstore.system.node_output import JSON_START_ERROR_VARIABLE, find_start_error
-from kvstore.system.owners import has_owners, hold_directory
-from kvstore.system.platform import monotonic_clock
+from kvstore.system.owners import DISMISSED, EMBEDDED_CONFIG, has_owners, hold_directory
+from kvstore.system.platform import fsync, monotonic_clock, peer_user_id
 from kvstore.system.processes import KV_SERVER, Process, wait_until
+from kvstore.system.release import RELEASE
 from kvstore.system.sqlite import APPLICATION_ID
 
 logger = logging.getLogger(__name__)
@@ -40,34 +43,39 @@ _POLL_INTERVAL_S: Final = 0.1
 _RESTART_DELAY_MAX_S: Final = 5.0
 _LOG_BYTES_MAX: Final = 10 << 20  # a larger log is renamed at the next start
 _SOCKET_PATH_BYTES_MAX: Final = 100  # the limit is 108 on Linux and 104 on macOS
-_OWN_SETTINGS: Final = ("data_dir", "owners_dir", "embedded_socket")
-# What a directory can hold before it has an acceptor log: a restored backup, or the beginnings of a first start.
-_EXPECTED_FILE: Final = re.compile(
-    r"\..*|lost\+found|lock|reserve|audit\.log|embedded\.toml|node\.(log.*|sock)|state[.-].*"
-)
+_KEPT_SETTINGS: Final = "settings.toml"
+_RELEASE_PREFIX: Final = "# release "
+_STORE_FILES: Final = ("acceptor.db", "high-water", "state.db", _KEPT_SETTINGS)
+_OWN_FILE: Final = re.compile(r"(acceptor\.db|high-water|node\.(log|lock|sock)|state[.-]).*|lock|embedded\.toml")
+# What else a directory can hold before it has an acceptor log.
+_EXPECTED_FILE: Final = re.compile(r"\..*|lost\+found|reserve|audit\.log")
 
 _nodes: set["EmbeddedNode"] = set()  # those that this process uses
 _fork_lock = threading.RLock()  # held while a lock file is open, which a forked child would otherwise keep locked
 
 
-class OpenError(Exception):
-    """A store cannot be opened. The message says why; the data is unchanged."""
-
-
 class EmbeddedNode:
-    """One user's share in the node of a directory. Entering it starts the node if necessary, without waiting."""
+    """One user's share in the node of a directory. Entering it starts or replaces the node if necessary."""
 
     def __init__(self, path: str | os.PathLike[str], settings: Mapping[str, Any]) -> None:
-        if reserved := settings.keys() & _OWN_SETTINGS:
-            raise OpenError(f"{min(reserved)} cannot be set, because it follows from the path")
-        self._directory = _resolve(path)
-        self._settings = {name: _to_setting(name, value) for name, value in settings.items() if value is not None}
-        self._settings_file = self._directory / "embedded.toml"
+        if getattr(sys, "frozen", False) or "__compiled__" in globals():  # PyInstaller and its like; Nuitka
+            raise OpenError(
+                "a frozen program has no Python interpreter to run the node with; run kv-server beside it, "
+                "and connect with kvclient.Client"
+            )
+        self._directory = resolve(path)
+        self._given = convert(settings)
+        self._settings: Settings = {}  # the kept settings with the given ones, as of this user's last turn
+        self._environment = processes.import_environment() | {JSON_START_ERROR_VARIABLE: "1"}
+        self._config = self._directory / EMBEDDED_CONFIG
         self._log = self._directory / "node.log"
+        self._identity: os.stat_result | None = None  # of the directory, once this user has owned it
         self._owner_fds: list[int] = []  # at most one; a list, because `pop` is atomic and a finalizer cannot lock
+        self._is_released = False
+        self._turn = ExitStack()  # an opener that starts a node keeps its turn until that node has started
         self._child: Process | None = None  # the last node that this user started
         self._created: list[Path] = []  # the directories that this user created, innermost first
-        self._previous_settings = b""
+        self._previous_config = b""
         self.endpoint = ""
 
     def __enter__(self) -> Self:
@@ -75,23 +83,22 @@ class EmbeddedNode:
             on_failure.push(self)
             self._check_directory()
             self.endpoint = f"unix://{_socket_path(self._directory)}"
-            if not wait_until(self._try_to_own, timeout_s=_TIMEOUT_S):
+            if not wait_until(self._try_to_create_and_own, timeout_s=_TIMEOUT_S):
                 raise OpenError(f"{self._directory} is locked by a node that has been stopping for {_TIMEOUT_S:g} s")
-            self._start_if_dead()
+            if not wait_until(self._try_to_start_or_attach, timeout_s=2 * _TIMEOUT_S):
+                raise OpenError(f"another process has been opening {self._directory} for {2 * _TIMEOUT_S:g} s")
             on_failure.pop_all()
         return self
 
     def __exit__(self, *_exc_info: object) -> None:
         """Give up after a failure, and remove what this user has added for a node that refused to start."""
-        with suppress(OSError):
+        with self._turn, suppress(OSError):
             if self._child is not None and not processes.is_alive(self._child):
-                with self._lock_if_dead() as fd:
-                    if fd is not None:
-                        _overwrite(fd, self._previous_settings)
-                        os.truncate(self._log, self._child.log_offset)
-                        for path in (self._settings_file, self._log):
-                            if not path.stat().st_size:
-                                path.unlink()
+                self._config.write_bytes(self._previous_config)
+                os.truncate(self._log, self._child.log_offset)
+                for path in (self._config, self._log):
+                    if not path.stat().st_size:
+                        path.unlink()
         self.close()
         with suppress(OSError):  # a directory that is in use is not empty
             for directory in self._created:
@@ -104,19 +111,29 @@ class EmbeddedNode:
         def has_started() -> bool:
             nonlocal head
             if self._child is None:  # a second start would lose what `__exit__` must restore
-                self._start_if_dead()
+                if not self._is_running():
+                    self._try_to_start_or_attach()
             elif not processes.is_alive(self._child):
                 raise OpenError(f"cannot open {self._directory}: {_explain_exit(self._child)}")
-            head, _ = processes.http_exchange(self.endpoint, "/readyz/serializable_read", timeout_s=5)
+            if self._is_listening():
+                head, _ = processes.http_exchange(self.endpoint, "/readyz/serializable_read", timeout_s=5)
             return bool(head) and "\r\nretry-after:" not in head.lower()  # the header of a node that is starting
 
         with self._reporting_os_errors():
             # A node that is still verifying or fetching its data after the timeout tells the client's calls so.
             if not wait_until(has_started, timeout_s=_TIMEOUT_S) and not head:
                 raise OpenError(f"the node of {self._directory} is silent after {_TIMEOUT_S:g} s; see {self._log}")
-            self._adopt_settings(tomllib.loads(self._settings_file.read_text(encoding="utf-8")))
+            if self._child is not None:
+                self._keep_settings()
+            self._turn.close()
         _nodes.add(self)
         self._start_supervising()
+
+    def check_connection(self, sock: socket.socket) -> None:
+        """Raise `OSError` unless a new connection leads to a node of this user and of the store that it opened."""
+        _check_peer(sock)
+        if self._is_released or self._is_deleted():
+            raise OSError(f"the store in {self._directory} was deleted or moved while it was open")
 
     def resume_after_fork(self) -> None:
         """Supervise the node from a forked child, which shares its parent's ownership but not its children."""
@@ -125,101 +142,191 @@ class EmbeddedNode:
 
     def release(self) -> None:
         """Stop using the node, without waiting for anything. Idempotent."""
+        self._is_released = True
         _nodes.discard(self)
         with suppress(IndexError):
-            os.close(self._owner_fds.pop())
+            if self._is_directory(fd := self._owner_fds.pop()):
+                os.close(fd)
 
     def close(self) -> None:
         """Release the node and, if it has no other user, wait until it has stopped."""
 
         def is_stopped_or_in_use() -> bool:
             with _fork_lock:
-                if has_owners(self._directory):
-                    return True
-            with self._lock_if_dead(create=False) as fd:
-                return fd is not None and (self._child is None or not processes.is_alive(self._child))
+                return has_owners(self._directory) or not self._is_running()
 
         self.release()
-        with suppress(OSError):  # the directory was never usable, or has been deleted
-            wait_until(is_stopped_or_in_use, timeout_s=_TIMEOUT_S)
+        if self._identity is not None:
+            with suppress(OSError):  # the directory has been deleted
+                wait_until(is_stopped_or_in_use, timeout_s=_TIMEOUT_S)
         if self._child is not None:
             processes.reap(self._child)
+
+    # The directory
 
     def _check_directory(self) -> None:
         if not self._directory.exists():
             return
-        names = os.listdir(self._directory)
+        if (owner := self._directory.stat().st_uid) != 0:  # root owns the top of a volume
+            _check_owner(self._directory, owner)
+        names = sorted(os.listdir(self._directory))
+        for name in names:
+            with suppress(FileNotFoundError):
+                if name == _KEPT_SETTINGS or _OWN_FILE.fullmatch(name):
+                    _check_owner(self._directory / name, (self._directory / name).lstat().st_uid)
         if not os.access(self._directory, os.W_OK):
             raise OpenError(f"cannot open {self._directory}: the directory is not writable")
         if any(name.startswith(("acceptor.db", "high-water")) for name in names):
             return
-        named_by_settings = [Path(value) for value in self._settings.values() if isinstance(value, str)]
-        for name in sorted(names):
+        named_by_settings = [Path(value) for value in self._given.values() if isinstance(value, str)]
+        for name in names:
             path = self._directory / name
-            is_own = _is_state_database(path) if name == "state.db" else _EXPECTED_FILE.fullmatch(name)
+            is_own = _is_state_database(path) if name == "state.db" else _OWN_FILE.fullmatch(name)
+            is_own = is_own or _EXPECTED_FILE.fullmatch(name) or (name == _KEPT_SETTINGS and EMBEDDED_CONFIG in names)
             if not is_own and not any(p.is_relative_to(path) for p in named_by_settings):
                 raise OpenError(
                     f"cannot open {self._directory}: it is not a kvstore data directory, and holds other files such "
                     f"as {name!r}; choose a new or empty directory"
                 )
 
-    def _try_to_own(self) -> bool:
+    def _try_to_create_and_own(self) -> bool:
         self._created += [path for path in (self._directory, *self._directory.parents) if not path.exists()]
         self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        with suppress(BlockingIOError, FileNotFoundError):  # a node is stopping, or a failed user has cleaned up
-            self._owner_fds.append(hold_directory(self._directory, blocking=False))
-            if self._owns_directory():
-                return True
-            self.release()
+        with suppress(FileNotFoundError):  # a failed user has cleaned up
+            identity = self._directory.stat()
+            self._check_directory()  # another user may have been faster
+            self._identity = identity
+            return self._try_to_own()
         return False
 
-    def _owns_directory(self) -> bool:
-        """Return False after `release`, or if the directory has been deleted or replaced."""
+    def _try_to_own(self) -> bool:
+        """Hold the directory, unless its node is stopping. A program that daemonizes closes the earlier descriptor."""
+        if any(map(self._is_directory, self._owner_fds)):
+            return True
         try:
-            return os.path.samestat(os.fstat(self._owner_fds[0]), self._directory.stat())
-        except (IndexError, OSError):
+            fd = hold_directory(self._directory, blocking=False)
+        except BlockingIOError:
             return False
+        for node in list(_nodes):
+            with suppress(ValueError):
+                node._owner_fds.remove(fd)  # noqa: SLF001  # it was closed, or the number would not be free
+        if self._identity is None or not os.path.samestat(self._identity, os.fstat(fd)) or not os.fstat(fd).st_nlink:
+            os.close(fd)
+            return False
+        self._owner_fds[:] = [fd]
+        if self._is_released:  # meanwhile, by another thread
+            self.release()
+        return not self._is_released
 
-    @contextmanager
-    def _lock_if_dead(self, *, create: bool = True) -> Iterator[int | None]:
-        """Yield the locked settings file if no node is running, and otherwise None."""
+    def _is_directory(self, fd: int) -> bool:
+        with suppress(OSError):
+            return self._identity is not None and os.path.samestat(self._identity, os.fstat(fd))
+        return False
+
+    def _is_deleted(self) -> bool:
+        """Return whether the directory that this user opened has been deleted, moved or emptied."""
+        with suppress(FileNotFoundError, NotADirectoryError):
+            if self._identity is not None and os.path.samestat(self._identity, self._directory.stat()):
+                return not any((self._directory / name).exists() for name in _STORE_FILES)
+        return True
+
+    def _read(self, name: str) -> str | None:
+        with suppress(FileNotFoundError), open(self._directory / name, encoding="utf-8", opener=_open_own) as file:
+            return file.read()
+        return None
+
+    def _keep_settings(self) -> None:
+        if self._read(_KEPT_SETTINGS) != (text := to_toml(self._settings)):
+            with open(new := self._directory / ".settings.new", "w", encoding="utf-8", opener=_open_own) as file:
+                file.write(text)
+                file.flush()
+                fsync(file.fileno())
+            new.replace(self._directory / _KEPT_SETTINGS)
+
+    # Starting and replacing the node
+
+    def _is_running(self) -> bool:
+        with _fork_lock, suppress(FileNotFoundError), self._config.open("rb") as file:
+            try:
+                fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            except BlockingIOError:
+                return True
+        return self._child is not None and processes.is_alive(self._child)
+
+    def _is_listening(self) -> bool:
+        with socket.socket(socket.AF_UNIX) as sock:
+            sock.setblocking(False)
+            if sock.connect_ex(self.endpoint.removeprefix("unix://")):
+                return False
+            _check_peer(sock)
+            return True
+
+    def _try_to_take_turn(self, turn: ExitStack) -> bool:
+        """Take the turn, until `turn` is closed. That deletes the file, so a forked child cannot keep the turn."""
+        path = self._directory / "node.lock"
+        with ExitStack() as stack, suppress(BlockingIOError, FileNotFoundError):
+            stack.callback(os.close, fd := _open_own(path, os.O_RDWR | os.O_CREAT))
+            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            if os.path.samestat(os.fstat(fd), path.stat()):
+                stack.callback(path.unlink, missing_ok=True)
+                turn.push(stack.pop_all())
+                return True
+        if not self._directory.exists():
+            raise OpenError(f"{self._directory} was deleted while it was being opened")
+        return False
+
+    def _try_to_start_or_attach(self) -> bool:
+        """Make sure that a node runs with the given settings. Return False if another user has the turn."""
+        if not self._try_to_take_turn(self._turn):
+            return False
+        running = self._read(EMBEDDED_CONFIG) if self._is_running() else None
+        kept = self._read(_KEPT_SETTINGS)
+        self._settings = merge(from_toml((running or "") if kept is None else kept), self._given)
+        if running is not None:
+            if from_toml(running) == self._settings and not _is_older(running) and not running.endswith(DISMISSED):
+                self._turn.close()
+                return True
+            self._try_settings()
+            with open(self._config, "a", encoding="utf-8", opener=_open_own) as file:
+                file.write(DISMISSED)
+            if not wait_until(lambda: not self._is_running(), timeout_s=_TIMEOUT_S):
+                raise OpenError(f"cannot replace the node of {self._directory}: it has not stopped in {_TIMEOUT_S:g} s")
+        self._start()
+        return True
+
+    def _try_settings(self) -> None:
+        """Raise `OpenError` if a node would refuse the settings, so that a typo does not interrupt the other users."""
+        with tempfile.TemporaryDirectory() as scratch:
+            (config := Path(scratch, "config")).write_bytes(self._new_config())
+            command = [*KV_SERVER, "--dry-run", "--config", str(config)]
+            trial = processes.spawn(command, log=Path(scratch, "log"), environment=self._environment)
+            wait_until(lambda: not processes.is_alive(trial), timeout_s=_TIMEOUT_S)
+            if processes.reap(trial) or find_start_error(processes.read_output(trial)):
+                raise OpenError(f"cannot open {self._directory}: {_explain_exit(trial)}")
+
+    def _new_config(self) -> bytes:
+        own = dict(zip(OWN_SETTINGS, (str(self._directory), str(self._directory), self.endpoint), strict=True))
+        return f"{_RELEASE_PREFIX}{RELEASE}\n{to_toml(self._settings | own)}".encode()
+
+    def _start(self) -> None:
+        """Start a node. This user must have the turn, and none may be running."""
+        _socket_path(self._directory)  # creates its directory again
+        # A node whose files were deleted does not count as running, and takes a moment to notice.
+        wait_until(lambda: not self._is_listening(), timeout_s=_RESTART_DELAY_MAX_S)
+        if self._child is not None:
+            processes.reap(self._child)
+        if self._log.exists() and self._log.stat().st_size > _LOG_BYTES_MAX:
+            self._log.replace(f"{self._log}.1")
         with _fork_lock, ExitStack() as stack:
-            fd = os.open(self._settings_file, os.O_RDWR | os.O_NOFOLLOW | (os.O_CREAT if create else 0), 0o600)
-            stack.callback(os.close, fd)
-            is_locked = False
-            with suppress(BlockingIOError, FileNotFoundError):
-                fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                is_locked = os.path.samestat(os.fstat(fd), self._settings_file.stat())  # a failed user deletes it
-            yield fd if is_locked else None
+            stack.callback(os.close, fd := _open_own(self._config, os.O_RDWR | os.O_CREAT))
+            fcntl.flock(fd, fcntl.LOCK_EX)  # waits only for a user that is polling
+            self._previous_config = os.pread(fd, 1 << 20, 0)
+            os.ftruncate(fd, 0)
+            os.pwrite(fd, self._new_config(), 0)
+            command = [*KV_SERVER, "--config", str(self._config)]
+            self._child = processes.spawn(command, log=self._log, environment=self._environment, stdin=fd)
 
-    def _start_if_dead(self) -> None:
-        with self._lock_if_dead() as fd:
-            if fd is None or (self._child is not None and processes.is_alive(self._child)):
-                return
-            if self._child is not None:
-                processes.reap(self._child)
-            directory = str(self._directory)
-            settings = self._settings | dict(zip(_OWN_SETTINGS, (directory, directory, self.endpoint), strict=True))
-            self._previous_settings = os.pread(fd, 1 << 20, 0)
-            # JSON's strings, numbers and booleans are valid TOML.
-            lines = (f"{name} = {json.dumps(value, ensure_ascii=False)}\n" for name, value in settings.items())
-            _overwrite(fd, "".join(lines).encode())
-            if self._log.exists() and self._log.stat().st_size > _LOG_BYTES_MAX:
-                self._log.replace(f"{self._log}.1")
-            command = [*KV_SERVER, "--config", str(self._settings_file)]
-            self._child = processes.spawn(
-                command, log=self._log, environment={JSON_START_ERROR_VARIABLE: "1"}, stdin=fd
-            )
-
-    def _adopt_settings(self, running: dict[str, Any]) -> None:
-        """Check this user's settings against the running node's, and keep the latter for restarts."""
-        for name, value in self._settings.items():
-            if (actual := running[name] if name in running else _default_of(name)) != value:
-                raise OpenError(
-                    f"cannot open {self._directory} with {name}={value!r}: its node is running with {name}={actual!r}. "
-                    "Omit the setting, or first close the store in every process"
-                )
-        self._settings = running
+    # Supervising it
 
     def _start_supervising(self) -> None:
         """Restart the node whenever it dies, in the background, until `release`."""
@@ -227,7 +334,7 @@ class EmbeddedNode:
         _thread.start_new_thread(self._supervise, (os.getpid(),))
 
     def _supervise(self, pid: int) -> None:
-        delay_s, start_at, exited = 0.0, 0.0, None
+        delay_s, start_at, exited, was_dead = 0.0, 0.0, None, False
         while pid == os.getpid():  # under gevent, this loop survives a fork
             threading.Event().wait(_POLL_INTERVAL_S)
             child = self._child
@@ -236,17 +343,32 @@ class EmbeddedNode:
                 # A node that fails by itself may do so again. One that was killed is restarted at once.
                 delay_s = min(2 * delay_s + _POLL_INTERVAL_S, _RESTART_DELAY_MAX_S) if (code or 0) > 0 else 0.0
                 start_at = monotonic_clock() + delay_s
-                if self._owner_fds:
+                if code != 0 and not self._is_released:
                     logger.warning("restarting the node of %s: %s", self._directory, _explain_exit(child))
-            if not self._owns_directory():
+            if self._is_released:
                 if child is None or child == exited:  # otherwise stay to reap it, while other users keep it running
                     return
-            elif monotonic_clock() >= start_at:
-                try:
-                    self._start_if_dead()
-                except OSError as error:
-                    logger.warning("cannot restart the node of %s: %s", self._directory, error)
-                    start_at = monotonic_clock() + _RESTART_DELAY_MAX_S
+                continue
+            try:
+                if self._is_deleted():
+                    logger.error("the store in %s was deleted or moved while it was open", self._directory)
+                    self.release()
+                elif monotonic_clock() >= start_at:
+                    is_dead = self._try_to_own() and not self._is_running()
+                    if is_dead and was_dead:  # not at first sight, when the directory may be half deleted
+                        self._restart()
+                    was_dead = is_dead
+            except (OSError, OpenError) as error:
+                logger.warning("cannot restart the node of %s: %s", self._directory, error)
+                start_at = monotonic_clock() + _RESTART_DELAY_MAX_S
+
+    def _restart(self) -> None:
+        with ExitStack() as turn:
+            if self._try_to_take_turn(turn) and not self._is_running():
+                if (kept := self._read(_KEPT_SETTINGS)) is not None:
+                    self._settings = from_toml(kept)
+                self._keep_settings()
+                self._start()
 
     @contextmanager
     def _reporting_os_errors(self) -> Iterator[None]:
@@ -256,35 +378,33 @@ class EmbeddedNode:
             raise OpenError(f"cannot open {self._directory}: {error}") from error
 
 
-def _resolve(path: str | os.PathLike[str]) -> Path:
-    try:
-        return Path(path).expanduser().resolve()
-    except RuntimeError as error:  # ~NAME names no user, or symbolic links form a loop
-        raise OpenError(f"cannot resolve {os.fspath(path)!r}: {str(error).rstrip('.')}; use another path") from error
+def _check_owner(path: str | Path, owner: int) -> None:
+    """Refuse what another user could have planted, or would be locked out of by this user's files."""
+    if owner != os.geteuid():
+        raise OpenError(
+            f"cannot open {path}: it belongs to user {owner}, and this process runs as user {os.geteuid()}; "
+            "run it as the owner, or choose another directory"
+        )
 
 
-def _to_setting(name: str, value: object) -> str | int:
-    """Convert a keyword's value to what the configuration file expects."""
-    match value:
-        case str() | os.PathLike() if name.endswith(("_dir", "_file", "_log")) and value not in ("", "-"):
-            return str(_resolve(value))  # users may have different working directories
-        case str() | int():
-            return value
-        case timedelta():
-            return f"{value.total_seconds():f}s"
-        case Mapping():
-            return ",".join(f"{key}={item}" for key, item in sorted(value.items()))
-        case list() | tuple():
-            return ",".join(map(str, value))
-        case _:
-            raise OpenError(f"{name} is {value!r}; expected a string, integer, boolean, timedelta, list or dict")
+def _check_peer(sock: socket.socket) -> None:
+    if (user := peer_user_id(sock)) != os.geteuid():
+        raise PermissionError(f"the socket is served by user {user}, and this process runs as user {os.geteuid()}")
 
 
-def _default_of(name: str) -> object:
-    from kvstore.server.config import ServerConfig  # noqa: PLC0415  # slow to import, and rarely needed
-    from kvstore.server.settings import options  # noqa: PLC0415
+def _open_own(path: str | Path, flags: int) -> int:
+    with ExitStack() as on_failure:
+        on_failure.callback(os.close, fd := os.open(path, flags | os.O_NOFOLLOW, 0o600))
+        _check_owner(path, os.fstat(fd).st_uid)
+        on_failure.pop_all()
+    return fd
 
-    return ({option.name: option.default for option in options(ServerConfig)} | {"id": 1}).get(name)
+
+def _is_older(config: str) -> bool:
+    """Return whether a node was started by an earlier release than this one."""
+    found = (re.match(r"\d+(\.\d+)*", text) for text in (config.removeprefix(_RELEASE_PREFIX), RELEASE))
+    theirs, ours = ([int(part) for part in match[0].split(".")] if match else None for match in found)
+    return theirs is not None and ours is not None and theirs < ours
 
 
 def _is_state_database(path: Path) -> bool:
@@ -303,11 +423,6 @@ def _socket_path(directory: Path) -> Path:
     if not stat.S_ISDIR(status.st_mode) or status.st_uid != os.geteuid() or status.st_mode & 0o077:
         raise OpenError(f"{private} is not private to this user; remove it, or open a shorter path than {directory}")
     return private / f"{hashlib.sha256(os.fsencode(directory)).hexdigest()[:32]}.sock"
-
-
-def _overwrite(fd: int, content: bytes) -> None:
-    os.ftruncate(fd, 0)
-    os.pwrite(fd, content, 0)
 
 
 def _explain_exit(child: Process) -> str:

@@ -197,7 +197,7 @@ class ServerConfig:
     peers: dict[NodeId, Address] = setting(  # only this node, if the flag is omitted
         None,
         "Peer addresses of the initial members of a new cluster, including this node. Must be equal on all of them. "
-        "Later starts use the stored member list.  [default: 1=127.0.0.1:2380]",
+        "Later starts use the stored member list.  [default: 1=127.0.0.1:2380, unless the node has a peer address]",
         metavar="ID=HOST:PORT,…",
         parse=parse_peers,
     )
@@ -403,6 +403,7 @@ class ServerConfig:
 
     # Derived from the settings, or set by `kvstore-etcd`
     may_bootstrap: bool  # if true, a node without a cluster forms one with `peers`; if false, it joins one
+    needs_data: bool  # it has a peer address but no --peers or --join, so it must not start empty (One cluster)
     client_tls: TlsConfig | None
     peer_tls: TlsConfig | None
     plaintext_addresses: frozenset[Address]  # client and metrics addresses exempt from `client_tls`
@@ -499,6 +500,7 @@ def _resolve_addresses(given: SimpleNamespace, tls: TlsConfig | None) -> None:
         if moved.setdefault(node_id, own) != own:
             raise ConfigError(f"--advertise-peer is {own}, but --peer-addresses has {moved[node_id]} for this node")
     given.may_bootstrap = given.join is None and not given.replace and (given.peers is not None or node_id == 1)
+    given.needs_data = given.may_bootstrap and given.peers is None and not is_alone
     if given.peers is None:
         if not (given.may_bootstrap or given.join or read_node_id(given.data_dir)):  # a stored id means a restart
             raise ConfigError(f"--id {node_id} needs --peers to create a cluster, or --join to join a running one")

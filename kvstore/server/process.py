@@ -21,7 +21,7 @@ from kvstore.server.startup import ClusterExists, ClusterMismatch, NodeRemoved
 from kvstore.server.tls import NodeTls
 from kvstore.state.errors import StateCorrupt, StateFull, StateUnusable
 from kvstore.storage.errors import DiskFull, LogRollbackDetected, StorageError
-from kvstore.system.owners import terminate_without_owners
+from kvstore.system.owners import EMBEDDED_CONFIG, terminate_when_dismissed, terminate_without_owners
 from kvstore.system.platform import monotonic_clock
 from kvstore.system.release import RELEASE
 
@@ -53,6 +53,8 @@ async def serve(config: ServerConfig) -> None:
         loop.add_signal_handler(signal_number, stop.set)
     if config.owners_dir is not None:
         terminate_without_owners(config.owners_dir)
+        if config.embedded_socket is not None:
+            terminate_when_dismissed(config.owners_dir / EMBEDDED_CONFIG)
     message_filter = Partitions(config.partitions_file).can_send if config.partitions_file else None
     disk_space = None
     while not stop.is_set():

@@ -18,6 +18,7 @@ import secrets
 import time
 from collections.abc import AsyncGenerator, Coroutine
 from functools import partial
+from pathlib import Path
 from random import Random
 from typing import Any, Final
 
@@ -37,6 +38,7 @@ from kvstore.membership.divergence import Divergence
 from kvstore.membership.handshaker import LogHandshaker
 from kvstore.membership.initial_cluster import ClusterBootstrap, ClusterIdentity
 from kvstore.membership.join import make_join_reply, parse_join_request
+from kvstore.net import unix
 from kvstore.net.http2 import CallRejected
 from kvstore.net.ports import check_bind
 from kvstore.net.tls import Certificate
@@ -64,7 +66,7 @@ from kvstore.server.memory import process_memory
 from kvstore.server.metrics import NodeMetrics, NodeState, ServerMetrics
 from kvstore.server.node import Node
 from kvstore.server.serving import NodeFacts, StartStep, bind_client_ports, reporting_bind_errors, serving_state
-from kvstore.server.startup import ClusterMismatch, Startup, membership_error
+from kvstore.server.startup import ClusterMismatch, Startup, membership_error, refusal_to_start_empty
 from kvstore.server.stuck_readers import leave_stuck_readers
 from kvstore.server.tls import NodeTls
 from kvstore.snapshot.files import DiskSnapshotFiles
@@ -74,8 +76,8 @@ from kvstore.state.auth import ROOT
 from kvstore.state.errors import StateCorrupt
 from kvstore.state.restore import bump_revision_after_restore, describe_restored_backup
 from kvstore.storage import SqliteAcceptorLog
-from kvstore.storage.directory import DataDirectory
-from kvstore.storage.errors import LogRollbackDetected
+from kvstore.storage.directory import DATA_FILES, DataDirectory
+from kvstore.storage.errors import DirectoryUnusable, LogRollbackDetected
 from kvstore.storage.opening import reassign_unused_log
 from kvstore.storage.space import DirectoryVolume, DiskSpace
 from kvstore.system.node_output import READY_MESSAGE
@@ -99,6 +101,7 @@ _COMPARISON_TIMEOUT_S: Final = 3.0  # how long a starting node waits for a peer 
 _EXPIRY_TIMEOUT_S: Final = 3.0  # further leases expire while the node serves, so that live holders can renew theirs
 _START_POLL_S: Final = 0.005
 _REBUILD_BACKOFF_S: Final = 60.0
+_FILE_CHECK_S: Final = 0.5
 
 
 class Server(PeerHandler):
@@ -173,6 +176,8 @@ class Server(PeerHandler):
         """Start the node and return once it serves clients. Call `stop` even if this raises."""
         config = self._config
         _check_listen_addresses(config)
+        if config.needs_data and not any((config.data_dir / name).exists() for name in DATA_FILES):
+            raise refusal_to_start_empty(config)
         self._run_until_stop(self._tls.watch(), name="certificates")
         peers = {node_id: str(address) for node_id, address in config.peers.items()}
         await wait_for_space(self.disk_space, config, self._tls)
@@ -202,6 +207,8 @@ class Server(PeerHandler):
         is_first_start = log.cluster_info is None
         await startup.join_if_needed()
         cluster = log.cluster_info
+        if config.needs_data and cluster is None and not store.applied_end:  # only the files of an unfinished join
+            raise refusal_to_start_empty(config)
         bootstrap = ClusterBootstrap(
             node_id=config.node_id,
             storage_id=log.identity.storage_id,
@@ -342,7 +349,16 @@ class Server(PeerHandler):
         self._run_until_stop(publish_peer_address(config, node, log.acceptor_id), name="peer address")
         self._run_until_stop(report_low_space(self.disk_space, node), name="disk space")
         self._run_until_stop(leave_stuck_readers(node, log.directory.state, self.disk_space), name="readers")
+        self._run_until_stop(self._stop_without_files(log.directory), name="files")
         self._run_until_stop(scrub(log), name="scrub")  # rereads both databases to find corruption
+
+    async def _stop_without_files(self, directory: DataDirectory) -> None:
+        """Fail once another program has deleted a file that the node needs. The log also checks at each write."""
+        socket = self._config.embedded_socket  # its users restart the node, which binds it again
+        others = [directory.state, *([Path(socket.host.removeprefix(unix.SCHEME))] if socket else [])]
+        while (missing := directory.find_missing(*others)) is None:  # noqa: ASYNC110 - there is no portable event
+            await asyncio.sleep(_FILE_CHECK_S)
+        self._fail(DirectoryUnusable(missing, reason="it has been deleted or moved"))
 
     def _index_bytes(self) -> int:
         return 0 if self._node is None else self._node.store.key_index.memory_bytes

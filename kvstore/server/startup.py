@@ -81,6 +81,15 @@ def membership_error(configuration: Configuration, acceptor_id: AcceptorId) -> C
     return ClusterMismatch(reason) if acceptor_id in configuration.members else NodeRemoved(reason)
 
 
+def refusal_to_start_empty(config: ServerConfig) -> ClusterMismatch:
+    """Return the error for a node that `needs_data` and has none."""
+    return ClusterMismatch(
+        f"{config.data_dir} holds no data, and a node with a peer address may have belonged to a cluster. If it has "
+        "lost its data, add --replace and --join with a client endpoint of that cluster. To create a new cluster, add "
+        f"--id 1 --peers 1={config.peers[config.node_id]}"
+    )
+
+
 class Startup:
     """The start-up steps that wait for other nodes. Each raises `ClusterMismatch` if it can never succeed.
 

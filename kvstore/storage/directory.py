@@ -47,6 +47,9 @@ _OWN_PREFIXES = (
 )
 _STATE_SWAP_LOCK = threading.Lock()
 
+DATA_FILES = ("acceptor.db", "high-water", "state.db")
+"""A directory without any of these holds no store."""
+
 
 @contextmanager
 def translate_os_errors(path: Path) -> Iterator[None]:
@@ -102,11 +105,25 @@ class DataDirectory:
         except OSError as error:
             os.close(fd)
             raise DirectoryUnusable(self._lock_file, reason=error.strerror or str(error)) from error
-        self._lock_fd = fd
+        self._lock_fd, self._lock_identity = fd, os.fstat(fd)
         self._make_files_private()
         with translate_os_errors(self.path):
             for database in (self.acceptor_db, self.state):
                 _finish_replacement(database)
+
+    def find_missing(self, *others: Path) -> Path | None:
+        """Return a file of the open log, or one of `others`, that is no longer in place. The directory must be locked.
+
+        Writes to a deleted file succeed, so nothing else would tell the node that they are lost.
+        """
+        try:
+            if not os.path.samestat(os.stat(self._lock_file), self._lock_identity):
+                return self._lock_file
+            for path in (self.acceptor_db, self.acceptor_db_wal, *others):
+                os.stat(path)
+        except OSError as error:  # a failing disk is reported by the writes themselves
+            return Path(error.filename) if error.errno in (errno.ENOENT, errno.ENOTDIR) else None
+        return None
 
     def _make_files_private(self) -> None:
         """Take away the access that Kubernetes grants to a pod's `fsGroup` each time it mounts the volume."""

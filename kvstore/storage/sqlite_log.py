@@ -131,6 +131,9 @@ class SqliteAcceptorLog(AcceptorLog):
         rows = build_rows(write.records, sequence=index.sequence, chain_hash=index.chain_hash)
         assert rows, f"write {write.write_id} has no records"
         self._insert(rows)
+        if (missing := self.directory.find_missing()) is not None:
+            self._failure = "it has been deleted or moved"
+            raise LogWriteFailed(missing, reason=self._failure)
         size = 0
         for row in rows:
             index.add(row)

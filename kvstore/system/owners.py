@@ -3,6 +3,9 @@
 Each *owner* holds a shared lock on a directory. The kernel releases it however the owner ends, and a forked child
 shares it. The node waits for the exclusive lock, and keeps that until it has exited, so a new owner either arrives in
 time to keep the node, or waits until it can start another.
+
+An owner of an embedded node can also *dismiss* it, to start another in its place. It does so through the node's
+configuration file, because a process id means nothing in another container.
 """
 
 import fcntl
@@ -11,6 +14,11 @@ import signal
 import threading
 from contextlib import ExitStack, suppress
 from pathlib import Path
+from typing import Final
+
+EMBEDDED_CONFIG: Final = "embedded.toml"
+DISMISSED: Final = "# dismissed\n"
+_POLL_INTERVAL_S: Final = 0.1
 
 
 def hold_directory(path: Path, *, blocking: bool = True) -> int:
@@ -44,3 +52,15 @@ def terminate_without_owners(path: Path) -> None:
         os.kill(os.getpid(), signal.SIGTERM)
 
     threading.Thread(target=wait, name="owners", daemon=True).start()
+
+
+def terminate_when_dismissed(config: Path) -> None:
+    """Send SIGTERM to this process once its configuration file ends with `DISMISSED`, or has been deleted."""
+
+    def wait() -> None:
+        with suppress(OSError), config.open("rb") as file:
+            while os.fstat(file.fileno()).st_nlink and not config.read_bytes().endswith(DISMISSED.encode()):
+                threading.Event().wait(_POLL_INTERVAL_S)
+        os.kill(os.getpid(), signal.SIGTERM)
+
+    threading.Thread(target=wait, name="dismissal", daemon=True).start()

@@ -9,6 +9,7 @@ import os
 import resource
 import socket
 import sqlite3
+import sys
 import time
 from contextlib import suppress
 from pathlib import Path
@@ -18,6 +19,7 @@ from typing import Final
 _MACOS_PERSIST_TIMEOUT: Final = 0x40
 _MACOS_TCP_RXT_CONNDROPTIME: Final = 0x80
 _MACOS_OPEN_MAX: Final = 10_240
+_MACOS_PEERCRED: Final = (0, 1, 76)  # SOL_LOCAL, LOCAL_PEERCRED and the size of `struct xucred`
 
 # The clock that keeps counting while the machine is suspended is CLOCK_BOOTTIME on Linux and CLOCK_MONOTONIC on macOS.
 _CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
@@ -94,6 +96,12 @@ def notify_systemd_ready() -> None:
             # A leading "@" denotes an abstract socket, whose real name starts with a NUL byte.
             sock.sendto(b"READY=1", "\0" + address[1:] if address.startswith("@") else address)
         del os.environ["NOTIFY_SOCKET"]  # later calls do nothing
+
+
+def peer_user_id(sock: socket.socket) -> int:
+    """Return the user id of the process at the other end of a connected Unix socket."""
+    option = (socket.SOL_SOCKET, socket.SO_PEERCRED, 12) if hasattr(socket, "SO_PEERCRED") else _MACOS_PEERCRED
+    return int.from_bytes(sock.getsockopt(*option)[4:8], sys.byteorder)  # the second field on both systems
 
 
 def raise_open_file_limit() -> int:

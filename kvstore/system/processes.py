@@ -22,7 +22,8 @@ import psutil
 from kvstore.system.platform import monotonic_clock
 
 # Under an application server such as uWSGI, `sys.executable` is not an interpreter.
-_PYTHON: Final = sys.executable if "py" in Path(sys.executable).name.lower() else f"{sys.exec_prefix}/bin/python3"
+_IS_INTERPRETER: Final = Path(sys.executable or "").name.lower().startswith("python")
+_PYTHON: Final = sys.executable if _IS_INTERPRETER else f"{sys.exec_prefix}/bin/python3.{sys.version_info.minor}"
 KV_SERVER: Final = (_PYTHON, "-P", "-m", "kvstore.cli.server")  # -P: import nothing from the working directory
 
 _NOT_INHERITED: Final = ("KV_", "ETCD_", "NOTIFY_SOCKET", "PYTHONOPTIMIZE")  # prefixes of environment variables
@@ -50,7 +51,8 @@ def spawn(command: Sequence[str], *, log: Path, environment: Mapping[str, str], 
     It gets `environment` and this process's variables, except those that would configure a node. It inherits no
     descriptor but `stdin`, so that it cannot keep an application's ports open.
     """
-    inherited = {name: value for name, value in os.environ.items() if not name.startswith(_NOT_INHERITED)}
+    ignored = (*_NOT_INHERITED, "PYTHON") if sys.flags.ignore_environment else _NOT_INHERITED
+    inherited = {name: value for name, value in os.environ.items() if not name.startswith(ignored)}
     log_offset = log.stat().st_size if log.exists() else 0
     # Unlike subprocess.Popen, posix_spawn leaves no object that must be waited for, and is safe with threads.
     start = partial(
@@ -74,6 +76,20 @@ def spawn(command: Sequence[str], *, log: Path, environment: Mapping[str, str], 
     process = find_process(pid)
     assert process is not None, f"child process {pid} disappeared before it was reaped"
     return replace(process, log=str(log), log_offset=log_offset)
+
+
+def import_environment() -> dict[str, str]:
+    """Return the variables with which `KV_SERVER` finds the same modules as this process."""
+    home = str(Path(__file__).parents[2])
+    cwd = home
+    with suppress(FileNotFoundError):  # the working directory has been deleted
+        cwd = os.getcwd()
+    paths = [os.path.normpath(os.path.join(cwd, entry)) for entry in sys.path if isinstance(entry, str)]
+    # The application's own modules come last, so that none hides a module that only the node imports.
+    script = getattr(sys.modules.get("__main__"), "__file__", None) or ""
+    own = {os.path.dirname(os.path.join(cwd, script)), cwd} - {home}
+    paths = sorted(dict.fromkeys([*paths, home]), key=own.__contains__)
+    return {"PYTHONPATH": os.pathsep.join(paths)} | ({"PYTHONNOUSERSITE": "1"} if sys.flags.no_user_site else {})
 
 
 def stop(processes: Collection[Process], *, timeout_s: float) -> list[Process]:

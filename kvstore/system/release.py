@@ -3,4 +3,4 @@
 from importlib import metadata
 from typing import Final
 
-RELEASE: Final = metadata.version("paxos-kvstore")
+RELEASE: Final = next((found.version for found in metadata.distributions(name="paxos-kvstore")), "unknown")

@@ -84,9 +84,7 @@ def test_join_survives_a_crash_at_every_step(nodes: Nodes) -> None:
 @pytest.mark.slow
 def test_learner_serves_reads_and_votes_only_once_promoted(nodes: Nodes) -> None:
     one, two = nodes[1], nodes[2]
-    one.start("--listen-peer", one.peer_address, "--listen-client", one.client_address).wait_voting().put_test_key(
-        "first"
-    )
+    one.start("--id=1", f"--peers=1={one.peer_address}").wait_voting().put_test_key("first")
     two.join("--learner", node_id=2, via=one).wait_health_response("200 ok", "/readyz?exclude=non_learner")
     assert "non_learner failed" in two.http("/readyz")
     assert two.get_test_key() == "first"

@@ -105,7 +105,7 @@ def test_backup_of_a_volume_that_is_more_than_half_full(tmp_path: Path) -> None:
 @pytest.mark.needs("mount")
 def test_joiner_without_room_says_so_and_finishes_once_there_is(nodes: dict[int, Node], small_disk: Path) -> None:
     one, two = nodes[1], nodes[2]
-    one.start("--listen-peer", one.peer_address, "--listen-client", one.client_address).wait_voting()
+    one.start("--id=1", f"--peers=1={one.peer_address}").wait_voting()
     for _ in range(4):
         one.put_test_key("x" * 1_000_000)
     (small_disk / "filler").write_bytes(bytes(12 << 20))
@@ -121,7 +121,7 @@ def test_joiner_without_room_says_so_and_finishes_once_there_is(nodes: dict[int,
 @pytest.mark.slow
 def test_joiner_finishes_after_every_member_that_it_knew_was_replaced(nodes: dict[int, Node]) -> None:
     one, named, dialed, successor = nodes[1], nodes[2], nodes[3], nodes[4]
-    one.start("--listen-peer", one.peer_address, "--listen-client", one.client_address).wait_voting()
+    one.start("--id=1", f"--peers=1={one.peer_address}").wait_voting()
     one.put_test_key("value")
     for node_id, joiner in ((2, named), (3, dialed)):
         crash = crash_at_failpoint("snapshot.fetched")

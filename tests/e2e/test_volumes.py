@@ -41,7 +41,13 @@ def test_start_and_restore_on_a_volume(tmp_path: Path, mode: int, user: tuple[st
         one, two = nodes.values()
         for node in (one, two):
             make_volume(node.directory, mode)
-            node.command = (*user, *KV_SERVER, f"--data-dir={node.directory}", f"--listen-peer={node.peer_address}")
+            node.command = (
+                *user,
+                *KV_SERVER,
+                f"--data-dir={node.directory}",
+                "--id=1",
+                f"--peers=1={node.peer_address}",
+            )
         one.restart().wait_voting().put_test_key("value")
         kv_admin("backup", one.client_address, tmp_path / "backup.db")
         one.kill()

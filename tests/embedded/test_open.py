@@ -3,21 +3,25 @@
 import asyncio
 import gc
 import os
+import shutil
 import signal
 import socket
 import sqlite3
 import subprocess
 import sys
+import threading
 from collections.abc import Iterator
-from contextlib import ExitStack, closing
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager, suppress
 from datetime import timedelta
 from pathlib import Path
 
 import psutil
 import pytest
-from kvclient import JSON, AsyncClient, Client
+from kvclient import JSON, AsyncClient, Client, KvError, Put
 
 import kvstore
+from kvstore.embedded import node as embedded_node
 from kvstore.net.ports import free_base_port
 from kvstore.net.tls.authority import ensure_certificates
 from kvstore.system import processes
@@ -77,6 +81,26 @@ def kill_node(directory: Path) -> None:
 
 def contents(directory: Path) -> dict[Path, bytes | None]:
     return {path: path.read_bytes() if path.is_file() else None for path in directory.rglob("*")}
+
+
+@contextmanager
+def counting(kv: Client) -> Iterator[None]:
+    """Increment a new counter throughout the block, and check that no call fails, is lost or counts twice."""
+    is_over = threading.Event()
+
+    def count() -> None:
+        expected = 1
+        while kv.incr("count") == expected and not is_over.wait(0.02):
+            expected += 1
+        assert kv.get("count").value == b"%d" % expected
+
+    with ThreadPoolExecutor(1) as pool:
+        counter = pool.submit(count)
+        try:
+            yield
+        finally:
+            is_over.set()
+        counter.result()
 
 
 def test_store_is_private_and_outlives_its_node(data):
@@ -178,18 +202,23 @@ def test_forked_child_keeps_and_supervises_the_node(data, start_user, gevent):
 
 
 @pytest.mark.slow
-def test_running_node_refuses_other_settings_and_restarts_with_its_own(tmp_path, data):
+def test_settings_are_kept_and_new_ones_replace_the_node(tmp_path, data):
     data = data / ("a, long name" * 10)  # the socket cannot be in this directory
-    first = kvstore.open(data, max_txn_ops=5, watch_progress_interval=timedelta(seconds=1))
-    for settings in ({"max_txn_ops": 6}, {"heartbeat_ms": 50}, {"speed": 3}):
-        with pytest.raises(kvstore.OpenError, match=f"is running with {min(settings)}="):
-            kvstore.open(data, **settings)
-    with kvstore.open(data, id=1, heartbeat_ms=100, timeout=WAIT_S) as second:
+    first = kvstore.open(data, max_txn_ops=4, watch_progress_interval=timedelta(seconds=1), timeout=WAIT_S)
+    (node,) = nodes_of(data)
+    with pytest.raises(kvstore.OpenError, match="unknown setting 'speed'"):
+        kvstore.open(data, speed=3)
+    kvstore.open(data, max_txn_ops=4).close()
+    assert nodes_of(data) == [node]
+    with counting(first), kvstore.open(data, max_txn_ops=5, watch_progress_interval=None):
+        assert not node.is_running() or node.status() == psutil.STATUS_ZOMBIE
+    assert (data / "settings.toml").read_text() == "max_txn_ops = 5\n"
+    with kvstore.open(data, timeout=WAIT_S) as second:
         del first  # garbage collection releases a share too
         gc.collect()
         kill_node(data)
-        assert second.get("key") is None
-        assert "max_txn_ops = 5" in (data / "embedded.toml").read_text()
+        with pytest.raises(KvError, match="too many operations"):
+            second.txn().then(*(Put(str(number), "") for number in range(6))).commit()
 
     before = contents(tmp_path)
     with pytest.raises(kvstore.OpenError, match="node 1"):
@@ -223,6 +252,7 @@ def test_node_that_refuses_between_two_checks_is_not_started_again(tmp_path, mon
         ("new", {"certs_dir": "~no-such-user/certs"}, "cannot resolve '~no-such-user/certs'"),
         ("new", {"heartbeat_ms": 0.5}, "heartbeat_ms is 0.5"),
         ("new/data", {"speed": 3}, "unknown setting 'speed'"),
+        ("new", {"id": 1, "listen_peer": "127.0.0.1:2"}, "holds no data.*--replace.*--peers"),
         ("new", {"id": 4, "peers": {1: "127.0.0.1:2"}}, "4 is not in --peers"),
     ],
 )
@@ -275,11 +305,124 @@ def test_single_directory_grows_into_a_cluster(data):
     port = free_base_port(nodes=2)
     with kvstore.open(data / "1", timeout=WAIT_S) as kv:
         kv.put("key", "value")
-    with kvstore.open(data / "1", id=1, peers={1: f"127.0.0.1:{port + 1}"}, timeout=WAIT_S) as one:
+    with kvstore.open(data / "1", id=1, listen_peer=f"127.0.0.1:{port + 1}", timeout=WAIT_S) as one:
         block_until(lambda: one.members()[0].peer_urls == (f"http://127.0.0.1:{port + 1}",))
         joining = {"id": 2, "listen_peer": f"127.0.0.1:{port + 11}", "join": [f"127.0.0.1:{port}"]}
         with kvstore.open(data / "2", **joining, timeout=WAIT_S) as two:
             assert two.get("key").value == b"value"
             block_until(lambda: {member.role for member in two.members()} == {"leader", "voter"})
     with pytest.raises(kvstore.OpenError, match="node 1 of a cluster of 2"):
-        kvstore.open(data / "1")
+        kvstore.open(data / "1", id=None, listen_peer=None)
+
+
+@pytest.mark.slow
+def test_newer_release_replaces_the_node_and_an_older_one_does_not(data, monkeypatch):
+    monkeypatch.setattr(embedded_node, "RELEASE", "1.9.0")
+    with kvstore.open(data, timeout=WAIT_S) as kv, counting(kv):
+        for release, is_replaced in (("1.10.0", True), ("1.9.0", False)):
+            before = nodes_of(data)
+            monkeypatch.setattr(embedded_node, "RELEASE", release)
+            kvstore.open(data).close()
+            assert (nodes_of(data) != before) == is_replaced
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("how", ["deleted", "emptied"])
+def test_deleted_store_acknowledges_nothing_and_is_not_opened_again(data, how):
+    data = data / ("long" * 30)  # so that the socket survives
+    with kvstore.open(data, timeout=WAIT_S) as old:
+        old.put("key", "old")
+        (node,) = nodes_of(data)
+        node.suspend()  # so that it adds no file to a half deleted directory
+        if how == "deleted":
+            shutil.rmtree(data)
+        else:
+            for path in data.iterdir():
+                path.unlink()
+        node.resume()
+        with pytest.raises(KvError):
+            old.put("key", "lost", timeout=0.5)
+        block_until(lambda: old._node._is_released)
+        with kvstore.open(data, timeout=WAIT_S) as new:
+            with pytest.raises(KvError):
+                old.put("key", "astray", timeout=0.5)
+            assert new.get("key") is None
+
+
+@pytest.mark.slow
+def test_store_survives_tidying_up(data):
+    with kvstore.open(data, max_txn_ops=5, timeout=WAIT_S) as kv, counting(kv):
+        for names in (["node.sock"], ["embedded.toml", "settings.toml", "node.log", "lock"]):
+            (node,) = nodes_of(data)
+            for name in names:
+                (data / name).unlink()
+            block_until(lambda node=node: node not in nodes_of(data) and (data / "settings.toml").exists())
+            kv.get("key")
+            with kvstore.open(data, timeout=WAIT_S) as other:
+                other.put("key", "value")
+        assert "max_txn_ops = 5" in (data / "settings.toml").read_text()
+
+
+@pytest.mark.slow
+def test_daemon_keeps_the_store_and_its_own_descriptors(data, start_user):
+    user = start_user()
+    assert user.stdout.readline() == "open\n"
+    ask(user, "kv.put('key', 'value')")
+    daemonize = "os._exit(0) if os.fork() else (os.setsid(), os.closerange(3, 1024), os.chdir('/'), os.getpid())[-1]"
+    daemon = int(ask(user, daemonize))
+    try:
+        user.wait(WAIT_S)
+        ask(user, "(own := [os.open(os.devnull, os.O_RDONLY) for _ in range(20)])")
+        assert ask(user, "kv.get('key').value") == "b'value'"
+        for node in nodes_of(data):
+            with suppress(psutil.NoSuchProcess):  # it may be stopping, because for a moment nobody held the directory
+                node.kill()
+        assert ask(user, "kv.get('key').value") == "b'value'"
+        assert ask(user, "kv.close(), {os.readlink(f'/proc/self/fd/{fd}') for fd in own}") == "(None, {'/dev/null'})"
+        assert not nodes_of(data)
+    finally:
+        os.kill(daemon, signal.SIGKILL)
+
+
+@pytest.mark.parametrize("foreign", [".", "embedded.toml", "node.sock", "settings.toml", "acceptor.db"])
+def test_what_belongs_to_another_user_is_refused(tmp_path, monkeypatch, foreign):
+    (tmp_path / foreign).touch()
+    if os.geteuid() == 0:
+        os.chown(tmp_path / foreign, 12345, 12345)
+    else:
+        monkeypatch.setattr(os, "geteuid", lambda: 0)
+    before = contents(tmp_path)
+    with pytest.raises(kvstore.OpenError, match="belongs to user"):
+        kvstore.open(tmp_path)
+    assert contents(tmp_path) == before
+
+
+@pytest.mark.slow
+def test_nothing_is_sent_to_the_socket_of_another_user(data, monkeypatch):
+    with kvstore.open(data, timeout=WAIT_S) as kv:
+        with monkeypatch.context() as patch:
+            patch.setattr(embedded_node, "peer_user_id", lambda _: os.geteuid() + 1)
+            with pytest.raises(kvstore.OpenError, match="served by user"):
+                kvstore.open(data)
+            with pytest.raises(KvError):
+                kv.put("key", "secret", timeout=0.5)
+        assert kv.get("key") is None
+
+
+@pytest.mark.slow
+def test_node_imports_what_its_opener_does(tmp_path, data):
+    """The interpreter has no packages of its own, and ignores a variable that leads to a broken one."""
+    (tmp_path / "uvloop.py").write_text("raise SystemExit('imported from the working directory')")
+    subprocess.run([sys.executable, "-m", "venv", "--without-pip", tmp_path / "bare"], check=True)
+    homes = [str(Path(sys.modules[name].__file__).parents[1]) for name in ("kvstore", "kvclient", "kvproto")]
+    paths = ["", *homes, *(path for path in sys.path if path.endswith("-packages"))]
+    script = f"import sys; sys.path += {paths}; import kvstore; kvstore.open(sys.argv[1], timeout=60).put('a', '')"
+    environment = os.environ | {"PYTHONPATH": str(tmp_path), "PYTHONHOME": str(tmp_path)}
+    subprocess.run([tmp_path / "bare/bin/python", "-I", "-c", script, data], check=True, cwd=tmp_path, env=environment)
+
+
+def test_frozen_program_is_refused(tmp_path, monkeypatch):
+    monkeypatch.setattr(sys, "frozen", True, raising=False)
+    with pytest.raises(kvstore.OpenError, match="frozen"):
+        kvstore.open(tmp_path / "new")
+    assert contents(tmp_path) == {}

@@ -22,9 +22,7 @@ LARGE_VALUE = bytes(range(256)) * 400
 
 def start(node: Node) -> None:
     """Start a cluster of one node that keeps all history, however old."""
-    node.start(
-        "--listen-peer", node.peer_address, "--listen-client", node.client_address, "--auto-compaction-retention=0"
-    )
+    node.start("--id=1", f"--peers=1={node.peer_address}", "--auto-compaction-retention=0")
     node.wait_voting()
 
 

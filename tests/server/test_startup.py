@@ -13,6 +13,7 @@ import pytest
 from kvstore.net.ports import PORTS_PER_NODE, free_base_port
 from kvstore.server.config import ServerConfig
 from kvstore.server.startup import ClusterExists, ClusterMismatch
+from kvstore.storage import SqliteAcceptorLog
 from tests.server.helpers import node_config, running_server
 from tests.waiting import WAIT_S
 
@@ -67,3 +68,16 @@ async def test_restart_warns_if_peers_lists_more_nodes_than_the_cluster_has(
     assert await start_and_count_members(node_config(tmp_path, base_port, members=members, auto_join=auto_join)) == 1
     reasons = [str(getattr(record, "reason", "")) for record in caplog.records if record.levelno == logging.WARNING]
     assert any("--peers lists 3 nodes" in reason and "--join" in reason for reason in reasons) == is_warned
+
+
+@pytest.mark.parametrize("flag", ["listen_peer", "advertise_peer"])
+async def test_empty_node_with_a_peer_address_founds_no_cluster(tmp_path: Path, flag: str) -> None:
+    address = f"127.0.0.1:{free_base_port(nodes=1) + 1}"
+    config = ServerConfig.build(id=1, data_dir=str(tmp_path / "1"), **{flag: address})
+    with pytest.raises(ClusterMismatch, match=f"--replace.*--peers 1={address}"):
+        await start_and_count_members(config)
+    assert not config.data_dir.exists()
+
+    SqliteAcceptorLog.open(config.data_dir, node_id=config.node_id).close()  # as an unfinished join leaves it
+    with pytest.raises(ClusterMismatch, match="--replace"):
+        await start_and_count_members(config)

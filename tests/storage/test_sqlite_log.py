@@ -55,6 +55,15 @@ def directory(tmp_path: Path) -> Path:
     return tmp_path / "data"
 
 
+@pytest.mark.parametrize("name", ["lock", "acceptor.db", "acceptor.db-wal"])
+def test_write_to_a_deleted_file_fails(directory: Path, name: str) -> None:
+    log = open_sqlite_acceptor_log(directory)
+    (directory / name).unlink()
+    with pytest.raises(LogWriteFailed, match=f"{name}: it has been deleted"):
+        log.append(write(promise(round_=2)))
+    log.abandon()
+
+
 def test_flipped_bit_in_value_is_detected(directory: Path) -> None:
     """SQLite's own integrity check does not notice this."""
     database = directory / "acceptor.db"

@@ -1,0 +1,70 @@
+"""The settings of an embedded node: from the keywords of `open` to the TOML that its directory keeps."""
+
+import json
+import os
+import tomllib
+from collections.abc import Mapping
+from datetime import timedelta
+from pathlib import Path
+from typing import Any, Final
+
+Settings = dict[str, str | int]
+
+OWN_SETTINGS: Final = ("data_dir", "owners_dir", "embedded_socket")
+_MEMBERSHIP: Final = frozenset(("peers", "auto_join", "join", "replace", "learner"))  # old and new ones would conflict
+
+
+class OpenError(Exception):
+    """A store cannot be opened. The message says why; the data is unchanged."""
+
+
+def convert(keywords: Mapping[str, Any]) -> dict[str, str | int | None]:
+    """Convert the keywords of `open`. None stays, and stands for the default."""
+    if reserved := keywords.keys() & OWN_SETTINGS:
+        raise OpenError(f"{min(reserved)} cannot be set, because it follows from the path")
+    return {name: None if value is None else _to_setting(name, value) for name, value in keywords.items()}
+
+
+def merge(kept: Settings, given: Mapping[str, str | int | None]) -> Settings:
+    """Return the kept settings with the given ones in their place."""
+    if any(given.get(name) for name in ("peers", "join")):
+        kept = {name: value for name, value in kept.items() if name not in _MEMBERSHIP}
+    return {name: value for name, value in {**kept, **given}.items() if value is not None}
+
+
+def to_toml(settings: Settings) -> str:
+    """Format settings. JSON's strings, numbers and booleans are valid TOML."""
+    return "".join(f"{name} = {json.dumps(value, ensure_ascii=False)}\n" for name, value in sorted(settings.items()))
+
+
+def from_toml(text: str) -> Settings:
+    """Parse settings, leaving out those that follow from the path."""
+    try:
+        return {name: value for name, value in tomllib.loads(text).items() if name not in OWN_SETTINGS}
+    except tomllib.TOMLDecodeError as error:
+        raise OpenError(f"the store's settings are not TOML: {error}; correct or delete its settings.toml") from error
+
+
+def resolve(path: str | os.PathLike[str]) -> Path:
+    """Return an absolute path without symbolic links or `~`."""
+    try:
+        return Path(path).expanduser().resolve()
+    except RuntimeError as error:  # ~NAME names no user, or symbolic links form a loop
+        raise OpenError(f"cannot resolve {os.fspath(path)!r}: {str(error).rstrip('.')}; use another path") from error
+
+
+def _to_setting(name: str, value: object) -> str | int:
+    """Convert a keyword's value to what the configuration file expects."""
+    match value:
+        case str() | os.PathLike() if name.endswith(("_dir", "_file", "_log")) and value not in ("", "-"):
+            return str(resolve(value))  # users may have different working directories
+        case str() | int():
+            return value
+        case timedelta():
+            return f"{value.total_seconds():f}s"
+        case Mapping():
+            return ",".join(f"{key}={item}" for key, item in sorted(value.items()))
+        case list() | tuple():
+            return ",".join(map(str, value))
+        case _:
+            raise OpenError(f"{name} is {value!r}; expected a string, integer, boolean, timedelta, list or dict")

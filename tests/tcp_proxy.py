@@ -68,11 +68,12 @@ class ProxiedConnection:
 class TcpProxy:
     """Forwards to `target`. The next `new_connections_to_black_hole` connections pass no data at all."""
 
-    def __init__(self, target: str, *, bytes_per_s: float = inf) -> None:
+    def __init__(self, target: str, *, bytes_per_s: float = inf, delay_s: float = 0.0) -> None:
         self.connections: list[ProxiedConnection] = []
         self.new_connections_to_black_hole = 0
         self._target = target
         self._bytes_per_s = bytes_per_s
+        self._delay_s = delay_s  # each way
         self._tasks: list[asyncio.Task[None]] = []
 
     @contextlib.asynccontextmanager
@@ -120,8 +121,18 @@ class TcpProxy:
                 await flowing.wait()
                 if writer is connection.listener and len(connection.first_bytes) < _READ_BYTES:
                     connection.first_bytes += data
-                writer.write(data)
+                if self._delay_s:
+                    asyncio.get_running_loop().call_later(self._delay_s, _write_if_open, writer, data)
+                else:
+                    writer.write(data)
                 await writer.drain()
                 await asyncio.sleep(len(data) / self._bytes_per_s)
         await flowing.wait()
+        if self._delay_s:
+            await asyncio.sleep(self._delay_s)
         writer.close()
+
+
+def _write_if_open(writer: asyncio.StreamWriter, data: bytes) -> None:
+    if not writer.is_closing():
+        writer.write(data)

@@ -32,7 +32,6 @@ from kvstore.transport.connector import Connector
 from kvstore.transport.handshake import PROTOCOL_VERSION
 
 _POLL_INTERVAL_S: Final = 0.1
-_POLL_TIMEOUT_S: Final = 4.0  # a call takes up to four round trips, and a shorter limit would shut out distant peers
 _DIFFERENCE_LIFETIME_POLLS: Final = 30  # a difference that is not seen again for this many polls has been corrected
 _DIFFERENCES_MAX: Final = 16
 
@@ -329,7 +328,7 @@ async def bootstrap_cluster(
         )
         while True:
             query = bootstrap.make_query()
-            if (reply := await to_peer.call_hello(address, query.request, timeout_s=_POLL_TIMEOUT_S)) is None:
+            if (reply := await to_peer.call_hello(address, query.request)) is None:
                 unreachable.add(node_id)
             else:
                 unreachable.discard(node_id)

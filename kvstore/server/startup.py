@@ -44,12 +44,11 @@ from kvstore.transport.codec import configuration_from_wire
 from kvstore.transport.connector import Connector
 from kvstore.transport.snapshots import ChunkHandler
 from kvstore.transport.transport import PeerTransport
-from kvstore.transport.wire import JOIN_METHOD
+from kvstore.transport.wire import IDLE_TIMEOUT_S, JOIN_METHOD
 
 logger = logging.getLogger(__name__)
 
 _MEMBER_LIST_METHOD: Final = "/etcdserverpb.Cluster/MemberList"
-_QUERY_TIMEOUT_S: Final = 2.0
 # A request to replace a member is slow: the leader needs an election timeout to see that the old node is down.
 _ELECTION_TIMEOUTS_PER_JOIN_CALL: Final = 5
 _JOIN_RETRY_S: Final = 0.2
@@ -234,7 +233,7 @@ class Startup:
         logger.info("joined the cluster as a learner", extra={"cluster_id": self._cluster.cluster_id.hex()})
 
     async def _call_join(self, address: str, request: pb.JoinRequest) -> pb.JoinReply | None:
-        timeout_s = _QUERY_TIMEOUT_S
+        timeout_s: float = IDLE_TIMEOUT_S
         if request.HasField("join"):
             timeout_s += _ELECTION_TIMEOUTS_PER_JOIN_CALL * self._config.election_timeout_ms / 1000
         return await self._connector.call_unary(address, JOIN_METHOD, request, pb.JoinReply, timeout_s=timeout_s)
@@ -346,10 +345,7 @@ def _describe_access_errors(access_errors: dict[str, str]) -> str:
 
 async def _describe_cluster(connector: Connector, peers: Sequence[str]) -> list[pb.JoinReply]:
     """Return the cluster id and membership from each peer that answers. An empty `JoinRequest` adds no member."""
-    calls = (
-        connector.call_unary(peer, JOIN_METHOD, pb.JoinRequest(), pb.JoinReply, timeout_s=_QUERY_TIMEOUT_S)
-        for peer in peers
-    )
+    calls = (connector.call_unary(peer, JOIN_METHOD, pb.JoinRequest(), pb.JoinReply) for peer in peers)
     return [reply for reply in await asyncio.gather(*calls) if reply is not None and reply.HasField("configuration")]
 
 
@@ -357,9 +353,6 @@ async def _list_members(connector: Connector, endpoints: Sequence[Address]) -> l
     """Return the member lists of those client endpoints that answer."""
     request = MemberListRequest()
     calls = (
-        connector.call_unary(
-            str(endpoint), _MEMBER_LIST_METHOD, request, MemberListResponse, timeout_s=_QUERY_TIMEOUT_S
-        )
-        for endpoint in endpoints
+        connector.call_unary(str(endpoint), _MEMBER_LIST_METHOD, request, MemberListResponse) for endpoint in endpoints
     )
     return [response for response in await asyncio.gather(*calls) if response is not None]

@@ -25,14 +25,14 @@ from kvproto import paxos_pb2 as pb
 from kvstore.net.http2.client import goaway_text
 from kvstore.net.listener import wait_readable
 from kvstore.net.tls import Certificate, CertificateCheck, TlsCredentials, TlsError, TlsTransport
-from kvstore.transport.wire import GRPC_OPTIONS, HELLO_METHOD, HELLO_TIMEOUT_S
+from kvstore.transport.wire import GRPC_OPTIONS, HELLO_METHOD, IDLE_TIMEOUT_S
 
 logger = logging.getLogger(__name__)
 
 ReplyT = TypeVar("ReplyT", bound=Message)
 
-CONNECT_TIMEOUT_S: Final = 3.0
-_ADDRESS_TIMEOUT_S: Final = 0.5  # before the host's next IP address is tried
+_DIAL_TIMEOUT_S: Final = 3.0
+"""For TCP's handshake. Short, because the kernel answers even for a busy node, and waits ever longer to resend."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +79,7 @@ class Connector:
         secured = None if (tls := self._dialing_tls) is None else TlsTransport(tls)
         try:
             with contextlib.ExitStack() as cleanup:
-                async with asyncio.timeout(CONNECT_TIMEOUT_S):
+                async with asyncio.timeout(IDLE_TIMEOUT_S):
                     transport = await _dial(host, int(port), secured or protocol)
                     cleanup.callback(transport.abort)
                     if secured is not None:
@@ -87,7 +87,7 @@ class Connector:
                         secured.start(protocol)
                 cleanup.pop_all()
         except TimeoutError:
-            raise ConnectionError(f"no connection within {CONNECT_TIMEOUT_S:g} s") from None
+            raise ConnectionError("connecting timed out") from None
         except ConnectionRefusedError:
             raise ConnectionRefusedError("connection refused") from None
         except ConnectionError:
@@ -125,13 +125,19 @@ class Connector:
                     await asyncio.gather(accepting, return_exceptions=True)
 
     async def call_hello(
-        self, address: str, request: pb.HelloRequest, *, timeout_s: float = HELLO_TIMEOUT_S
+        self, address: str, request: pb.HelloRequest, *, timeout_s: float = IDLE_TIMEOUT_S
     ) -> pb.HelloReply | None:
         """Call `Hello`. Return None if connecting and getting a valid reply take longer than `timeout_s`."""
         return await self.call_unary(address, HELLO_METHOD, request, pb.HelloReply, timeout_s=timeout_s)
 
     async def call_unary(
-        self, address: str, method: str, request: Message, reply_class: type[ReplyT], *, timeout_s: float
+        self,
+        address: str,
+        method: str,
+        request: Message,
+        reply_class: type[ReplyT],
+        *,
+        timeout_s: float = IDLE_TIMEOUT_S,
     ) -> ReplyT | None:
         """Call a gRPC method on a new connection. Return None if no valid reply arrives in time."""
         fields = {"address": address, "method": method}
@@ -172,16 +178,20 @@ class Connector:
 
 
 async def _dial(host: str, port: int, protocol: asyncio.Protocol) -> asyncio.Transport:
-    """Try the host's addresses in turn, with a timeout on all but the last in case an address drops packets."""
+    """Try the host's addresses in turn, each with an equal part of the time, in case one drops packets."""
     loop = asyncio.get_running_loop()
     found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     # IPv4 comes first, because that is what a node binds if its name has addresses of both families.
     *others, last = (str(info[4][0]) for info in sorted(found, key=lambda info: info[0] != socket.AF_INET))
+
+    async def dial(address: str) -> asyncio.Transport:
+        async with asyncio.timeout(max(_DIAL_TIMEOUT_S / len(found), 1)):
+            return (await loop.create_connection(lambda: protocol, address, port))[0]
+
     for address in others:
         with contextlib.suppress(OSError):
-            async with asyncio.timeout(_ADDRESS_TIMEOUT_S):
-                return (await loop.create_connection(lambda: protocol, address, port))[0]
-    return (await loop.create_connection(lambda: protocol, last, port))[0]
+            return await dial(address)
+    return await dial(last)
 
 
 class _Relay(asyncio.Protocol):

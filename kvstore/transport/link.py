@@ -42,7 +42,6 @@ logger = logging.getLogger(__name__)
 
 BACKOFF_MIN_S: Final = 0.02
 BACKOFF_MAX_S: Final = 0.5
-_HANDSHAKE_REPLY_TIMEOUT_S: Final = 3.0
 _FRAME_BATCH_BYTES: Final = 4 << 20  # bounds how long a heartbeat waits behind one frame
 _HANDSHAKE_REFRESH_INTERVAL_S: Final = 1.0
 _PING_INTERVAL_S: Final = 1.0
@@ -366,12 +365,7 @@ class PeerLink:
         handshake = self._make_handshake()
         if call.is_writable:
             call.send(encode_frame((), handshake=handshake_to_wire(handshake)))
-        try:
-            async with asyncio.timeout(_HANDSHAKE_REPLY_TIMEOUT_S):
-                raw = await call.reply
-        except TimeoutError:
-            return f"no handshake reply within {_HANDSHAKE_REPLY_TIMEOUT_S:g} s"
-        if raw is None:
+        if (raw := await call.reply) is None:  # the watchdog limits this wait
             return f"closed without a handshake reply: {await call.ended}"
         try:
             reply = pb.HandshakeReply.FromString(raw)

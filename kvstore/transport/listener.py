@@ -38,7 +38,6 @@ from kvstore.transport.wire import MalformedMessage, parse_frame
 
 logger = logging.getLogger(__name__)
 
-_HANDSHAKE_TIMEOUT_S: Final = 5.0
 _IMMUTABLE_HANDSHAKE_FIELDS: Final = (
     "version",
     "cluster_id",
@@ -85,7 +84,7 @@ class PeerListener:
         on_lost: Callable[[AcceptorId], None],
         open_snapshot: SnapshotProvider,
         scheduler: Scheduler | None = None,
-        handshake_timeout_s: float = _HANDSHAKE_TIMEOUT_S,
+        handshake_timeout_s: float = wire.IDLE_TIMEOUT_S,
     ) -> None:
         assert tls is None or (tls.config.trusted_ca_file and tls.config.require_certificate), "peer TLS is mutual"
         self._addresses = addresses

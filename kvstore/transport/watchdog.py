@@ -104,7 +104,7 @@ class Watchdog:
                 self._progressed, started_at = False, loop.time()
                 # `Hello` serves as a ping here. The reply is None if the call fails or exceeds `HELLO_TIMEOUT_S`.
                 probe = pb.HelloRequest(protocol_version=PROTOCOL_VERSION)
-                reply = await self._connector.call_hello(self.address, probe)
+                reply = await self._connector.call_hello(self.address, probe, timeout_s=HELLO_TIMEOUT_S)
                 if reply is not None:
                     # If the probe was slow, so is the link, and TCP needs several round trips to repair a loss.
                     await asyncio.sleep(_RECOVERY_PROBES * (loop.time() - started_at))

@@ -23,9 +23,9 @@ FRAME_BYTES_MAX: Final = 64 << 20
 """Size limit of a frame, and therefore of a message."""
 
 IDLE_TIMEOUT_S: Final = 8
-"""How long a silent connection is kept.
+"""How long a silent connection is kept. It is also the limit for connecting and making a call: up to four round trips.
 
-It is closed sooner if the peer answers `Hello` on a new connection, which suggests that only the old one is broken.
+A link is closed sooner if the peer answers `Hello` on a new connection, which suggests that only the old one is broken.
 """
 
 KEEPALIVE_S: Final = 0.2

@@ -1,9 +1,10 @@
-"""Joining a cluster that requires passwords and has no TLS, and restarting with flags that no longer apply."""
+"""Joining a cluster that requires passwords and has no TLS, or is far away, and restarting with stale flags."""
 
 import asyncio
 import logging
+import socket
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -15,6 +16,8 @@ from kvstore.server.config import ServerConfig
 from kvstore.server.startup import ClusterExists, ClusterMismatch
 from kvstore.storage import SqliteAcceptorLog
 from tests.server.helpers import node_config, running_server
+from tests.tcp_proxy import TcpProxy
+from tests.virtual.cluster import VirtualCluster
 from tests.waiting import WAIT_S
 
 
@@ -57,6 +60,32 @@ async def test_auto_join_needs_no_password(tmp_path: Path) -> None:
         with pytest.raises(ClusterExists):  # kv-server reacts by starting again, as below
             await start_and_count_members(config)
         assert await start_and_count_members(replace(config, may_bootstrap=False)) == 2
+
+
+async def test_distant_node_joins_over_tls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The nodes are 350 ms apart, and their names also have an IPv6 address, on which they do not listen."""
+    loop = asyncio.get_running_loop()
+    connect = loop.create_connection
+
+    async def resolve(host: str, port: int, **_options) -> list[tuple]:
+        return [(socket.AF_INET6, 0, 0, "", ("::1", port)), (socket.AF_INET, socket.SOCK_STREAM, 0, "", (host, port))]
+
+    async def connect_from_afar(make_protocol, *address, **options):
+        if options or isinstance(make_protocol(), asyncio.StreamReaderProtocol):  # the client, or a proxy
+            return await connect(make_protocol, *address, **options)
+        host, port = address
+        await asyncio.sleep(0.7)  # TCP's handshake
+        if host == "::1":
+            raise ConnectionRefusedError
+        proxy = await proxies.enter_async_context(TcpProxy(f"{host}:{port}", delay_s=0.35).listening())
+        return await connect(make_protocol, *proxy.split(":"))
+
+    async with AsyncExitStack() as proxies, VirtualCluster(tmp_path, nodes=1, secure=True) as cluster:
+        monkeypatch.setattr(loop, "getaddrinfo", resolve)
+        monkeypatch.setattr(loop, "create_connection", connect_from_afar)
+        client = cluster.client(await cluster.add(learner=True))
+        await client.put("key", "value")
+        assert await client.get("key")
 
 
 @pytest.mark.parametrize(("members", "auto_join", "is_warned"), [(1, False, False), (3, False, True), (3, True, False)])

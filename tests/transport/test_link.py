@@ -192,9 +192,7 @@ async def test_link_redials_after_protocol_violation(
     assert "unexpected error" not in caplog.text
 
 
-async def test_handshake_reply_times_out(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
-    monkeypatch.setattr(link_module, "_HANDSHAKE_REPLY_TIMEOUT_S", 0.05)
-
+async def test_handshake_reply_times_out(caplog: pytest.LogCaptureFixture) -> None:
     async def never_reply(context: Any) -> None:
         await context.read()
         await context.read()
@@ -203,7 +201,7 @@ async def test_handshake_reply_times_out(monkeypatch: pytest.MonkeyPatch, caplog
     async with fake_peer(never_reply) as address, running_link(address) as dialer:
         await until(lambda: dialer.link.failed_connections >= 2)
         assert dialer.events == []
-    assert "no handshake reply" in logged_reasons(caplog)
+    assert "no response for" in logged_reasons(caplog)
 
 
 async def test_handshake_refresh_reports_log_growth(monkeypatch: pytest.MonkeyPatch) -> None:

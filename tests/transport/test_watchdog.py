@@ -75,7 +75,7 @@ async def test_only_an_incomplete_message_is_reported_as_arriving() -> None:
 
 @pytest.mark.slow
 async def test_connection_gets_time_to_recover_if_the_probe_was_slow() -> None:
-    async def answer_slowly(*_arguments: object) -> object:
+    async def answer_slowly(*_arguments: object, **_options: object) -> object:
         await asyncio.sleep(0.5)
         probed.set()
         return object()

@@ -13,7 +13,7 @@ from functools import cached_property
 from typing import Final, Protocol, TypeVar
 
 from kvproto.command_pb2 import Entry
-from kvproto.etcd.rpc_pb2 import ResponseHeader
+from kvproto.etcd.rpc_pb2 import ResponseHeader, TxnRequest
 
 from kvstore.api.backend import Backend
 from kvstore.api.errors import (
@@ -22,12 +22,12 @@ from kvstore.api.errors import (
     NoLeader,
     NotProposed,
     TimedOut,
-    TooManyRequests,
     write_rejection_to_error,
 )
 from kvstore.api.method import Context, Policy
 from kvstore.api.pacing import ReadPacer, run_in_slices
 from kvstore.callers import Ticket, write_units
+from kvstore.state.auth import INTERNAL_CREDENTIAL
 from kvstore.state.errors import RequestRejected
 from kvstore.state.limits import SMALL_COMMAND_BYTES
 from kvstore.state.put_batch import count_requests
@@ -261,16 +261,21 @@ class Service:
         account = context.account
         window = account.scheduler.writes
         units = write_units(sum(map(count_requests, entries)), context.request_bytes) + extra_units
+        is_response_large = extra_units * BYTES_PER_WORK_UNIT > SMALL_COMMAND_BYTES
         try:
             ticket = window.try_enter(account, units) or await window.wait(account, units)
+            # Once the write is in the log, its response will be built whether or not there is room for it.
+            must_wait = is_response_large and (account.pressure > 1 or not account.can_buffer_response())
+            while must_wait:
+                window.leave(ticket, is_applied=False)  # or the caller's other connections would wait too
+                await account.wait_for_room()
+                ticket = window.try_enter(account, units) or await window.wait(account, units)
+                must_wait = not account.can_buffer_response()
         except asyncio.CancelledError:
             raise (NoLeader if self._backend.status().leader is None else NotProposed) from None
         reserved_bytes = 0
         try:
-            if extra_units * BYTES_PER_WORK_UNIT > SMALL_COMMAND_BYTES:
-                # Once the write is in the log, its response will be built whether or not there is room for it.
-                if not context.can_buffer_response():
-                    raise TooManyRequests
+            if is_response_large:
                 account.hold(reserved_bytes := extra_units * BYTES_PER_WORK_UNIT)
             results = await self._backend.write_all(entries)
         except asyncio.CancelledError:  # the backend raises another error if the write is certain not to be proposed
@@ -288,14 +293,13 @@ class Service:
     def leave_window_when_applied(self, tickets: list[Ticket], context: Context) -> None:
         """Keep counting writes that nobody waits for, or cancelling them would let a caller fill the log.
 
-        Their results are not reported any more, so two linearizable reads stand in: the first takes a round trip to a
-        quorum, in which the writes ahead of it are decided, and the second waits until they are applied here.
+        Their results are not reported any more, so an empty transaction follows them. A node's writes enter the log in
+        order, and abandoned ones are not resent: once it is applied here, each has been applied or never will be.
         """
 
         async def wait() -> None:
             with suppress(ApiError):
-                for _ in range(2):
-                    await self.wait_for_read_index(Context())
+                await self._backend.write_all([Entry(txn=TxnRequest(), credential=INTERNAL_CREDENTIAL)])
 
         def cancel(_stopping: object) -> None:
             task.cancel()

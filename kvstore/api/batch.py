@@ -22,12 +22,13 @@ from kvproto.etcd.rpc_pb2 import (
     TxnRequest,
 )
 
-from kvstore.api.errors import ApiError, TooManyRequests, write_rejection_to_error
+from kvstore.api.errors import ApiError, write_rejection_to_error
 from kvstore.api.kv import KvService
 from kvstore.api.lease import grant_entry
 from kvstore.api.method import BatchHandler, BatchResponses, Context
 from kvstore.state import PutBatchResult, Rejection, txn_is_readonly
 from kvstore.state.errors import RequestRejected
+from kvstore.state.limits import SMALL_COMMAND_BYTES
 from kvstore.state.put_batch import merge_puts, split_result
 from kvstore.state.txn import txn_may_be_expensive
 
@@ -96,8 +97,9 @@ class BatchService(KvService):
         """Read all keys after waiting once for the local state to reach the leader's read index."""
         await self._check_leader_and_cluster_id(context)
         await self.wait_for_read_index(context)
-        if not context.account.has_room():
-            await context.has_room_after_waiting()
+        account, store = context.account, self._backend.store
+        if not account.has_room() or (account.pressure > 1 and store.value_bytes([gets[0].key]) > SMALL_COMMAND_BYTES):
+            await account.wait_for_room()
         return self._encode_gets(gets, context)
 
     def _encode_gets(self, gets: Sequence[RangeRequest], context: Context) -> BatchResponses:
@@ -106,22 +108,18 @@ class BatchService(KvService):
         found = RangeResponse.FromString(not_found)
         found.count = 1
         kv = found.kvs.add()
-        keys, had_room = [request.key for request in gets], False
+        keys, account = [request.key for request in gets], context.account
         for key, result in zip(keys, self.get_all(keys, context.credential), strict=True):
-            if not context.can_buffer_response():  # too many responses are waiting to be sent
-                if had_room:
-                    return  # the rest get their chance to wait
-                yield TooManyRequests()
-                continue
-            had_room = True
             if isinstance(result, RequestRejected):
                 yield ApiError.from_rejection(result)
             else:
                 kv.key = key
                 kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease = result
                 yield found.SerializeToString() if kv.version else not_found  # a missing key has version 0
-                if len(result[0]) > _LARGE_VALUE_BYTES and context.account.is_slice_over():
-                    return
+                if len(result[0]) > _LARGE_VALUE_BYTES and (
+                    account.is_slice_over() or account.pressure > 1 or not account.can_buffer_response()
+                ):
+                    return  # the rest get their chance to wait
 
 
 def _is_plain_get(request: RangeRequest) -> bool:

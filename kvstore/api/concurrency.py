@@ -61,7 +61,8 @@ from kvstore.api.method import Context
 from kvstore.api.watch import WatchService
 from kvstore.state.auth import INTERNAL_CREDENTIAL
 
-WAITERS_MAX: Final = 1024
+CLEANUPS_MAX: Final = 1024
+"""A caller's new calls wait while this many of its failed ones have yet to delete their keys."""
 _NAME_COPIES: Final = 12  # in the keys and ranges of the requests that a waiter makes, and in their responses
 _VALUE_COPIES: Final = 4
 _IMPLICIT_LEASE_TTL_S: Final = 60
@@ -117,7 +118,7 @@ class WaitQueues(Service):
         self._kv = kv
         self._leases = leases
         self._watches = watches
-        self._waiters: Counter[object] = Counter()  # by caller, including unfinished cleanups
+        self._cleanups_by_caller: Counter[object] = Counter()  # they may outlive the connection and its account
         self._kv_without_timeout = KvService(backend, request_timeout_s=math.inf)
         self._cleanups: set[asyncio.Task[None]] = set()
         self._pending_deletes: set[tuple[bytes, int, int]] = set()
@@ -143,23 +144,17 @@ class WaitQueues(Service):
             The key, and the header of the read that found it to be the oldest.
 
         Raises:
-            TooManyRequests: If `WAITERS_MAX` calls of this caller are already waiting on this node.
             KeyDeleted: If the key is deleted during the wait, for example because its lease expires.
         """
         # The call's metadata may require a particular cluster id, or that the cluster has a Paxos leader.
         await self._check_leader_and_cluster_id(context)
         await self._require_permission(_queue_range(name), context)
-        caller = context.account.caller
-        if self._waiters[caller] >= WAITERS_MAX:
-            raise TooManyRequests
-        self._waiters[caller] += 1
-        try:
-            with context.account.holding(_NAME_COPIES * len(name) + _VALUE_COPIES * len(value)):
-                if lease:
-                    return await self._wait(name, lease, value, context)
-                return await self._wait_with_implicit_lease(name, value, context)
-        finally:
-            self._waiters -= Counter([caller])
+        while self._cleanups_by_caller[context.account.caller] >= CLEANUPS_MAX:  # noqa: ASYNC110 - rare, and no event
+            await asyncio.sleep(_DEQUEUE_RETRY_S)
+        with context.account.holding(_NAME_COPIES * len(name) + _VALUE_COPIES * len(value)):
+            if lease:
+                return await self._wait(name, lease, value, context)
+            return await self._wait_with_implicit_lease(name, value, context)
 
     async def _require_permission(self, request: RangeRequest | PutRequest, context: Context) -> None:
         await self._authorize_or_catch_up_and_retry(
@@ -268,15 +263,15 @@ class WaitQueues(Service):
                     interrupt.reschedule(0)
 
     def _clean_up(self, cleanup: Coroutine[None, None, None], context: Context) -> asyncio.Task[None]:
-        """Run `cleanup` in a task that can outlive the client's call. The task counts towards `WAITERS_MAX`."""
+        """Run `cleanup` in a task that can outlive the client's call. The task counts towards `CLEANUPS_MAX`."""
         task = asyncio.create_task(cleanup)
         self._cleanups.add(task)
-        waiter = Counter([context.account.caller])
-        self._waiters += waiter
+        caller = Counter([context.account.caller])
+        self._cleanups_by_caller += caller
 
         def forget(_task: object) -> None:
             self._cleanups.discard(task)
-            self._waiters -= waiter
+            self._cleanups_by_caller -= caller
 
         task.add_done_callback(forget)
         return task

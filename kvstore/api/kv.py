@@ -231,18 +231,19 @@ class KvService(Service):
 
         Raises:
             RequestRejected: If the request is invalid or forbidden, or its revision is unavailable.
-            TooManyRequests: If the connection has no room for the response, and reading others would not make any.
+            TooManyRequests: If the stream's own buffer is full. The session stream then waits and tries again.
         """
         start = partial(self._authorized, steps, request, context)
         while True:
             try:
-                if type(request) is not RangeRequest or request.range_end:
+                if type(request) is not RangeRequest or request.range_end or context.account.pressure > 1:
                     return await self.pacer.run(start, context.account)  # which may abandon the read and start it again
                 if context.account.is_slice_over():
                     await asyncio.sleep(0)
                 return finish(start())  # one key needs no pacing
             except TooManyRequests:
-                if not (await context.has_room_after_waiting() and context.can_buffer_response()):
+                await context.account.wait_for_room()
+                if not context.can_buffer_response():
                     raise
 
     def _authorized(self, steps: Callable[[Any], Resumable[T]], request: Message, context: Context) -> Resumable[T]:

@@ -2,7 +2,7 @@
 
 import asyncio
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Sequence
 from dataclasses import KW_ONLY, dataclass
 from enum import Enum, auto
 from typing import Any, Final, NamedTuple, Protocol
@@ -58,7 +58,6 @@ class Context:
         consensus_s: How long the call has waited for replication or for the leader, for the slow-request log.
         parsed_bytes: Returns the estimated memory of a stream's latest request, for a handler that keeps it longer.
         request_bytes: The size of a unary request, or of all requests of a batch.
-        wait_for_room: Waits while `account` has no room because of unread responses. It may still have none after.
         callers: The client of each request of a batch, if they are not all `caller`.
     """
 
@@ -75,14 +74,7 @@ class Context:
     consensus_s: float = 0.0
     parsed_bytes: Callable[[], int] = lambda: 0
     request_bytes: int = 0
-    wait_for_room: Callable[[], Awaitable[None]] | None = None
     callers: Sequence[Caller] = ()
-
-    async def has_room_after_waiting(self) -> bool:
-        """Let the client read its responses if that is what it takes, and return whether the account has room."""
-        if self.wait_for_room is not None:
-            await self.wait_for_room()
-        return self.account.has_room()
 
     @property
     def cluster_id(self) -> int:

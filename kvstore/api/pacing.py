@@ -94,7 +94,8 @@ class ReadPacer:
         """Run the read that `start` creates, and count its unfinished response against `account`.
 
         A caller's unfinished reads share an allowance. One read at a time may exceed it and continue. Any other that
-        exceeds it discards its partial response and starts again. Restarted reads run one after another.
+        exceeds it discards its partial response and starts again, as does any large read while the node is short of
+        memory. Restarted reads run one after another.
         """
         if (allowance := self._allowances.get(account.caller)) is None:
             units_max = account.scheduler.memory_max // _ALLOWANCE_DIVISOR // BYTES_PER_WORK_UNIT
@@ -102,6 +103,7 @@ class ReadPacer:
         with suppress(_ReadMemoryFull):
             return await run_in_slices(_counted(start(), account, allowance), account)
         async with allowance.restart_queue:
+            await account.wait_for_memory()
             return await run_in_slices(_counted(start(), account, None), account)
 
 
@@ -119,6 +121,8 @@ def _counted(work: Resumable[T], account: Account, allowance: _Allowance | None)
             if allowance is not None and exceeded is None:
                 shared_units += cost
                 allowance.used_units += cost
+                if units > _SMALL_READ_UNITS and account.pressure > 1:
+                    raise _ReadMemoryFull
                 if units > _SMALL_READ_UNITS and allowance.used_units > allowance.units_max:
                     if allowance.is_exceeded_by_one_read:
                         raise _ReadMemoryFull

@@ -14,7 +14,7 @@ import math
 import time
 from collections import deque
 from collections.abc import Callable, Coroutine, Generator, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from contextvars import Context
 from functools import partial
 from typing import Any, Final, Generic, Literal, NamedTuple, TypeAlias, TypeVar
@@ -36,7 +36,7 @@ TASK_BYTES: Final = 6 << 10
 _PAUSE_PASSES: Final = 8  # event loop passes between turns; an iteration of the node loop takes several
 _SMALL_BYTES: Final = 1 << 20  # less than this is no reason to hold a connection back, or to measure the process
 _IDLE_CALLERS_MAX: Final = 256  # callers without a connection whose totals are kept
-_SLOWED_FOR_S: Final = 5.0  # how long a caller is reported as slowed after it was held back
+_RECENT_S: Final = 5.0  # how long a caller counts as slowed after it was held back, and a client as reading
 
 T = TypeVar("T")
 Kind: TypeAlias = Literal["user", "host", "anonymous", "node"]
@@ -88,6 +88,7 @@ class Group(_Branch):
         self.clock = self.waited_s = self.waiting_since = self.waited_until = 0.0
         self.slowed_at = -math.inf
         self.shared: Account | None = None
+        self.memory_queue = asyncio.Lock()
         self.queue: list[tuple[float, int, _Branch]] = []  # a heap of the children that may have a slice waiting
 
     def next_slice(self, now: float) -> _Slice | None:
@@ -134,6 +135,7 @@ class Account(_Branch):
         caller: The user, host or anonymous pool that is charged.
         is_anonymous: Whether the connection is in an anonymous pool.
         is_exempt: Whether the connection is neither charged nor made to wait, as that of a peer is not.
+        is_upload_admitted: Whether a request that is still arriving has already waited for memory.
     """
 
     def __init__(self, scheduler: "Scheduler", host: str, on_cut_off: Callable[[str], None]) -> None:
@@ -142,11 +144,14 @@ class Account(_Branch):
         self.host = host
         self.caller = scheduler.root
         self.pool: Group | None = None
-        self.is_anonymous = self.is_exempt = self.is_closed = False
+        self.is_anonymous = self.is_exempt = self.is_closed = self.is_upload_admitted = False
+        self.unsent_bytes = 0
         self.on_cut_off = on_cut_off
         self.waiting: deque[_Slice] = deque()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._path: tuple[Group, ...] = ()  # from the parent to the root
+        self._room_queue = asyncio.Lock()  # so that a connection has one place in its caller's queue
+        self._client_has_read: asyncio.Event | None = None
 
     def log_in(self, user: str) -> None:
         """Charge `user` from now on or, with the empty name of a cluster without authentication, the host."""
@@ -300,7 +305,7 @@ class Account(_Branch):
             self.hold(-size)
 
     def has_room(self) -> bool:
-        """Return whether to start another call or build another response. What the caller's others hold is no matter.
+        """Return whether a call may start without `wait_for_room`. What the caller's others hold is no matter.
 
         One connection may fill half of the limit, two a third each, and so on, which leaves room for a newcomer without
         reserving any (Choudhury and Hahne, "Dynamic queue length thresholds", 1998).
@@ -309,6 +314,55 @@ class Account(_Branch):
             return True
         root = self.scheduler.root
         return not self.is_anonymous and self.held_bytes <= root.memory_max - root.held_bytes
+
+    def can_buffer_response(self) -> bool:
+        """Return whether to build another response, rather than wait until the client has read earlier ones."""
+        return not self.unsent_bytes or self.has_room()
+
+    @property
+    def pressure(self) -> float:
+        """Above 1, large requests and responses `wait_for_memory`: the caller holds over eight times what is free."""
+        root = self.scheduler.root
+        return self.caller.held_bytes / (8 * max(1, root.memory_max - root.held_bytes))
+
+    def note_unsent(self, size: int) -> None:
+        """Report how many of the held bytes wait for the client to read them."""
+        unread_since = self.scheduler.unread_since
+        if size < self.unsent_bytes:
+            del unread_since[self]
+            if self._client_has_read is not None:
+                self._client_has_read.set()
+        if size:
+            unread_since.setdefault(self, time.monotonic())
+        self.unsent_bytes = size
+
+    async def wait_for_room(self) -> None:
+        """Wait for memory, and then until `can_buffer_response`."""
+        async with self._room_queue:
+            await self.wait_for_memory()
+            while not self.can_buffer_response():
+                self._client_has_read = asyncio.Event()
+                await self._client_has_read.wait()
+
+    async def wait_for_memory(self, pressure_max: float = 1) -> None:
+        """Wait in the caller's queue while its `pressure` is too high, and close stalled connections if that lasts.
+
+        The memory may be held by watches, or by the waiting requests themselves, so that waiting frees none. The head
+        of the queue therefore goes on after a delay, which grows with the pressure up to a second.
+        """
+        # If an upload queued again, the node would fill up with complete requests.
+        has_queued, self.is_upload_admitted = self.is_upload_admitted, False
+        if self.pressure <= pressure_max:
+            return
+        async with nullcontext() if has_queued else self.caller.memory_queue:
+            started_at = time.monotonic()
+            while (pressure := self.pressure) > pressure_max:
+                if (left_s := started_at + min(TURN_S * pressure**2, 1) - time.monotonic()) > 0:
+                    await asyncio.sleep(min(left_s, SLICE_S))
+                elif pressure > 1 and (stalled := self.scheduler.heaviest_stalled()) is not None:
+                    self.scheduler.cut_off(stalled, self.scheduler.root)
+                else:
+                    return
 
     def heaviest(self) -> "Account":
         """Return this account."""
@@ -422,6 +476,7 @@ class Scheduler:
     Attributes:
         is_contended: Whether callers have used up a turn, and have had slices waiting ever since.
         left_s: The time that is left for slices in this turn or pause.
+        unread_since: For each connection with unsent responses, the time since which it has read none.
     """
 
     def __init__(
@@ -439,6 +494,7 @@ class Scheduler:
         self.is_contended = False
         self.left_s = TURN_S
         self.slice_started_at = self._slice_ended_at = self._measured_at = clock()
+        self.unread_since: dict[Account, float] = {}
         self._order = itertools.count()
         self._idle: dict[Group, None] = {}  # oldest first
         self._undeclared: dict[Account, int] = {}  # the part of `held_bytes` that `_charge_growth` has added
@@ -462,7 +518,7 @@ class Scheduler:
                 group.waited_s,
                 group.held_bytes,
                 group.cut_offs,
-                is_slowed=group.slowed_at > now - _SLOWED_FOR_S,
+                is_slowed=group.slowed_at > now - _RECENT_S,
             )
             for group in self.root.children.values()
             if isinstance(group, Group) and group.kind != "node"
@@ -601,26 +657,37 @@ class Scheduler:
             account.hold(size)
 
     def forget(self, account: Account) -> None:
-        """Drop the undeclared memory of an account that is closing."""
+        """Drop the undeclared memory and the unsent responses of an account that is closing."""
         self._undeclared_bytes -= self._undeclared.pop(account, 0)
+        account.note_unsent(0)
+
+    def heaviest_stalled(self) -> Account | None:
+        """Return the heaviest of the connections that hold much and whose clients have stopped reading."""
+        before = time.monotonic() - _RECENT_S
+        stalled = [one for one, since in self.unread_since.items() if since < before and one.held_bytes >= _SMALL_BYTES]
+        return max(stalled, key=lambda account: account.held_bytes, default=None)
 
     def cut_off_until_within_limit(self, group: Group) -> None:
-        """Close the heaviest connections of the node, or of an anonymous pool."""
+        """Close connections of the node, the stalled ones first, or the heaviest of an anonymous pool."""
         while group.held_bytes > group.memory_max:
-            account = group.heaviest()
-            caller = account.caller
-            who = "anonymous callers hold" if account.is_anonymous else f"{caller.kind} {caller.name} holds"
-            reason = (
-                f"kvstore: connection closed to free memory: {who} {caller.held_bytes} bytes, {account.held_bytes} of "
-                f"them on this connection, and the limit of {group.memory_max} is reached; log in, read responses "
-                "sooner, keep fewer calls open, or raise --max-client-memory-bytes"
-            )
-            fields = {"caller": caller.name, "remote": account.host, "held_bytes": account.held_bytes}
-            logger.warning("memory limit for clients reached, closing the heaviest connection", extra=fields)
-            caller.cut_offs += 1
-            on_cut_off = account.on_cut_off
-            account.close()
-            on_cut_off(reason)
+            stalled = self.heaviest_stalled() if group is self.root else None
+            self.cut_off(stalled or group.heaviest(), group)
+
+    def cut_off(self, account: Account, group: Group) -> None:
+        """Close a connection because `group` is short of memory."""
+        caller = account.caller
+        who = "anonymous callers hold" if account.is_anonymous else f"{caller.kind} {caller.name} holds"
+        reason = (
+            f"kvstore: connection closed to free memory: {who} {caller.held_bytes} bytes, {account.held_bytes} of "
+            f"them on this connection, and the limit is {group.memory_max}; log in, read responses "
+            "sooner, keep fewer calls open, or raise --max-client-memory-bytes"
+        )
+        fields = {"caller": caller.name, "remote": account.host, "held_bytes": account.held_bytes}
+        logger.warning("memory limit for clients reached, closing a connection", extra=fields)
+        caller.cut_offs += 1
+        on_cut_off = account.on_cut_off
+        account.close()
+        on_cut_off(reason)
 
 
 UNMETERED: Final = Account(Scheduler(), "", lambda _reason: None)

@@ -1,6 +1,6 @@
 """What gRPC and JSON calls have in common: admission, parsing, error mapping and metrics.
 
-A call is authenticated first, then admitted if its caller has room, and only then inflated and parsed.
+A call is authenticated first, then waits until its connection has room, and only then is inflated and parsed.
 """
 
 import asyncio
@@ -16,7 +16,7 @@ from kvproto.status import Code
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from kvstore.api import ApiError, Caller, Context, Method, NotReady, StreamHandler, TooManyRequests
+from kvstore.api import ApiError, Caller, Context, Method, NotReady, StreamHandler
 from kvstore.api.errors import Quarantined
 from kvstore.api.method import Authenticator
 from kvstore.api.metrics import Measurement, RequestMetrics
@@ -96,11 +96,11 @@ class Dispatcher:
             context.account.log_in("")
 
     async def admit(self, method: Method, context: Context) -> None:
-        """Raise `ApiError` unless the call is authenticated and its caller has room for it."""
+        """Raise `ApiError` unless the call is authenticated, and wait until its connection has room for it."""
         if method.authenticator is not None:
             await method.authenticator.authenticate(method, context)
-        if not context.account.has_room() and not await context.has_room_after_waiting():
-            raise TooManyRequests
+        if not context.account.has_room():
+            await context.account.wait_for_room()
 
     def parse(self, method: Method, data: bytes, encoding: str, account: Account) -> tuple[Message, int, int]:
         """Inflate and parse a request of an admitted call, or raise `ApiError`.

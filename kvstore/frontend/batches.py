@@ -15,7 +15,7 @@ from kvstore.callers import Account
 from kvstore.frontend.admission import Dispatcher
 
 FLUSH_THRESHOLD_BYTES: Final = 64 << 10
-"""A larger response is flushed at once, so that its account is up to date for the next one."""
+"""A larger response is flushed at once, to bring its account up to date. A larger request may wait for memory."""
 
 
 class Connection(Protocol):
@@ -47,11 +47,6 @@ async def serve_batch(
     """Run the batch handler, and answer each request on its connection. The three sequences have an item per call."""
     assert method.batch_handler is not None, f"{method.path} has no batch handler"
     count, completed = len(requests), 0
-
-    def next_connection_has_room() -> bool:  # the handler builds each response when the loop below asks for it
-        return connections[completed].account.has_room()
-
-    context.can_buffer_response = next_connection_has_room
     with dispatcher.metrics.measure(method.path, context, count) as measurement:
         dispatcher.requests_in_flight += count
         try:
@@ -99,7 +94,6 @@ class SharedBatch:
         self._size = self._cancelled = 0
         self._has_started = False
         dispatcher.open_batches[key] = self
-        context.wait_for_room = None  # nobody waits for a neighbour to read
         context.account = context.account.scheduler.shared_account(context.account.caller)
         self._task: asyncio.Task[None] | None = context.account.spawn(self._run(dispatcher, key, method, context))
 

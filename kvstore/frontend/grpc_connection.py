@@ -147,6 +147,8 @@ class _StreamCall(StreamWriter):
             await self._waiter
         if self._account.is_slice_over():
             await asyncio.sleep(0)
+        if len(self._messages[0]) > FLUSH_THRESHOLD_BYTES:
+            await self._account.wait_for_memory()
         message = self._messages.popleft()
         self._calls.consume(self._stream_id, len(message))
         self._flush_soon()  # the client may be waiting for a window update
@@ -283,14 +285,16 @@ class GrpcConnection(Http2Socket[_StreamCall]):
                     self._start_group(group)
         if self._connection.has_output:
             self._flush_soon()
-        if self._calls.buffered_bytes > FLUSH_THRESHOLD_BYTES and not self.account.has_room():
+        if self._calls.buffered_bytes > FLUSH_THRESHOLD_BYTES:
+            self._scheduled.admit_upload()
             self._refuse_newest_uploads()
         self._count_buffers()
 
     def _refuse_newest_uploads(self) -> None:
-        """Refuse calls whose request is still arriving, so that the older ones can finish without a cut-off."""
-        uploads = self._calls.awaiting_first_message()
-        while len(uploads) > 1 and not self.account.has_room() and not self.account.is_anonymous:
+        """Refuse calls whose interleaved requests are filling the node, so that the older ones can finish."""
+        account = self.account
+        uploads = self._calls.awaiting_first_message() if account.pressure > 2 and not account.is_anonymous else []
+        while len(uploads) > 1 and account.pressure > 2 and not account.has_room():
             if self._calls.streams[stream_id := uploads.pop()].reader is not None:
                 self.send_error(stream_id, TooManyRequests())
                 self._count_buffers()
@@ -318,8 +322,8 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         if self.account.is_anonymous:  # the node may have been starting, or have had to catch up with the token
             self._identified_stream_id = 0
             self._identify_by_newest_call()
-        # The server stops reading while its write buffer is full, so incomplete input is then no sign of a stall.
-        incomplete = set() if self._is_write_buffer_full else self._connection.partly_received()
+        is_reading = not (self._is_write_buffer_full or self._scheduled.is_waiting_for_memory)
+        incomplete = self._connection.partly_received() if is_reading else set()
         if self.account.is_anonymous:
             public = {key for key, call in self._streams.items() if call.method and call.method.stream_handler}
             incomplete |= self._calls.streams.keys() - public
@@ -336,12 +340,8 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         self._bytes_sent = 0
 
     def _context(self, headers: RequestHeaders) -> Context:
-        account = self.account
-        context = Context(
-            headers.timeout_s, headers.metadata, self._dispatcher.stopping, account.has_room, self.caller, account
-        )
-        context.wait_for_room = self.wait_for_room
-        return context
+        account, stopping = self.account, self._dispatcher.stopping
+        return Context(headers.timeout_s, headers.metadata, stopping, account.can_buffer_response, self.caller, account)
 
     # Unary calls
 
@@ -392,9 +392,9 @@ class GrpcConnection(Http2Socket[_StreamCall]):
             return  # cancelled in the same socket read, before there was a task to cancel
         key = first_id if len(group.calls) == 1 else object()  # cancellation finds a lone call by its stream id
         size = sum([len(message) for _, message in group.calls])
-        self._tasks.add(key, self.account.spawn(self._run_group(key, group), held_bytes=size))
+        self._tasks.add(key, self.account.spawn(self._run_group(key, group, size), held_bytes=size))
 
-    async def _run_group(self, key: object, group: _CallGroup) -> None:
+    async def _run_group(self, key: object, group: _CallGroup, size: int) -> None:
         """Admit and parse the calls. Run them in this task if they form one batch, and otherwise start more tasks."""
         method, headers, calls = group
         context, held_bytes = self._context(headers), 0
@@ -404,12 +404,15 @@ class GrpcConnection(Http2Socket[_StreamCall]):
             except Exception as error:
                 self._reject([stream_id for stream_id, _ in calls], error, method, context)
                 return
+            if size > FLUSH_THRESHOLD_BYTES:
+                await self.account.wait_for_memory()
             self._admitted_metadata = headers.metadata
             last_id, is_first = calls[-1][0], True
             for batch in self._parse(group, context):
                 if batch is None:
                     await asyncio.sleep(0)
-                    await self.wait_for_room()
+                    if not self.account.has_room():
+                        await self.account.wait_for_room()
                     continue
                 if is_first and batch.stream_ids[-1] == last_id and (len(calls) == 1 or len(batch.requests) > 1):
                     if batch.size > _CALL_BYTES or len(calls) > 1:  # the charge for a task covers one small call
@@ -437,15 +440,12 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         # Small requests with only scalars are the usual ones. They are parsed here, without a look at the clock.
         cheap_bytes = ANONYMOUS_MESSAGE_BYTES_MAX if is_flat(request_class.DESCRIPTOR) else -1
         may_be_over = False
-        for index, (stream_id, message) in enumerate(calls):
+        for stream_id, message in calls:
             if may_be_over and self.account.is_slice_over():
                 if requests:
                     yield _Batch(stream_ids, requests, batch_bytes, batch_object_bytes)
                     stream_ids, requests, batch_bytes, batch_object_bytes = [], [], 0, 0
                 yield None
-                if not self.account.has_room():
-                    self._reject([stream_id for stream_id, _ in calls[index:]], TooManyRequests(), method, context)
-                    return
             if stream_id not in open_calls:
                 continue  # cancelled before there was a task to cancel
             size, object_bytes = len(message), 0

@@ -78,8 +78,6 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
         self._flush_scheduled = False
         self._has_backlog = False  # the last flush left unsent output in `_connection`
         self._lingering = False  # the last output is written, and the client has `_LINGER_S` to disconnect
-        self._room_queue = asyncio.Lock()  # so that a change of the buffers wakes only one call
-        self._buffers_changed: asyncio.Event | None = None
         self._bytes_sent = 0  # a counter for subclasses to read and reset
         self._close_waiter: asyncio.Future[None] = self._loop.create_future()
 
@@ -130,27 +128,15 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
         account = self.account
         return account.is_slice_over() or (len(self._calls.events) >= _ANONYMOUS_EVENTS_MAX and account.is_anonymous)
 
-    async def wait_for_room(self) -> None:
-        """Wait while the account has no room, for as long as the client could make some by reading responses."""
-        if self.account.has_room():
-            return
-        async with self._room_queue:
-            while not self.account.has_room() and (
-                self._is_write_buffer_full or self._connection.unsent_response_bytes
-            ):
-                self._buffers_changed = asyncio.Event()
-                await self._buffers_changed.wait()
-
     def _count_buffers(self) -> None:
         """Update the account. The socket's write buffer counts only while it is full."""
         assert self._transport is not None
-        if not self.account.is_closed:
+        if not (account := self.account).is_closed:
             unsent_bytes = self._transport.get_write_buffer_size() if self._is_write_buffer_full else 0
             size = self._connection.held_bytes + unsent_bytes
+            if size > _UNCOUNTED_BYTES or account.unsent_bytes:
+                account.note_unsent(unsent_bytes + self._connection.unsent_response_bytes)
             self._buffers.set(size if size > _UNCOUNTED_BYTES else 0)
-        if self._buffers_changed is not None:
-            self._buffers_changed.set()
-            self._buffers_changed = None
 
     def pause_writing(self) -> None:
         """Pause reading and all response streams, because the write buffer is full."""

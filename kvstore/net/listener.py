@@ -18,7 +18,7 @@ import math
 import resource
 import socket
 from collections import OrderedDict
-from collections.abc import Callable, Collection, Coroutine
+from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
@@ -171,7 +171,6 @@ class Listener:
         scheduler: Charges the connections.
         name: Names the port's anonymous pool.
         limit: Maximum number of connections.
-        limit_per_host: Maximum number of connections from one IP address.
         tcp_timeout_s: Seconds without a TCP acknowledgement after which the kernel drops a connection.
         check_certificate: Returns why a verified client certificate must still be rejected, or None to accept it.
     """
@@ -183,13 +182,11 @@ class Listener:
         scheduler: Scheduler,
         name: str,
         limit: int,
-        limit_per_host: int = 8192,
         tcp_timeout_s: int,
         check_certificate: CertificateCheck = lambda _certificate: None,
     ) -> None:
         self._make_protocol = make_protocol
         self._limit = limit
-        self._limit_per_host = limit_per_host
         self._tcp_timeout_s = tcp_timeout_s
         self._check_certificate = check_certificate
         self._scheduler = scheduler
@@ -199,7 +196,6 @@ class Listener:
         self._establishing: dict[_Connection, asyncio.Task[None]] = {}
         self._connections: OrderedDict[_Connection, None] = OrderedDict()
         self._by_account: dict[Account, _Connection] = {}
-        self._by_host: dict[str, OrderedDict[_Connection, None]] = {}
 
     @property
     def connections(self) -> int:
@@ -272,7 +268,6 @@ class Listener:
         platform.set_tcp_timeout(sock, self._tcp_timeout_s)
         connection = _Connection(sock, host, asyncio.get_running_loop().time())
         self._connections[connection] = None
-        self._by_host.setdefault(host, OrderedDict())[connection] = None
         account = connection.account = self._scheduler.open(self._pool, host, partial(self._cut_off, connection))
         self._by_account[account] = connection
         tls = self._sockets[listening]
@@ -294,38 +289,33 @@ class Listener:
     async def _admit(self, host: str, *, port: int) -> bool:
         """Return whether another connection from `host` fits, evicting an idle one if necessary."""
         arrived_at = asyncio.get_running_loop().time()
-        while True:
-            if len(self._by_host.get(host, ())) >= self._limit_per_host:
-                candidates = self._by_host[host]
-            elif len(self._connections) >= self._limit:
-                candidates = self._connections
-            else:
-                return True
-            fields = {"port": port, "limit": len(candidates), "remote": host}
+        while len(self._connections) >= self._limit:
+            fields = {"port": port, "limit": self._limit, "remote": host}
             cutoff = asyncio.get_running_loop().time() - _EVICTABLE_AFTER_IDLE_S
-            if candidates is self._connections and self._pool.connections > max(1, self._limit // _ANONYMOUS_DIVISOR):
+            if self._pool.connections > max(1, self._limit // _ANONYMOUS_DIVISOR):
                 anonymous = self._by_account[self._pool.heaviest()]
                 idle = {anonymous: anonymous.accepted_at}  # even if it has a call open
                 arrived_at = math.inf  # the new connection will find room, so it waits for as long as that takes
             else:
-                idle = _sample_idle(candidates) or self._connection_of_hoarder(candidates, for_host=host)
+                idle = _sample_idle(self._connections) or self._connection_of_hoarder(for_host=host)
             victim = min(idle, key=idle.__getitem__, default=None)
             if victim is not None and idle[victim] <= cutoff:
                 logger.warning("connection limit reached, closing an idle connection; check ulimit -n", extra=fields)
-                self._evict(victim, f"kvstore: the limit of {len(candidates)} connections is reached")
+                self._evict(victim, f"kvstore: the limit of {self._limit} connections is reached")
             elif idle and arrived_at > cutoff:  # the new connection has waited less than _EVICTABLE_AFTER_IDLE_S
                 await asyncio.sleep(_EVICTABLE_AFTER_IDLE_S / 4)  # too early to tell whether the others stay idle
             else:
                 logger.warning("connection limit reached, refusing a connection; check ulimit -n", extra=fields)
                 return False
+        return True
 
-    def _connection_of_hoarder(self, candidates: Collection[_Connection], *, for_host: str) -> dict[_Connection, float]:
+    def _connection_of_hoarder(self, *, for_host: str) -> dict[_Connection, float]:
         """Return a busy connection of the caller that has most of them, unless the new one is clearly its own too."""
         caller = self._scheduler.most_connected()
-        if 2 * caller.connections <= len(candidates) or (caller.kind != "user" and caller.name == for_host):
+        if 2 * caller.connections <= self._limit or (caller.kind != "user" and caller.name == for_host):
             return {}
         victim = self._by_account.get(caller.heaviest())
-        return {victim: victim.accepted_at} if victim is not None and victim in candidates else {}
+        return {} if victim is None else {victim: victim.accepted_at}
 
     async def _establish(self, connection: _Connection, tls: TlsCredentials | None) -> None:
         def make_protocol() -> asyncio.Protocol:
@@ -386,9 +376,6 @@ class Listener:
         if connection in self._connections:
             connection.account.close()
             del self._connections[connection], self._by_account[connection.account]
-            del self._by_host[connection.host][connection]
-            if not self._by_host[connection.host]:
-                del self._by_host[connection.host]
 
 
 async def _starts_with_tls(connection: _Connection) -> bool:

@@ -12,6 +12,7 @@ from kvstore.callers import Account
 logger = logging.getLogger(__name__)
 
 _ANONYMOUS_PIECE_BYTES: Final = 16 << 10  # TLS does not look at the clock, and tiny records are slow to decrypt
+_UPLOAD_PRESSURE_MAX: Final = 1 / 8  # half of the memory; every connection gets one more read before it is stopped
 
 
 class ScheduledTransport(asyncio.Transport, asyncio.Protocol):
@@ -29,6 +30,7 @@ class ScheduledTransport(asyncio.Transport, asyncio.Protocol):
         self._steps: deque[tuple[Callable[[], object], int]] = deque()  # with the bytes that each holds
         self._is_waiting = False  # for `_steps` to be run, and meanwhile not reading
         self._is_paused = False  # by the layer above
+        self._memory_wait: asyncio.Task[None] | None = None
 
     def defer(self, step: Callable[[], object]) -> None:
         """Call `step` in a later slice, before any further input. A parser uses this when its slice is over."""
@@ -37,6 +39,26 @@ class ScheduledTransport(asyncio.Transport, asyncio.Protocol):
             if not self._is_waiting:
                 self._stop_reading()
                 asyncio.get_running_loop().call_soon(self.account.run, self._run_step)
+
+    def admit_upload(self) -> None:
+        """Stop reading until there is memory for the rest of a large request. Each request waits at most once."""
+
+        async def wait() -> None:
+            await self.account.wait_for_memory(_UPLOAD_PRESSURE_MAX)
+            self.account.is_upload_admitted, self._memory_wait = True, None
+            if not self._is_paused:
+                self.resume_reading()
+
+        if self.account.pressure > _UPLOAD_PRESSURE_MAX and not (
+            self.account.is_upload_admitted or self._memory_wait or self.is_closing()
+        ):
+            self._socket.pause_reading()
+            self._memory_wait = self.account.spawn(wait())
+
+    @property
+    def is_waiting_for_memory(self) -> bool:
+        """Whether `admit_upload` has stopped the reading."""
+        return self._memory_wait is not None
 
     def _stop_reading(self) -> None:
         self._is_waiting = True
@@ -57,7 +79,7 @@ class ScheduledTransport(asyncio.Transport, asyncio.Protocol):
             asyncio.get_running_loop().call_soon(self.account.run, self._run_step)
             return
         self._is_waiting = False
-        if not self._is_paused:
+        if not self._is_paused and self._memory_wait is None:
             self._socket.resume_reading()
 
     # The socket's protocol
@@ -102,6 +124,8 @@ class ScheduledTransport(asyncio.Transport, asyncio.Protocol):
     def connection_lost(self, error: Exception | None) -> None:
         """Drop the waiting input and tell the layer above."""
         self._steps.clear()
+        if self._memory_wait is not None:
+            self._memory_wait.cancel()
         protocol, self._protocol = self._protocol, asyncio.Protocol()  # break the reference cycle
         protocol.connection_lost(error)
 
@@ -116,7 +140,7 @@ class ScheduledTransport(asyncio.Transport, asyncio.Protocol):
     def resume_reading(self) -> None:
         """Read from the socket again, once no input is waiting."""
         self._is_paused = False
-        if not self._is_waiting and not self.is_closing():
+        if not self._is_waiting and self._memory_wait is None and not self.is_closing():
             self._socket.resume_reading()
 
     def can_write_eof(self) -> bool:

@@ -27,6 +27,7 @@ from kvstore.configuration.changes import Change, ChangeOutcome, MemberProgress,
 from kvstore.configuration.versions import LATEST_CLUSTER_VERSION
 from kvstore.paxos.types import Configuration
 from kvstore.state import Rejection, Result, RetrySessionOpened, Store
+from kvstore.state.auth import INTERNAL_CREDENTIAL
 
 CLUSTER_ID = 0xC1
 REQUIRE_LEADER = Context(metadata=(("user-agent", "test"), ("hasleader", "true")))
@@ -92,6 +93,13 @@ class FakeReplica:
         return result
 
     async def write_all(self, entries: Sequence[Entry]) -> Sequence[Result]:
+        if (
+            entries[0].credential == INTERNAL_CREDENTIAL
+            and entries[0].HasField("txn")
+            and not entries[0].txn.ByteSize()
+        ):
+            await self.quorum.wait()  # it only follows abandoned writes, so it is not counted as a call
+            return self.apply_all(entries)
         self.proposed += entries
         await self._wait_for_quorum()
         return self.apply_all(entries)

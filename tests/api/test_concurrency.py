@@ -17,7 +17,7 @@ from kvproto.etcd.election_pb2 import (
 from kvproto.etcd.lock_pb2 import LockRequest, UnlockRequest
 from kvproto.status import Code
 
-from kvstore.api import ApiError, Context, concurrency
+from kvstore.api import Context, concurrency
 from kvstore.api.errors import TooManyRequests
 from tests.api.fake_replica import CLUSTER_ID, FakeReplica, etcd_methods
 from tests.api.helpers import api_error, stream_of
@@ -171,14 +171,25 @@ async def test_implicit_lease_is_renewed_while_waiting(monkeypatch):
     await until(lambda: len(node.store.leases.all()) == 4)
 
 
-async def test_waiter_limit(monkeypatch):
-    monkeypatch.setattr(concurrency, "WAITERS_MAX", 1)
-    node = Node()
+async def test_calls_wait_for_the_cleanups_of_their_caller_but_not_for_its_other_waiters(monkeypatch):
+    monkeypatch.setattr(concurrency, "CLEANUPS_MAX", 1)
+    node, may_delete, dequeue = Node(), asyncio.Event(), concurrency.WaitQueues._dequeue
+
+    async def dequeue_later(*arguments) -> None:
+        await may_delete.wait()
+        await dequeue(*arguments)
+
+    monkeypatch.setattr(concurrency.WaitQueues, "_dequeue", dequeue_later)
     await node.lock(0xA)
-    waiter = await node.enqueue(node.lock(0xB))
-    with pytest.raises(ApiError, match="etcdserver: too many requests"):
-        await node.lock(0xC)
-    waiter.cancel()
+    waiters = [await node.enqueue(node.lock(lease)) for lease in (0xB, 0xC)]
+    waiters[0].cancel()
+    await asyncio.sleep(0.5)
+    again = asyncio.ensure_future(node.lock(0xA))
+    await asyncio.sleep(1)
+    assert not again.done()
+    may_delete.set()
+    assert (await again).key == b"x/a"
+    waiters[1].cancel()
 
 
 async def test_campaign_proclaim_and_resign():

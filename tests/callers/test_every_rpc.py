@@ -1,12 +1,15 @@
 """No RPC makes a node hold memory that its caller is not charged for, or keeps the event loop for long.
 
-The RPCs are all that the client port serves, and their requests are built from the protobuf descriptors, so a new one
-is covered without a change here. The requests inflate to a megabyte and name all of the state. The client reads no
-response, and its writes are never decided.
+The RPCs are all that the client port serves, over gRPC and as JSON. Their requests are built from the protobuf
+descriptors, so a new one is covered without a change here. The requests come to a megabyte and name all of the state.
+The client reads no response, and its writes are never decided.
 """
 
 import asyncio
 import gc
+import json
+import socket
+import struct
 import sys
 import time
 from collections.abc import AsyncIterator
@@ -14,14 +17,16 @@ from contextlib import asynccontextmanager
 
 import pytest
 from google.protobuf.descriptor import FieldDescriptor
+from google.protobuf.json_format import MessageToDict
+from google.protobuf.message import Message
 from kvproto.command_pb2 import Entry
 from kvproto.session_pb2 import ClientBatch, Read
 
-from benchmarks.isolation.inputs import GZIP, calls, header_block, message
+from benchmarks.isolation.inputs import GZIP, calls, header_block, message, post
 from kvstore.api import Method, all_methods
 from kvstore.callers import Scheduler
 from kvstore.frontend import Frontend
-from kvstore.net.http2.frames import PING, frame
+from kvstore.frontend.gateway.connection import ROUTES
 from kvstore.server.memory import process_memory
 from tests.api.fake_replica import FakeReplica
 from tests.state.helpers import entry, get, grant, put, txn
@@ -55,17 +60,28 @@ def served_methods() -> list[Method]:
     return asyncio.run(list_methods())
 
 
-def flood_of(method: Method, count: int) -> bytes:
+def request_of(method: Method) -> Message:
     known = method.request_class.DESCRIPTOR.fields_by_name
     fields = {name: value for name, value in FIELDS.items() if name in known}
     if "name" in known and known["name"].type == FieldDescriptor.TYPE_BYTES:  # of a lock or an election
         fields["name"] = b"lock"
-    body = message(method.request_class(**fields).SerializeToString() + PADDING, compress=True)
+    return method.request_class(**fields)
+
+
+def json_flood(method: Method, count: int) -> list[bytes]:
+    """Return a request per connection, as HTTP/1.1 serves one at a time. Each takes about four times its size."""
+    url = next(url for url, path in ROUTES.items() if path == method.path)
+    fields = MessageToDict(request_of(method)) | {"padding": "x" * MB}
+    return [post(url, json.dumps(fields).encode())] * ((count + 3) // 4)
+
+
+def grpc_flood(method: Method, count: int) -> list[bytes]:
+    body = message(request_of(method).SerializeToString() + PADDING, compress=True)
     headers = header_block(method.path, GZIP)
     if method.stream_handler is None:
-        return calls(count, headers, body)
+        return [calls(count, headers, body)]
     first = message(ClientBatch(open={}).SerializeToString()) if method.request_class is ClientBatch else b""
-    return calls(1, headers, first + body * count, end=False)
+    return [calls(1, headers, first + body * count, end=False)]
 
 
 class UndecidedReplica(FakeReplica):
@@ -125,40 +141,58 @@ def large_values() -> UndecidedReplica:
     return replica
 
 
+def reset(writer: asyncio.StreamWriter) -> None:
+    """Disconnect with a TCP reset. A JSON call goes on after an orderly close, which might be a half-close."""
+    writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    writer.transport.abort()
+
+
 @asynccontextmanager
-async def receiving(replica: FakeReplica, data: bytes) -> AsyncIterator[ObservedScheduler]:
-    """Send `data` to a node, and enter once it has done all that it can. It knows only the memory that is declared."""
+async def receiving(replica: FakeReplica, flood: list[bytes]) -> AsyncIterator[ObservedScheduler]:
+    """Send each item on a connection, and enter once the node has done all it can. It knows only declared memory."""
     scheduler = ObservedScheduler()
     frontend = Frontend(all_methods(replica), scheduler=scheduler)
     port = frontend.listen("127.0.0.1:0")
     await frontend.start()
-    reader, writer = await asyncio.open_connection("127.0.0.1", port, limit=MB)
+    streams = [await asyncio.open_connection("127.0.0.1", port, limit=1024) for _ in flood]
     gc.disable()  # a collection of the whole test process would be the longest step
     try:
-        writer.write(data + frame(PING, 0, 0, b"received"))
-        await reader.readuntil(b"received")
+        for (_, writer), data in zip(streams, flood, strict=True):
+            writer.write(data)
+            await writer.drain()
+        await until(lambda: frontend._dispatcher.bytes_received > 0.99 * sum(map(len, flood)))
         await scheduler.wait_until_idle()
         yield scheduler
-        writer.close()
+        for _, writer in streams:
+            reset(writer)
         await until(lambda: scheduler.held_bytes == 0)
     finally:
         gc.enable()
-        writer.close()
+        for _, writer in streams:
+            writer.close()
         await frontend.stop(grace_s=0)
 
 
-every_rpc = pytest.mark.parametrize("method", served_methods(), ids=lambda method: method.path.rpartition(".")[2])
+every_rpc = pytest.mark.parametrize(
+    ("method", "flood_of"),
+    [
+        pytest.param(method, flood_of, marks=marks, id=f"{flood_of.__name__}-{method.path.rpartition('.')[2]}")
+        for method in served_methods()
+        for flood_of, marks in ((grpc_flood, ()), (json_flood, pytest.mark.slow))
+        if flood_of is grpc_flood or method.path in ROUTES.values()
+    ],
+)
 
 
 @every_rpc
 @pytest.mark.skipif(sys.platform != "linux", reason="only on Linux can the process be measured")
-async def test_caller_is_charged_what_it_makes_the_node_hold(method, large_values):
+async def test_caller_is_charged_what_it_makes_the_node_hold(method, flood_of, large_values):
     flood, before = flood_of(method, REQUESTS), resident_bytes()
     async with receiving(large_values, flood) as scheduler:
         assert resident_bytes() - before - scheduler.held_bytes < UNCHARGED_BYTES_MAX
 
 
 @every_rpc
-async def test_no_step_is_long(method, many_items):
+async def test_no_step_is_long(method, flood_of, many_items):
     async with receiving(many_items, flood_of(method, 1)) as scheduler:
         assert scheduler.longest_cpu_s < STEP_CPU_S_MAX

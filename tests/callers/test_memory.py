@@ -1,4 +1,6 @@
-"""One limit covers what all callers hold, and the heaviest holder pays for exceeding it."""
+"""One limit covers what all callers hold, and a stalled connection, or else the heaviest, pays for exceeding it."""
+
+import asyncio
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -19,6 +21,18 @@ def test_heaviest_caller_loses_its_heaviest_connection_whoever_exceeds_the_limit
     assert list(node.cut_off) == [large]
     assert f"user greedy holds {61 * MB} bytes" in node.cut_off[large]
     assert (node.scheduler.held_bytes, node.usage("greedy").cut_offs) == (90 * MB, 1)
+
+
+async def test_stalled_connection_is_closed_before_a_heavier_one_that_reads():
+    node = Node(memory_max=100 * MB)
+    reading, stalled = node.connect("user"), node.connect("user")
+    for account, size in ((reading, 70 * MB), (stalled, 20 * MB)):
+        account.hold(size)
+        account.note_unsent(size)
+    await asyncio.sleep(60)
+    reading.note_unsent(69 * MB)
+    reading.hold(15 * MB)
+    assert list(node.cut_off) == [stalled]
 
 
 def test_anonymous_callers_displace_only_each_other_and_the_oldest_first():

@@ -1,24 +1,28 @@
 """Many honest programs look like one caller, and none of them pays for that."""
 
 import asyncio
+import json
 import ssl
+from base64 import b64encode
 from contextlib import AsyncExitStack
 
 import pytest
-from kvproto.etcd.rpc_pb2 import PutResponse, RangeResponse, WatchRequest
+from kvproto.etcd.rpc_pb2 import PutResponse, RangeResponse, WatchRequest, WatchResponse
 from kvproto.status import Code
 
 from benchmarks import BenchmarkError
+from benchmarks.isolation.inputs import message, post
 from benchmarks.load.channel import Channel
 from kvstore.callers import Scheduler
 from kvstore.net import listener
+from kvstore.net.http2.frames import DATA, END_STREAM, frame, window_update
 from kvstore.net.tls import TlsCredentials
 from kvstore.net.tls.authority import ensure_certificates
 from tests.api.auth.helpers import read_audit_log, secured_node
-from tests.frontend.helpers import connect, serve
+from tests.frontend.helpers import HTTP2_HANDSHAKE, Server, connect, headers_frame, serve
 from tests.frontend.test_batching import http2_client
 from tests.state.helpers import entry, get, put, txn
-from tests.waiting import until
+from tests.waiting import WAIT_S, until
 
 MB = 1 << 20
 
@@ -117,6 +121,108 @@ async def test_paused_program_with_large_reads_delays_only_itself():
         socket.resume_reading()
         assert [RangeResponse.FromString(await read).count for read in reads] == [4] * 80 + [1] * 200
         assert not any(caller.cut_offs for caller in scheduler.callers())
+
+
+LARGE = bytes(MB)
+
+
+async def read_late(socket: asyncio.Transport, response: "asyncio.Future[bytes]") -> None:
+    socket.pause_reading()
+    await asyncio.sleep(1)
+    socket.resume_reading()
+    await response
+
+
+async def upload(server: Server, stack: AsyncExitStack) -> None:
+    await (await open_channel(stack, server.port))[1].call("KV/Put", put(b"a", LARGE))
+
+
+async def upload_json(server: Server, stack: AsyncExitStack) -> None:
+    body = json.dumps({"key": "YQ==", "value": b64encode(bytes(MB // 2)).decode()}).encode()
+    reader, writer = await stack.enter_async_context(connect(server))
+    writer.write(post("/v3/kv/put", body))
+    assert b" 200 " in await reader.readline()
+
+
+def download(method: str, request):
+    async def call_and_read_late(server: Server, stack: AsyncExitStack) -> None:
+        """Its receive window stays closed for a second, as on a slow network."""
+        reader, writer = await stack.enter_async_context(connect(server))
+        body = message(request.SerializeToString())
+        end = 0 if method == "Watch/Watch" else END_STREAM
+        writer.write(HTTP2_HANDSHAKE + headers_frame(method) + frame(DATA, end, 1, body))
+        received = await reader.readexactly(60_000)
+        await asyncio.sleep(1)
+        writer.write(window_update(0, MB) + window_update(1, MB))
+        await reader.readexactly(len(LARGE) - len(received))
+
+    return call_and_read_late
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "client",
+    [
+        pytest.param(upload, id="put"),
+        pytest.param(upload_json, id="json put"),
+        pytest.param(download("KV/Range", get(b"large")), id="get"),
+        pytest.param(download("KV/Range", get(b"large", serializable=True)), id="serializable get"),
+        pytest.param(download("KV/Range", get(b"l", b"m")), id="range"),
+        pytest.param(download("KV/Txn", txn(success=[put(b"a"), get(b"large")])), id="write that reads"),
+        pytest.param(
+            download("Watch/Watch", WatchRequest(create_request={"key": b"large", "start_revision": 1})), id="watch"
+        ),
+    ],
+)
+async def test_clients_that_need_more_memory_than_there_is_take_turns(client):
+    scheduler = unhurried(memory_max=64 * MB)
+    async with serve(scheduler=scheduler) as server, AsyncExitStack() as stack, asyncio.timeout(WAIT_S):
+        server.replica.apply(entry(put(b"large", LARGE)))
+        server.replica.lose_quorum()
+        asyncio.get_running_loop().call_later(0.1, server.replica.regain_quorum)
+        await asyncio.gather(*(client(server, stack) for _ in range(80)))
+        assert not any(caller.cut_offs for caller in scheduler.callers())
+
+
+async def test_one_connection_with_more_requests_than_fit_is_refused_none():
+    scheduler = unhurried(memory_max=64 * MB)
+    async with serve(scheduler=scheduler) as server, AsyncExitStack() as stack:
+        socket, channel = await open_channel(stack, server.port)
+        server.replica.lose_quorum()
+        asyncio.get_running_loop().call_later(0.1, server.replica.regain_quorum)
+        await asyncio.gather(*(channel.call("KV/Put", put(b"a", LARGE)) for _ in range(20)))
+        writes = [channel.call("KV/Txn", txn(success=[put(b"b"), get(b"a")])) for _ in range(70)]
+        await read_late(socket, asyncio.gather(*writes))
+
+
+async def test_connection_may_fill_most_of_the_node_with_watches_and_still_write():
+    scheduler, created = unhurried(memory_max=4 * MB), []
+    async with serve(scheduler=scheduler) as server, AsyncExitStack() as stack:
+        _, channel = await open_channel(stack, server.port)
+        channel.call("Watch/Watch", *[WatchRequest(create_request={"key": b"w"})] * 2000, on_message=created.append)
+        await until(lambda: len(created) == 2000)
+        assert not any(WatchResponse.FromString(response).canceled for response in created)
+        assert scheduler.held_bytes > 0.7 * scheduler.memory_max
+        await channel.call("KV/Put", put(b"a"))
+
+
+async def test_paused_programs_are_closed_once_others_need_their_memory():
+    scheduler = unhurried(memory_max=32 * MB)
+    async with serve(scheduler=scheduler) as server, AsyncExitStack() as stack:
+        server.replica.apply_all([entry(put(b"large%d" % n, bytes(MB // 2))) for n in range(2)])
+        request = message(get(b"l", b"m").SerializeToString())
+        _, other = await open_channel(stack, server.port)
+        for _ in range(14):
+            _, paused = await stack.enter_async_context(connect(server))
+            paused.write(HTTP2_HANDSHAKE)
+            paused.writelines(
+                headers_frame("KV/Range", stream_id=n) + frame(DATA, END_STREAM, n, request) for n in (1, 3)
+            )
+        await until(lambda: scheduler.held_bytes > 25 * MB)
+        await other.call("KV/Put", put(b"small"))
+        await asyncio.sleep(10)
+        await asyncio.gather(*(other.call("KV/Put", put(b"a", bytes(MB // 4))) for _ in range(10)))
+        assert 1 <= sum(caller.cut_offs for caller in scheduler.callers()) < 7
 
 
 @pytest.mark.parametrize("clients", [pytest.param(200), pytest.param(2500, marks=pytest.mark.soak)])

@@ -45,28 +45,29 @@ async def test_only_a_caller_that_has_logged_in_may_leave_a_call_open(monkeypatc
         assert connections() == 1
 
 
-async def test_unread_watches_cut_off_their_connection():
+async def test_events_wait_while_their_connection_does_not_read():
     scheduler = Scheduler(memory_max=16 << 20)
     create = grpc_message(WatchRequest(create_request={"key": b"a"}).SerializeToString())
     calls = b"".join(headers_frame("Watch/Watch", stream_id=n) + frame(DATA, 0, n, create) for n in range(1, 200, 2))
-    async with serve(scheduler=scheduler) as server, connect(server) as (reader, writer):
+    async with serve(scheduler=scheduler) as server, connect(server) as (_, writer):
         writer.write(HTTP2_HANDSHAKE + calls)  # and it never opens its flow-control window
         await until(lambda: server.frontend.streams == 100 and scheduler.held_bytes > 100 * 20_000)
         await server.call("KV/Put", put(b"a", bytes(500_000)))
-        assert b"closed to free memory" in await reader.read()
-        await until(lambda: server.frontend.streams == 0)
+        await asyncio.sleep(10)
+        assert server.frontend.streams == 100
+        assert 8 << 20 < scheduler.held_bytes < 14 << 20
         await assert_serving(server)
 
 
-async def test_more_large_requests_than_fit_are_refused_without_a_cut_off():
-    scheduler = Scheduler(memory_max=32 << 20)
-    async with serve(scheduler=scheduler) as server:
-        calls = [server.call("KV/Put", put(b"a", bytes(1_000_000))) for _ in range(80)]
-        errors = [
-            result for result in await asyncio.gather(*calls, return_exceptions=True) if isinstance(result, Exception)
-        ]
-        assert len(errors) < 80
-        assert {error.details() for error in errors} <= {"etcdserver: too many requests"}
+async def test_interleaved_requests_that_cannot_all_fit_are_refused_newest_first():
+    scheduler, ids = Scheduler(memory_max=24 << 20), range(1, 400, 2)
+    body = grpc_message(put(b"a", bytes(150_000)).SerializeToString())
+    pieces = [frame(DATA, 0, n, body[start : start + 16_000]) for start in range(0, len(body), 16_000) for n in ids]
+    async with serve(scheduler=scheduler) as server, connect(server) as (reader, writer):
+        writer.write(HTTP2_HANDSHAKE + b"".join([*(headers_frame("KV/Put", stream_id=n) for n in ids), *pieces]))
+        await reader.readuntil(b"too many requests")
+        writer.write(frame(DATA, END_STREAM, 1))
+        await until(lambda: server.replica.proposed)
         assert not any(caller.cut_offs for caller in scheduler.callers())
 
 

@@ -151,7 +151,7 @@ def _to_command(entry: Entry, seen: set[tuple[int, int]]) -> Command:
             return Command(Put(entry.put.key, entry.put.value))
         case "delete_range":
             return Command(Delete(entry.delete_range.key, entry.delete_range.range_end))
-        case "txn":
+        case "txn" if entry.txn.ByteSize():  # an empty one follows abandoned writes
             (compare,), (operation,) = entry.txn.compare, entry.txn.success
             key, value = compare.key, operation.request_put.value
             if compare.target == rpc.Compare.VALUE:

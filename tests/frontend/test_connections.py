@@ -118,25 +118,24 @@ def test_wildcard_accepts_both_address_families(wildcard):
 
 
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
-def test_host_at_its_limit_loses_its_own_unfinished_tls_handshake(run, tmp_path):
+def test_host_with_most_connections_loses_its_own_unfinished_tls_handshake(run, tmp_path):
     async def scenario() -> None:
         tls = TlsCredentials(ensure_certificates(tmp_path, nodes=[1]).node_config(1))
         listener = Listener(
             lambda _: asyncio.Protocol(),
             scheduler=Scheduler(),
             name="test",
-            limit=10,
-            limit_per_host=1,
+            limit=3,
             tcp_timeout_s=60,
         )
         port = listener.listen("127.0.0.1:0", tls=tls)
         listener.start()
-        hosts = ("127.0.0.2", "127.0.0.1", "127.0.0.1")
+        hosts = ("127.0.0.2", "127.0.0.1", "127.0.0.1", "127.0.0.1")
         streams = [await asyncio.open_connection("127.0.0.1", port, local_addr=(host, 0)) for host in hosts]
-        other_host, older_of_same_host, _ = (reader for reader, _ in streams)
+        other_host, older_of_same_host, *_ = (reader for reader, _ in streams)
 
         await until_closed(older_of_same_host)
-        assert listener.connections == 2
+        assert listener.connections <= 3
         assert not other_host.at_eof()
 
         await listener.close()

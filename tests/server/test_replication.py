@@ -165,6 +165,19 @@ async def test_pending_write_fails_when_its_node_crashes(cluster: VirtualCluster
             await write
 
 
+async def test_abandoned_write_stays_in_the_write_window_until_it_is_settled(cluster: VirtualCluster) -> None:
+    follower = cluster.followers[0]
+    client, writes = cluster.client(follower, pipelined=False), cluster.node(follower).replica.writes
+    revision = (await client.put("key", "first")).revision
+    with cluster.isolated(follower):
+        with pytest.raises(UnknownOutcome):
+            await client.put("key", "lost", timeout=1)
+        await asyncio.sleep(20)
+        assert writes.pending_count == 1  # the empty write that follows it
+    await until(lambda: not writes.pending_count)
+    assert (await client.put("key", "last")).revision == revision + 1
+
+
 async def test_client_skips_dead_endpoint(cluster: VirtualCluster) -> None:
     await cluster.kill(1)
 

@@ -25,6 +25,7 @@ from kvstore.api.metrics import BatchMeasurements, Measurement, RequestMetrics
 from kvstore.api.session.responses import UNSENT_READ_BYTES_MAX, ResponseBuffer
 from kvstore.state import Rejection, txn_is_readonly
 from kvstore.state.errors import RequestRejected
+from kvstore.state.limits import SMALL_COMMAND_BYTES
 
 _REQUEST_BYTES_MAX: Final = 32 << 20
 """A stream receives no more requests while its batches with unfinished reads exceed this total size."""
@@ -140,6 +141,8 @@ class SessionReads:
         while keys:
             if account.is_slice_over():
                 await asyncio.sleep(0)
+            if account.pressure > 1 and self._backend.store.value_bytes(keys[:1]) > SMALL_COMMAND_BYTES:
+                await account.wait_for_memory()
             await buffer.wait_for_read_capacity()
             results = buffer.batch.get_results
             served = failed = size = 0

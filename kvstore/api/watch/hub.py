@@ -48,6 +48,7 @@ from kvstore.api.watch.intervals import IntervalTree, is_one_key
 from kvstore.callers import UNMETERED, Account
 from kvstore.state import Store
 from kvstore.state.errors import Compacted
+from kvstore.state.limits import SMALL_COMMAND_BYTES
 from kvstore.state.mvcc.history_table import Change
 from kvstore.state.permissions import KeySet
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable, finish
@@ -73,10 +74,10 @@ class Feed:
 
     __slots__ = (
         "_encoded",
-        "_newest_bytes",
         "_revisions",
         "creator",
         "is_polled",
+        "newest_bytes",
         "newest_revision",
         "oversized_revision",
         "selection",
@@ -94,16 +95,16 @@ class Feed:
         self.synced_watches: dict[Watch, None] = {}  # ordered set of the watches that have read every event
         self._revisions: list[int] = []
         self._encoded: list[bytes] = []
-        self._newest_bytes = 0  # size of the newest revision's events
+        self.newest_bytes = 0  # size of the newest revision's events
         self.newest_revision = 0  # of any event so far
         self.oversized_revision = 0  # the last revision that was dropped for its size
 
     def add(self, revision: int, encoded: bytes, revision_bytes_max: int) -> None:
         """Append an event, or drop all events if its revision grows too large. Revisions must not decrease."""
         if not self._revisions or self._revisions[-1] != revision:
-            self._newest_bytes, self.newest_revision = 0, revision
-        self._newest_bytes += len(encoded)
-        if self._newest_bytes > revision_bytes_max:
+            self.newest_bytes, self.newest_revision = 0, revision
+        self.newest_bytes += len(encoded)
+        if self.newest_bytes > revision_bytes_max:
             self.oversized_revision = revision
             self.trim(before=revision + 1)
             return
@@ -172,7 +173,10 @@ class Watch:
 
 
 class WatchStream:
-    """The watches of one Watch RPC. `deliver` receives encoded responses, once per call of `allow_next_delivery`."""
+    """The watches of one Watch RPC. `deliver` receives encoded responses, once per call of `allow_next_delivery`.
+
+    It receives none if the next may be large, and the stream must first wait for room.
+    """
 
     def __init__(self, hub: "WatchHub", deliver: Callable[[list[bytes]], None], account: Account) -> None:
         self.account = account
@@ -184,6 +188,7 @@ class WatchStream:
         self._control_responses: list[bytes] = []
         self._scheduled_watches: deque[Watch] = deque()  # watches that may have something to send
         self._is_ready = False  # the client can accept a delivery
+        self._has_waited = False  # for room for that delivery
         self._is_queued = False  # this stream is in the hub's queue of streams to serve
         self._unsynced: Watch | None = None  # the watch that last held up a progress response
 
@@ -215,7 +220,7 @@ class WatchStream:
             self.reject_create(_DUPLICATE_ID)
         elif len(request.filters) > _FILTERS_MAX:
             self.reject_create(f"kvstore: the watch has {len(request.filters)} filters; name each filter only once")
-        elif not self.account.has_room():
+        elif not self.account.has_room() and self.account.pressure > 2:  # waiting would block its cancellations
             self.reject_create(TooManyRequests().message)
         else:
             watch_id = request.watch_id or self._allocate_id()
@@ -267,9 +272,9 @@ class WatchStream:
         """Send a progress response once all watches of this stream have reached the store's current revision."""
         self._hub.request_progress(self)
 
-    def allow_next_delivery(self) -> None:
+    def allow_next_delivery(self, *, has_waited: bool = False) -> None:
         """Signal that the client can accept another delivery."""
-        self._is_ready = True
+        self._is_ready, self._has_waited = True, has_waited
         self._enqueue_if_ready()
 
     def close(self) -> None:
@@ -301,10 +306,17 @@ class WatchStream:
         responses, self._control_responses = self._control_responses, []
         hub, scheduled, size = self._hub, self._scheduled_watches, 0
         bytes_max, next_revision = self._limits.response_bytes_max, hub.revision + 1
+        must_wait = False
         while scheduled and size < bytes_max and hub.response_budget > 0:
             watch = scheduled.popleft()
             if watch.is_closed:
                 continue
+            may_be_large = (
+                watch.feed.newest_bytes > SMALL_COMMAND_BYTES or watch.next_revision < watch.feed.start_revision
+            )
+            if must_wait := may_be_large and not self._has_waited and not self._has_room():
+                scheduled.appendleft(watch)
+                break
             shared = hub.shared_responses.get((watch.feed, watch.next_revision))
             if shared is None or watch.partial_revision.next_row or watch.compaction_notice_due:
                 encoded = self._next_responses(watch)
@@ -317,12 +329,15 @@ class WatchStream:
             watch.next_revision = next_revision
             watch.is_idle = watch.progress_due = False
             watch.feed.synced_watches[watch] = None
-        if responses:
+        if responses or must_wait:
             self._hub.charge_budget(size_bytes=size)
             self._is_ready = False
             self._deliver(responses)
         else:
             self._enqueue_if_ready()
+
+    def _has_room(self) -> bool:
+        return self.account.pressure <= 1 and self.account.can_buffer_response()
 
     def try_send_progress(self) -> bool:
         """Queue a progress response if every watch has received all its events, and return whether it was queued."""

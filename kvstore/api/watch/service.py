@@ -184,7 +184,7 @@ class _WatchCall:
         if self._is_finished and self._waiter is not None and not self._waiter.done():
             self._waiter.set_result(None)
 
-    async def next_responses(self) -> list[bytes] | None:
+    async def next_responses(self, *, has_waited: bool = False) -> list[bytes] | None:
         """Wait for the next responses. Return None at the end of the stream, or raise the error that ended it."""
         self._delivered.set(0)
         if self._error is not None:
@@ -192,9 +192,12 @@ class _WatchCall:
         if self._is_finished:
             return None
         self._waiter = asyncio.get_running_loop().create_future()
-        self.stream.allow_next_delivery()
+        self.stream.allow_next_delivery(has_waited=has_waited)
         self._service.wake()
-        return await self._waiter
+        if (responses := await self._waiter) == []:
+            await self.context.account.wait_for_room()
+            return await self.next_responses(has_waited=True)
+        return responses
 
     async def close(self) -> None:
         self._waiter = None

@@ -23,6 +23,7 @@ from kvstore.api import ApiError, Context, Method
 from kvstore.api.pacing import run_in_slices
 from kvstore.callers import UNMETERED, Holding
 from kvstore.frontend.admission import Dispatcher, check_anonymous_size, identify_caller
+from kvstore.frontend.batches import FLUSH_THRESHOLD_BYTES
 from kvstore.frontend.gateway.console import console_responses
 from kvstore.frontend.gateway.json_codec import (
     decode_in_steps,
@@ -208,6 +209,8 @@ class HttpConnection(asyncio.Protocol):
             self._pipelined_bytes += len(data)
             if self._pipelined_bytes > HEAD_BYTES_MAX:
                 self._transport.pause_reading()
+        elif self._received_bytes > FLUSH_THRESHOLD_BYTES:
+            self._scheduled.admit_upload()
         if self._transport.is_closing():
             return
         if self._is_between_requests:  # one deadline covers the head and the body, from the first byte
@@ -244,6 +247,8 @@ class HttpConnection(asyncio.Protocol):
 
     def _count_buffers(self) -> None:
         unsent_bytes = 0 if self._can_write.is_set() else self._transport.get_write_buffer_size()
+        if unsent_bytes != self._account.unsent_bytes and not self._account.is_closed:
+            self._account.note_unsent(unsent_bytes)
         self._buffers.set(self._received_bytes + unsent_bytes)
 
     @property
@@ -344,11 +349,7 @@ class HttpConnection(asyncio.Protocol):
             if key == "authorization" or key != name.decode("ascii"):
                 metadata.append((key, value.decode("latin-1")))
         return Context(
-            metadata=metadata,
-            stopping=self._dispatcher.stopping,
-            can_buffer_response=self._account.has_room,
-            caller=self._caller,
-            account=self._account,
+            metadata=metadata, stopping=self._dispatcher.stopping, caller=self._caller, account=self._account
         )
 
     def _start_next_request(self) -> None:
@@ -376,6 +377,8 @@ class HttpConnection(asyncio.Protocol):
     async def _decode(self, method: Method, body: bytes, context: Context, holding: Holding) -> list[Message]:
         await self._dispatcher.admit(method, context)
         check_anonymous_size(self._account, len(body))
+        if len(body) > FLUSH_THRESHOLD_BYTES:
+            await self._account.wait_for_memory()
         return await run_in_slices(decode_in_steps(body, method, holding), self._account)
 
     async def _handle_unary(self, method: Method, body: bytes, context: Context) -> None:

@@ -138,7 +138,7 @@ class Release:
 @pytest.fixture
 def release(tmp_path: Path) -> Iterator[Release]:
     with private_network(tmp_path) as network, unstarted_nodes(tmp_path, count=1) as nodes:
-        store = nodes[1].start("--listen-peer", nodes[1].peer_address).wait_voting()
+        store = nodes[1].start("--id=1", f"--peers=1={nodes[1].peer_address}").wait_voting()
         no_finalizers = "--disable-admission-plugins=StorageObjectInUseProtection"
         with control_plane(tmp_path / "plane", [f"http://{store.client_address}"], no_finalizers) as plane:
             plane.start_controllers("statefulset", "job", "serviceaccount")

@@ -148,7 +148,7 @@ def add_volume(machine: Machine, plane: ControlPlane, name: str) -> None:
 @pytest.fixture
 def plane(machine: Machine, image: Path, tmp_path: Path) -> Iterator[ControlPlane]:
     with unstarted_nodes(tmp_path, count=1) as nodes:
-        store = nodes[1].start("--listen-peer", nodes[1].peer_address).wait_voting()
+        store = nodes[1].start("--id=1", f"--peers=1={nodes[1].peer_address}").wait_voting()
         by_address = "--kubelet-preferred-address-types=InternalIP"
         with control_plane(tmp_path / "plane", [f"http://{store.client_address}"], by_address) as plane:
             plane.start_controllers()

@@ -148,7 +148,7 @@ def test_life(tmp_path: Path, seed: int, extra_events: int) -> None:
         for event in (lambda: None, *alone, life.grow, *together):
             event()
             life.check()
-        block_until(lambda: not life.clients[1].get_prefix("ttl/").count)
+        block_until(lambda: not life.clients[1].get("ttl/", prefix=True).count)
     finally:
         for client in life.clients.values():
             client.close()

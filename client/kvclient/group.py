@@ -86,16 +86,18 @@ class AsyncGroup(Generic[V]):
         watch = AsyncGroupWatch(self, revision=0 if arrival is None else arrival._revision)
         try:
             members = await anext(watch)
-            try:
+            with suppress(TimeoutError):
                 async with asyncio.timeout(timeout_s):
                     while len(members) < count:
                         members = await anext(watch)
-            except TimeoutError:
-                message = f"{to_printable(self._range.key)} has {len(members)} of {count} members after {timeout_s} s"
-                endpoint = self._connections.context.endpoints[0]
-                raise DeadlineExceeded(code=Code.DEADLINE_EXCEEDED, message=message, endpoint=endpoint) from None
         finally:
             await watch.close()
+        if len(members) < count and arrival is not None:
+            members = await self.members()  # a short wait ends before the watch has caught up with the present
+        if len(members) < count:
+            message = f"{to_printable(self._range.key)} has {len(members)} of {count} members after {timeout_s} s"
+            endpoint = self._connections.context.endpoints[0]
+            raise DeadlineExceeded(code=Code.DEADLINE_EXCEEDED, message=message, endpoint=endpoint)
         if arrival is not None:
             self._arrivals.pop(arrival, None)
         return members

@@ -96,6 +96,13 @@ async def test_update_cancels_a_function_that_outlasts_the_timeout(client):
             await asyncio.wait_for(client.update("k", lambda _: asyncio.sleep(FOREVER_S), timeout=0.2), WAIT_S)
 
 
+async def test_member_that_does_not_wait_sees_those_who_joined_after_it(client):
+    async with client:
+        group = client.group("g")
+        async with group.join(), group.join():
+            assert len(await group.wait_for(2, timeout=0)) == 2
+
+
 async def test_timeout_of_none_waits_without_limit(virtual_cluster):
     async with AsyncClient(virtual_cluster.endpoints) as client, client.mirror("") as mirror:
         async with client.lock("job"), client.lock("permits"):

@@ -5,6 +5,7 @@ from typing import Final
 
 import click
 
+from kvclient.arguments import to_wait_s
 from kvclient.cli import render
 from kvclient.cli.common import (
     BYTES,
@@ -29,7 +30,10 @@ TTL_OPTION: Final = click.option(
     help="Lease TTL in seconds: the delay before another client takes over if this process dies.",
 )
 WAIT_OPTION: Final = click.option(
-    "--wait", type=click.FloatRange(min=0), metavar="S", help="Maximum time to wait in seconds.  [default: no limit]"
+    "--wait",
+    type=lambda text: to_wait_s(float(text)),
+    metavar="S",
+    help="Maximum time to wait in seconds.  [default: no limit]",
 )
 
 

@@ -42,6 +42,7 @@ from tests.waiting import WAIT_S
         (["get", "a", "--limit", "x"], "'x' is not a valid integer"),
         (["get", "a", "--limit", "-1"], "-1 is not between 0 and"),
         (["get", "a", "--rev", str(INT64_MAX + 1)], "is not a revision"),
+        (["lock", "a", "--wait", "nan"], "must be a non-negative"),
         (["get", "a", "--limit", str(INT64_MAX + 1)], f"is not between 0 and {INT64_MAX}"),
         (["cas", "a"], "Missing argument"),
         (["cas", "a", "1"], "cas takes KEY OLD NEW, or --absent KEY NEW"),

@@ -17,6 +17,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple, assert_never
 
 from google.protobuf.message import DecodeError, Message
+from kvproto.session_pb2 import ClientBatch
 from kvproto.status import Code
 
 from kvstore.api import BATCH_BYTES_MAX, BATCH_REQUESTS_MAX, ApiError, Context, Method, StreamHandler, TooManyRequests
@@ -143,6 +144,9 @@ class _StreamCall(StreamWriter):
         while not self._messages:
             if self._half_closed:
                 raise StopAsyncIteration
+            if self.parsed_bytes > FLUSH_THRESHOLD_BYTES and self.method and self.method.request_class is ClientBatch:
+                self.parsed_bytes = 0  # unlike other handlers, that of a session drops a request before it waits
+                self._count_requests()
             self._waiter = asyncio.get_running_loop().create_future()
             await self._waiter
         if self._account.is_slice_over():
@@ -168,8 +172,10 @@ class _StreamCall(StreamWriter):
                     encoded = response.SerializeToString()
                     with self._account.holding(2 * len(encoded)):  # the connection counts only its own copy
                         await self.send(encoded)
+                    del encoded
                 else:
                     await self.send(response)
+                del response  # or an idle stream would keep its last response, uncounted
                 if self._account.is_slice_over():
                     await asyncio.sleep(0)
 

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import ssl
+import tracemalloc
 from base64 import b64encode
 from contextlib import AsyncExitStack
 
@@ -22,6 +23,7 @@ from tests.api.auth.helpers import read_audit_log, secured_node
 from tests.frontend.helpers import HTTP2_HANDSHAKE, Server, connect, headers_frame, serve
 from tests.frontend.test_batching import http2_client
 from tests.state.helpers import entry, get, put, txn
+from tests.virtual.cluster import VirtualCluster
 from tests.waiting import WAIT_S, until
 
 MB = 1 << 20
@@ -193,6 +195,25 @@ async def test_one_connection_with_more_requests_than_fit_is_refused_none():
         await asyncio.gather(*(channel.call("KV/Put", put(b"a", LARGE)) for _ in range(20)))
         writes = [channel.call("KV/Txn", txn(success=[put(b"b"), get(b"a")])) for _ in range(70)]
         await read_late(socket, asyncio.gather(*writes))
+
+
+async def test_idle_streams_keep_neither_their_last_request_nor_their_last_response(tmp_path):
+    async with VirtualCluster(tmp_path, nodes=1) as cluster, AsyncExitStack() as stack:
+        clients, sizes = [cluster.client() for _ in range(16)], []
+        _, channel = await open_channel(stack, int(cluster.endpoint(1).rpartition(":")[2]))
+        for _ in clients:
+            watch = WatchRequest(create_request={"key": b"a"})
+            channel.call("Watch/Watch", watch, on_message=lambda response: sizes.append(len(response)))
+        await until(lambda: len(sizes) == 16)
+        tracemalloc.start()
+        stack.callback(tracemalloc.stop)
+        await clients[0].put("a", LARGE)
+        await until(lambda: len(sizes) == 32)
+        await until(lambda: tracemalloc.get_traced_memory()[0] < 6 * MB)
+        tracemalloc.stop()
+        for client in clients:
+            await client.put("b", bytes(MB // 4))
+        await until(lambda: cluster.server(1)._scheduler.held_bytes < 4 * MB)
 
 
 async def test_connection_may_fill_most_of_the_node_with_watches_and_still_write():

@@ -46,7 +46,7 @@ async def test_only_a_caller_that_has_logged_in_may_leave_a_call_open(monkeypatc
 
 
 async def test_events_wait_while_their_connection_does_not_read():
-    scheduler = Scheduler(memory_max=16 << 20)
+    scheduler = Scheduler(memory_max=24 << 20, clock=lambda: 0.0)
     create = grpc_message(WatchRequest(create_request={"key": b"a"}).SerializeToString())
     calls = b"".join(headers_frame("Watch/Watch", stream_id=n) + frame(DATA, 0, n, create) for n in range(1, 200, 2))
     async with serve(scheduler=scheduler) as server, connect(server) as (_, writer):
@@ -55,12 +55,12 @@ async def test_events_wait_while_their_connection_does_not_read():
         await server.call("KV/Put", put(b"a", bytes(500_000)))
         await asyncio.sleep(10)
         assert server.frontend.streams == 100
-        assert 8 << 20 < scheduler.held_bytes < 14 << 20
+        assert scheduler.held_bytes > 12 << 20
         await assert_serving(server)
 
 
 async def test_interleaved_requests_that_cannot_all_fit_are_refused_newest_first():
-    scheduler, ids = Scheduler(memory_max=24 << 20), range(1, 400, 2)
+    scheduler, ids = Scheduler(memory_max=24 << 20, clock=lambda: 0.0), range(1, 400, 2)
     body = grpc_message(put(b"a", bytes(150_000)).SerializeToString())
     pieces = [frame(DATA, 0, n, body[start : start + 16_000]) for start in range(0, len(body), 16_000) for n in ids]
     async with serve(scheduler=scheduler) as server, connect(server) as (reader, writer):

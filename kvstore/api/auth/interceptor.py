@@ -131,6 +131,7 @@ class AuthInterceptor(Service):
                     if needs_root:
                         self._backend.store.auth.check_root(context.credential)
                     yield response
+                    del response  # or an idle stream would keep it, uncounted
         except (ApiError, AccessDenied) as error:
             if _is_denial(error):
                 context.audit_denial(error.message)
@@ -152,6 +153,7 @@ class AuthInterceptor(Service):
                         # With this code, etcd's Go client logs in again and resumes its watches instead of giving up.
                         raise ApiError(Code.UNAVAILABLE, InvalidToken.message)
             yield request
+            del request
 
     async def _enforce_policy(self, policy: Policy, context: Context) -> None:
         """Set the context's credential, and raise `ApiError` unless it satisfies the policy."""

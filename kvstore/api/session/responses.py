@@ -43,7 +43,8 @@ class ResponseBuffer:
 
     def wake_sender(self) -> None:
         """Wake the task that sends the responses, and count them against the account."""
-        self._holding.set(self.read_response_bytes + self.write_response_bytes)
+        copies_bytes = 2 * min(self.read_response_bytes, UNSENT_READ_BYTES_MAX)  # that sending them will make
+        self._holding.set(self.read_response_bytes + self.write_response_bytes + copies_bytes)
         self._wakeup.set()
 
     async def wait_for_wakeup(self) -> None:

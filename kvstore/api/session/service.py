@@ -75,6 +75,7 @@ class SessionService(KvService):
             yield stream.first_response(token)
             async for responses in stream.responses(reader):
                 yield responses
+                del responses
         finally:
             reader.cancel()
             if self._readers.get(session) is reader:

@@ -106,6 +106,7 @@ class SessionStream:
                 yield batch
             if is_last:
                 return
+            del batch, encoded_ranges, has_responses
 
     def _add_header_and_leader(self, batch: ServerBatch) -> None:
         """Fill in the header. Also name the leader, unless the client has already been sent that leader's URLs."""
@@ -170,6 +171,7 @@ class SessionStream:
             if batch.reads or batch.HasField("gets"):  # `gets` is a compact encoding of single-key reads
                 self._start_reads(batch)
                 await self.reads.wait_for_capacity()
+            del batch  # it is no longer counted while the stream is idle
 
     async def _submit_writes(self, batch: ClientBatch) -> None:
         first_new_sequence = batch.first_new_sequence or _SEQUENCE_LIMIT  # writes with lower sequences may be retries

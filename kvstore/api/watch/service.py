@@ -64,6 +64,7 @@ class WatchService(Service):
         try:
             while (responses := await call.next_responses()) is not None:
                 yield tuple(responses)
+                del responses
         finally:
             del self._calls[call]
             if unsubscribe is not None:
@@ -184,20 +185,21 @@ class _WatchCall:
         if self._is_finished and self._waiter is not None and not self._waiter.done():
             self._waiter.set_result(None)
 
-    async def next_responses(self, *, has_waited: bool = False) -> list[bytes] | None:
+    async def next_responses(self) -> list[bytes] | None:
         """Wait for the next responses. Return None at the end of the stream, or raise the error that ended it."""
         self._delivered.set(0)
-        if self._error is not None:
-            raise self._error
-        if self._is_finished:
-            return None
-        self._waiter = asyncio.get_running_loop().create_future()
-        self.stream.allow_next_delivery(has_waited=has_waited)
-        self._service.wake()
-        if (responses := await self._waiter) == []:
+        has_waited = False
+        while self._error is None:
+            if self._is_finished:
+                return None
+            self._waiter = asyncio.get_running_loop().create_future()
+            self.stream.allow_next_delivery(has_waited=has_waited)
+            self._service.wake()
+            if (responses := await self._waiter) != []:
+                return responses
             await self.context.account.wait_for_room()
-            return await self.next_responses(has_waited=True)
-        return responses
+            has_waited = self.context.account.pressure > 1  # otherwise all streams get here, and the hub checks each
+        raise self._error
 
     async def close(self) -> None:
         self._waiter = None
@@ -221,4 +223,4 @@ class _WatchCall:
         self._drained.set()
         if self._waiter is not None and not self._waiter.done():
             self._waiter.set_result(responses)
-            self._delivered.set(sum(map(len, responses)))
+            self._delivered.set(2 * sum(map(len, responses)))  # with the copy that sending them makes

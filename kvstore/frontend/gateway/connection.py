@@ -432,6 +432,7 @@ class HttpConnection(asyncio.Protocol):
                                 head_sent = True
                                 self._send(_head(200, _JSON))
                             await self._send_results(method, item if isinstance(item, tuple) else (item,))
+                            del item  # or an idle stream would keep its last response, uncounted
             except Exception as error:
                 api_error = self._dispatcher.record_failure(error, method, measurement)
                 if not head_sent:

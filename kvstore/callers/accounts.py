@@ -472,6 +472,7 @@ class Scheduler:
         memory_max: Limit in bytes on what all callers together make the node hold.
         process: None if the process cannot be measured or is shared. The limit then rests on the accounts alone.
         clock: Returns seconds. It is not a CPU clock, because a slice that waits for the disk also blocks the loop.
+        is_applying: Returns whether the node is in the middle of a long command, for which all later writes wait.
 
     Attributes:
         is_contended: Whether callers have used up a turn, and have had slices waiting ever since.
@@ -485,7 +486,9 @@ class Scheduler:
         memory_max: int = MEMORY_BYTES_MAX,
         process: ProcessMemory | None = None,
         clock: Callable[[], float] = time.perf_counter,
+        is_applying: Callable[[], bool] = lambda: False,
     ) -> None:
+        self._is_applying = is_applying
         self.memory_max = memory_max
         self.clock = clock
         self.writes = WriteWindow(clock, latency_s=TURN_S)
@@ -614,9 +617,9 @@ class Scheduler:
         asyncio.get_running_loop().call_soon(self._continue_pause, self.clock(), _PAUSE_PASSES)
 
     def _continue_pause(self, since: float, passes: int) -> None:
-        """Count a pass. Slow passes end the pause early, so that a slow disk does not take the callers' share."""
+        """Count a pass. A pause lasts at most a turn, so a slow disk or a long command leaves callers their share."""
         paused_s = self.clock() - since - (SLICE_S - self.left_s)  # without the slices of light connections
-        if passes and paused_s < TURN_S:
+        if (passes > 0 or self._is_applying()) and paused_s < TURN_S:
             asyncio.get_running_loop().call_soon(self._continue_pause, since, passes - 1)
             return
         self.left_s = min(max(paused_s, TURN_S), 2 * TURN_S)

@@ -149,6 +149,7 @@ class Server(PeerHandler):
         self._scheduler = Scheduler(
             memory_max=config.client_memory_max_bytes,
             process=process_memory(self._index_bytes) if owns_process else None,
+            is_applying=lambda: self._node is not None and self._node.store.is_slot_partly_applied,
         )
         self._metrics.register(CallerMetrics(self._scheduler))
         self._frontend = Frontend(

@@ -6,7 +6,10 @@ from kvstore.callers import Account, Scheduler
 class Node:
     def __init__(self, *, memory_max: int = 700 << 20, **options) -> None:
         self.now = 0.0
-        self.scheduler = Scheduler(clock=lambda: self.now, memory_max=memory_max, **options)
+        self.is_applying = False
+        self.scheduler = Scheduler(
+            clock=lambda: self.now, is_applying=lambda: self.is_applying, memory_max=memory_max, **options
+        )
         self.cut_off: dict[Account, str] = {}
 
     def connect(self, user: str | None = None, *, host: str = "host", port: str = "client port") -> Account:

@@ -115,6 +115,18 @@ async def test_requests_keep_their_share_beside_a_disk_that_blocks_every_pass(sy
             assert syncs <= (12 if is_flooded else 3)
 
 
+async def test_long_command_gets_half_of_the_time_beside_a_flood():
+    node = Node()
+    async with flooding(node, [node.connect("flood") for _ in range(100)]):
+        node.is_applying = True
+        for _ in range(200):
+            node.now += SLICE_S
+            for _ in range(30):  # the node loop lets requests in between two slices
+                await asyncio.sleep(0)
+        node.is_applying = False
+    assert node.usage("flood").used_s == pytest.approx(200 * SLICE_S, rel=0.2)
+
+
 @pytest.mark.parametrize("slice_s", [0.001, 0.06])
 async def test_light_caller_takes_several_steps_in_one_pause(slice_s):
     node = Node()

@@ -214,14 +214,14 @@ class MaintenanceService(Service):
             await asyncio.sleep(0)
 
     async def _catch_up(self, context: Context) -> None:
-        """Wait until all acknowledged writes are applied here, unless there is no leader: a backup needs no quorum."""
-        if self._backend.status().leader is None:
-            return
+        """Wait until all acknowledged writes are applied here. A node without a leader cannot know that they are."""
         try:
             await self.wait_for_read_index(replace(context, timeout_s=context.timeout_s / 2))
         except TimedOut:
-            if self._backend.status().leader is not None:
-                raise SnapshotFailed("this node did not catch up with the leader; retry, or use another node") from None
+            raise SnapshotFailed(
+                "this node did not catch up with a leader; use another node or, if the quorum is lost, "
+                "kv-admin force-new-cluster --to-backup"
+            ) from None
 
     def _snapshot_response(self, blob: bytes, remaining_bytes: int, revision: int) -> SnapshotResponse:
         response = SnapshotResponse(blob=blob, remaining_bytes=remaining_bytes, version=ETCD_API_VERSION)

@@ -119,7 +119,7 @@ async def test_backup_is_padded_and_followed_by_its_sha256(replica):
 
 
 @pytest.mark.parametrize("case", ["catches up", "no leader", "loses leader", "stays behind"])
-async def test_snapshot_waits_for_acknowledged_writes_if_there_is_a_leader(case):
+async def test_snapshot_waits_for_acknowledged_writes(case):
     class Lagging(FakeReplica):
         async def wait_for_read_index(self) -> None:
             self.has_leader = case != "loses leader"
@@ -130,11 +130,11 @@ async def test_snapshot_waits_for_acknowledged_writes_if_there_is_a_leader(case)
     replica = Lagging()
     replica.has_leader = case != "no leader"
     parts = MaintenanceService(replica, request_timeout_s=0.01).snapshot(None, Context())
-    if case == "stays behind":
+    if case != "catches up":
         with pytest.raises(ApiError, match="did not catch up"):
             await anext(parts)
     else:
-        assert {part.header.revision async for part in parts} == {2 if case == "catches up" else 1}
+        assert {part.header.revision async for part in parts} == {2}
 
 
 def test_move_leader_requires_leader_and_voting_target(replica):

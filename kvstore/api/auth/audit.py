@@ -1,7 +1,7 @@
 """The audit log: one JSON object per line for each login, denial and administrative call that this node handles.
 
-Only the request fields in `_FIELDS` are recorded, so passwords, tokens and values never are. Administrative calls are
-always recorded. Every other kind of event has a budget of bytes per user, and one for all callers who have not logged
+Only the request fields in `_FIELDS` are recorded, so passwords, tokens and values never are. Administrative calls have
+no limit. Every other kind of event has a budget of bytes per user, and one for all callers who have not logged
 in, so that nobody can suppress a user's records or quickly rotate the old ones away.
 """
 

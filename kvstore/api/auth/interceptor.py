@@ -9,10 +9,13 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, Final
+from weakref import WeakKeyDictionary
 
 from google.protobuf.message import Message
+from kvproto.callers_pb2 import CallerListRequest
 from kvproto.etcd import rpc_pb2 as rpc
+from kvproto.log_pb2 import LogReadRequest
 from kvproto.status import Code
 
 from kvstore.api.auth.audit import AuditLog, Event
@@ -21,6 +24,7 @@ from kvstore.api.backend import Backend
 from kvstore.api.base import Service
 from kvstore.api.errors import ApiError
 from kvstore.api.method import BatchResponses, Context, Method, Policy
+from kvstore.callers import Account
 from kvstore.state.auth import (
     ACCESS_DENIED_MESSAGES,
     ANONYMOUS,
@@ -30,6 +34,9 @@ from kvstore.state.auth import (
     PermissionDenied,
 )
 
+# Programs repeat these every second, which would rotate all other records away. A repetition is not recorded.
+_POLLS: Final = (LogReadRequest, CallerListRequest)
+
 
 class AuthInterceptor(Service):
     """Wraps the handlers of RPC methods, so that the same checks apply over gRPC and JSON."""
@@ -38,6 +45,7 @@ class AuthInterceptor(Service):
         super().__init__(backend)
         self._tokens = tokens
         self._audit = audit
+        self._last_polls: WeakKeyDictionary[Account, tuple[str, int, str]] = WeakKeyDictionary()  # by connection
 
     def protect(self, method: Method) -> Method:
         """Return `method` with handlers that enforce its policy."""
@@ -198,6 +206,11 @@ class AuthInterceptor(Service):
 
     def _record(self, method: Method, context: Context, outcome: str, request: Message | None = None) -> None:
         event: Event = "denied" if outcome in ACCESS_DENIED_MESSAGES else "admin"
+        if event == "admin" and isinstance(request, _POLLS):
+            poll = (method.name, context.credential, outcome)
+            if self._last_polls.get(context.account) == poll:
+                return
+            self._last_polls[context.account] = poll
         user = context.user
         if isinstance(request, rpc.AuthenticateRequest):
             auth = self._backend.store.auth

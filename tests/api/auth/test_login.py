@@ -7,11 +7,13 @@ message. The method "Stream" is the streaming RPC over which kvclient, this proj
 
 import asyncio
 import time
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
 from kvproto.etcd import rpc_pb2 as rpc
 from kvproto.etcd.rpc_pb2 import LeaseKeepAliveRequest, WatchRequest
+from kvproto.log_pb2 import LogReadRequest
 from kvproto.session_pb2 import ClientBatch
 
 from kvstore.api.auth import audit, passwords, root_reset, tokens
@@ -152,3 +154,16 @@ def test_root_password_reset_does_not_follow_a_symlink(tmp_path):
     root_reset.schedule_root_password_reset(tmp_path, "new")
     assert victim.read_text() == "intact"
     assert (tmp_path / "reset-root-password").read_text().startswith("$argon2")
+
+
+async def test_polls_are_audited_once_per_connection_and_user(tmp_path):
+    async with secured_node(tmp_path / "audit") as node:
+        node.apply(auth_entry(user_grant_role={"user": "bob", "role": "root"}))
+        scheduler = Scheduler()
+        for account in (scheduler.open(scheduler.pool("test"), "host") for _ in range(2)):
+            for user in ("root", "root", "root", "bob", "bob"):
+                context = replace(node.context(user), account=account)
+                await node.methods["LogRead"].handler(LogReadRequest(), context)
+        for _ in range(2):
+            assert await node.outcome("alice", "LogRead") == DENIED
+    assert [record["user"] for record in read_audit_log(tmp_path / "audit")] == ["root", "bob"] * 2 + ["alice"] * 2

@@ -39,6 +39,8 @@ def _parse_endpoint(endpoint: str) -> str:
         if not rest:
             raise ValueError(f"endpoint {endpoint!r} has no path; expected one such as unix:///run/kv.sock")
         return UNIX_SCHEME + os.path.abspath(rest)
+    if "@" in endpoint:  # not quoted, because it may hold a password
+        raise ValueError("an endpoint cannot contain a user or a password; pass them separately")
     if separator:
         if scheme.lower() not in ("http", "https"):
             raise ValueError(

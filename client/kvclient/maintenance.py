@@ -14,10 +14,11 @@ from typing import BinaryIO, Final, TypeAlias, TypeVar
 from google.protobuf.message import DecodeError
 from kvproto.callers_pb2 import CallerListRequest, CallerListResponse
 from kvproto.etcd import rpc_pb2 as rpc
+from kvproto.history_pb2 import UsageRequest, UsageResponse
 from kvproto.log_pb2 import LogReadRequest, LogReadResponse
 
 from kvclient._blocking import Blocking, blocking
-from kvclient._calls import REQUIRE_LEADER, Call, range_
+from kvclient._calls import REQUIRE_LEADER, Call, members, range_
 from kvclient._clock import monotonic
 from kvclient._connection import ConnectionManager
 from kvclient._context import remaining_s
@@ -27,8 +28,8 @@ from kvclient._retry import Failure, decide_retry, more_informative_failure, to_
 from kvclient.arguments import Duration
 from kvclient.errors import Code, FutureRevision, NoLeader
 from kvclient.history import Moment, to_revision
-from kvclient.keys import single_key
-from kvclient.results import Alarm, CallerUsage, EndpointCallers, EndpointHash
+from kvclient.keys import Text, single_key, to_bytes
+from kvclient.results import Alarm, CallerUsage, EndpointCallers, EndpointHash, PrefixUsage
 
 __all__ = ["AsyncMaintenance", "Maintenance"]
 
@@ -228,6 +229,21 @@ class AsyncMaintenance:
 
         return tuple(await asyncio.gather(*map(fetch, self._connections.context.endpoints)))
 
+    async def usage(self, prefix: Text = b"", *, timeout: Duration | None = None) -> tuple[PrefixUsage, ...]:
+        """Add up the keys under `prefix` by what follows it, up to the next `/`. This needs the root role.
+
+        The node reads its whole history, so allow about a second per 300,000 changes. etcd lacks this call.
+
+        Returns:
+            At most 10,000 entries, largest first. If there would be more, the prefixes are cut shorter.
+        """
+
+        def parse(response: UsageResponse) -> tuple[PrefixUsage, ...]:
+            return tuple(PrefixUsage(u.prefix, u.keys, u.live_bytes, u.history_bytes) for u in response.prefixes)
+
+        method, request = "/kvstore.history.v1.History/Usage", UsageRequest(prefix=to_bytes(prefix))
+        return await self._connections.run_unary(Call(method, request, UsageResponse, parse, is_read=True), timeout)
+
     async def move_leader(self, member_id: int, *, timeout: Duration | None = None) -> None:
         """Transfer leadership to another voter.
 
@@ -289,12 +305,23 @@ class AsyncMaintenance:
     async def read_log(self, first_slot: int, *, timeout: Duration | None = None) -> LogReadResponse:
         """Return a page of the log, for `kv-admin archive`. This needs the root role, and etcd lacks it.
 
+        The page has `is_truncated` only if no endpoint or member that answers still has the slot.
+
         Args:
             first_slot: The position of the page's first value.
         """
         method, request = "/kvstore.log.v1.Log/LogRead", LogReadRequest(first_slot=first_slot)
         call: Call[LogReadResponse] = Call(method, request, LogReadResponse, lambda page: page, is_read=True)
-        return await self._connections.run_unary(call, timeout)
+        page = await self._connections.run_unary(call, timeout)
+        if not page.is_truncated:
+            return page
+        context, nodes = self._connections.context, await self._connections.run_unary(members(), timeout)
+        advertised = context.allowed_addresses(url for node in nodes for url in node.client_urls)
+        for endpoint in dict.fromkeys([*context.endpoints, *advertised]):
+            other = await self._connections.call_endpoint(call, endpoint, context.timeout_or_default(timeout))
+            if not isinstance(other, Failure) and other.values and other.header.cluster_id == page.header.cluster_id:
+                return other
+        return page
 
     async def _call_endpoint(self, call: Call[T], endpoint: str, timeout_s: float) -> T:
         result = await self._connections.call_endpoint(call, endpoint, timeout_s)
@@ -313,6 +340,7 @@ class Maintenance(Blocking[AsyncMaintenance]):
     disarm = blocking(AsyncMaintenance.disarm)
     hash_kv = blocking(AsyncMaintenance.hash_kv)
     callers = blocking(AsyncMaintenance.callers)
+    usage = blocking(AsyncMaintenance.usage)
     move_leader = blocking(AsyncMaintenance.move_leader)
     defragment = blocking(AsyncMaintenance.defragment)
     read_log = blocking(AsyncMaintenance.read_log)

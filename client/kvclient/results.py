@@ -22,6 +22,7 @@ __all__ = [
     "LeaseStatus",
     "Member",
     "OperationResult",
+    "PrefixUsage",
     "PutResult",
     "RangeResult",
     "TxnResult",
@@ -248,6 +249,20 @@ class EndpointHash:
     hash: int = 0
     revision: int = 0
     compact_revision: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class PrefixUsage:
+    """The keys under a prefix, and the bytes of their keys and values. Each stored version takes about 150 more.
+
+    Attributes:
+        history_bytes: Those of overwritten and deleted versions, which compaction frees.
+    """
+
+    prefix: bytes
+    keys: int
+    live_bytes: int
+    history_bytes: int
 
 
 @dataclass(frozen=True, slots=True)

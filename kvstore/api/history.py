@@ -1,8 +1,15 @@
-"""The service that tells the times and authors of changes (see `kvstore.state.stamps`)."""
+"""The service that tells the times and authors of changes (see `kvstore.state.stamps`), and their sizes."""
 
 from typing import Final
 
-from kvproto.history_pb2 import RevisionAtRequest, RevisionAtResponse, StampListRequest, StampListResponse
+from kvproto.history_pb2 import (
+    RevisionAtRequest,
+    RevisionAtResponse,
+    StampListRequest,
+    StampListResponse,
+    UsageRequest,
+    UsageResponse,
+)
 from kvproto.status import Code
 
 from kvstore.api.base import Service
@@ -48,4 +55,18 @@ class HistoryService(Service):
             oldest_time_ms=store.stamps.oldest_time_ms(),
             now_ms=now_ms,
         )
+        return self._fill_header(response)
+
+    async def usage(self, request: UsageRequest, context: Context) -> UsageResponse:
+        """Return the keys and bytes under each longer prefix, largest first."""
+        await self._check_leader_and_cluster_id(context)
+        await self.wait_for_read_index(context)
+        store = self._backend.store
+        try:
+            found = await run_in_slices(store.usage_in_steps(request.prefix), context.account)
+        except RequestRejected as error:
+            raise ApiError.from_rejection(error) from None
+        response = UsageResponse(header={"revision": store.revision})
+        for name, (keys, live_bytes, history_bytes) in sorted(found.items(), key=lambda item: -sum(item[1][1:])):
+            response.prefixes.add(prefix=name, keys=keys, live_bytes=live_bytes, history_bytes=history_bytes)
         return self._fill_header(response)

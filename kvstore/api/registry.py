@@ -9,9 +9,9 @@ from inspect import isasyncgenfunction
 from typing import Any
 
 from google.protobuf.message import Message
+from kvproto import history_pb2
 from kvproto.callers_pb2 import CallerListRequest, CallerListResponse
 from kvproto.etcd import election_pb2, lock_pb2, rpc_pb2
-from kvproto.history_pb2 import RevisionAtRequest, RevisionAtResponse, StampListRequest, StampListResponse
 from kvproto.log_pb2 import LogReadRequest, LogReadResponse
 from kvproto.session_pb2 import ClientBatch, ServerBatch
 
@@ -37,6 +37,7 @@ SESSION_PATH = "/kvstore.session.v1.Session/Stream"
 LOG_READ_PATH = "/kvstore.log.v1.Log/LogRead"
 STAMP_LIST_PATH = "/kvstore.history.v1.History/StampList"
 REVISION_AT_PATH = "/kvstore.history.v1.History/RevisionAt"
+USAGE_PATH = "/kvstore.history.v1.History/Usage"
 
 ETCD_PACKAGES = {"etcdserverpb": rpc_pb2, "v3lockpb": lock_pb2, "v3electionpb": election_pb2}
 """The generated module for each of etcd's protobuf packages, in dependency order."""
@@ -47,8 +48,9 @@ _IRREGULAR_MESSAGES: dict[str, tuple[type[Message], type[Message]]] = {
     "/v3electionpb.Election/Observe": (election_pb2.LeaderRequest, election_pb2.LeaderResponse),
     CALLER_LIST_PATH: (CallerListRequest, CallerListResponse),
     LOG_READ_PATH: (LogReadRequest, LogReadResponse),
-    STAMP_LIST_PATH: (StampListRequest, StampListResponse),
-    REVISION_AT_PATH: (RevisionAtRequest, RevisionAtResponse),
+    STAMP_LIST_PATH: (history_pb2.StampListRequest, history_pb2.StampListResponse),
+    REVISION_AT_PATH: (history_pb2.RevisionAtRequest, history_pb2.RevisionAtResponse),
+    USAGE_PATH: (history_pb2.UsageRequest, history_pb2.UsageResponse),
     SESSION_PATH: (ClientBatch, ServerBatch),
 }
 """The request and response classes that are not named after their method."""
@@ -146,6 +148,7 @@ def all_methods(
         _method(LOG_READ_PATH, Policy.ROOT, maintenance.read_log),
         _method(STAMP_LIST_PATH, Policy.USER, history.stamp_list),
         _method(REVISION_AT_PATH, Policy.USER, history.revision_at),
+        _method(USAGE_PATH, Policy.ROOT, history.usage),
         _method(SESSION_PATH, Policy.USER, sessions.stream),
     )
     protect = AuthInterceptor(backend, tokens, audit or AuditLog()).protect

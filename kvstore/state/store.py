@@ -50,7 +50,7 @@ from kvstore.state.leases import LeaseClock, Leases, LeaseTable
 from kvstore.state.limits import StateLimits
 from kvstore.state.members import Members, MemberSet, MemberTable
 from kvstore.state.mvcc.garbage_collection import GarbageCollector
-from kvstore.state.mvcc.history_scans import ChangeReader, KvHash
+from kvstore.state.mvcc.history_scans import ChangeReader, KvHash, measure_usage
 from kvstore.state.mvcc.history_table import HistoryTable
 from kvstore.state.mvcc.key_index import KeyIndex, load_key_index
 from kvstore.state.mvcc.keyspace import Keyspace
@@ -602,6 +602,10 @@ class Store:
             ReadInterruptedBySnapshot: If a snapshot replaces the database meanwhile.
         """
         return self._read(scan.run())
+
+    def usage_in_steps(self, prefix: bytes) -> Resumable[dict[bytes, list[int]]]:
+        """Run `measure_usage`. Raise `ReadInterruptedBySnapshot` if a snapshot replaces the database."""
+        return self._read(measure_usage(self._keyspace, prefix))
 
     def read_txn_in_steps(self, request: TxnRequest, operations_max: int = 0) -> Resumable[TxnResponse]:
         """Run a read-only transaction. All its compares and ranges see the revision at which the work starts.

@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from kvproto.etcd import rpc_pb2 as kvproto_dot_etcd_dot_rpc__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15kvproto/history.proto\x12\x12kvstore.history.v1\x1a\x16kvproto/etcd/rpc.proto\"*\n\tKeyChange\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x10\n\x08revision\x18\x02 \x01(\x03\"X\n\x10StampListRequest\x12.\n\x07\x63hanges\x18\x01 \x03(\x0b\x32\x1d.kvstore.history.v1.KeyChange\x12\x14\n\x0cserializable\x18\x02 \x01(\x08\"(\n\x05Stamp\x12\x0f\n\x07time_ms\x18\x01 \x01(\x03\x12\x0e\n\x06\x61uthor\x18\x02 \x01(\t\"l\n\x11StampListResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.kvproto.etcd.ResponseHeader\x12)\n\x06stamps\x18\x02 \x03(\x0b\x32\x19.kvstore.history.v1.Stamp\"9\n\x11RevisionAtRequest\x12\x0f\n\x07time_ms\x18\x01 \x01(\x03\x12\x13\n\x0bis_relative\x18\x02 \x01(\x08\"\xa6\x01\n\x12RevisionAtResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.kvproto.etcd.ResponseHeader\x12\x10\n\x08revision\x18\x02 \x01(\x03\x12\x0f\n\x07time_ms\x18\x03 \x01(\x03\x12\x17\n\x0foldest_revision\x18\x04 \x01(\x03\x12\x16\n\x0eoldest_time_ms\x18\x05 \x01(\x03\x12\x0e\n\x06now_ms\x18\x06 \x01(\x03\x32\xc0\x01\n\x07History\x12X\n\tStampList\x12$.kvstore.history.v1.StampListRequest\x1a%.kvstore.history.v1.StampListResponse\x12[\n\nRevisionAt\x12%.kvstore.history.v1.RevisionAtRequest\x1a&.kvstore.history.v1.RevisionAtResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15kvproto/history.proto\x12\x12kvstore.history.v1\x1a\x16kvproto/etcd/rpc.proto\"*\n\tKeyChange\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x10\n\x08revision\x18\x02 \x01(\x03\"X\n\x10StampListRequest\x12.\n\x07\x63hanges\x18\x01 \x03(\x0b\x32\x1d.kvstore.history.v1.KeyChange\x12\x14\n\x0cserializable\x18\x02 \x01(\x08\"(\n\x05Stamp\x12\x0f\n\x07time_ms\x18\x01 \x01(\x03\x12\x0e\n\x06\x61uthor\x18\x02 \x01(\t\"l\n\x11StampListResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.kvproto.etcd.ResponseHeader\x12)\n\x06stamps\x18\x02 \x03(\x0b\x32\x19.kvstore.history.v1.Stamp\"9\n\x11RevisionAtRequest\x12\x0f\n\x07time_ms\x18\x01 \x01(\x03\x12\x13\n\x0bis_relative\x18\x02 \x01(\x08\"\xa6\x01\n\x12RevisionAtResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.kvproto.etcd.ResponseHeader\x12\x10\n\x08revision\x18\x02 \x01(\x03\x12\x0f\n\x07time_ms\x18\x03 \x01(\x03\x12\x17\n\x0foldest_revision\x18\x04 \x01(\x03\x12\x16\n\x0eoldest_time_ms\x18\x05 \x01(\x03\x12\x0e\n\x06now_ms\x18\x06 \x01(\x03\"\x1e\n\x0cUsageRequest\x12\x0e\n\x06prefix\x18\x01 \x01(\x0c\"V\n\x0bPrefixUsage\x12\x0e\n\x06prefix\x18\x01 \x01(\x0c\x12\x0c\n\x04keys\x18\x02 \x01(\x03\x12\x12\n\nlive_bytes\x18\x03 \x01(\x03\x12\x15\n\rhistory_bytes\x18\x04 \x01(\x03\"p\n\rUsageResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.kvproto.etcd.ResponseHeader\x12\x31\n\x08prefixes\x18\x02 \x03(\x0b\x32\x1f.kvstore.history.v1.PrefixUsage2\x8e\x02\n\x07History\x12X\n\tStampList\x12$.kvstore.history.v1.StampListRequest\x1a%.kvstore.history.v1.StampListResponse\x12[\n\nRevisionAt\x12%.kvstore.history.v1.RevisionAtRequest\x1a&.kvstore.history.v1.RevisionAtResponse\x12L\n\x05Usage\x12 .kvstore.history.v1.UsageRequest\x1a!.kvstore.history.v1.UsageResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -44,6 +44,12 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_REVISIONATREQUEST']._serialized_end=412
   _globals['_REVISIONATRESPONSE']._serialized_start=415
   _globals['_REVISIONATRESPONSE']._serialized_end=581
-  _globals['_HISTORY']._serialized_start=584
-  _globals['_HISTORY']._serialized_end=776
+  _globals['_USAGEREQUEST']._serialized_start=583
+  _globals['_USAGEREQUEST']._serialized_end=613
+  _globals['_PREFIXUSAGE']._serialized_start=615
+  _globals['_PREFIXUSAGE']._serialized_end=701
+  _globals['_USAGERESPONSE']._serialized_start=703
+  _globals['_USAGERESPONSE']._serialized_end=815
+  _globals['_HISTORY']._serialized_start=818
+  _globals['_HISTORY']._serialized_end=1088
 # @@protoc_insertion_point(module_scope)

@@ -45,6 +45,11 @@ class HistoryStub(object):
                 request_serializer=kvproto_dot_history__pb2.RevisionAtRequest.SerializeToString,
                 response_deserializer=kvproto_dot_history__pb2.RevisionAtResponse.FromString,
                 _registered_method=True)
+        self.Usage = channel.unary_unary(
+                '/kvstore.history.v1.History/Usage',
+                request_serializer=kvproto_dot_history__pb2.UsageRequest.SerializeToString,
+                response_deserializer=kvproto_dot_history__pb2.UsageResponse.FromString,
+                _registered_method=True)
 
 
 class HistoryServicer(object):
@@ -65,6 +70,13 @@ class HistoryServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Usage(self, request, context):
+        """The space that keys and their history take, by prefix. Needs the root role.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_HistoryServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -77,6 +89,11 @@ def add_HistoryServicer_to_server(servicer, server):
                     servicer.RevisionAt,
                     request_deserializer=kvproto_dot_history__pb2.RevisionAtRequest.FromString,
                     response_serializer=kvproto_dot_history__pb2.RevisionAtResponse.SerializeToString,
+            ),
+            'Usage': grpc.unary_unary_rpc_method_handler(
+                    servicer.Usage,
+                    request_deserializer=kvproto_dot_history__pb2.UsageRequest.FromString,
+                    response_serializer=kvproto_dot_history__pb2.UsageResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -134,6 +151,33 @@ class History(object):
             '/kvstore.history.v1.History/RevisionAt',
             kvproto_dot_history__pb2.RevisionAtRequest.SerializeToString,
             kvproto_dot_history__pb2.RevisionAtResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Usage(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvstore.history.v1.History/Usage',
+            kvproto_dot_history__pb2.UsageRequest.SerializeToString,
+            kvproto_dot_history__pb2.UsageResponse.FromString,
             options,
             channel_credentials,
             insecure,

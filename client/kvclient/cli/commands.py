@@ -36,7 +36,7 @@ from kvclient.cli.credentials import CredentialOptions, credential_options
 from kvclient.cli.export import export, import_
 from kvclient.cli.history import diff, history, rollback
 from kvclient.cli.leases import elect, lease, lock
-from kvclient.cli.maintenance import alarm, compaction, hashkv, move_leader
+from kvclient.cli.maintenance import alarm, compaction, hashkv, move_leader, usage
 from kvclient.cli.members import member
 from kvclient.cli.txn_text import TxnSyntaxError, parse_transaction
 from kvclient.history import Moment
@@ -357,7 +357,7 @@ def status(ctx: click.Context) -> None:
         ctx.exit(ExitCode.FAILED)
 
 
-_ADMINISTRATION = (alarm, auth, callers, compaction, hashkv, member, move_leader, role, user)
+_ADMINISTRATION = (alarm, auth, callers, compaction, hashkv, member, move_leader, role, usage, user)
 for command in (bench, diff, elect, export, group, history, import_, lease, lock, queue, rollback, *_ADMINISTRATION):
     main.add_command(command)
 

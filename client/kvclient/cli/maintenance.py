@@ -1,9 +1,9 @@
-"""The operator commands of `kv-client`: compaction, alarm, hashkv and move-leader."""
+"""The operator commands of `kv-client`: compaction, usage, alarm, hashkv and move-leader."""
 
 import click
 
 from kvclient.cli import render
-from kvclient.cli.common import ExitCode, Settings, print_error, revision_option
+from kvclient.cli.common import BYTES, ExitCode, Settings, print_error, revision_option
 from kvclient.history import Moment, parse_moment
 
 
@@ -20,6 +20,24 @@ def compaction(settings: Settings, revision: Moment, *, physical: bool) -> None:
     """
     settings.connect().maintenance.compact(revision, physical=physical)
     render.print_ok(settings.output)
+
+
+@click.command()
+@click.argument("prefix", type=BYTES, default="")
+@click.option("--limit", type=click.IntRange(min=1), default=20, show_default=True, help="Number of prefixes to print.")
+@click.pass_obj
+def usage(settings: Settings, prefix: bytes, *, limit: int) -> None:
+    """Show which keys take the space, largest first.
+
+    Keys under PREFIX are grouped by what follows it, up to the next slash. Deleting keys turns their live bytes into
+    history, and compaction frees the history. Needs the root role, and for a large database a longer --timeout.
+
+    \b
+    Examples:
+      kv-client usage
+      kv-client -o json usage /registry/
+    """
+    render.print_usage(settings.connect().maintenance.usage(prefix)[:limit], settings.output)
 
 
 @click.group(no_args_is_help=False)

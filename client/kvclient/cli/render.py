@@ -9,6 +9,7 @@ import json
 import sys
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
+from dataclasses import asdict
 from typing import TYPE_CHECKING, Any, assert_never
 
 import click
@@ -25,6 +26,7 @@ from kvclient.results import (
     LeaseStatus,
     Member,
     OperationResult,
+    PrefixUsage,
     PutResult,
     RangeResult,
     TxnResult,
@@ -274,6 +276,16 @@ def print_hashes(results: Sequence[EndpointHash], output: str | None) -> None:
         _print_json([_hash_json(result) for result in results])
     else:
         _print_rows(HASH_COLUMNS, list(map(_hash_row, results)), output)
+
+
+def print_usage(results: Sequence[PrefixUsage], output: str | None) -> None:
+    """Print one row per prefix."""
+    if output == "json":
+        _print_json([asdict(usage) | {"prefix": _base64(usage.prefix)} for usage in results])
+        return
+    size = str if output == "plain" else _format_size
+    rows = [[to_printable(u.prefix), str(u.keys), size(u.live_bytes), size(u.history_bytes)] for u in results]
+    _print_rows(("prefix", "keys", "live", "history"), rows, output)
 
 
 def print_callers(reports: Sequence[dict[str, Any]], output: str | None) -> None:

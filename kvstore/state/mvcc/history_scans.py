@@ -1,4 +1,4 @@
-"""Scans of the history in revision order: the events for watches, and etcd's HashKV.
+"""Scans of the history in revision order: the events for watches, etcd's HashKV, and the usage by prefix.
 
 After a compaction, garbage collection deletes old rows gradually. All changes from `first_intact_revision` on still
 exist.
@@ -6,6 +6,7 @@ exist.
 
 import sqlite3
 from contextlib import closing
+from operator import add
 
 from xxhash import xxh32
 
@@ -15,6 +16,9 @@ from kvstore.state.mvcc.garbage_collection import GarbageCollector
 from kvstore.state.mvcc.history_table import Change
 from kvstore.state.mvcc.keyspace import Keyspace
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable
+
+_PREFIXES_MAX = 10_000
+_PREFIX_BYTES_MAX = 256
 
 
 class ChangeReader:
@@ -133,3 +137,27 @@ class KvHash:
             hasher.update(records)
             yield len(page) + len(records) // BYTES_PER_WORK_UNIT
         return hasher.intdigest()
+
+
+def measure_usage(keyspace: Keyspace, prefix: bytes) -> Resumable[dict[bytes, list[int]]]:
+    """Return [keys, live bytes, history bytes] by what follows `prefix` in the stored keys, up to the next slash.
+
+    While there are too many such prefixes, all are cut shorter, which bounds the memory and keeps the sums exact.
+    A version that is overwritten during the scan may count as history.
+    """
+    usage: dict[bytes, list[int]] = {}
+    length_max = len(prefix) + _PREFIX_BYTES_MAX
+    for page in keyspace.pages_by_id(range(keyspace.rows.next_row_id)):
+        for key, header in page:
+            if key.startswith(prefix):
+                sums = usage.setdefault(key[: key.find(b"/", len(prefix), length_max) + 1 or length_max], [0, 0, 0])
+                is_live = keyspace.live_header(key) == header
+                sums[0] += is_live
+                sums[1 if is_live else 2] += len(key) + header.value_length
+        yield len(page)
+        while len(usage) > _PREFIXES_MAX:
+            length_max, longer, usage = max(map(len, usage)) - 1, usage, {}
+            for name, sums in longer.items():
+                usage[name[:length_max]] = list(map(add, sums, usage.get(name[:length_max], (0, 0, 0))))
+            yield len(longer)
+    return usage

@@ -8,12 +8,14 @@ names are the only index. `archive.json` names the cluster and the current archi
 import hashlib
 import json
 import re
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
 from datetime import datetime
+from itertools import pairwise
 from math import inf
 from pathlib import Path
-from typing import Any, Final, NamedTuple, cast
+from typing import Any, Final, NamedTuple, TypeAlias, cast
 
 from kvclient.history import format_time
 from kvproto.command_pb2 import CommandBatch, Entry
@@ -21,7 +23,7 @@ from kvproto.log_pb2 import LogReadResponse
 
 from kvstore.admin.errors import AdminError, UnusableBackup
 from kvstore.admin.restore import RestoreSummary, restore
-from kvstore.admin.urls import Location, StorageUnavailable, fetched, temporary_file
+from kvstore.admin.urls import Location, StorageUnavailable, Version, temporary_file
 from kvstore.paxos.types import Configuration, Payload
 from kvstore.recovery.replica import load_configurations
 from kvstore.replica.applier import member_set
@@ -29,30 +31,39 @@ from kvstore.state import Store
 from kvstore.state.apply import decode_batch
 from kvstore.state.counters import cut_increment
 from kvstore.state.put_batch import split_entry
+from kvstore.state.timeline import Run, TimelineTail
 from kvstore.storage.records import decode_value
 
 MANIFEST: Final = "archive.json"
-_NAME: Final = re.compile(r"(\d{16})-(\d{16})-(\d+)-(\d+)\.(base|log|start)")
+_NAME: Final = re.compile(r"(\d{16})-(\d{16})-(\d+)-(\d{1,14})\.(base|log|start)")
 _DIGEST_BYTES: Final = 32
+_GARBAGE_ROWS: Final = 10_000
+
+Warn: TypeAlias = Callable[[str], None]
 
 
 class Manifest(NamedTuple):
-    """The contents of `archive.json`, which the archiver rewrites every few seconds."""
+    """The contents of `archive.json`, which the archiver rewrites every second."""
 
-    cluster_id: int
-    owner: str  # the archiver; empty after a clean exit
-    renewals: int
-    end: int  # all slots below this were written, which reveals the loss of the newest segments
-    time_ms: int  # when the cluster was last seen to have no later slot
+    cluster_id: int = 0
+    owner: str = ""  # the archiver; empty after a clean exit
+    renewals: int = 0
+    end: int = 0  # all slots below this were written, which reveals the loss of the newest segments
+    time_ms: int = 0  # when the cluster was last seen to have no later slot
+    foreign: str = ""  # the names of intact files from another history, which only the cluster can tell apart
+    drill_ms: int = 0  # the time of the state that the last successful drill restored
 
     @classmethod
-    def read(cls, location: Location) -> "Manifest | None":
-        """Return the manifest, or None if there is none."""
-        content = location.read(MANIFEST)
-        try:
-            return None if content is None else cls(**json.loads(content))
-        except (ValueError, TypeError) as error:
-            raise AdminError(f"{location.url}/{MANIFEST} is damaged; delete it, the archive stays usable") from error
+    def read(cls, location: Location, warn: Warn) -> "Manifest | None":
+        """Return the manifest, or None if it is missing or damaged."""
+        if (content := location.read(MANIFEST)) is None:
+            return None
+        with suppress(ValueError, TypeError):
+            manifest = cls(**json.loads(content))
+            if manifest.cluster_id and list(map(type, manifest)) == list(map(type, cls())):
+                return manifest
+        warn(f"{location.describe(MANIFEST)} is damaged, so a loss of the newest segments would go unnoticed")
+        return None
 
 
 class File(NamedTuple):
@@ -83,58 +94,167 @@ class File(NamedTuple):
         return hashlib.sha256(self.name.encode() + content).digest()
 
 
-def list_files(location: Location) -> list[File]:
+def list_files(location: Location) -> dict[File, Version]:
     """List the bases, segments and starts by slot. Other files are ignored."""
-    matches = filter(None, map(_NAME.fullmatch, location.names()))
-    return [File(int(m[1]), int(m[2]), int(m[3]), int(m[4]), m[5]) for m in matches]
+    files = {}
+    for name, version in location.versions().items():
+        if (m := _NAME.fullmatch(name)) and (
+            file := File(int(m[1]), int(m[2]), int(m[3]), int(m[4]), m[5])
+        ).name == name:
+            files[file] = version
+    return dict(sorted(files.items()))
+
+
+def read_segment(location: Location, file: File, cluster_id: int) -> LogReadResponse:
+    """Read a segment or a start of a cluster (0 for any), or raise `UnusableBackup` or `StorageUnavailable`."""
+    content = location.read(file.name)
+    if content is None or file.digest(content[:-_DIGEST_BYTES]) != content[-_DIGEST_BYTES:]:
+        raise UnusableBackup(f"{location.describe(file.name)} is missing, truncated or altered")
+    segment = LogReadResponse.FromString(content[:-_DIGEST_BYTES])
+    if cluster_id not in (0, segment.header.cluster_id):
+        raise UnusableBackup(f"{location.describe(file.name)} is from cluster {segment.header.cluster_id:x}")
+    return segment
+
+
+def runs_of(page: LogReadResponse) -> tuple[Run, ...]:
+    """Return the timeline of a page or a segment. It is empty in the segments of earlier releases."""
+    return tuple(Run(run.first_slot, run.digest) for run in page.runs)
+
+
+def check_base_name(location: Location, base: File, *, end: int, revision: int, time_ms: int) -> None:
+    """Raise `UnusableBackup` unless a base's name, which no checksum covers, fits the state in it."""
+    if (base.first, base.end, base.revision) != (end, end, revision) or base.time_ms < time_ms:
+        raise UnusableBackup(f"{location.describe(base.name)} holds another backup, of revision {revision}")
 
 
 @dataclass(slots=True)
 class Span:
-    """A base and the files that continue it without a hole. `missing` names lost files that should follow them."""
+    """A base and the segments that continue it without a hole, and the later bases among them.
+
+    `missing` names a lost file that should follow. The span can restore the times from `since_ms` to `until_ms`.
+    """
 
     files: list[File]
     missing: str = ""
+    bases: list[File] = field(default_factory=list)
+    since_ms: int = 0
+    until_ms: int = 0
+
+    def files_from(self, base: File) -> list[File]:
+        """Return one of `bases`, and the segments after it."""
+        return [base, *(file for file in self.files[1:] if file.end > base.end)]
 
 
-class Archive:
-    """A view of an archive, as of the construction. Methods raise `AdminError`."""
+class Planner:
+    """Tells from the sorted names of an archive's files what they can restore. It reads nothing."""
 
-    def __init__(self, location: Location) -> None:
-        self._location = location
-        manifest = Manifest.read(location)  # before the listing, so that it promises no file that the listing lacks
-        files = list_files(location)
-        self.spans: list[Span] = []
-        for base in (file for file in files if file.kind == "base"):
-            if not self.spans or self.spans[-1].files[-1].end < base.end:
-                self.spans.append(self._follow(base, files, manifest))
-        if not self.spans:
-            raise AdminError(f"{location.url} has no *.base file; is it an archive, and has the archiver saved one?")
+    def __init__(self, url: str, files: Sequence[File], manifest: Manifest) -> None:
+        self._url = url
         self.bases = [file for file in files if file.kind == "base"]
-        last = self.spans[-1]
-        is_current = manifest is not None and manifest.end == last.files[-1].end
-        self._latest_ms = max(last.files[-1].time_ms, manifest.time_ms if manifest and is_current else 0)
+        self.spans: list[Span] = []
+        for base in self.bases:
+            if not self.spans or self.spans[-1].files[-1].end < base.end:
+                self.spans.append(self._follow(base, files, manifest.end))
+            self.spans[-1].bases.append(base)
+        for span in self.spans:
+            last, span.since_ms = span.files[-1], min(base.time_ms for base in span.bases)
+            is_current = last.end == manifest.end and manifest.time_ms
+            span.until_ms = max(span.since_ms, manifest.time_ms if is_current else last.time_ms)
 
-    def _follow(self, base: File, files: list[File], manifest: Manifest | None) -> Span:
+    def _follow(self, base: File, files: Sequence[File], written_end: int) -> Span:
         span, end = Span([base]), base.end
         for file in files:
-            if file.end <= end or (file.kind == "base" and file.first > end):
+            if file.end <= end or file.kind == "base":
                 continue
             if file.first > end:
-                if file.kind == "start":
+                if file.kind == "start" and file.end <= self.bases[-1].end:  # a gap, after which all is well again
                     return span
                 break
             span.files.append(file)
             end = file.end
         else:
-            if manifest is None or manifest.end <= end:
+            if written_end <= end:
                 return span
-        span.missing = f"{self._location.url}/{end:016}-*.log, the segment with slot {end}, is missing"
+        span.missing = f"{self._url}/{end:016}-*.log, the segment with slot {end}, is missing or unusable"
         return span
 
     def describe(self) -> str:
-        """Return the spans in words."""
+        """Return the spans in words, or raise `AdminError` if there is none."""
+        if not self.spans:
+            raise AdminError(
+                f"{self._url} has no usable *.base file; is it an archive, and has the archiver saved one?"
+            )
         return "; ".join(f"from {span.files[0].moment} to {span.files[-1].moment}" for span in self.spans)
+
+    def plan(self, to: int | datetime | None) -> list[File]:
+        """Return a base and the segments to replay on it, or raise `AdminError`."""
+        limit, error = _unix_ms(to) if isinstance(to, datetime) else to, ""
+        for span, base in ((each, base) for each in reversed(self.spans) for base in reversed(each.bases)):
+            if limit is not None and (base.revision if isinstance(to, int) else base.time_ms) > limit:
+                continue
+            files = span.files_from(base)
+            if limit is None:
+                if not span.missing:
+                    return files
+            elif isinstance(to, int):
+                if (last := next((i for i, file in enumerate(files) if file.revision >= limit), None)) is not None:
+                    return files[: last + 1]
+            elif limit <= max(span.until_ms, files[-1].time_ms) or any(file.time_ms == limit for file in files):
+                # Only replaying finds the end, unless the time is one that `spans` or an error has named.
+                named = [i for i, file in enumerate(files) if file.kind == "log" and file.time_ms == limit]
+                return files[: named[-1] + 1] if named else files
+            if span.missing and not error:
+                error = f"{span.missing}; the last moment that can be restored is {files[-1].moment}"
+            if limit is None:
+                break
+        moment = format_time(limit or 0) if isinstance(to, datetime) else f"revision {to}"
+        raise AdminError(error or f"{self._url} does not cover {moment}; it can restore {self.describe()}")
+
+
+class _UnusableFile(AdminError):
+    def __init__(self, file: File, cause: Exception) -> None:
+        super().__init__(str(cause))
+        self.file = file
+
+
+class Archive:
+    """An archive to restore from, as of the construction. Methods raise `AdminError`.
+
+    Args:
+        warn: Receives each file that turns out to be unusable. The others are used as if it did not exist.
+        end: Disregard the slots from this one on. A file must end there.
+    """
+
+    def __init__(self, location: Location, warn: Warn = lambda _text: None, *, end: int | None = None) -> None:
+        self._location, self._warn = location, warn
+        self.ignored: list[File] = []
+        manifest = Manifest.read(location, warn)  # before the listing, so that it promises no file that that lacks
+        versions = list_files(location)
+        self._files = [file for file in versions if end is None or file.end <= end]
+        segments = [file for file in self._files if file.kind != "base"]
+        manifest = manifest or Manifest(end=max((file.end for file in segments), default=0))
+        self._manifest = manifest if end is None else manifest._replace(end=end)
+        # A segment that does not fit into the chain could mislead the planner by its name alone, so it is read first.
+        suspects = {file for pair in pairwise(segments) if pair[1].first < pair[0].end for file in pair}
+        for file in self._files.copy():
+            if file.name in manifest.foreign:
+                self._ignore(file, f"{location.describe(file.name)} is not from the archived cluster's history")
+            elif not versions[file].size_bytes:
+                self._ignore(file, f"{location.describe(file.name)} is empty")
+            elif file.kind != "base" and (file in suspects or file.end > manifest.end):
+                try:
+                    read_segment(location, file, manifest.cluster_id)
+                except (UnusableBackup, StorageUnavailable) as error:
+                    self._ignore(file, str(error))
+
+    def _ignore(self, file: File, reason: str) -> None:
+        self._files.remove(file)
+        self.ignored.append(file)
+        self._warn(f"{reason}; ignoring it")
+
+    def planner(self) -> Planner:
+        """Return the planner for the files that are not known to be unusable."""
+        return Planner(self._location.url, self._files, self._manifest)
 
     def restore(
         self,
@@ -146,7 +266,8 @@ class Archive:
     ) -> tuple[RestoreSummary, File]:
         """Create a data directory with the state at a revision, at a time, or else the latest.
 
-        For a time, that is the state before the first batch with a later stamp.
+        For a time, that is the state before the first batch with a later stamp. If a file is unusable, the restore
+        begins again without it, for example from an older base. It never settles for another moment.
 
         Args:
             progress: Called with the number of files replayed, and their total.
@@ -155,84 +276,85 @@ class Archive:
         Returns:
             The summary, and the last file that could be needed.
         """
-        files = self._plan(to)
-        return self._build(files, to, data_dir, progress, options), files[-1]
+        while True:
+            files = self.planner().plan(to)
+            try:
+                return self._build(files, to, data_dir, progress, options), files[-1]
+            except _UnusableFile as error:
+                self._ignore(error.file, str(error))
 
-    def verify(self, progress: Callable[[int, int], None]) -> list[str]:
-        """Restore each base and replay it up to the next, in a temporary directory. Return the problems."""
-        problems = [f"{span.missing}; restore up to {span.files[-1].moment}" for span in self.spans if span.missing]
-        for base, next_base in zip(self.bases, [*self.bases[1:], None], strict=True):
-            files = [file for file in self._files_from(base) if next_base is None or file.first <= next_base.end]
+    def verify(self, progress: Callable[[int, int], None]) -> None:
+        """Restore each base and replay it up to the next, in a temporary directory. Warn of each unusable file."""
+        replayed = set()
+        while True:
+            plans = [
+                tuple(file for file in span.files_from(base) if later is None or file.first <= later.end)
+                for span in self.planner().spans
+                for base, later in pairwise([*span.bases, None])
+                if base is not None
+            ]
+            if (files := next((plan for plan in plans if plan not in replayed), None)) is None:
+                return
+            replayed.add(files)
             try:
                 with temporary_file() as data_dir:
                     self._build(files, None, data_dir, progress, {})
-            except AdminError as error:
-                problems.append(str(error))
-        return problems
+            except _UnusableFile as error:
+                self._ignore(error.file, str(error))
 
-    def _span_of(self, base: File) -> Span:
-        return next(span for span in self.spans if base.end <= span.files[-1].end)
-
-    def _files_from(self, base: File) -> list[File]:
-        return [base, *(file for file in self._span_of(base).files[1:] if file.end > base.end)]
-
-    def _plan(self, to: int | datetime | None) -> list[File]:
-        """Return a base and the segments to replay on it."""
-        limit = _unix_ms(to) if isinstance(to, datetime) else to
-
-        def position(file: File) -> int:
-            return file.time_ms if isinstance(to, datetime) else file.revision
-
-        bases = [base for base in self.bases if limit is None or position(base) <= limit]
-        if bases:
-            span, files = self._span_of(bases[-1]), self._files_from(bases[-1])
-            is_open = isinstance(to, datetime) and span is self.spans[-1]
-            if limit is not None and limit <= max(self._latest_ms if is_open else 0, *map(position, files)):
-                if isinstance(to, datetime):
-                    # Only replaying finds the end, unless the time is one that `spans` or an error has named.
-                    named = [i for i, file in enumerate(files) if file.kind == "log" and file.time_ms == limit]
-                    return files[: named[-1] + 1] if named else files
-                return files[: 1 + next(i for i, file in enumerate(files) if file.revision >= limit)]
-            if span.missing:
-                raise AdminError(f"{span.missing}; the last moment that can be restored is {files[-1].moment}")
-            if limit is None:
-                return files
-        moment = format_time(limit or 0) if isinstance(to, datetime) else f"revision {to}"
-        raise AdminError(f"{self._location.url} does not cover {moment}; it can restore {self.describe()}")
+    def _check_history(self, base: File, store: Store) -> None:
+        """Raise `UnusableBackup` if the nearest intact segment is from another history. A base names no cluster."""
+        segments = (file for file in self._files if file.kind != "base")
+        for file in sorted(segments, key=lambda file: (file.end > base.end, abs(file.end - base.end))):
+            try:
+                runs = runs_of(read_segment(self._location, file, self._manifest.cluster_id))
+            except (UnusableBackup, StorageUnavailable):
+                continue
+            if store.timeline.find_divergence(TimelineTail(file.end, runs)) is not None:
+                raise UnusableBackup(f"{self._location.describe(base.name)} is not from the archived cluster's history")
+            return
 
     def _build(
         self,
-        files: list[File],
+        files: Sequence[File],
         to: int | datetime | None,
         data_dir: Path,
         progress: Callable[[int, int], None],
         options: dict[str, Any],
     ) -> RestoreSummary:
-        base, url = files[0], self._location.url
+        base, location = files[0], self._location
         revision, time_ms = (None, _unix_ms(to)) if isinstance(to, datetime) else (to, inf)
         # These slots were decided by that time, even if wrong clocks, which have since been corrected, stamped them.
         earlier_end = max((file.end for file in files if file.time_ms <= time_ms), default=0)
-        earlier = [f for span in self.spans for f in span.files if f.end <= base.end and f.time_ms < base.time_ms]
-        intact = earlier[-1] if earlier and base != self.bases[0] else None
+        suspect = base  # the file to blame for an error
 
         def replay(store: Store) -> None:
-            nonlocal intact
-            if (store.applied_end, store.revision) != (base.end, base.revision):
-                raise UnusableBackup(f"{url}/{base.name} holds another backup, of revision {store.revision}")
+            nonlocal suspect
+            check_base_name(
+                location, base, end=store.applied_end, revision=store.revision, time_ms=store.stamps.time_ms
+            )
+            self._check_history(base, store)
             epoch = max((entry.configuration.epoch for entry in load_configurations(store)), default=0)
+            is_base_confirmed = False
             for done, file in enumerate(files[1:], 1):
-                intact = files[done - 1]
-                segment = self._read_segment(file)
-                store.begin_applying()
+                suspect = file
+                segment = read_segment(location, file, self._manifest.cluster_id)
+                suspect = file if is_base_confirmed else base
                 for encoded in segment.values[store.applied_end - file.first :]:
                     is_later = store.applied_end >= earlier_end and batch_time_ms(encoded) > time_ms
                     if is_later or store.revision == revision:
                         break
+                    store.begin_applying()
                     epoch = _apply(store, encoded, epoch, revision)
+                    store.end_applying()
+                    while store.collect_garbage(rows_max=_GARBAGE_ROWS):  # as a node does, to need no more room
+                        pass
                 store.commit_to_sqlite()
-                is_comparable = store.applied_end == segment.applied_end and store.revision != revision
-                if is_comparable and store.state_hash != segment.state_hash:
-                    raise UnusableBackup(f"replaying {url}/{file.name} does not give the cluster's state hash")
+                if store.applied_end == segment.applied_end and store.revision != revision:
+                    if store.state_hash != segment.state_hash:
+                        names = f"{file.name} on {location.describe(base.name)}"
+                        raise UnusableBackup(f"replaying up to {names} does not give the cluster's state hash")
+                    is_base_confirmed = True
                 progress(done, len(files) - 1)
                 if store.applied_end < file.end:
                     break
@@ -241,18 +363,10 @@ class Archive:
             store.checkpoint()
 
         try:
-            with fetched(f"{url}/{base.name}") as backup:
+            with location.fetched(base.name) as backup:
                 return restore(backup, data_dir, replay=replay, **options)
         except (UnusableBackup, StorageUnavailable) as error:
-            if intact is None:
-                raise
-            raise AdminError(f"{error}; the last moment that can be restored is {intact.moment}") from error
-
-    def _read_segment(self, file: File) -> LogReadResponse:
-        content = self._location.read(file.name)
-        if content is None or file.digest(content[:-_DIGEST_BYTES]) != content[-_DIGEST_BYTES:]:
-            raise UnusableBackup(f"{self._location.url}/{file.name} is missing, truncated or altered")
-        return LogReadResponse.FromString(content[:-_DIGEST_BYTES])
+            raise _UnusableFile(suspect, error) from error
 
 
 def _unix_ms(time: datetime) -> int:

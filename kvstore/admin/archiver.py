@@ -1,8 +1,13 @@
 """The archiver: copies a cluster's log and periodic backups into an archive (see `kvstore.admin.archive`).
 
-It polls the log like any client, so the cluster keeps nothing for it. If the slots that it needs were truncated, it
-reports a gap, follows the log from the present and takes a new base. Bases are taken in a thread, so that the log is
-followed meanwhile.
+It has three steps, which run in separate threads so that a slow one does not hold up the others:
+
+- `follow` polls the log like any client, so the cluster keeps nothing for it. If no node still has the slots that it
+  needs, there is a *gap*, and it follows the log from the present.
+- `reconcile` lists the archive, reads back the files that are new or changed, compares them with the cluster's history,
+  and asks restore's planner what they can restore. The metrics and all decisions come from its `Report`, never from a
+  memory of what was written (Honest reports).
+- `maintain` does what that report finds due: a base, pruning, or a *drill*, which is a trial restore.
 
 Only one archiver runs on an archive: a new one takes over if the manifest has stopped changing, and one that finds
 another's name in it exits. Two can overlap briefly, which is harmless, because a slot has the same value for both.
@@ -13,38 +18,86 @@ import logging
 import secrets
 import socket
 import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
-from threading import Event
-from typing import Final
+from functools import partial
+from itertools import pairwise
+from math import inf
+from threading import Event, Lock
+from typing import Any, Final, NamedTuple
 
 from kvclient import Client, KvError
 from kvproto.log_pb2 import LogReadResponse
+from prometheus_client.core import GaugeMetricFamily
+from prometheus_client.registry import Collector
 
-from kvstore.admin.archive import MANIFEST, File, Manifest, batch_time_ms, list_files
-from kvstore.admin.errors import AdminError
-from kvstore.admin.urls import Location, StorageUnavailable, temporary_file
-from kvstore.snapshot.stream import FrameDecoder, Summary
+from kvstore.admin.archive import (
+    MANIFEST,
+    Archive,
+    File,
+    Manifest,
+    Planner,
+    Span,
+    batch_time_ms,
+    check_base_name,
+    list_files,
+    read_segment,
+    runs_of,
+)
+from kvstore.admin.errors import AdminError, UnusableBackup
+from kvstore.admin.restore import verify_backup
+from kvstore.admin.urls import Location, StorageUnavailable, Version, temporary_file
+from kvstore.state.timeline import Run, last_run_below
 
 logger = logging.getLogger(__name__)
 
 _SEGMENT_BYTES: Final = 8 << 20
-_BASE_RETRY_S: Final = 5.0
 _PRESENT: Final = 2**63  # a slot beyond the log, to ask only for the node's position
+_RECONCILE_MIN_S, _RECONCILE_MAX_S = 5.0, 60.0
+_RETRY_MIN_S, _RETRY_MAX_S = 5.0, 900.0
+_CLOCK_TOLERANCE_MS: Final = 60_000  # a base from further in the future does not count as recent
+_READERS: Final = 8  # hide the latency of object storage
+_SMALL_BYTES: Final = 2 << 20  # larger segments are read one at a time, to bound the memory
 
 
-class Archiver:
-    """Keeps an archive up to date.
+class Report(NamedTuple):
+    """The result of a reconciliation. The default claims nothing, and stands in after one has failed."""
+
+    span: Span | None = None  # the newest, of files that have been read back
+    is_whole: bool = False  # whether `span` reaches the last slot that was copied
+    gap_count: int = 0
+    problems: tuple[str, ...] = ()
+    due: frozenset[str] = frozenset()  # of "base", "prune" and "drill"
+    oldest_kept: File | None = None  # the base that makes `expired` needless
+    expired: tuple[File, ...] = ()
+
+
+class _Verdict(NamedTuple):
+    """What reading a file showed. It holds for `version`, which is None if the file should be read again."""
+
+    version: Version | None
+    problem: str = ""
+    is_foreign: bool = False
+
+
+class _Tip(NamedTuple):
+    """The newest segment or start, and the last page that was read for it."""
+
+    file: File
+    page: LogReadResponse
+
+
+class Archiver(Collector):
+    """Keeps an archive up to date, and provides its metrics.
 
     Args:
         interval_s: Time between two segments.
         base_interval_s: Time between two bases.
         keep_s: How far back the archive must be able to restore.
+        drill_interval_s: Time between two drills; 0 for none.
         takeover_s: How long the manifest must stay unchanged before its owner counts as dead.
-
-    Attributes:
-        restorable_time_s: Unix time up to which the archive is known to be complete; 0 until it is.
-        gap_count: Number of gaps since the start.
+        clock: Monotonic seconds, for waits and retries. The three schedules follow the cluster's clock.
     """
 
     def __init__(
@@ -55,161 +108,399 @@ class Archiver:
         interval_s: float = 1.0,
         base_interval_s: float = 6 * 3600,
         keep_s: float = 48 * 3600,
+        drill_interval_s: float = 0.0,
         takeover_s: float = 15.0,
+        clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._client, self._location = client, location
-        self._interval_s, self._base_interval_s = interval_s, base_interval_s
-        self._keep_s, self._takeover_s = keep_s, takeover_s
-        self._name = f"{socket.gethostname()}/{secrets.token_hex(4)}"
-        self._manifest = Manifest(0, self._name, 0, 0, 0)
-        self._last: File | None = None  # the newest segment or start
-        self._base: File | None = None
-        self._start = 0  # the slot of the newest start; a base below it cannot be continued
-        self._backup: Future[File] | None = None
-        self._next_backup_at = 0.0
-        self.restorable_time_s = 0.0
-        self.gap_count = 0
+        self._client, self._location, self._clock = client, location, clock
+        self._interval_s, self._takeover_s = interval_s, takeover_s
+        self._base_interval_ms, self._keep_ms = base_interval_s * 1000, keep_s * 1000
+        self._drill_interval_ms = drill_interval_s * 1000
+        self._jobs = {"base": self._take_base, "prune": self._prune, "drill": self._drill}
+        self._manifest, self._manifest_lock = Manifest(), Lock()
+        self._tip: _Tip | None = None
+        self._verdicts: dict[File, _Verdict] = {}
+        self._reconcile_at, self._reconcile_lock = -inf, Lock()
+        self._retries: dict[str, tuple[float, float]] = {}  # by job: the earliest next attempt, and the wait after it
+        self.report = Report()
 
     def run(self, stop: Event, *, once: bool = False) -> None:
-        """Archive until `stop` is set or, with `once`, until the archive is up to date.
+        """Archive until `stop` is set or, with `once`, until the archive is up to date and nothing is due.
 
         Raises:
-            AdminError: If the archive belongs to another cluster or archiver.
+            AdminError: If the archive belongs to another cluster, history or archiver, or with `once` if a job other
+                than pruning fails.
             KvError: If the cluster fails at the start, or with `once`. Later failures are retried.
             StorageUnavailable: Likewise, for the archive.
         """
-        self._claim(stop)
-        backups = ThreadPoolExecutor(1)
+        self.claim(stop)
+        try:
+            if once:
+                self._run_once()
+            else:
+                self._run_until(stop)
+        finally:
+            with suppress(AdminError):
+                self._renew(owner="")
+
+    def _run_once(self) -> None:
+        for _ in range(2):  # the second round copies the slots up to a new base
+            while not self.follow():
+                pass
+            was_due = self.reconcile().due
+            if failed := self.maintain() - {"prune"}:
+                raise AdminError(f"the {min(failed)} failed")
+            if "base" not in was_due:
+                break
+        if not self.report.is_whole:
+            raise AdminError(f"{self._location.url} cannot restore the latest state")
+
+    def _run_until(self, stop: Event) -> None:
+        def attempt(step: Callable[[], object]) -> object:
+            try:
+                return step()
+            except (KvError, StorageUnavailable, OSError) as error:
+                logger.warning("will retry: %s", error)
+                return True
+
+        pool = ThreadPoolExecutor(2)
+        running: dict[object, Future[object]] = {}
         try:
             while not stop.is_set():
-                began = time.monotonic()
-                try:
-                    is_current = self._copy_log()
-                    self._renew()
-                    has_base = self._maintain_base(backups)
-                    if is_current and has_base:
-                        self.restorable_time_s = self._manifest.time_ms / 1000
-                        if once:
-                            return
-                except (KvError, StorageUnavailable, OSError) as error:
-                    if once:
-                        raise
-                    logger.warning("will retry: %s", error)
-                    is_current = True
-                    with suppress(StorageUnavailable):
-                        self._renew()
-                if is_current:
-                    stop.wait(began + self._interval_s - time.monotonic())
+                began = self._clock()
+                should_wait = attempt(self.follow)
+                for step, is_due in ((self.reconcile, began >= self._reconcile_at), (self.maintain, self.report.due)):
+                    if step in running and running[step].done():
+                        running.pop(step).result()
+                    if is_due and step not in running:
+                        running[step] = pool.submit(attempt, step)
+                if should_wait:
+                    stop.wait(began + self._interval_s - self._clock())
         finally:
-            backups.shutdown(wait=False)
-            with suppress(AdminError):
-                self._renew(release=True)
+            pool.shutdown(wait=False)  # its threads end at their next `_check_running`
 
-    def _claim(self, stop: Event) -> None:
-        cluster_id = self._client.maintenance.read_log(_PRESENT).header.cluster_id
-        manifest = Manifest.read(self._location)
-        if manifest is not None:
-            self._check_cluster(manifest.cluster_id, cluster_id)
-            if manifest.owner:
-                logger.info("waiting up to %g s to see whether %s still runs", self._takeover_s, manifest.owner)
-                deadline = time.monotonic() + self._takeover_s
-                while time.monotonic() < deadline:
-                    if stop.wait(self._interval_s) or Manifest.read(self._location) != manifest:
-                        raise self._in_use(manifest)
-        files = list_files(self._location)
-        self._last = max((file for file in files if file.kind != "base"), key=lambda file: file.end, default=None)
-        self._base = next((file for file in reversed(files) if file.kind == "base"), None)
-        self._start = max((file.end for file in files if file.kind == "start"), default=0)
-        if manifest is None and self._last is not None:
-            self._check_cluster(self._cluster_of(self._last), cluster_id)
-        for name in self._location.names():
-            if name.endswith(".part") and name.partition(".")[0].replace("-", "").isdigit():  # left by a crash
-                self._location.delete(name)
-        self._manifest = (manifest or self._manifest)._replace(cluster_id=cluster_id, owner=self._name)
+    def collect(self) -> Iterator[GaugeMetricFamily]:
+        """Yield the metrics."""
+        report, span = self.report, self.report.span or Span([])
+        for name, description, value in (
+            ("restorable_timestamp_seconds", "The latest time that can be restored.", span.until_ms / 1000),
+            ("oldest_timestamp_seconds", "Every time since this one can be restored.", span.since_ms / 1000),
+            ("keep_seconds", "How far back a restore should be possible.", self._keep_ms / 1000),
+            ("gaps", "Periods that cannot be restored.", report.gap_count),
+            ("problems", "Files that are missing, damaged or foreign.", len(report.problems)),
+            ("drill_timestamp_seconds", "The time of the last successful drill.", self._manifest.drill_ms / 1000),
+        ):
+            yield GaugeMetricFamily(f"kvstore_archive_{name}", description, value)
+        due = GaugeMetricFamily("kvstore_archive_due", "1 while this task is due and not done.", labels=["task"])
+        for job in self._jobs:
+            due.add_metric([job], job in report.due)
+        yield due
+
+    # Owning the archive
+
+    def claim(self, stop: Event) -> None:
+        """Become the archive's owner, and find where its log ends. This precedes all other steps."""
+        manifest = Manifest.read(self._location, logger.warning)
+        if manifest is not None and manifest.owner:
+            logger.info("waiting up to %g s to see whether %s still runs", self._takeover_s, manifest.owner)
+            deadline = self._clock() + self._takeover_s
+            while self._clock() < deadline:
+                if stop.wait(self._interval_s) or Manifest.read(self._location, logger.warning) != manifest:
+                    raise self._in_use(manifest)
+        manifest = manifest or Manifest()
+        for file in sorted(list_files(self._location), key=lambda file: -file.end):
+            if file.kind != "base" and file.name not in manifest.foreign:
+                with suppress(UnusableBackup):
+                    self._tip = _Tip(file, read_segment(self._location, file, manifest.cluster_id))
+                    manifest = manifest._replace(cluster_id=self._tip.page.header.cluster_id)
+                    break
+        self._manifest = manifest
+        cluster_id = self._read_log(_PRESENT).header.cluster_id
+        with suppress(StorageUnavailable):
+            for name in self._location.versions():  # delete what a crash has left
+                if name.endswith(".part") and (name.startswith(MANIFEST) or name[:16].isdigit()):
+                    self._location.delete(name)
+        self._manifest = manifest._replace(
+            cluster_id=cluster_id, owner=f"{socket.gethostname()}/{secrets.token_hex(4)}"
+        )
         self._location.write(MANIFEST, json.dumps(self._manifest._asdict()).encode())
 
-    def _cluster_of(self, file: File) -> int:
-        content = self._location.read(file.name) or b""
-        return LogReadResponse.FromString(content[: -len(file.digest(b""))]).header.cluster_id
-
-    def _check_cluster(self, archived: int, actual: int) -> None:
-        if archived != actual:
-            raise AdminError(f"{self._location.url} archives cluster {archived:x}, not {actual:x}; use another URL")
+    def _renew(self, **changes: Any) -> None:
+        """Write the manifest. If the stored one is not the last that was written, the other files may be gone too."""
+        with self._manifest_lock:
+            last = self._manifest
+            self._manifest = last._replace(renewals=last.renewals + 1, **changes)
+            stored = Manifest.read(self._location, logger.warning)
+            if stored != last:
+                self._reconcile_at = -inf
+            if stored is not None:
+                self._check_cluster(stored.cluster_id, last.cluster_id)
+                if stored.owner not in ("", last.owner):
+                    raise self._in_use(stored)
+            self._location.write(MANIFEST, json.dumps(self._manifest._asdict()).encode())
 
     def _in_use(self, manifest: Manifest) -> AdminError:
         return AdminError(f"the archiver {manifest.owner} writes to {self._location.url}; stop it or use another URL")
 
-    def _renew(self, *, release: bool = False) -> None:
-        if (stored := Manifest.read(self._location)) is not None and stored.owner != self._name:
-            raise self._in_use(stored)
-        self._manifest = self._manifest._replace(renewals=self._manifest.renewals + 1)
-        manifest = self._manifest._replace(owner="") if release else self._manifest
-        self._location.write(MANIFEST, json.dumps(manifest._asdict()).encode())
+    def _check_cluster(self, archived: int, actual: int) -> None:
+        if archived not in (0, actual):
+            raise AdminError(f"{self._location.url} archives cluster {archived:x}, not {actual:x}; use another URL")
 
-    def _copy_log(self) -> bool:
+    def _check_running(self, *_progress: int) -> None:
+        if not self._manifest.owner:
+            raise AdminError("the archiver is stopping")
+
+    def _read_log(self, first_slot: int) -> LogReadResponse:
+        """Return a page, or raise `AdminError` unless the cluster's history includes everything copied so far."""
+        tip, manifest = self._tip, self._manifest  # before the call, which is linearizable
+        page = self._client.maintenance.read_log(first_slot)
+        self._check_cluster(manifest.cluster_id, page.header.cluster_id)
+        has_diverged = tip is not None and (
+            not _is_in_history(tip.file.end, runs_of(tip.page), page)
+            or (tip.page.applied_end == page.applied_end and tip.page.state_hash != page.state_hash)
+        )
+        if has_diverged or manifest.end > page.applied_end:
+            raise AdminError(
+                f"{self._location.url} has writes{f' up to {tip.file.moment}' if tip else ''} that the cluster, now at "
+                f"revision {page.header.revision}, has lost: was its disk reverted to a copy? Restore the archive to "
+                "get them back, or use another URL to archive the cluster as it is"
+            )
+        return page
+
+    # Following the log
+
+    def follow(self) -> bool:
         """Write the next segment, if there are new slots. Return whether it reaches the end of the log."""
-        last, segment, size_bytes = self._last, LogReadResponse(), 0
+        try:
+            tip = self._tip = self._copy_log()
+        except (KvError, StorageUnavailable):
+            self._renew()  # or another archiver would take this one for dead
+            raise
+        is_current = tip.file.end >= tip.page.applied_end
+        changes = {"time_ms": tip.page.time_ms} if is_current else {}
+        self._renew(end=max(tip.file.end, self._manifest.end), **changes)
+        return is_current
+
+    def _copy_log(self) -> _Tip:
+        last, segment, size_bytes = self._tip and self._tip.file, LogReadResponse(), 0
         first = _PRESENT if last is None else last.end
         while True:
-            page = self._client.maintenance.read_log(first + len(segment.values))
-            self._check_cluster(self._manifest.cluster_id, page.header.cluster_id)
+            page = self._read_log(first + len(segment.values))
             if last is None or (page.is_truncated and not segment.values):
-                self._write(File(page.applied_end, page.applied_end, page.header.revision, page.time_ms, "start"), page)
-                self._start = page.applied_end
                 if last is not None:
-                    self.gap_count += 1
-                    logger.error("gap after %s: the cluster has truncated its log; taking a new base", last.moment)
-                return False
+                    logger.error("gap after %s: all nodes have truncated their logs; taking a new base", last.moment)
+                    self._reconcile_at = -inf
+                end = page.applied_end
+                return self._write(File(end, end, page.header.revision, page.time_ms, "start"), page)
+            segment.ClearField("runs")
             segment.MergeFrom(page)
             size_bytes += page.ByteSize()
             end = first + len(segment.values)
             if end >= page.applied_end or size_bytes >= _SEGMENT_BYTES or not page.values:
                 break
-        is_current = end >= page.applied_end
-        if segment.values:
-            revision = page.header.revision if is_current else last.revision
-            time_ms = page.time_ms if is_current else max(last.time_ms, *map(batch_time_ms, segment.values))
-            self._write(File(first, end, revision, time_ms, "log"), segment)
-        if is_current:
-            self._manifest = self._manifest._replace(time_ms=page.time_ms)
-        return is_current
+        if not segment.values:
+            return _Tip(last, page)
+        if end >= page.applied_end:
+            return self._write(File(first, end, page.header.revision, page.time_ms, "log"), segment)
+        time_ms = max(last.time_ms, *map(batch_time_ms, segment.values))
+        return self._write(File(first, end, last.revision, time_ms, "log"), segment)
 
-    def _write(self, file: File, segment: LogReadResponse) -> None:
+    def _write(self, file: File, segment: LogReadResponse) -> _Tip:
+        run = last_run_below(runs_of(segment), file.end)  # one is enough to identify the history
+        segment.ClearField("runs")
+        if run is not None:
+            segment.runs.add(first_slot=run.first_slot, digest=run.digest)
         content = segment.SerializeToString()
         self._location.write(file.name, content + file.digest(content))
-        self._last, self._manifest = file, self._manifest._replace(end=file.end)
+        return _Tip(file, segment)
 
-    def _maintain_base(self, backups: ThreadPoolExecutor) -> bool:
-        """Collect a finished base, and begin one if it is due. Return whether the log continues a base."""
-        if self._backup is not None and self._backup.done():
-            backup, self._backup = self._backup, None
-            self._next_backup_at = time.monotonic() + (_BASE_RETRY_S if backup.exception() else 0)
-            self._base = backup.result()
-        base = self._base if self._base is not None and self._base.end >= self._start else None
-        is_due = base is None or self._manifest.time_ms - base.time_ms >= self._base_interval_s * 1000
-        if is_due and self._backup is None and time.monotonic() >= self._next_backup_at:
-            self._backup = backups.submit(self._take_base)
-        return base is not None
+    # Reconciling
 
-    def _take_base(self) -> File:
+    def reconcile(self) -> Report:
+        """Find out what the archive can restore and what is due, log new problems, and publish that as `report`."""
+        with self._reconcile_lock:
+            began, self._reconcile_at, report = self._clock(), inf, Report()
+            try:
+                report = self._survey()
+            finally:
+                previous, self.report, now = self.report, report, self._clock()
+                wait_s = min(max(10 * (now - began), _RECONCILE_MIN_S), _RECONCILE_MAX_S)  # a long listing is costly
+                self._reconcile_at = min(self._reconcile_at, now + wait_s)
+            for problem in sorted({*report.problems} - {*previous.problems}):
+                logger.warning("%s", problem)
+            if previous.is_whole and not report.is_whole:
+                logger.error("%s can no longer restore the latest state, and needs a new base", self._location.url)
+            if report.is_whole:
+                for job in self._jobs.keys() - report.due:
+                    self._retries.pop(job, None)
+            return report
+
+    def _survey(self) -> Report:
+        # In this order, the manifest promises no file that the listing lacks, and no file is ahead of `present`.
+        manifest = Manifest.read(self._location, logger.warning)
+        versions = list_files(self._location)
+        present, url = self._read_log(_PRESENT), self._location.url
+        if manifest is None or manifest.cluster_id != present.header.cluster_id:
+            return Report(problems=(f"{url} has lost its {MANIFEST}; was it emptied or unmounted?",))
+        verdicts = self._read_back(versions, present, manifest)
+        foreign = " ".join(file.name for file in versions if file in verdicts and verdicts[file].is_foreign)
+        if foreign != manifest.foreign:
+            self._renew(foreign=foreign)
+        problems = {file: f"{verdict.problem}; ignoring it" for file, verdict in verdicts.items() if verdict.problem}
+        # Later files were written during the listing, or are bases that the next segment will reach.
+        files = [file for file in versions if file not in problems and file.end <= manifest.end]
+        planner = Planner(url, files, manifest)
+        span = next(reversed(Planner(url, [file for file in files if file in verdicts], manifest).spans), None)
+        is_whole = span is not None and not span.missing
+        bases = [file for file in verdicts if file.kind == "base" and file.end > manifest.end and file not in problems]
+        bases += span.bases if span and is_whole else []
+        oldest_kept = self._choose_oldest_kept(planner.bases, present.time_ms) if is_whole else None
+        expired = [
+            file
+            for file in sorted(versions, key=lambda file: file.kind != "base")  # bases first, so a crash leaves no hole
+            if oldest_kept and (file < oldest_kept if file.kind == "base" else file.end < oldest_kept.end)
+            if file.name not in foreign
+        ]
+        due = {
+            "base": not any(-_CLOCK_TOLERANCE_MS < present.time_ms - b.time_ms < self._base_interval_ms for b in bases),
+            "prune": bool(expired),
+            "drill": is_whole and 0 < self._drill_interval_ms <= abs(present.time_ms - self._manifest.drill_ms),
+        }
+        return Report(
+            span=span,
+            is_whole=is_whole,
+            gap_count=max(len(planner.spans) - 1, 0),
+            problems=(*problems.values(), *(each.missing for each in planner.spans if each.missing)),
+            due=frozenset(job for job, is_due in due.items() if is_due),
+            oldest_kept=oldest_kept,
+            expired=tuple(expired),
+        )
+
+    def _read_back(
+        self, versions: dict[File, Version], present: LogReadResponse, manifest: Manifest
+    ) -> dict[File, _Verdict]:
+        """Read the files that are new or changed, newest first, and return the verdicts on all that have been read.
+
+        Each call goes back only one intact base further than the last, so a start need not read the whole archive.
+        """
+        verdicts = {file: known for file, known in self._verdicts.items() if known.version == versions.get(file, ())}
+        read_end = min((f.end for f, known in verdicts.items() if f.kind == "base" and not known.problem), default=inf)
+
+        def read(files: Iterable[File]) -> None:
+            unread = {file: versions[file] for file in files if file not in verdicts}
+            is_small = all(version.size_bytes < _SMALL_BYTES for file, version in unread.items() if file.kind != "base")
+            with ThreadPoolExecutor(_READERS if is_small else 1) as pool:
+                found = pool.map(partial(self._judge, present), unread, unread.values())
+                verdicts.update(zip(unread, found, strict=True))
+
+        read(file for file, version in versions.items() if not version.size_bytes or file.name in manifest.foreign)
+        for base in [file for file in reversed(versions) if file.kind == "base"]:
+            read(file for file in versions if file == base or (file.kind != "base" and file.end >= base.end))
+            if not verdicts[base].problem and base.end < read_end and base.end <= manifest.end:
+                break
+        else:
+            read(versions)
+        self._verdicts = verdicts
+        return verdicts
+
+    def _judge(self, present: LogReadResponse, file: File, version: Version | None) -> _Verdict:
+        self._check_running()
+        try:
+            if file.kind == "base":
+                with self._location.fetched(file.name) as path:
+                    state, runs, _ = verify_backup(path)
+                check_base_name(
+                    self._location, file, end=state.applied_end, revision=state.revision, time_ms=state.time_ms
+                )
+            else:
+                runs = runs_of(read_segment(self._location, file, present.header.cluster_id))
+        except UnusableBackup as error:
+            return _Verdict(version, str(error))
+        except (StorageUnavailable, OSError) as error:
+            return _Verdict(None, str(error), is_foreign=file.name in self._manifest.foreign)
+        if _is_in_history(file.end, runs, present):
+            return _Verdict(version)
+        return _Verdict(version, f"{self._location.describe(file.name)} is not from this cluster's history", True)
+
+    def _choose_oldest_kept(self, bases: Sequence[File], now_ms: int) -> File | None:
+        """Return the newest base that is old enough to begin the window, both by the clock and by the later bases.
+
+        A clock that jumps makes one step between two bases look long. So no step counts for more than the interval
+        between bases, and the longest does not count at all.
+        """
+        limit_ms = self._base_interval_ms
+        age_ms = longest_ms = 0.0
+        for later, base in pairwise([*bases[-1:], *reversed(bases)]):
+            step_ms = min(max(later.time_ms - base.time_ms, -limit_ms), limit_ms)
+            age_ms, longest_ms = age_ms + step_ms, max(longest_ms, step_ms)
+            if min(age_ms - longest_ms, now_ms - base.time_ms) >= self._keep_ms:
+                return base
+        return None
+
+    # Doing what is due
+
+    def maintain(self) -> set[str]:
+        """Run the jobs that are due, reconcile after each, and return the names of those that failed.
+
+        A job that stays due, whether or not it seemed to succeed, is repeated less and less often.
+        """
+        failed = set()
+        for name, job in self._jobs.items():
+            ready_at, wait_s = self._retries.get(name, (-inf, _RETRY_MIN_S))
+            if name in self.report.due and self._clock() >= ready_at:
+                try:
+                    job()
+                except (KvError, AdminError, OSError) as error:
+                    logger.warning("the %s failed: %s", name, error)
+                    failed.add(name)
+                self._retries[name] = (self._clock() + wait_s, min(2 * wait_s, _RETRY_MAX_S))
+                self.reconcile()
+        return failed
+
+    def _take_base(self) -> None:
         with temporary_file() as path:
             self._client.maintenance.snapshot(path)
-            # A backup does not name its cluster, so check that the endpoints still lead to ours.
-            present = self._client.maintenance.read_log(_PRESENT)
-            self._check_cluster(self._manifest.cluster_id, present.header.cluster_id)
-            with path.open("rb") as file:
-                summary = Summary.decode(next(FrameDecoder().feed(file.read(4096))).payload)
-            base = File(summary.applied_end, summary.applied_end, summary.revision, present.time_ms, "base")
+            present = self._read_log(_PRESENT)  # which also checks that the endpoints still lead to our cluster
+            state = verify_backup(path).progress
+            time_ms = max(present.time_ms, state.time_ms)
+            base = File(state.applied_end, state.applied_end, state.revision, time_ms, "base")
             self._location.write(base.name, path)
         logger.info("saved a base at %s", base.moment)
-        prune(self._location, before_ms=base.time_ms - round(self._keep_s * 1000))
-        return base
+
+    def _prune(self) -> None:
+        report = self.report
+        if (base := report.oldest_kept) is None:
+            return
+        # Read it again, however recently that was done: it is about to become the only way into its period.
+        if problem := self._judge(self._read_log(_PRESENT), base, None).problem:
+            self._read_again([base])
+            raise UnusableBackup(problem)
+        for file in report.expired:
+            self._check_running()
+            self._location.delete(file.name)
+
+    def _drill(self) -> None:
+        if (tip := self._tip) is None or tip.file.end != tip.page.applied_end:
+            raise AdminError("the archiver has not caught up with the cluster")
+        archive = Archive(self._location, logger.warning, end=tip.file.end)
+        try:
+            with temporary_file() as data_dir:
+                summary, _ = archive.restore(None, data_dir, progress=self._check_running)
+        finally:
+            self._read_again(archive.ignored)
+        if summary.state_hash != tip.page.state_hash:
+            raise AdminError(f"restoring {tip.file.moment} does not give the cluster's state hash")
+        logger.info("a drill restored %s, with the cluster's state hash", tip.file.moment)
+        self._renew(drill_ms=tip.page.time_ms)
+
+    def _read_again(self, files: Iterable[File]) -> None:
+        """Make reconciling look at files that have decayed, although their listing may be the same."""
+        with self._reconcile_lock:
+            for file in files:
+                self._verdicts.pop(file, None)
 
 
-def prune(location: Location, *, before_ms: int) -> None:
-    """Delete the files that only moments before `before_ms` need. Bases go first, so a crash leaves no hole."""
-    files = list_files(location)
-    if old_bases := [file for file in files if file.kind == "base" and file.time_ms <= before_ms]:
-        oldest_kept = old_bases[-1]
-        for file in old_bases[:-1] + [file for file in files if file.kind != "base" and file.end < oldest_kept.end]:
-            location.delete(file.name)
+def _is_in_history(end: int, runs: Sequence[Run], present: LogReadResponse) -> bool:
+    """Return whether the slots below `end` with these runs are the cluster's, as far as both sides can tell."""
+    ours, theirs = last_run_below(runs, end), last_run_below(runs_of(present), end)
+    return end <= present.applied_end and (ours is None or theirs is None or ours == theirs)

@@ -12,7 +12,8 @@ from ssl import SSLContext
 from typing import Final, NamedTuple
 from urllib.request import HTTPSHandler, ProxyHandler, build_opener
 
-from kvclient import EndpointStatus, Member
+from kvclient import Client, EndpointStatus, KvError, Member
+from kvclient.keys import to_printable
 from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.samples import Sample
 
@@ -27,6 +28,7 @@ class Finding(NamedTuple):
 
     problem: str
     remedy: str
+    is_about_space: bool = False
 
 
 @dataclass(slots=True)
@@ -92,8 +94,24 @@ def diagnose(nodes: Sequence[NodeReport], members: Sequence[Member]) -> Iterator
             f"peers are not authenticated: --peer-tls-mode is {_list_by_node(optional)}",
             "move all nodes to prefer, and then to require",
         )
+    is_plaintext = "off" in settings["--peer-tls-mode"].values()
+    if is_plaintext and any(node.value("kvstore_auth_enabled") for node in nodes):
+        yield Finding(
+            "authentication is enabled, but peers use no TLS: whoever reaches a peer port can read and change all data",
+            "give the nodes certificates, and move --peer-tls-mode through allow and prefer to require",
+        )
     for node in nodes:
-        yield from (Finding(f"{node.endpoint}: {problem}", remedy) for problem, remedy in _diagnose_node(node))
+        yield from (found._replace(problem=f"{node.endpoint}: {found.problem}") for found in _diagnose_node(node))
+
+
+def describe_largest_prefixes(client: Client) -> str:
+    """Name the keys that take the most space. This is for the terminal only, since a bundle holds no keys."""
+    try:
+        largest = client.maintenance.usage()[:3]
+    except KvError as error:
+        return f"to see which keys take the space, run kv-client usage as root, with a long --timeout ({error})"
+    lines = (f"{to_printable(u.prefix)}: {u.live_bytes:,} bytes live, {u.history_bytes:,} of history" for u in largest)
+    return "\n  ".join(("the largest prefixes, which kv-client usage PREFIX breaks down:", *lines))
 
 
 def _is_endpoint_of(member: Member, node: NodeReport) -> bool:
@@ -107,17 +125,19 @@ def _list_by_node(values: Mapping[int, str]) -> str:
     return ", ".join(f"{value} on node {member_id}" for member_id, value in sorted(values.items()))
 
 
-def _diagnose_node(node: NodeReport) -> Iterator[tuple[str, str]]:
+def _diagnose_node(node: NodeReport) -> Iterator[Finding]:
     if node.error:
-        yield node.error, "check that the node runs, its address, and the TLS and user options"
+        yield Finding(node.error, "check that the node runs, its address, and the TLS and user options")
         return
     if not node.leader:
-        yield "it has no leader", "start a majority of the voters, and check the peer ports"
+        yield Finding("it has no leader", "start a majority of the voters, and check the peer ports")
     if abs(node.clock_offset_s) > _CLOCK_OFFSET_MAX_S:
-        yield f"its clock is {node.clock_offset_s:+.1f} s from this machine's", "run NTP on both"
+        yield Finding(f"its clock is {node.clock_offset_s:+.1f} s from this machine's", "run NTP on both")
     syncs = node.value("etcd_disk_wal_fsync_duration_seconds_count")
     if syncs and (mean_s := node.value("etcd_disk_wal_fsync_duration_seconds_sum") / syncs) > _SYNC_MEAN_MAX_S:
-        yield f"a log sync takes {mean_s * 1000:.0f} ms on average", "give the data directory an SSD of its own"
+        yield Finding(
+            f"a log sync takes {mean_s * 1000:.0f} ms on average", "give the data directory an SSD of its own"
+        )
     for name, used, quota, flag in (
         (
             "database",
@@ -129,14 +149,15 @@ def _diagnose_node(node: NodeReport) -> Iterator[tuple[str, str]]:
     ):
         if node.value(used) > _QUOTA_FRACTION_MAX * node.value(quota):
             problem = f"the {name} is at {node.value(used) / node.value(quota):.0%} of its quota"
-            yield problem, f"delete keys and compact, or raise {flag}"
+            yield Finding(problem, f"delete keys and compact, or raise {flag}", is_about_space=True)
     free_bytes = node.value("kvstore_disk_free_bytes")
     if free_bytes < 2 * node.value("kvstore_disk_free_min_bytes") + node.value("etcd_mvcc_db_total_size_in_bytes"):
-        yield f"only {free_bytes / 2**20:.0f} MiB of disk space are free", "free space, or enlarge the volume"
+        yield Finding(f"only {free_bytes / 2**20:.0f} MiB of disk space are free", "free space, or enlarge the volume")
     for sample in node.samples:
         labels, left_s = sample.labels, sample.value - time.time()
         if sample.name == "kvstore_alarm_active" and sample.value:
-            yield f"the {labels['alarm']} alarm is active", "remove the cause that the node's log names, then disarm it"
+            remedy = "remove the cause that the node's log names, then disarm it"
+            yield Finding(f"the {labels['alarm']} alarm is active", remedy, is_about_space=labels["alarm"] == "NOSPACE")
         elif sample.name == "kvstore_tls_certificate_expiry_timestamp_seconds" and left_s < _EXPIRY_MIN_S:
             name = f"the {labels['certificate']} certificate of the {labels['port']} port"
-            yield f"{name} has {max(0, left_s) / 86400:.0f} days left", "replace the file; the node reloads it"
+            yield Finding(f"{name} has {max(0, left_s) / 86400:.0f} days left", "replace the file; the node reloads it")

@@ -17,17 +17,28 @@ from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import BinaryIO, Final
+from typing import BinaryIO, Final, NamedTuple
 
 from kvstore.admin.errors import AdminError, UnusableBackup
 from kvstore.api.maintenance import BackupTrailer
-from kvstore.snapshot.stream import FrameDecoder, FrameKind, InvalidSnapshot, SnapshotReader, SnapshotWriter
+from kvstore.snapshot.stream import (
+    Frame,
+    FrameDecoder,
+    FrameKind,
+    InvalidSnapshot,
+    SnapshotReader,
+    SnapshotWriter,
+    open_frame,
+)
 from kvstore.state import Store, open_state
 from kvstore.state.database.connection import create_scratch_state
+from kvstore.state.database.schema import Progress, check_untrusted_schema, read_progress
+from kvstore.state.database.tables import RUNS
 from kvstore.state.database.verification import Verification
-from kvstore.state.errors import StateUnusable
+from kvstore.state.errors import StateCorrupt, StateFull, StateUnusable, UnknownCommand
 from kvstore.state.limits import StateLimits
-from kvstore.state.restore import prepare_for_restore
+from kvstore.state.restore import describe_restored_backup, prepare_for_restore
+from kvstore.state.timeline import Run, last_run_below
 from kvstore.state.validation import Interval
 from kvstore.storage.directory import DataDirectory, open_state_read_only, sync_directory
 from kvstore.storage.errors import OlderFormat
@@ -40,6 +51,7 @@ _BBOLT_MAGIC: Final = (0xED0CDAED).to_bytes(4, "little")  # identifies etcd's da
 _BBOLT_MAGIC_OFFSET: Final = 16
 _CHUNK_BYTES: Final = 1 << 20
 _REVISION_MAX: Final = 1 << 62  # the limit for --bump-revision's result; leaves half of int64 for later writes
+_DAMAGE: Final = (InvalidSnapshot, StateUnusable, sqlite3.Error, UnicodeDecodeError)  # SQLite may quote a bad schema
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -49,6 +61,38 @@ class RestoreSummary:
     revision: int
     keys: int
     sha256_prefix: str  # the first 16 hex digits of the backup's SHA-256
+    state_hash: bytes
+
+
+class BackupIdentity(NamedTuple):
+    """The point in a cluster's history that a backup holds."""
+
+    progress: Progress
+    runs: tuple[Run, ...]
+    restored_from: str
+
+    def continues(self, older: "BackupIdentity") -> bool:
+        """Return whether the same cluster is known to have passed through `older` on its way here."""
+        end = older.progress.applied_end
+        is_same_history = last_run_below(self.runs, end) == last_run_below(older.runs, end)
+        return is_same_history and end <= self.progress.applied_end and self.restored_from == older.restored_from
+
+
+def verify_backup(backup: Path) -> BackupIdentity:
+    """Check a backup's checksums and structure without restoring it, or raise `UnusableBackup` or `OSError`."""
+    identity = None
+    try:
+        with backup.open("rb") as source:
+            for frame in _read_frames(source, hashlib.sha256(), lambda _bytes: None):
+                if frame.kind is FrameKind.TABLES:
+                    with closing(open_frame(frame.payload)) as tables:
+                        runs = tuple(Run(slot, digest) for slot, _, digest in RUNS.read(tables, "ORDER BY first_slot"))
+                        identity = BackupIdentity(read_progress(tables), runs, describe_restored_backup(tables))
+    except _DAMAGE as error:
+        raise UnusableBackup(f"{backup} is not a valid backup: {error}") from error
+    if identity is None:
+        raise UnusableBackup(f"{backup} is not a valid backup: it has no tables")
+    return identity
 
 
 def restore(
@@ -89,18 +133,17 @@ def restore(
         with backup.open("rb") as source:
             sha256_prefix = _extract_database(source, incoming, backup, progress)
         with closing(sqlite3.connect(incoming)) as connection:
-            if not connection.execute("SELECT 1 FROM sqlite_master").fetchall():  # `Store` accepts an empty file
-                raise UnusableBackup(f"{backup} is not a valid backup: it is empty; use another one")
+            _check_database(connection)
         with closing(open_state(incoming)) as connection:
-            if (page_error := find_page_error(connection, with_indexes=True)) is not None:
-                raise UnusableBackup(f"{backup} is corrupt: {page_error}")
             store = Store(connection)
             verify_rows(incoming)
             if replay is not None:
                 replay(store)
                 sha256_prefix = hashlib.sha256(b"%d %b" % (store.revision, store.state_hash)).hexdigest()[:16]
             keys = store.key_index.count(Interval(b"", None))  # all keys
-            summary = RestoreSummary(revision=store.revision, keys=keys, sha256_prefix=sha256_prefix)
+            summary = RestoreSummary(
+                revision=store.revision, keys=keys, sha256_prefix=sha256_prefix, state_hash=store.state_hash
+            )
             options = _apply_revision_options(store, bump_revision, mark_compacted=mark_compacted)
             # Remove the data that belongs to the old cluster, such as its members.
             # Nodes compare `origin` at bootstrap, to check that they restored the same backup with the same options.
@@ -113,7 +156,11 @@ def restore(
         sync_directory(data_dir)
     except OSError as error:
         raise AdminError(f"cannot restore {backup} into {data_dir}: {error.strerror or error}") from error
-    except (sqlite3.Error, StateUnusable, UnicodeDecodeError) as error:  # SQLite's message may quote a damaged schema
+    except (*_DAMAGE, UnknownCommand) as error:
+        cause = error if isinstance(error, sqlite3.Error) else error.__cause__
+        is_disk = getattr(cause, "sqlite_errorcode", 0) & 0xFF in (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR)
+        if is_disk or isinstance(error, StateFull | UnknownCommand):  # another backup would fare no better
+            raise AdminError(f"cannot restore into {data_dir}: {error}") from error
         raise UnusableBackup(f"{backup} is not a valid backup: {error}") from error
     finally:
         shutil.rmtree(scratch, ignore_errors=True)
@@ -167,30 +214,49 @@ def _extract_database(source: BinaryIO, target: Path, backup: Path, progress: Ca
             f"{backup} is an etcd snapshot, which kvstore cannot read; restore it with etcdutl, start etcd on the "
             "result, and copy that with `kv-admin import-etcd`"
         )
-    is_snapshot = os.pread(source.fileno(), len(SNAPSHOT_MAGIC), 0) == SNAPSHOT_MAGIC
-    size = os.fstat(source.fileno()).st_size - (_DIGEST_BYTES if is_snapshot else 0)
     digest = hashlib.sha256()
-
-    def read_chunks() -> Iterator[bytes]:
-        while chunk := source.read(max(0, min(_CHUNK_BYTES, size - source.tell()))):
-            digest.update(chunk)
-            yield chunk
-            progress(len(chunk))
-
-    if not is_snapshot:
+    if os.pread(source.fileno(), len(SNAPSHOT_MAGIC), 0) == SNAPSHOT_MAGIC:
+        with closing(create_scratch_state(target)) as connection:
+            writer = SnapshotWriter(connection, StateLimits(), with_index=False)
+            for frame in _read_frames(source, digest, progress):
+                writer.write(frame)
+    else:
         with target.open("xb") as file:
-            file.writelines(read_chunks())
-        return digest.hexdigest()[:16]
-    with closing(create_scratch_state(target)) as connection:
-        decoder, writer = FrameDecoder(), SnapshotWriter(connection, StateLimits(), with_index=False)
-        try:
-            for chunk in read_chunks():
-                for frame in decoder.feed(chunk):
-                    writer.write(frame)
-        except InvalidSnapshot as error:
-            raise UnusableBackup(f"{backup} is corrupt: {error}") from error
-    if (expected := source.read()) != digest.digest():
-        raise UnusableBackup(f"{backup} is corrupt: its SHA-256 is {digest.hexdigest()}, expected {expected.hex()}")
-    if writer.index is None:
-        raise UnusableBackup(f"{backup} is incomplete; use another backup")
+            file.writelines(_read_chunks(source, digest, progress, trailer_bytes=0))
     return digest.hexdigest()[:16]
+
+
+def _read_chunks(
+    source: BinaryIO, digest: "hashlib._Hash", progress: Callable[[int], None], *, trailer_bytes: int
+) -> Iterator[bytes]:
+    size = os.fstat(source.fileno()).st_size - trailer_bytes
+    while chunk := source.read(max(0, min(_CHUNK_BYTES, size - source.tell()))):
+        digest.update(chunk)
+        yield chunk
+        progress(len(chunk))
+
+
+def _read_frames(source: BinaryIO, digest: "hashlib._Hash", progress: Callable[[int], None]) -> Iterator[Frame]:
+    """Yield a backup's frames, each safe to query, and then check its SHA-256. Raises one of `_DAMAGE`."""
+    decoder = FrameDecoder()
+    for chunk in _read_chunks(source, digest, progress, trailer_bytes=_DIGEST_BYTES):
+        for frame in decoder.feed(chunk):
+            if frame.kind in (FrameKind.TABLES, FrameKind.HISTORY):
+                if not frame.payload:
+                    raise InvalidSnapshot("a frame is empty")
+                with closing(open_frame(frame.payload)) as connection:
+                    _check_database(connection)
+            yield frame
+    if not decoder.has_ended:
+        raise InvalidSnapshot("it is incomplete")
+    if (expected := source.read()) != digest.digest():
+        raise InvalidSnapshot(f"it is corrupt: its SHA-256 is {digest.hexdigest()}, expected {expected.hex()}")
+
+
+def _check_database(connection: sqlite3.Connection) -> None:
+    """Raise `StateCorrupt` unless reading a database gives no more than the file holds. Rows could share pages."""
+    if not connection.execute("SELECT 1 FROM sqlite_master").fetchall():  # `Store` accepts an empty file
+        raise StateCorrupt("it is empty")
+    check_untrusted_schema(connection)
+    if (page_error := find_page_error(connection, with_indexes=True)) is not None:
+        raise StateCorrupt(page_error)

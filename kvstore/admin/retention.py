@@ -1,9 +1,12 @@
 """A directory of scheduled backups, named by their time in UTC. Files with other names are never touched."""
 
+from collections.abc import Callable
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
+from kvstore.admin.errors import UnusableBackup
+from kvstore.admin.restore import verify_backup
 from kvstore.storage.directory import sync_directory
 
 _PATTERN: Final = f"kvstore-{'[0-9]' * 8}T{'[0-9]' * 6}Z.db"
@@ -16,13 +19,23 @@ def prepare_backup_path(directory: Path) -> Path:
     return directory / f"kvstore-{datetime.now(UTC):%Y%m%dT%H%M%SZ}.db"
 
 
-def prune_backups(saved: Path, *, keep: int) -> list[Path]:
-    """Delete the oldest backups beside `saved` until `keep` remain.
+def prune_backups(saved: Path, *, keep: int, warn: Callable[[str], None]) -> list[Path]:
+    """Delete the oldest backups beside `saved` until `keep` remain, and return them.
 
-    `saved` itself always remains, even if its name is not the newest because the system clock was set back.
+    Only intact backups from which `saved` descends are counted or deleted, so a cluster that came back empty or rolled
+    back never displaces what could repair it. They are ordered by their place in the log, since a clock can be wrong.
     """
     sync_directory(saved.parent)  # the new backup must be durable before an old one is deleted
-    expired = sorted(set(saved.parent.glob(_PATTERN)) - {saved}, reverse=True)[keep - 1 :]
+    newest, ancestors = verify_backup(saved), []
+    for path in sorted(set(saved.parent.glob(_PATTERN)) - {saved}):
+        try:
+            if newest.continues(older := verify_backup(path)):
+                ancestors.append((older.progress.applied_end, path))
+            else:
+                warn(f"{path} is from another cluster, or from a history that this one has lost; it is never deleted")
+        except (UnusableBackup, OSError) as error:
+            warn(f"{error}; it is never deleted")
+    expired = [path for _, path in sorted(ancestors, reverse=True)[keep - 1 :]]
     for path in expired:
         path.unlink()
     return expired

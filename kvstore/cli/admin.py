@@ -22,7 +22,7 @@ from kvclient import Client, KvError, PermissionDenied
 from kvclient.cli.common import OUTPUT_FORMATS, ExitCode
 from kvclient.cli.credentials import CredentialOptions, credential_options
 from kvclient.history import format_time, parse_moment
-from prometheus_client import Gauge, start_http_server
+from prometheus_client import REGISTRY, start_http_server
 from rich.console import Console
 from rich.markup import escape
 from rich.progress import Progress
@@ -31,7 +31,7 @@ from rich.table import Table
 from kvstore.admin.archive import Archive
 from kvstore.admin.archiver import Archiver
 from kvstore.admin.check import check_log, check_state, copy_and_verify_log
-from kvstore.admin.doctor import Finding, diagnose, examine
+from kvstore.admin.doctor import Finding, describe_largest_prefixes, diagnose, examine
 from kvstore.admin.errors import AdminError, require_file
 from kvstore.admin.import_etcd import NOT_IMPORTED, import_etcd
 from kvstore.admin.log_dump import dump_records
@@ -40,7 +40,7 @@ from kvstore.admin.quorum_loss import SalvageSummary, force_new_cluster, salvage
 from kvstore.admin.rebuild import delete_state, reset_acceptor_log
 from kvstore.admin.restore import RestoreSummary, restore
 from kvstore.admin.retention import prepare_backup_path, prune_backups
-from kvstore.admin.urls import Location, fetched, is_local, saving_to
+from kvstore.admin.urls import Location, fetched, hide_secrets, is_local, saving_to
 from kvstore.api.auth.root_reset import schedule_root_password_reset
 from kvstore.cli.certs import certs
 from kvstore.cli.exit_status import NegativeResult, ReportingGroup
@@ -125,8 +125,8 @@ def doctor(*, endpoints: str, bundle: TextIO | None, timeout: float, credentials
     """Check a running cluster, and suggest remedies.
 
     ENDPOINTS are the client addresses of all nodes, by default $KV_ENDPOINTS. The checks cover failure tolerance,
-    releases, differing settings, clocks, sync latency, space, alarms and certificate expiry. The exit status is 1 if
-    there is a finding. The bundle has addresses, but no keys, values or secrets.
+    releases, differing settings, clocks, sync latency, space, alarms, peer TLS and certificate expiry. The exit status
+    is 1 if there is a finding. The bundle has addresses, but no keys, values or secrets.
     """
     with credentials.connect(Client, endpoints, timeout=timeout) as client:
         tls = None
@@ -143,9 +143,15 @@ def doctor(*, endpoints: str, bundle: TextIO | None, timeout: float, credentials
             # The cause may be a wrong password or address, so do not send the operator to recover from quorum loss.
             remedy = "resolve any findings below, then run this command again"
             findings = [Finding(f"cannot list the members: {error}", remedy), *diagnose(nodes, members)]
-    click.echo("\n".join(f"{problem}\n  remedy: {remedy}" for problem, remedy in findings) or "no problems found")
+        click.echo("\n".join(f"{each.problem}\n  remedy: {each.remedy}" for each in findings) or "no problems found")
+        if any(each.is_about_space for each in findings):
+            click.echo(describe_largest_prefixes(client))
     if bundle:
-        contents = {"findings": findings, "members": [*map(asdict, members)], "nodes": [*map(asdict, nodes)]}
+        contents = {
+            "findings": [each[:2] for each in findings],
+            "members": [*map(asdict, members)],
+            "nodes": [*map(asdict, nodes)],
+        }
         bundle.write(json.dumps(contents).replace("Infinity", "null"))
     click.get_current_context().exit(ExitCode.NEGATIVE_RESULT if findings else 0)
 
@@ -215,7 +221,7 @@ def sql(*, directory: Path, query: str | None, output: str) -> None:
     "--keep",
     type=click.IntRange(min=1),
     metavar="N",
-    help="PATH is a directory: save kvstore-TIME.db in it, then delete all but the newest N such files.",
+    help="PATH is a directory: save kvstore-TIME.db in it, then delete all but this cluster's newest N.",
 )
 @credential_options
 def backup(*, endpoints: str, path: str, keep: int | None, credentials: CredentialOptions) -> None:
@@ -225,15 +231,19 @@ def backup(*, endpoints: str, path: str, keep: int | None, credentials: Credenti
     this needs the role root.
     """
     if (is_local(path) and Path(path).is_dir()) != bool(keep):
-        raise click.UsageError(f"{path} must be an existing directory with --keep, and a file name without it")
+        raise click.UsageError(
+            f"{hide_secrets(path)} must be an existing directory with --keep, and a file name without it"
+        )
     target = str(prepare_backup_path(Path(path))) if keep else path
     with saving_to(target) as backup, credentials.connect(Client, endpoints) as client, _progress() as progress:
         task = progress.add_task(f"downloading from {endpoints}", total=None)
         size_bytes = client.maintenance.snapshot(
             backup, progress=lambda done, remaining: progress.update(task, completed=done, total=done + remaining)
         )
-    click.echo(f"saved {size_bytes} bytes to {'standard output' if path == '-' else target}", err=path == "-")
-    for old in prune_backups(backup, keep=keep) if keep else ():
+    click.echo(
+        f"saved {size_bytes} bytes to {'standard output' if path == '-' else hide_secrets(target)}", err=path == "-"
+    )
+    for old in prune_backups(backup, keep=keep, warn=_warn) if keep else ():
         click.echo(f"deleted {old}")
 
 
@@ -245,8 +255,14 @@ def backup(*, endpoints: str, path: str, keep: int | None, credentials: Credenti
 @click.argument("url")
 @click.option("--keep-hours", type=click.FloatRange(min=0), default=48, help="How far back a restore must be possible.")
 @click.option("--base-hours", type=click.FloatRange(min=0.001), default=6, help="Time between two full backups.")
+@click.option(
+    "--drill-hours",
+    type=click.FloatRange(min=0),
+    default=0,
+    help="Time between two trial restores into $TMPDIR, each compared with the cluster; 0 for none.",
+)
 @click.option("--metrics-port", type=click.IntRange(1, 65535), help="Serve Prometheus metrics on this port.")
-@click.option("--once", is_flag=True, help="Exit as soon as the archive is up to date.")
+@click.option("--once", is_flag=True, help="Bring the archive up to date, do whatever is due, and exit.")
 @credential_options
 def archive(
     *,
@@ -254,6 +270,7 @@ def archive(
     url: str,
     keep_hours: float,
     base_hours: float,
+    drill_hours: float,
     metrics_port: int | None,
     once: bool,
     credentials: CredentialOptions,
@@ -266,11 +283,16 @@ def archive(
     logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")
     logging.getLogger("kvstore").setLevel(logging.INFO)
     with credentials.connect(Client, endpoints) as client, contextlib.suppress(KeyboardInterrupt):
-        archiver = Archiver(client, Location(url), base_interval_s=base_hours * 3600, keep_s=keep_hours * 3600)
+        archiver = Archiver(
+            client,
+            Location(url),
+            base_interval_s=base_hours * 3600,
+            keep_s=keep_hours * 3600,
+            drill_interval_s=drill_hours * 3600,
+        )
         if metrics_port is not None:
-            restorable = Gauge("kvstore_archive_restorable_timestamp_seconds", "The archive is complete up to then.")
-            restorable.set_function(lambda: archiver.restorable_time_s)
-            Gauge("kvstore_archive_gaps", "Gaps since the archiver started.").set_function(lambda: archiver.gap_count)
+            REGISTRY.register(archiver)
+            click.get_current_context().call_on_close(partial(REGISTRY.unregister, archiver))
             try:
                 start_http_server(metrics_port)
             except OSError as error:
@@ -289,13 +311,16 @@ def spans(*, url: str, verify: bool) -> None:
 
     The exit status is 1 if a file is missing or, with --verify, damaged.
     """
-    archive = Archive(Location(url))
-    click.echo(archive.describe().replace("; ", "\ngap\n"))
-    problems = [span.missing for span in archive.spans if span.missing]
+    problems: list[str] = []
+    archive = Archive(Location(url), problems.append)
     if verify:
         with _progress() as progress:
             task = progress.add_task("replaying", total=None)
-            problems = archive.verify(lambda done, total: progress.update(task, completed=done, total=total))
+            archive.verify(lambda done, total: progress.update(task, completed=done, total=total))
+    planner = archive.planner()
+    problems += [f"{span.missing}; restore up to {span.files[-1].moment}" for span in planner.spans if span.missing]
+    if planner.spans or not problems:
+        click.echo(planner.describe().replace("; ", "\ngap\n"))
     if problems:
         raise NegativeResult("\n".join(problems))
 
@@ -396,14 +421,14 @@ def restore_command(
     options: dict[str, Any] = {"bump_revision": bump_revision, "mark_compacted": mark_compacted}
     if source != "-" and Location(source).is_directory():
         with _progress() as progress:
-            task = progress.add_task(f"restoring {escape(source)}", total=None)
-            summary, last = Archive(Location(source)).restore(
+            task = progress.add_task(f"restoring {escape(hide_secrets(source))}", total=None)
+            summary, last = Archive(Location(source), _warn).restore(
                 to, data_dir, progress=lambda done, total: progress.update(task, completed=done, total=total), **options
             )
         if not isinstance(to, int):
             click.echo(f"restored the state at {format_time(to or last.time_ms)}; use that as --to for other nodes")
     elif to is not None:
-        raise click.UsageError(f"--to needs an archive, and {source} is not one")
+        raise click.UsageError(f"--to needs an archive, and {hide_secrets(source)} is not one")
     else:
         with fetched(source) as backup, _progress() as progress:
             task = progress.add_task(f"copying {backup.name}", total=backup.stat().st_size if backup.exists() else None)
@@ -509,6 +534,10 @@ def force_new_cluster_command(*, directory: Path, accept_data_loss: bool, to_bac
         f"{directory} is now a one-node cluster; its old files are in {directory / 'old-cluster-*'}\n"
         "start this node with its usual flags, then start the others with --join and empty data directories"
     )
+
+
+def _warn(text: str) -> None:
+    click.echo(f"warning: {text}", err=True)
 
 
 def _warn_about_log(salvaged: SalvageSummary) -> None:

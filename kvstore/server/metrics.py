@@ -195,6 +195,7 @@ def _store_metrics(store: Store) -> Iterator[Metric]:
         ("etcd_debugging_mvcc_keys_total", "Keys at the current revision.", store.key_index.key_count),
         ("kvstore_index_size_bytes", "Estimated memory of the key index.", store.key_index.memory_bytes),
         ("kvstore_leases", "Active leases.", store.leases.count),
+        ("kvstore_auth_enabled", "1 if authentication is enabled.", store.auth.is_enabled),
     )
     yield CounterMetricFamily("etcd_mvcc_put", "Puts applied by this node.", store.put_count)
     yield CounterMetricFamily(

@@ -53,6 +53,7 @@ from kvstore.replica.steps import (
 from kvstore.requests import ClientRequests
 from kvstore.snapshot.send import SnapshotSender, between_iterations
 from kvstore.state.errors import StateCorrupt
+from kvstore.state.timeline import RUNS_MAX
 from kvstore.storage import SqliteAcceptorLog
 from kvstore.storage.directory import open_state_read_only
 from kvstore.storage.errors import DiskFull
@@ -384,6 +385,8 @@ class Node(ClientRequests):
                 break
         response = LogReadResponse(applied_end=store.applied_end, state_hash=store.state_hash)
         response.header.revision, response.time_ms = store.revision, max(self.time_ms(), store.stamps.time_ms)
+        for run in store.timeline.tail(RUNS_MAX).runs:
+            response.runs.add(first_slot=run.first_slot, digest=run.digest)
         if first_slot < store.applied_end:
             match self.replica.read_applied(Slot(first_slot)):
                 case Decided(entries):

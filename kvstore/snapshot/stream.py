@@ -151,7 +151,7 @@ class SnapshotReader:
         with closing(source):
             yield Frame(FrameKind.SUMMARY, json.dumps(self.summary._asdict()).encode())
             payload = _copy_tables(source)
-        with closing(_open_frame(payload)) as frame:
+        with closing(open_frame(payload)) as frame:
             verification = Verification(with_history=False)
             while not verification.step(frame, rows_max=_VERIFIED_ROWS_PER_STEP):
                 pass
@@ -163,7 +163,7 @@ class SnapshotReader:
             with closing(self._begin()) as connection:
                 payload, start, rows = _copy_history(connection, start, row_id_end, rows_max)
             rows_max = min(2 * rows + 1, self._frame_rows_max)
-            with closing(_open_frame(payload)) as frame:
+            with closing(open_frame(payload)) as frame:
                 history.add(frame)
             yield Frame(FrameKind.HISTORY, payload)
         if not self.summary.first_row:  # otherwise only the receiver has seen all rows
@@ -207,7 +207,8 @@ def _create_in_frame(source: sqlite3.Connection, sql: str) -> None:
     source.execute(re.sub(r"^CREATE (\w+) ", r"CREATE \1 frame.", sql))
 
 
-def _open_frame(payload: bytes) -> sqlite3.Connection:
+def open_frame(payload: bytes) -> sqlite3.Connection:
+    """Open the payload of a `tables` or `history` frame as a database in memory."""
     connection = sqlite3.connect(":memory:", isolation_level=None)
     connection.deserialize(payload)
     return connection
@@ -324,7 +325,7 @@ class SnapshotWriter:
                     pass
 
     def _write_tables(self, payload: bytes) -> None:
-        with closing(_open_frame(payload)) as frame:
+        with closing(open_frame(payload)) as frame:
             create_or_validate(frame, self._limits)
         connection = self.connection
         connection.deserialize(payload, name="frame")

@@ -71,9 +71,9 @@ class Timeline:
         """The run of the newest applied slot."""
         return self._runs[-1] if self._runs else None
 
-    def tail(self) -> TimelineTail:
-        """Return the part of the timeline to send to a peer."""
-        return TimelineTail(self._applied_end, tuple(self._runs[-TAIL_RUNS_MAX:]))
+    def tail(self, runs_max: int = TAIL_RUNS_MAX) -> TimelineTail:
+        """Return the end of the timeline, by default the part to send to a peer."""
+        return TimelineTail(self._applied_end, tuple(self._runs[-runs_max:]))
 
     def find_divergence(self, peer: TimelineTail) -> int | None:
         """Return a slot at or before which a peer has applied another value than this node, or None if there is none.
@@ -82,12 +82,13 @@ class Timeline:
         when it gets this node's tail.
         """
         end = min(self._applied_end, peer.applied_end)
-        ours, theirs = _last_run_below(self._runs, end), _last_run_below(peer.runs, end)
+        ours, theirs = last_run_below(self._runs, end), last_run_below(peer.runs, end)
         if ours is None or theirs is None or ours == theirs:
             return None
         return max(ours.first_slot, theirs.first_slot)
 
 
-def _last_run_below(runs: Sequence[Run], end: int) -> Run | None:
+def last_run_below(runs: Sequence[Run], end: int) -> Run | None:
+    """Return the run of slot `end - 1`, which identifies all slots below `end`, or None if `runs` start later."""
     count = bisect_left(runs, (end,))
     return runs[count - 1] if count else None

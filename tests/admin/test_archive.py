@@ -1,274 +1,510 @@
-"""Continuous backup, and backups to URLs and pipes, with real nodes."""
+"""Continuous backup, and the ways in which an archive decays."""
 
+import errno
+import os
+import shutil
 import socket
-import sqlite3
 import subprocess
-import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, contextmanager, suppress
-from datetime import UTC, datetime, timedelta
-from itertools import count
+from contextlib import suppress
+from datetime import timedelta
+from functools import partial
+from itertools import pairwise
 from pathlib import Path
 from random import Random
 from threading import Event
 
 import pytest
-from kvclient import KvError
+import yaml
+from kvclient import Client, KvError
 
-from benchmarks.object_store import ObjectStore
-from kvstore.admin.archive import Archive, Manifest, list_files
-from kvstore.admin.archiver import Archiver, prune
+from kvstore.admin import restore as restore_module
+from kvstore.admin.archive import MANIFEST, Archive, File, Manifest, read_segment
+from kvstore.admin.archiver import Archiver
 from kvstore.admin.errors import AdminError
-from kvstore.admin.urls import Location
+from kvstore.admin.urls import Location, StorageUnavailable
+from kvstore.state import open_state
+from tests.admin.archives import foreign_backup, rigged, to_datetime
 from tests.cli.test_admin import admin
-from tests.e2e.clusters import connect, kv_admin, retry, run_cluster, script_path
+from tests.docs.pages import ROOT, Page
+from tests.e2e.clusters import retry, script_path
+from tests.virtual.threaded import InProcessCluster
 from tests.waiting import WAIT_S, block_until
 
-pytestmark = [pytest.mark.e2e, pytest.mark.slow]
+pytestmark = [pytest.mark.slow, pytest.mark.kv_cluster(nodes=1, auto_compaction_retention="0")]
+
+RESTORABLE = "restorable_timestamp_seconds"
 
 
-def catch_up(client, location, **options):
-    archiver = Archiver(client, location, interval_s=0.02, takeover_s=0, **options)
-    archiver.run(Event(), once=True)
-    return archiver
-
-
-@pytest.fixture
-def restored(tmp_path):
-    numbers = count()
-
-    def restore(location, to=None):
-        directory = tmp_path / f"restored-{next(numbers)}"
-        Archive(location).restore(to, directory)
-        with closing(sqlite3.connect(directory / "state.db")) as state:
-            return dict(state.execute("SELECT key, value FROM current_keys"))
-
-    return restore
+@pytest.fixture(autouse=True)
+def _patient_commands(monkeypatch):
+    monkeypatch.setattr("kvstore.cli.admin.Client", partial(Client, timeout=WAIT_S))
 
 
 @pytest.fixture
-def node(tmp_path):
-    with run_cluster(tmp_path / "cluster", nodes=1) as cluster:
-        yield cluster
+def directory(tmp_path):
+    return tmp_path / "archive"
 
 
 @pytest.fixture
-def client(node):
-    with connect(node) as client:
-        yield client
+def rig(kv_client, directory):
+    """Provide an archiver that has saved a base of the empty cluster."""
+    with rigged(kv_client, str(directory)) as rig:
+        rig.start()
+        assert rig.step().is_whole
+        yield rig
 
 
-@pytest.fixture(scope="module")
-def running_object_store(tmp_path_factory):
-    store = ObjectStore(tmp_path_factory.mktemp("s3"))
-    try:
-        store.start()
-        yield store
-    finally:
-        store.kill()
+def flip_bit(path: Path, *, silently: bool = False) -> None:
+    """Damage a file. Silent damage, as from a failing disk, leaves the time of modification as it was."""
+    content, modified_ns = bytearray(path.read_bytes()), path.stat().st_mtime_ns
+    content[len(content) // 2] ^= 1
+    path.write_bytes(content)
+    os.utime(path, ns=(modified_ns, modified_ns + 10**9 * (not silently)))
 
 
-@pytest.fixture
-def object_store(running_object_store, monkeypatch):
-    for name, value in running_object_store.environment.items():
-        monkeypatch.setenv(name, value)
-    return running_object_store
+DAMAGE = {
+    "deleted": Path.unlink,
+    "emptied": lambda path: path.write_bytes(b""),
+    "truncated": lambda path: path.write_bytes(path.read_bytes()[:-1]),
+    "altered": flip_bit,
+}
 
 
-@contextmanager
-def writing(client):
-    """Write from several threads, whose requests share slots and entries."""
+# Following the log
+
+
+@pytest.mark.kv_cluster(nodes=3, auto_compaction_retention="0")
+def test_random_revisions_equal_the_cluster_while_nodes_crash(kv_cluster, kv_client, directory):
     stop = Event()
 
-    def write(rng):
-        while not stop.wait(rng.random() / 8):
-            key = f"k{rng.randrange(40)}"
+    def write(rng):  # the threads' requests share slots and entries
+        for _ in range(12):
             with suppress(KvError):
-                client.put(key, str(rng.random()))
-                client.incr("counter")
-                client.delete(f"k{rng.randrange(80)}")
+                kv_client.put(f"k{rng.randrange(40)}", str(rng.random()))
+                kv_client.incr("counter")
+                kv_client.delete(f"k{rng.randrange(80)}")
 
-    with ThreadPoolExecutor(8) as pool:
-        writers = [pool.submit(write, Random(seed)) for seed in range(8)]
-        try:
-            yield
-        finally:
-            stop.set()
-    for writer in writers:
-        writer.result()
-
-
-@pytest.mark.needs("weed")
-def test_random_revisions_after_random_kills_equal_the_cluster(tmp_path, object_store, restored):
-    url, rng = f"{object_store.url}/killed", Random(1)
-    with run_cluster(tmp_path / "cluster") as cluster, connect(cluster) as client, ExitStack() as stack:
-        command = [sys.executable, Path(__file__).with_name("fast_archiver.py"), url, *cluster.endpoints]
-
-        def start_archiver():
-            process = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE, text=True))
-            stack.callback(process.kill)
-            return process
-
-        def wait_until_archived():
-            now_s = time.time()
-            assert any(float(line) > now_s for line in archiver.stdout), "the archiver exited"
-
-        archiver = start_archiver()
-        wait_until_archived()  # so that the first base has revision 1
-        with writing(client):
-            for victim in rng.sample([*cluster.node_ids, "archiver", "archiver", "object store"], 6):
-                time.sleep(rng.random() / 2)
-                if victim == "archiver":
-                    archiver.kill()
-                    archiver.wait()
-                    archiver = start_archiver()
-                elif victim == "object store":
-                    object_store.kill()
-                    object_store.start()
-                else:
-                    cluster.kill(victim)
-                    wait_until_archived()
-                    cluster.restart(victim)
-                    cluster.wait_settled()
-                wait_until_archived()
-        cluster.add(learner=True)  # configurations count toward the state hash
-        client.auth.add_role("auditor")
-        revisions = rng.sample(range(1, retry(client.put, "k0", "last").revision + 1), 50)
-        ranges = {revision: retry(client.get, "", prefix=True, revision=revision) for revision in revisions}
-        held = {r: {kv.key.decode(): kv.value.decode() for kv in pairs} for r, pairs in ranges.items()}
-        wait_until_archived()
-
-    # The restores read a copy, so that this process starts none of the S3 library's threads.
-    copy = Location(str(tmp_path / "copy"))
-    download = f"import s3fs; s3fs.S3FileSystem().get('{url}', '{copy.url}', recursive=True)"
-    subprocess.run([sys.executable, "-c", download], check=True)
-    assert len(Archive(copy).spans) == 1
-    assert Archive(copy).verify(lambda *_: None) == []
-    assert {revision: restored(copy, revision) for revision in revisions} == held
-    kv_admin("restore", url, "--data-dir", tmp_path / "latest")
-    assert b"auditor" in (tmp_path / "latest" / "state.db").read_bytes()
-
-
-def test_times_damage_and_pruning(client, tmp_path, restored):
-    location, target = Location(str(tmp_path / "archive")), tmp_path / "target"
-    catch_up(client, location)
-    for value in "abc":
-        client.put("k", value)
-        catch_up(client, location)
-    segments = [next(f for f in list_files(location) if f.revision == revision) for revision in (2, 3, 4)]
-    assert restored(location, datetime.fromtimestamp(segments[1].time_ms / 1000, UTC)) == {"k": "b"}
-    for moment in ("5", "2001-01-01T00:00:00Z", "2999-01-01T00:00:00Z"):
-        assert "does not cover" in admin("restore", location.url, "--data-dir", target, "--to", moment).output
-
-    for segment in segments[1:]:
-        path = tmp_path / "archive" / segment.name
-        intact = path.read_bytes()
-        for damaged in (intact[:-1], bytes([intact[0] ^ 1]) + intact[1:], None):
-            path.unlink() if damaged is None else path.write_bytes(damaged)
-            with pytest.raises(
-                AdminError, match=rf"{segment.first:016}-.* restored is revision {segment.revision - 1}"
-            ):
-                Archive(location).restore(None, target)
-            assert not target.exists()
-            assert admin("spans", location.url, "--verify").exit_code == 1
-            assert restored(location, 2) == {"k": "a"}
-        path.write_bytes(intact)
-
-    archiver, stop = Archiver(client, location, interval_s=0.02, base_interval_s=0), Event()
-    with ThreadPoolExecutor() as pool:
+    with rigged(kv_client, str(directory)) as rig, ThreadPoolExecutor(9) as pool:
+        archiver = Archiver(kv_client, rig.storage, interval_s=0.05, clock=lambda: 20 * time.monotonic())
         running = pool.submit(archiver.run, stop)
         try:
-            block_until(lambda: len(Archive(location).bases) > 1)
+            block_until(lambda: archiver.report.is_whole)
             with pytest.raises(AdminError, match="stop it or use another URL"):
-                Archiver(client, location, interval_s=0.02, takeover_s=WAIT_S).run(Event(), once=True)
+                Archiver(kv_client, rig.storage, interval_s=0.02, takeover_s=WAIT_S).claim(Event())
+            for victim in kv_cluster.node_ids:
+                writers = pool.map(write, [Random(8 * victim + number) for number in range(8)])
+                kv_cluster.kill(victim)
+                kv_cluster.restart(victim)
+                list(writers)
+            kv_cluster.wait_settled()
+            kv_cluster.add(learner=True)  # configurations count toward the state hash
+            last = retry(kv_client.put, "k0", "last").revision
+            block_until(lambda: (span := archiver.report.span) and span.files[-1].revision >= last)
         finally:
             stop.set()
         running.result()
-    prune(location, before_ms=time.time_ns() // 1_000_000)
-    assert segments[0] not in list_files(location)
-    assert restored(location) == {"k": "c"}
+        assert admin("spans", directory, "--verify").exit_code == 0
+        for revision in Random(1).sample(range(1, last + 1), 15):
+            pairs = retry(kv_client.get, "", prefix=True, revision=revision)
+            assert rig.restore(revision)[1] == {kv.key.decode(): kv.value.decode() for kv in pairs}
 
 
-def test_time_inside_a_segment_is_found_by_the_stamps(client, tmp_path, restored):
-    location = Location(str(tmp_path / "archive"))
-    catch_up(client, location)
-    for value in "abc":  # the archiver is not running, so all three end up in one segment
-        time.sleep(0.005)  # for distinct stamps
-        client.put("k", value)
-    catch_up(client, location)
-    for change, before in zip(client.history("k"), ({}, {"k": "a"}, {"k": "b"}), strict=True):
-        assert restored(location, change.time - timedelta(milliseconds=1)) == before
-        assert restored(location, change.time) == {"k": change.value.decode()}
-    assert (
-        admin("restore", location.url, "--data-dir", tmp_path / "new", "--to", change.time.isoformat()).exit_code == 0
-    )
+def test_time_inside_a_segment_is_found_by_the_stamps(rig, directory, tmp_path):
+    for value in "abc":  # all three end up in one segment
+        rig.clock_offset_h += 0.1
+        rig.client.put("k", value)
+    rig.step()
+    for change, before in zip(rig.client.history("k"), ({}, {"k": "a"}, {"k": "b"}), strict=True):
+        assert rig.restore(change.time - timedelta(milliseconds=1))[1] == before
+        assert rig.restore(change.time)[1] == {"k": change.value.decode()}
+    assert admin("restore", directory, "--data-dir", tmp_path / "new", "--to", change.time.isoformat()).exit_code == 0
+    for moment in ("5", "2001-01-01T00:00:00Z", "2999-01-01T00:00:00Z"):
+        assert "does not cover" in admin("restore", directory, "--data-dir", tmp_path / "no", "--to", moment).output
 
 
-def test_gap_takeover_and_other_cluster(client, tmp_path, restored):
-    location = Location(str(tmp_path / "archive"))
-    with (
-        run_cluster(tmp_path / "short", nodes=1, flags=("--log-retention-slots", "100")) as cluster,
-        connect(cluster) as short,
-    ):
-        catch_up(short, location)
-        end = Manifest.read(location).end
-        block_until(lambda: [short.put("k", "v") for _ in range(50)] and short.maintenance.read_log(end).is_truncated)
-        crashed = location.read("archive.json").replace(b'"owner": ""', b'"owner": "crashed"')
-        location.write("archive.json", crashed)
-        assert catch_up(short, location).gap_count == 1
-    assert len(Archive(location).spans) == 2
-    assert Archive(location).verify(lambda *_: None) == []
-    assert (restored(location, 1), restored(location)) == ({}, {"k": "v"})
+@pytest.mark.kv_cluster(nodes=1, log_retention_slots=100)
+def test_gap(rig, directory):
+    client, end = rig.client, Manifest.read(rig.storage, print).end
+    block_until(lambda: [client.put("k", "v") for _ in range(50)] and client.maintenance.read_log(end).is_truncated)
+    rig.archiver.follow()
+    with pytest.raises(AdminError, match="last moment that can be restored is revision 1 "):
+        rig.restore()
+    assert rig.step().is_whole
+    assert (rig.metric("gaps"), rig.metric("problems")) == (1, 0)
+    assert admin("spans", directory, "--verify").exit_code == 0
+    assert (rig.restore(1)[1], rig.restore()[1]) == ({}, {"k": "v"})
     with pytest.raises(AdminError, match="does not cover revision 2"):
-        restored(location, 2)
-    with pytest.raises(AdminError, match="archives cluster"):
-        catch_up(client, location)
+        rig.restore(2)
+    flip_bit(directory / rig.files("base")[-1].name)
+    with pytest.raises(AdminError, match="last moment that can be restored is revision 1 "):  # not an older state
+        rig.restore()
 
 
-def test_errors_at_the_start_say_what_to_change(node, client, tmp_path):
-    arguments = ("archive", node.endpoint(1), tmp_path / "archive", "--once")
+@pytest.mark.kv_cluster(nodes=3)
+def test_no_gap_while_any_node_has_the_slots(kv_cluster, directory, monkeypatch):
+    node = kv_cluster.servers.node(1)
+
+    async def read_truncated_log(first_slot, read_log=node.read_log):
+        page = await read_log(first_slot)
+        page.is_truncated = bool(page.values)
+        del page.values[:]
+        return page
+
+    monkeypatch.setattr(node, "read_log", read_truncated_log)
+    with Client(kv_cluster.endpoint(1), timeout=WAIT_S) as client, rigged(client, str(directory)) as rig:
+        block_until(lambda: all(member.client_urls for member in client.members()))
+        rig.start()
+        rig.step()
+        rig.put("a")
+        assert (len(rig.files("start")), len(rig.files("base")), rig.restore()[1]) == (1, 1, {"k": "a"})
+
+
+def test_other_cluster_is_refused(rig, tmp_path):
+    with InProcessCluster(tmp_path / "other", nodes=1) as other, Client(other.endpoints, timeout=WAIT_S) as rig.client:
+        for _ in range(2):
+            with pytest.raises(AdminError, match="archives cluster"):
+                rig.start()
+            rig.storage.delete(MANIFEST)
+
+
+@pytest.mark.kv_cluster(nodes=1, log_retention_slots=100)
+@pytest.mark.parametrize("new_writes", [0, 3, 300])  # the cluster is behind, ahead, or has truncated the fork
+def test_reverted_node_is_refused(kv_cluster, rig, tmp_path, new_writes):
+    def replace(target, source):
+        kv_cluster.kill(1)
+        shutil.rmtree(target, ignore_errors=True)
+        shutil.copytree(source, target, ignore=shutil.ignore_patterns("*.sock"))
+        kv_cluster.restart(1)
+        kv_cluster.wait_settled()
+
+    replace(tmp_path / "copy", kv_cluster.node_dir(1))
+    for value in ("a", "abandoned"):
+        rig.put(value)
+    replace(kv_cluster.node_dir(1), tmp_path / "copy")
+    with Client(kv_cluster.endpoints, timeout=WAIT_S) as client:
+        for _ in range(new_writes):
+            client.put("k", "new")
+    for step in (rig.archiver.follow, rig.archiver.reconcile, rig.start):
+        with pytest.raises(AdminError, match="reverted to a copy"):
+            step()
+    assert rig.metric(RESTORABLE) == 0
+    assert rig.restore()[1] == {"k": "abandoned"}  # for an operator who wants it back
+
+
+# Reconciling
+
+
+@pytest.mark.parametrize("damage", DAMAGE)
+def test_lost_segment_makes_the_metric_fall_back_until_a_new_base(rig, directory, tmp_path, damage):
+    revisions = [rig.put(value, hours=0.1) for value in "abc"]
+    intact, lost = next(pair for pair in pairwise(rig.files("log")) if pair[1].revision == revisions[1])
+    DAMAGE[damage](directory / lost.name)
+    assert rig.archiver.reconcile().due == {"base"}
+    assert rig.metric(RESTORABLE) == intact.time_ms / 1000
+    with pytest.raises(AdminError, match=rf"{lost.first:016}-.* restored is revision {revisions[0]} "):
+        Archive(rig.storage).restore(None, tmp_path / "target")
+    assert not (tmp_path / "target").exists()
+    assert admin("spans", directory, "--verify").exit_code == 1
+    rig.put("d")
+    assert rig.metric(RESTORABLE) > lost.time_ms / 1000
+    assert rig.metric("problems") > 0
+    assert (rig.restore(revisions[0])[1], rig.restore()[1]) == ({"k": "a"}, {"k": "d"})
+
+
+@pytest.mark.parametrize("pattern", ["*", "*.base", "*.log"])
+def test_emptied_archive_gets_a_new_base(rig, directory, pattern, caplog):
+    rig.put("a", hours=1)
+    before = rig.metric(RESTORABLE)
+    for path in directory.glob(pattern):
+        path.unlink()
+    assert not rig.archiver.reconcile().is_whole
+    assert rig.metric(RESTORABLE) < before
+    assert "needs a new base" in caplog.text
+    rig.put("b")
+    assert rig.metric(RESTORABLE) >= before
+    assert rig.restore()[1] == {"k": "b"}
+
+
+def test_mount_that_is_gone_for_a_moment(rig, directory, tmp_path):
+    directory.rename(tmp_path / "volume")
+    rig.put("a")  # goes into the mount point
+    shutil.rmtree(directory)
+    (tmp_path / "volume").rename(directory)
+    rig.archiver.follow()
+    assert rig.archiver.reconcile().due == {"base"}
+    rig.put("b")
+    assert rig.restore()[1] == {"k": "b"}
+
+
+def test_nothing_is_claimed_while_the_archive_cannot_be_listed(rig):
+    rig.location.denied = {"list"}
+    with pytest.raises(StorageUnavailable):
+        rig.step()
+    assert rig.metric(RESTORABLE) == 0
+
+
+@pytest.mark.parametrize("content", ["empty", "rubbish", "renamed", "foreign"])
+def test_planted_base_is_reported_and_ignored(rig, directory, content):
+    rig.start(keep_s=0)
+    revisions = {value: rig.put(value) for value in "ab"}
+    files, planted = {*directory.iterdir()}, File(20, 20, 21, 1, "base")
+    own = rig.storage.read(rig.files("base")[0].name)
+    rig.storage.write(
+        planted.name, {"empty": b"", "rubbish": b"x", "renamed": own, "foreign": foreign_backup(20)}[content]
+    )
+    for _ in range(2):  # first beyond the log, and then inside it
+        (problem,) = rig.step().problems
+        assert planted.name in problem
+        assert files <= {*directory.iterdir()}
+        assert rig.restore(revisions["a"])[1] == {"k": "a"}
+        assert rig.restore()[1] == {"k": "b"}
+        assert planted.name in rig.warnings[-1]
+        for _ in range(20):
+            rig.client.put("k", "b")
+
+
+def test_name_of_a_planted_base_does_not_hide_the_real_one(rig):
+    revision, end = rig.put("a"), rig.files("log")[-1].end
+    rig.storage.write(File(end, end, 1, 1, "base").name, b"rubbish")
+    assert rig.restore(revision)[1] == {"k": "a"}
+
+
+def test_restore_ignores_a_foreign_base_that_the_archiver_has_not_seen(rig):
+    rig.put("a")
+    rig.storage.write(File(500, 500, 501, 1, "base").name, foreign_backup(500))
+    assert rig.restore()[1] == {"k": "a"}
+
+
+@pytest.mark.parametrize("damage", ["emptied", "truncated", "altered"])
+def test_restore_falls_back_to_an_older_base(rig, directory, tmp_path, damage):
+    rig.put("a", hours=7)
+    rig.put("b")
+    _, newest = rig.files("base")
+    DAMAGE[damage](directory / newest.name)
+    result = admin("restore", directory, "--data-dir", tmp_path / "new")
+    assert (result.exit_code, "has 1 keys at revision 3" in result.output) == (0, True)
+    assert f"warning: {directory / newest.name}" in result.output
+    assert rig.archiver.reconcile().due == {"base"}
+
+
+def test_restore_needs_no_more_room_than_the_node(rig, tmp_path, monkeypatch):
+    for _ in range(24):
+        for key in "ab":
+            revision = rig.client.put(key, bytes(500_000)).revision
+        rig.client.maintenance.compact(revision)
+        rig.archiver.follow()
+
+    def open_on_small_volume(path):
+        connection = open_state(path)
+        (page_bytes,) = connection.execute("PRAGMA page_size").fetchone()
+        connection.execute(f"PRAGMA max_page_count = {room_bytes // page_bytes}")
+        return connection
+
+    monkeypatch.setattr(restore_module, "open_state", open_on_small_volume)
+    room_bytes = 4 << 20
+    assert rig.restore()[0] == revision
+    room_bytes = 1 << 20
+    with pytest.raises(AdminError, match=r"cannot restore into .* no space"):
+        rig.restore()
+    assert not rig.warnings  # no file is blamed
+
+
+def test_base_is_not_blamed_for_a_full_temporary_directory(rig, directory, tmp_path, monkeypatch):
+    def fail(*_arguments):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr("fsspec.implementations.local.LocalFileSystem.get_file", fail)
+    output = admin("restore", f"file://{directory}", "--data-dir", tmp_path / "new").output
+    assert ("set TMPDIR" in output, ".base" in output) == (True, False)
+
+
+# Bases, pruning and drills
+
+
+def test_window_is_kept_and_no_more_than_two_bases_beyond_it(rig):
+    rig.start(keep_s=12 * 3600)
+    revisions = [rig.put(str(number), hours=3.01) for number in range(14)]
+    assert len(rig.files("base")) == 4
+    assert rig.restore(revisions[-5])[1] == {"k": "9"}
+    assert 12 < (rig.metric(RESTORABLE) - rig.metric("oldest_timestamp_seconds")) / 3600 < 24
+    assert rig.files("log")[0].end >= rig.files("base")[0].end
+
+
+def test_bases_stay_on_schedule_if_nothing_may_be_deleted(rig, caplog):
+    rig.start(keep_s=0)
+    rig.location.denied = {"delete"}
+    for _ in range(8):
+        rig.put("a", hours=1.51)
+    assert len(rig.files("base")) == 3
+    assert (rig.archiver.report.due, rig.archiver.report.is_whole) == ({"prune"}, True)
+    assert "may not delete" in caplog.text
+    rig.location.denied.clear()
+    assert not rig.step(hours=1).due
+    assert len(rig.files("base")) == 1
+
+
+def test_bases_that_do_not_help_are_taken_less_and_less_often(rig):
+    rig.location.denied = {"read base"}
+    rig.start()
+    for _ in range(20):
+        rig.put("a", hours=5 / 3600)
+    assert 3 <= len(rig.files("base")) <= 6
+
+
+def test_nothing_is_pruned_behind_a_base_that_has_decayed(rig, directory):
+    rig.put("a", hours=7)
+    rig.location.denied = {"delete"}
+    rig.start(keep_s=0)
+    assert rig.step().due == {"prune"}
+    flip_bit(directory / rig.files("base")[-1].name, silently=True)
+    rig.location.denied.clear()
+    assert rig.step(hours=1).problems
+    assert rig.restore(1)[1] == {}
+
+
+@pytest.mark.parametrize(("jumps_h", "restarts"), [([720], False), ([720, 1440, 0, 720], True), ([-720], False)])
+def test_wrong_clock_loses_nothing(rig, jumps_h, restarts):
+    rig.start(keep_s=18 * 3600)
+    for value in "ab":
+        rig.put(value, hours=6.1)
+    true_offset_h, files = rig.clock_offset_h, {*rig.files("base"), *rig.files("log")}
+    for jump_h in [*jumps_h, 0]:
+        rig.clock_offset_h = true_offset_h + jump_h
+        if restarts:
+            rig.start(keep_s=18 * 3600)
+        for _ in range(2):
+            rig.put("c", hours=0.002)
+    assert files <= {*rig.files("base"), *rig.files("log")}
+    assert rig.restore(1)[1] == {}
+    rig.put("d", hours=6.1)
+    assert rig.files("base")[-1].revision == rig.restore(to_datetime(round(rig.metric(RESTORABLE) * 1000)))[0]
+
+
+def test_drill_finds_silent_decay(rig, directory):
+    rig.start(drill_interval_s=3600)
+    rig.put("a")
+    first_s = rig.metric("drill_timestamp_seconds")
+    rig.start(drill_interval_s=3600)
+    rig.put("b", hours=0.5)
+    assert rig.metric("drill_timestamp_seconds") == first_s > 0
+    flip_bit(directory / rig.files("log")[-1].name, silently=True)
+    assert rig.step().is_whole
+    assert not rig.step(hours=0.6).is_whole
+    assert rig.metric("drill_timestamp_seconds") == first_s
+    rig.step(hours=0.1)
+    assert not rig.step(hours=0.1).due
+    assert rig.metric("drill_timestamp_seconds") > first_s
+
+
+def test_drill_compares_with_the_cluster_and_not_with_the_archive(rig, caplog):
+    rig.put("value-a")
+    file = next(file for file in rig.files("log") if file.revision == 2)
+    segment = read_segment(rig.storage, file, 0)
+    segment.values[:] = [value.replace(b"value-a", b"value-b") for value in segment.values]
+    segment.applied_end += 10**6  # a segment that did not reach the end of the log has no hash to compare
+    rig.storage.write(file.name, (content := segment.SerializeToString()) + file.digest(content))
+    rig.start(drill_interval_s=3600)
+    assert rig.step().due == {"drill"}
+    assert rig.metric("drill_timestamp_seconds") == 0
+    assert "does not give the cluster's state hash" in caplog.text
+
+
+def test_once_does_whatever_is_due(kv_cluster, kv_client, directory):
+    with rigged(kv_client, str(directory)) as rig:
+        for value in "abc":
+            rig.clock_offset_h += 7
+            kv_client.put("k", value)
+            result = admin("archive", kv_cluster.endpoint(1), directory, "--once", "--keep-hours=0", "--drill-hours=1")
+            assert result.exit_code == 0, result.output
+        (base,) = rig.files("base")
+        assert base.revision == 4
+        assert Manifest.read(rig.storage, print).drill_ms > base.time_ms - 3_600_000
+
+
+@pytest.mark.needs("promtool")
+def test_alerts(rig, tmp_path):
+    path = ROOT / "deploy/monitoring/archive-alerts.yml"
+    guide = Page(ROOT / "docs/guides/point-in-time.md")
+    assert {rule["alert"] for rule in yaml.safe_load(path.read_text())["groups"][0]["rules"]} <= {*guide.inline_code}
+    served = {family.name for family in rig.archiver.collect()}
+    assert served == {code for code in guide.inline_code if code.startswith("kvstore_archive_")}
+    healthy = {RESTORABLE: "0+60x240", "oldest_timestamp_seconds": "1x240", "keep_seconds": "172800x240"}
+    scenarios = [
+        (None, {}),
+        (None, {"oldest_timestamp_seconds": "1x179 0 9000 1x59"}),  # a restart
+        (None, {"oldest_timestamp_seconds": "1x179 600x60", "keep_seconds": "3600x240"}),  # pruning
+        ("Lagging", {RESTORABLE: "0x240"}),
+        ("Lagging", {RESTORABLE: "2592000+60x240"}),
+        ("Lagging", {RESTORABLE: "0+60x9"}),
+        ("Damaged", {"problems": "1x240"}),
+        ("DrillOverdue", {'due{task="drill"}': "0x99 1x120 0 1x19"}),
+        ("TaskOverdue", {'due{task="prune"}': "1x240"}),
+        ("WindowShrank", {"oldest_timestamp_seconds": "1x179 9000x60"}),
+    ]
+    tests = []
+    for alert, series in scenarios:
+        inputs = [
+            {"series": f"kvstore_archive_{name}", "values": values} for name, values in (healthy | series).items()
+        ]
+        assert {each["series"].partition("{")[0] for each in inputs} <= served
+        expected = [{"labels": f'{{alertname="KvstoreArchive{alert}"}}', "value": 1}] if alert else []
+        check = {"expr": 'sum by (alertname) (ALERTS{alertstate="firing"})', "eval_time": "4h", "exp_samples": expected}
+        tests.append({"interval": "1m", "input_series": inputs, "promql_expr_test": [check]})
+    (tmp_path / "test.yml").write_text(yaml.safe_dump({"rule_files": [str(path)], "tests": tests}))
+    subprocess.run(["promtool", "test", "rules", tmp_path / "test.yml"], check=True)
+
+
+# The commands
+
+
+def test_errors_at_the_start_say_what_to_change(kv_cluster, kv_client, directory):
+    arguments = ("archive", kv_cluster.endpoint(1), directory, "--once")
     with socket.create_server(("", 0)) as listener:
         port = listener.getsockname()[1]
         assert f"--metrics-port {port}" in admin(*arguments, "--metrics-port", port).output
     for name in ("root", "app"):
-        client.auth.add_user(name, password="secret")
-    client.auth.add_role("root")
-    client.auth.grant_role("root", "root")
-    client.auth.enable()
+        kv_client.auth.add_user(name, password="secret")
+    kv_client.auth.add_role("root")
+    kv_client.auth.grant_role("root", "root")
+    kv_client.auth.enable()
     assert "role root" in admin(*arguments, "--user", "app:secret").output
 
 
-def test_backup_through_a_pipe(node, client, tmp_path):
-    client.put("k", "v")
+def test_secrets_in_urls_are_hidden(kv_cluster, tmp_path, caplog):
+    endpoint, target = kv_cluster.endpoint(1), ("--data-dir", tmp_path / "new")
+    for url in (
+        "ftp://ada:hunter2@127.0.0.1:1/path",
+        "ftp://ada:hunter2/@hunter3@127.0.0.1:1/path",
+        "unknown://ada:hunter2@host/path",
+        "unknown://ada:hunter2/hunter3@host",
+        "unknown://host/path?signature=hunter2",
+        "simplecache::ftp://ada:hunter2@127.0.0.1:1/path",
+        "memory://ada:hunter2@host/path",
+    ):
+        commands = [("spans", url), ("restore", url, *target), ("restore", url, "--to=1", *target)]
+        commands += [("backup", endpoint, url, "--keep=1"), ("backup", endpoint, f"{url}/file")]
+        for command in [*commands, ("archive", endpoint, f"{url}2", "--once")]:
+            result = admin(*command)
+            assert not isinstance(result.exception, Exception), command
+            assert "hunter" not in result.output + caplog.text, command
+    assert "hunter" not in admin("backup", f"http://root:hunter2@{endpoint}", tmp_path / "file").output
+
+
+def test_secrets_in_the_errors_of_libraries_are_hidden(monkeypatch):
+    def fail(*_arguments):
+        raise ValueError("bad bucket 'ada:Hunter', or password Hunter/2go")
+
+    monkeypatch.setattr("fsspec.implementations.memory.MemoryFileSystem.cat_file", fail)
+    with pytest.raises(StorageUnavailable, match=r"memory://ada:.*@host/file: .*bad bucket") as raised:
+        Location("memory://ada:Hunter%2F2go@host").read("file")
+    assert not any(part in str(raised.value) for part in ("Hunter", "2go"))
+
+
+def test_backup_through_a_pipe(kv_cluster, kv_client, tmp_path):
+    kv_client.put("k", "v")
     command = script_path("kv-admin")
-    pipeline = f"{command} backup {node.endpoint(1)} - | {command} restore - --data-dir new"
+    pipeline = f"{command} backup {kv_cluster.endpoint(1)} - | {command} restore - --data-dir new"
     assert "has 1 keys" in subprocess.check_output(pipeline, shell=True, text=True, cwd=tmp_path)
     assert not (tmp_path / "-").exists()
-
-
-@pytest.mark.needs("weed")
-def test_s3(node, client, tmp_path, object_store):
-    bucket = object_store.url
-    for value in "ab":
-        client.put(value, value)
-        kv_admin("archive", node.endpoint(1), f"{bucket}/archive", "--once")
-    assert "has 1 keys" in kv_admin("restore", f"{bucket}/archive", "--to", 2, "--data-dir", tmp_path / "old")
-    assert "has 2 keys" in kv_admin("restore", f"{bucket}/archive", "--data-dir", tmp_path / "latest")
-    kv_admin("backup", node.endpoint(1), f"{bucket}/backup.db")
-    assert "has 2 keys" in kv_admin("restore", f"{bucket}/backup.db", "--data-dir", tmp_path / "plain")
-
-
-@pytest.mark.needs("weed")
-def test_download_does_not_hold_the_file_in_memory(tmp_path, object_store):
-    script = f"""
-import pathlib, tracemalloc
-from kvstore.admin.urls import Location
-location = Location("{object_store.url}")
-location.write("large", bytes(60 << 20))
-tracemalloc.start()
-location.download("large", pathlib.Path("large"))
-print(tracemalloc.get_traced_memory()[1])
-"""
-    assert int(subprocess.check_output([sys.executable, "-c", script], cwd=tmp_path)) < 30 << 20
-    assert (tmp_path / "large").stat().st_size == 60 << 20

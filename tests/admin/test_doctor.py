@@ -2,9 +2,11 @@
 
 import json
 import re
+from contextlib import suppress
 
 import pytest
 from click.testing import CliRunner
+from kvclient import ResourceExhausted
 from prometheus_client.samples import Sample
 
 from kvstore import __version__
@@ -39,6 +41,27 @@ def test_unfinished_move_to_peer_tls_is_found(mode, count):
     setting = Sample("kvstore_setting_info", {"flag": "--peer-tls-mode", "value": mode}, 1)
     findings = diagnose([NodeReport("a:1", member_id=1, leader=1, samples=[setting])], [])
     assert str(list(findings)).count("peers are not authenticated") == count
+
+
+@pytest.mark.parametrize(("mode", "is_enabled", "count"), [("off", 1, 1), ("off", 0, 0), ("require", 1, 0)])
+def test_authentication_without_peer_tls_is_found(mode, is_enabled, count):
+    samples = [Sample("kvstore_setting_info", {"flag": "--peer-tls-mode", "value": mode}, 1)]
+    samples.append(Sample("kvstore_auth_enabled", {}, is_enabled))
+    findings = diagnose([NodeReport("a:1", member_id=1, leader=1, samples=samples)], [])
+    assert str(list(findings)).count("peers use no TLS") == count
+
+
+@pytest.mark.kv_cluster(nodes=1, quota_backend_bytes=1 << 20)
+def test_largest_prefix_is_named_but_not_saved(kv_cluster, kv_client, tmp_path):
+    arguments = ["doctor", *kv_cluster.endpoints, f"--bundle={tmp_path / 'bundle'}", "--timeout=60"]
+    kv_client.put("small/key", "value")
+    assert "small/" not in CliRunner().invoke(cli, arguments).output
+    with suppress(ResourceExhausted):
+        for number in range(20):
+            kv_client.put(f"large/{number}", bytes(100_000))
+    output = CliRunner().invoke(cli, arguments).output
+    assert output.index("large/") < output.index("small/")
+    assert "large/" not in (tmp_path / "bundle").read_text()
 
 
 def test_wrong_address_is_not_taken_for_quorum_loss():

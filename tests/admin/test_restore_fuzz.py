@@ -2,6 +2,7 @@
 
 import hashlib
 import shutil
+import sqlite3
 from contextlib import closing
 from pathlib import Path
 from random import Random
@@ -9,10 +10,12 @@ from random import Random
 import pytest
 from kvproto.command_pb2 import CommandBatch, Entry
 
-from kvstore.admin.errors import AdminError
-from kvstore.admin.restore import restore, write_backup
-from kvstore.snapshot.stream import FrameDecoder
+from kvstore.admin.errors import AdminError, UnusableBackup
+from kvstore.admin.restore import restore, verify_backup, write_backup
+from kvstore.snapshot.stream import FrameDecoder, FrameKind, open_frame
 from kvstore.state import Store, open_state
+from kvstore.state.database import schema
+from kvstore.state.database.tables import META
 from tests.fuzzing import mutate
 from tests.state.accounts import enable_auth
 from tests.state.helpers import get, grant, put
@@ -77,3 +80,39 @@ def test_damaged_backup(tmp_path, count):
         else:
             assert contents(target / "state.db") == expected, attempt
         shutil.rmtree(target, ignore_errors=True)  # a failed restore leaves none
+
+
+ROWS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 1000)"  # an attacker would set no limit
+PROGRAMS = {
+    "view": f"DROP TABLE {{table}}; CREATE VIEW {{table}} AS {ROWS} SELECT i, zeroblob(1000) FROM n",
+    "trigger": "CREATE TRIGGER t AFTER INSERT ON {table} BEGIN SELECT zeroblob(1000); END",
+    "generated column": "ALTER TABLE {table} ADD COLUMN c AS (zeroblob(1000))",
+    "index": "CREATE INDEX i ON {table} (zeroblob(1000))",
+}
+
+
+@pytest.mark.parametrize("program", PROGRAMS)
+@pytest.mark.parametrize("place", [None, FrameKind.TABLES, FrameKind.HISTORY])
+def test_backup_whose_schema_computes_is_refused(tmp_path, program, place):
+    def alter(database: sqlite3.Connection) -> bytes:
+        with closing(database):
+            database.executescript(
+                PROGRAMS[program].format(table="revisions" if place is FrameKind.HISTORY else "alarms")
+            )
+            if place is not FrameKind.HISTORY:
+                META.write(database, [("schema", schema._fingerprint(database))])
+            return database.serialize()
+
+    create_database(backup := tmp_path / "state.db")
+    if place is None:
+        alter(sqlite3.connect(backup, isolation_level=None))
+    else:
+        write_backup(backup, backup := tmp_path / "backup")
+        frames = FrameDecoder().feed(backup.read_bytes())
+        changed = [f._replace(payload=alter(open_frame(f.payload))) if f.kind is place else f for f in frames]
+        stream = b"".join(frame.header() + frame.payload for frame in changed)
+        backup.write_bytes(stream + hashlib.sha256(stream).digest())
+        with pytest.raises(UnusableBackup, match="the definition of"):
+            verify_backup(backup)
+    with pytest.raises(UnusableBackup, match="the definition of"):
+        restore(backup, tmp_path / "restored")

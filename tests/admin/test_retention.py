@@ -1,5 +1,6 @@
 """Backups and restores that run unattended: `kv-admin backup --keep` and `kv-admin restore --skip-existing`."""
 
+import shutil
 from functools import partial
 from pathlib import Path
 
@@ -7,20 +8,30 @@ import pytest
 from kvclient import Client
 
 from kvstore.admin.retention import prune_backups
+from tests.admin.archives import foreign_backup
 from tests.cli.test_admin import admin
+from tests.waiting import WAIT_S
 
 
-def create_backups(directory: Path, *years: int) -> list[Path]:
+@pytest.fixture(autouse=True)
+def _patient_commands(monkeypatch):
+    monkeypatch.setattr("kvstore.cli.admin.Client", partial(Client, timeout=WAIT_S))
+
+
+def create_backups(directory: Path, *years: int, client: Client | None = None) -> list[Path]:
     paths = [directory / f"kvstore-{year}0101T000000Z.db" for year in years]
     for path in paths:
         path.touch()
+        if client is not None:
+            client.put("k", path.name)
+            client.maintenance.snapshot(path)
     return paths
 
 
 @pytest.mark.kv_cluster(nodes=1)
-def test_only_old_and_partial_backups_are_deleted(kv_cluster, tmp_path_factory: pytest.TempPathFactory) -> None:
+def test_only_old_and_partial_backups_are_deleted(kv_cluster, kv_client, tmp_path_factory) -> None:
     directory = tmp_path_factory.mktemp("backups")
-    oldest, newer = create_backups(directory, 2001, 2002)
+    oldest, newer = create_backups(directory, 2001, 2002, client=kv_client)
     oldest.with_suffix(".db.part").touch()
     (directory / "kvstore-before-upgrade.db").touch()
     assert admin("backup", kv_cluster.endpoint(1), directory, "--keep=2").exit_code == 0
@@ -28,7 +39,7 @@ def test_only_old_and_partial_backups_are_deleted(kv_cluster, tmp_path_factory: 
     assert (kept, unrelated.name) == (newer, "kvstore-before-upgrade.db")
 
     restore = ("restore", saved, "--data-dir", directory / "data", "--skip-existing")
-    assert "has 0 keys" in admin(*restore).output
+    assert "has 1 keys" in admin(*restore).output
     again = admin(*restore)
     assert (again.exit_code, "nothing was restored" in again.output) == (0, True)
 
@@ -41,6 +52,28 @@ def test_failed_backup_deletes_nothing(tmp_path: Path, monkeypatch: pytest.Monke
     assert sorted(tmp_path.iterdir()) == backups
 
 
-def test_new_backup_is_kept_after_the_clock_went_back(tmp_path: Path) -> None:
-    saved, future = create_backups(tmp_path, 2001, 2999)
-    assert prune_backups(saved, keep=1) == [future]
+@pytest.mark.kv_cluster(nodes=1)
+def test_wrong_clock_does_not_decide_what_is_kept(kv_client, tmp_path: Path) -> None:
+    future, _, saved = create_backups(tmp_path, 2999, 2002, 2001, client=kv_client)
+    assert prune_backups(saved, keep=2, warn=pytest.fail) == [future]
+
+
+@pytest.mark.kv_cluster(nodes=1)
+def test_only_intact_backups_of_the_same_history_count(kv_cluster, kv_client, tmp_path: Path) -> None:
+    good, damaged, reverted, ahead = create_backups(tmp_path, 2001, 2002, 2003, 2004, client=kv_client)
+    damaged.write_bytes(damaged.read_bytes()[:-1])
+    for slots, path in zip((1, 100), create_backups(tmp_path, 2005, 2006), strict=True):  # behind and ahead
+        path.write_bytes(foreign_backup(slots))
+    warnings: list[str] = []
+    assert prune_backups(reverted, keep=2, warn=warnings.append) == []
+    assert len(warnings) == 4
+    assert prune_backups(reverted, keep=1, warn=warnings.append) == [good]
+
+    # A restored cluster has the same history, but is another one.
+    kv_cluster.kill(1)
+    shutil.rmtree(kv_cluster.node_dir(1))
+    assert admin("restore", ahead, "--data-dir", kv_cluster.node_dir(1)).exit_code == 0
+    kv_cluster.restart(1)
+    kv_cluster.wait_settled()
+    result = admin("backup", kv_cluster.endpoint(1), tmp_path, "--keep=1")
+    assert (result.exit_code, result.output.count("warning"), ahead.exists()) == (0, 5, True)

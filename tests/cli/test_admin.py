@@ -215,7 +215,7 @@ def test_restore_rejects_corrupt_backup(directory: Path, tmp_path: Path) -> None
     flip_bit(backup, backup.read_bytes().index(b"Hopper"))
     result = admin("restore", backup, "--data-dir", tmp_path / "new")
     assert result.exit_code == 3
-    assert "is corrupt: checksum mismatch" in result.output
+    assert "is not a valid backup: checksum mismatch" in result.output
     assert not (tmp_path / "new").exists()
 
 

@@ -119,10 +119,10 @@ class Release:
                 self.plane.request("DELETE", f"{NAMESPACE_PATH}/persistentvolumeclaims/data-{name}")
             self.plane.request("DELETE", f"{NAMESPACE_PATH}/pods/{name}")
 
-    def back_up(self) -> list[str]:
+    def back_up(self, name: str) -> list[str]:
         """Run the backup job and return the names of all backups."""
-        self.plane.run("kubectl", "create", "job", "now", "--from=cronjob/kv-backup")
-        job = "/apis/batch/v1/namespaces/default/jobs/now"
+        self.plane.run("kubectl", "create", "job", name, "--from=cronjob/kv-backup")
+        job = f"/apis/batch/v1/namespaces/default/jobs/{name}"
         self.kubelet.run_until(lambda: self.plane.request("GET", job)["status"].get("succeeded"))
         return sorted(path.name for path in self.kubelet.volume_claim_directory("kv-backups").glob("*.db"))
 
@@ -183,10 +183,11 @@ def test_install_restart_scale_lose_volumes_and_back_up(release: Release) -> Non
     release.crash("kv-1", "kv-2", lose_volumes=True)
     release.wait_rollout(replicas=5)
 
+    (first,), volume = release.back_up("first"), release.kubelet.volume_claim_directory("kv-backups")
     old = ["kvstore-20200101T000000Z.db", "kvstore-20210101T000000Z.db"]
-    for name in old:
-        (release.kubelet.volume_claim_directory("kv-backups") / name).touch()
-    kept, new = release.back_up()
+    (volume / first).rename(volume / old[0])
+    (volume / old[1]).hardlink_to(volume / old[0])
+    kept, new = release.back_up("second")
     assert kept == old[1]
     release.restore(new)
 
@@ -257,7 +258,7 @@ def test_optional_settings(release: Release) -> None:
     for command in ("user add root:secret", "user grant-role root root", "auth enable"):
         release.kv_client(command)
     run("kubectl", "create", "secret", "generic", "kv-backup-login", "--from-literal=user=root:secret")
-    assert release.back_up()
+    assert release.back_up("now")
     with pytest.raises(KubernetesError, match="cannot change in a rolling update"):
         release.helm_upgrade("tls.enabled=true")
 

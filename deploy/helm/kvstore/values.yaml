@@ -62,6 +62,7 @@ archive:
   url: "" # such as s3://bucket/prefix; empty disables the archiver
   secret: "" # a Secret with environment variables, such as AWS_ACCESS_KEY_ID or KV_USER
   keepHours: 48
+  drillHours: 0 # time between trial restores, which need a node's memory and disk space; 0 disables them
 
 # A file on the backup volume from which to create the cluster. Needs replicas: 1 and an empty data volume.
 restoreFrom: ""

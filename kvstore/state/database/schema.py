@@ -13,8 +13,11 @@
 The views `current_keys` and `history` exist for inspection with SQLite tools. The server does not read them.
 """
 
+import re
 import sqlite3
+from contextlib import closing
 from dataclasses import asdict
+from functools import cache
 from typing import Final, NamedTuple
 
 import sqlite_utils
@@ -116,6 +119,29 @@ def check_format(connection: sqlite3.Connection) -> dict[str, str]:
     if "format_version" not in meta or meta.get("schema") != _fingerprint(connection):
         raise StateCorrupt("the schema does not match its fingerprint")
     return meta
+
+
+def check_untrusted_schema(connection: sqlite3.Connection) -> None:
+    """Raise `StateCorrupt` if a database defines anything that a state database does not.
+
+    Whoever made the file can also make its fingerprint. A view, a trigger or a generated column would then run as part
+    of our queries, and could produce data without end.
+    """
+    if unknown := _definitions(connection).items() - _own_definitions().items():
+        raise StateCorrupt(f"the definition of {min(map(repr, dict(unknown).values()))} is not this release's")
+
+
+def _definitions(connection: sqlite3.Connection) -> dict[str, str]:
+    """Return the names by their SQL, without spaces and quotes, which differ between versions of sqlite-utils."""
+    rows = connection.execute("SELECT sql, name FROM sqlite_master WHERE sql NOT NULL")
+    return {re.sub(r'[\s"\[\]]', "", str(sql)): name for sql, name in rows}
+
+
+@cache
+def _own_definitions() -> dict[str, str]:
+    with closing(sqlite3.connect(":memory:", isolation_level=None)) as connection:
+        create_or_validate(connection, StateLimits())
+        return _definitions(connection)
 
 
 def _fingerprint(connection: sqlite3.Connection) -> str:

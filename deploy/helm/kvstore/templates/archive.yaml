@@ -25,6 +25,7 @@ spec:
             - "{{ include "kvstore.clientHost" . }}:2379"
             - {{ quote .Values.archive.url }}
             - --keep-hours={{ .Values.archive.keepHours }}
+            - --drill-hours={{ .Values.archive.drillHours | default 0 }}
             - --metrics-port=2382
           ports:
             - { name: metrics, containerPort: 2382 }
@@ -38,7 +39,7 @@ spec:
           resources:
             requests: { cpu: 100m, memory: 256Mi }
           volumeMounts:
-            - { name: scratch, mountPath: /tmp } # holds a base during its upload
+            - { name: scratch, mountPath: /tmp } # holds a base on its way, and a drill's database
             {{- if .Values.tls.enabled }}
             - { name: root-tls, mountPath: /etc/kvstore/root, readOnly: true }
             {{- end }}

@@ -28,14 +28,17 @@ RESULTS_DIR: Final = ROOT / "benchmarks" / "results"
 PAGE: Final = ROOT / "docs" / "performance.md"
 README: Final = ROOT / "README.md"
 _SUMMARY: Final = {  # the README's rows: a benchmark and the index of one of its rows
-    "Puts, 256 in flight": ("put", 0),
-    "Gets, 256 in flight": ("get", 0),
+    "Puts from 1 connection": ("puts-1", 0),
+    "Puts from 12 connections": ("puts-12", 0),
+    "Puts from 384 connections": ("puts-384", 0),
+    "Gets from 1 connection": ("gets-1", 0),
+    "Gets from 384 connections": ("gets-384", 0),
+    "Puts, 256 in flight on four connections": ("put", 0),
     "Lists of 10,000 keys": ("list", 0),
     "Compare-and-put transactions": ("txn", 0),
     "Keys loaded in bulk": ("bulk-load", 0),
     "Keys deleted as one range": ("range-delete", 0),
-    "Puts one at a time, through a follower": ("follower-put", 0),
-    "Round trips of such a put between distant nodes": ("follower-40ms", 0),
+    "Round trips of a put through a follower, between distant nodes": ("follower-40ms", 0),
     "Kubernetes creating 2,000 objects": ("apiserver", 0),
     "Kubernetes deleting them": ("apiserver", 2),
     "Write outage after the leader is killed": ("killed-leader", 0),

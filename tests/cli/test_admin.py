@@ -127,7 +127,8 @@ def test_output_formats_are_those_of_kv_client(directory: Path) -> None:
     query = ("sql", directory, "select key, value from current_keys")
     assert admin(*query, "-o", "plain").output == "ada\tLovelace\ngrace\tHopper\n"
     assert admin(*query, "-o", "table").output == admin(*query).output
-    assert {line.split("\t")[1] for line in admin("check", directory, "-o", "plain").output.splitlines()} == {"ok"}
+    rows = admin("check", directory, "-o", "plain").output.strip()  # rich 13 adds an empty line to the standard error
+    assert {row.split("\t")[1] for row in rows.splitlines()} == {"ok"}
     assert admin(*query, "-o", "text").exit_code == 2
 
 

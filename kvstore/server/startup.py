@@ -198,7 +198,8 @@ class Startup:
         found = [f"{response.header.cluster_id:016x}" for response in responses]
         known = {*cluster.peers.values(), *cluster.configuration.addresses.values()}
         unknown = [address for address in self._other_peers() if address not in known]
-        found += [reply.cluster_id.hex() for reply in await _describe_cluster(self._connector, unknown)]
+        replies = await _describe_cluster(self._connector, unknown)
+        found += [reply.cluster_id.hex() for reply in replies]
         if found and cluster.cluster_id.hex() not in found:
             raise ClusterMismatch(
                 f"data directory of another cluster: {self._config.data_dir} belongs to cluster "
@@ -206,6 +207,15 @@ class Startup:
                 "correct the flags, or join with an empty directory"
             )
         config, size = self._config, len(cluster.configuration.members)
+        # A sole member decides every change itself, and needs no quorum that would tell it of a later one.
+        if size == 1 and any(
+            reply.cluster_id == cluster.cluster_id and reply.configuration.epoch > cluster.configuration.epoch
+            for reply in replies
+        ):
+            raise ClusterMismatch(
+                f"{config.data_dir} is an old copy, from before its cluster grew, and would form a second cluster; "
+                "move it away, and join with an empty directory"
+            )
         if len(config.peers) > size and not config.auto_join:
             reason = (
                 f"--peers lists {len(config.peers)} nodes, but {config.data_dir} belongs to a cluster of {size}. It "

@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import shutil
 import socket
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -60,6 +61,21 @@ async def test_auto_join_needs_no_password(tmp_path: Path) -> None:
         with pytest.raises(ClusterExists):  # kv-server reacts by starting again, as below
             await start_and_count_members(config)
         assert await start_and_count_members(replace(config, may_bootstrap=False)) == 2
+
+
+async def test_copy_from_before_the_cluster_grew_is_refused(tmp_path: Path) -> None:
+    base_port = free_base_port(nodes=2)
+    await start_and_count_members(node_config(tmp_path / "1", base_port))
+    shutil.copytree(tmp_path / "1", tmp_path / "old")
+    first = node_config(tmp_path / "1", base_port, members=2, auto_join=True)
+    peers = ",".join(f"{node_id}={address}" for node_id, address in first.peers.items())
+    second = ServerConfig.build(id=2, peers=peers, auto_join=True, data_dir=str(tmp_path / "2"))
+    async with AsyncExitStack() as stack:
+        async with running_server(first):
+            await stack.enter_async_context(running_server(replace(second, may_bootstrap=False)))
+        with pytest.raises(ClusterMismatch, match="old copy"):
+            await start_and_count_members(replace(first, data_dir=tmp_path / "old"))
+        assert await start_and_count_members(first) == 2
 
 
 async def test_distant_node_joins_over_tls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

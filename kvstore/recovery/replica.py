@@ -148,7 +148,8 @@ def _check_replaceable(directory: Path, error: StorageError, *, has_peers: bool)
     elif not has_peers:  # a cluster that grew from one node may still have no peers on its command line
         has_peers = _state_has_peers(data.state)
     if not has_peers and not isinstance(error, UnfinishedReset):  # a reset that has begun cannot be taken back
-        reason, remedy = "there is no peer to recover from", "restore a backup: kv-admin restore"
+        reason = "there is no peer to recover from"
+        remedy = f"keep the rest with `kv-admin force-new-cluster {directory}`, or restore a backup: kv-admin restore"
         raise UnrecoverableLog(error, reason=reason, remedy=remedy) from error
 
 

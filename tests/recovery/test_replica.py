@@ -117,7 +117,9 @@ def test_rolled_back_log_is_reset_once(tmp_path: Path) -> None:
     assert storage_ids[0] == storage_ids[1]
 
 
-@pytest.mark.parametrize(("cluster_size", "remedy"), [(1, "restore a backup"), (2, "force-new-cluster")])
+@pytest.mark.parametrize(
+    ("cluster_size", "remedy"), [(1, "force-new-cluster .* restore a backup"), (2, "force-new-cluster")]
+)
 def test_log_is_kept_if_the_others_cannot_admit_a_replacement(tmp_path: Path, cluster_size: int, remedy: str) -> None:
     with closing(open_sqlite_acceptor_log(tmp_path)) as log:
         store_initial_members(log, cluster_size)

@@ -16,6 +16,7 @@ from kvstore.server.process import serve
 from kvstore.server.settings import options
 from kvstore.server.startup import ClusterMismatch, ReplacementNeeded
 from kvstore.system import failpoints
+from kvstore.system.owners import EMBEDDED_CONFIG
 
 EPILOG: Final = """\b
 Examples:
@@ -76,6 +77,9 @@ def command(*, dry_run: bool, **settings: Any) -> None:
             f"'kv-admin certs init {config.node_id}=HOST ...' and add --certs-dir certs, or add --insecure if everyone "
             "on the network may read and change all data"
         )
+    embedded = config.data_dir / EMBEDDED_CONFIG
+    if os.path.exists(embedded) and (owner := embedded.stat().st_uid) != os.geteuid():  # our files would lock it out
+        raise ConfigError(f"{config.data_dir} is an embedded store that belongs to user {owner}; run as that user")
     if dry_run:
         return
     try:

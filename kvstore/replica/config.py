@@ -54,6 +54,7 @@ class ReplicaConfig:
         history: MVCC history that auto-compaction retains.
         quota_bytes: Database size above which the NOSPACE alarm is raised, or None for no quota.
         index_quota_bytes: Size of the in-memory key index above which that alarm is raised, or None for no quota.
+        raises_quota_alarm: If false, a quota only rejects what does not fit, so writes resume once there is room.
         apply_work_max: Limit on the work of applying slots in one event loop iteration. One unit is about the cost of
             writing a small database row.
         backlog_bytes_max: Size of decided but unapplied slots at which the replica stops accepting new ones.
@@ -76,6 +77,7 @@ class ReplicaConfig:
     history: HistoryRetention = RETAIN_ALL
     quota_bytes: int | None = None
     index_quota_bytes: int | None = None
+    raises_quota_alarm: bool = True
     apply_work_max: int = APPLY_WORK_MAX
     backlog_bytes_max: int = 32 << 20
 

@@ -47,7 +47,7 @@ class Quota:
                 self._ample_until = now + _MEASURE_INTERVAL_S
                 return
             room_bytes -= sum(added_bytes(entry, store.key_index) for each in unapplied for entry in each.entries)
-        batch.quota_room.member_id = node_id_of(config.acceptor_id)
+        batch.quota_room.member_id = node_id_of(config.acceptor_id) if config.raises_quota_alarm else 0
         batch.quota_room.size_bytes = max(0, room_bytes)
 
 

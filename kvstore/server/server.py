@@ -466,6 +466,7 @@ class Server(PeerHandler):
             history=config.auto_compaction,
             quota_bytes=config.quota_bytes,
             index_quota_bytes=config.index_quota_bytes,
+            raises_quota_alarm=config.embedded_socket is None,  # an embedded store has no operator to disarm it
         )
         recover = partial(
             recover_replica, log, store, paxos_config=timing, replica_config=settings, rng=self._rng, clock=self._clock

@@ -18,12 +18,14 @@ from pathlib import Path
 
 import psutil
 import pytest
-from kvclient import JSON, AsyncClient, Client, KvError, Put
+from kvclient import JSON, AsyncClient, Client, KvError, Put, ResourceExhausted
 
 import kvstore
+from kvstore.cli import server
 from kvstore.embedded import node as embedded_node
 from kvstore.net.ports import free_base_port
 from kvstore.net.tls.authority import ensure_certificates
+from kvstore.server.config import ConfigError
 from kvstore.system import processes
 from tests.e2e.clusters import kv_admin
 from tests.waiting import WAIT_S, block_until
@@ -395,6 +397,24 @@ def test_what_belongs_to_another_user_is_refused(tmp_path, monkeypatch, foreign)
     with pytest.raises(kvstore.OpenError, match="belongs to user"):
         kvstore.open(tmp_path)
     assert contents(tmp_path) == before
+
+
+def test_server_refuses_the_store_of_another_user(tmp_path, monkeypatch):
+    (tmp_path / "embedded.toml").touch()
+    arguments = ["--data-dir", str(tmp_path), "--dry-run"]
+    server.command.main(arguments, standalone_mode=False)
+    monkeypatch.setattr(os, "geteuid", lambda: tmp_path.stat().st_uid + 1)
+    with pytest.raises(ConfigError, match="belongs to user"):
+        server.command.main(arguments, standalone_mode=False)
+
+
+@pytest.mark.slow
+def test_full_store_takes_writes_again_once_it_has_room(data):
+    with kvstore.open(data, quota_backend_bytes=2_000_000, timeout=WAIT_S) as kv:
+        kv.put("key", bytes(1_400_000))
+        with pytest.raises(ResourceExhausted):
+            kv.put("key", bytes(1_400_000))
+        kv.put("key", "small")
 
 
 @pytest.mark.slow

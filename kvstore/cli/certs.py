@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import click
+from kvclient.cli.common import OUTPUT_FORMATS
 from rich.console import Console
 from rich.markup import escape
 from rich.table import Table
@@ -87,7 +88,7 @@ def client(*, users: tuple[str, ...], certs_dir: Path, days: int) -> None:
 
 @certs.command("list", epilog="\b\nExample:\n  kv-admin certs list -o json")
 @_certs_dir
-@click.option("-o", "--output", type=click.Choice(["text", "json"]), default="text", help="Output format.")
+@click.option("-o", "--output", type=OUTPUT_FORMATS, default="table", help="Output format, as in kv-client.")
 def list_command(*, certs_dir: Path, output: str) -> None:
     """Show each certificate's name, hosts and date of expiry."""
     rows = [
@@ -98,8 +99,12 @@ def list_command(*, certs_dir: Path, output: str) -> None:
         return
     table = Table("file", "name", "hosts", "expires", box=None)
     for row in rows:
-        table.add_row(*map(escape, (row["file"], row["name"], " ".join(row["hosts"]), row["expires"][:10])))
-    Console(highlight=False, emoji=False).print(table)
+        cells = row["file"], row["name"], " ".join(row["hosts"]), row["expires"][:10]
+        table.add_row(*map(escape, cells))
+        if output == "plain":
+            click.echo("\t".join(cells))
+    if output == "table":
+        Console(highlight=False, emoji=False).print(table)
 
 
 def _parse_nodes(arguments: tuple[str, ...]) -> dict[int, list[str]]:

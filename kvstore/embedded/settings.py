@@ -48,9 +48,11 @@ def from_toml(text: str) -> Settings:
 def resolve(path: str | os.PathLike[str]) -> Path:
     """Return an absolute path without symbolic links or `~`."""
     try:
-        return Path(path).expanduser().resolve()
-    except RuntimeError as error:  # ~NAME names no user, or symbolic links form a loop
+        resolved = Path(path).expanduser().resolve()
+        str(resolved).encode()  # the node reads it from TOML
+    except (RuntimeError, UnicodeError) as error:  # ~NAME names no user, links form a loop, or a name is not UTF-8
         raise OpenError(f"cannot resolve {os.fspath(path)!r}: {str(error).rstrip('.')}; use another path") from error
+    return resolved
 
 
 def _to_setting(name: str, value: object) -> str | int:

@@ -252,6 +252,7 @@ def test_node_that_refuses_between_two_checks_is_not_started_again(tmp_path, mon
         ("/proc/sys/kvstore", {}, "cannot open /proc/sys/kvstore"),
         ("new", {"data_dir": "other"}, "data_dir cannot be set"),
         ("new", {"certs_dir": "~no-such-user/certs"}, "cannot resolve '~no-such-user/certs'"),
+        ("caf\udce9", {}, "cannot resolve .*utf-8"),
         ("new", {"heartbeat_ms": 0.5}, "heartbeat_ms is 0.5"),
         ("new/data", {"speed": 3}, "unknown setting 'speed'"),
         ("new", {"id": 1, "listen_peer": "127.0.0.1:2"}, "holds no data.*--replace.*--peers"),

@@ -34,6 +34,7 @@ TASK_BYTES: Final = 6 << 10
 """Approximate memory of a task with the frames, futures and context of a call."""
 
 _PAUSE_PASSES: Final = 8  # event loop passes between turns; an iteration of the node loop takes several
+_STARTING_MAX: Final = 16  # connections of one host that compete to begin a handshake; more would only delay each other
 _SMALL_BYTES: Final = 1 << 20  # less than this is no reason to hold a connection back, or to measure the process
 _IDLE_CALLERS_MAX: Final = 256  # callers without a connection whose totals are kept
 _RECENT_S: Final = 5.0  # how long a caller counts as slowed after it was held back, and a client as reading
@@ -89,6 +90,7 @@ class Group(_Branch):
         self.slowed_at = -math.inf
         self.shared: Account | None = None
         self.memory_queue = asyncio.Lock()
+        self.start_queue = asyncio.Semaphore(_STARTING_MAX)
         self.queue: list[tuple[float, int, _Branch]] = []  # a heap of the children that may have a slice waiting
 
     def next_slice(self, now: float) -> _Slice | None:
@@ -248,6 +250,18 @@ class Account(_Branch):
         if not self.try_run(work):
             self.waiting.append(partial(self.scheduler.run_slice, self, work))
             self.scheduler.enqueue(self)
+
+    async def wait_to_start(self) -> None:
+        """Wait for a slice in which to begin a handshake. In a crowd, the connections that have begun go first.
+
+        By tags alone, thousands would each take their costly first step before any took its second, and then time out.
+        """
+        group = self._path[0]
+        is_crowded = group.start_queue.locked()
+        async with group.start_queue:
+            if is_crowded:
+                self.tag = max([self.tag, *(tag for tag, _, _ in group.queue)])
+            await asyncio.sleep(0)
 
     def is_slice_over(self) -> bool:
         """Return whether the running slice should end. A task ends it with `await asyncio.sleep(0)`."""

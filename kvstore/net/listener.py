@@ -34,7 +34,7 @@ logger = logging.getLogger(__name__)
 
 _BACKLOG: Final = 4096  # Linux's default maximum
 _TLS_HANDSHAKE_TIMEOUT_S: Final = 60.0
-"""Long, because thousands of handshakes at once all end late. One whose place is needed is evicted sooner."""
+"""Long, because a client that opens thousands at once is slow. One whose place is needed is evicted sooner."""
 _TLS_FIRST_BYTE: Final = b"\x16"  # the type of a handshake record
 CONNECTION_BYTES: Final = 24 << 10
 """Approximate memory of an idle connection."""
@@ -127,6 +127,8 @@ class _Connection:
     sock: socket.socket
     host: str
     accepted_at: float
+    grace_from: float
+    """The loop time since which the client has had its chance to log in."""
     account: Account = field(init=False)
     transport: asyncio.Transport | None = None
     """None until the TLS handshake, if any, is complete."""
@@ -266,7 +268,8 @@ class Listener:
             cleanup.pop_all()
         sock.setblocking(False)
         platform.set_tcp_timeout(sock, self._tcp_timeout_s)
-        connection = _Connection(sock, host, asyncio.get_running_loop().time())
+        now = asyncio.get_running_loop().time()
+        connection = _Connection(sock, host, accepted_at=now, grace_from=now)
         self._connections[connection] = None
         account = connection.account = self._scheduler.open(self._pool, host, partial(self._cut_off, connection))
         self._by_account[account] = connection
@@ -278,7 +281,7 @@ class Listener:
         """Wait until connections have logged in, or have had their chance to. Leave an eighth for their input."""
         while self._pool.held_bytes > self._pool.memory_max * 7 / 8:
             oldest = self._by_account[self._pool.heaviest()]
-            if oldest.account.waiting or asyncio.get_running_loop().time() < oldest.accepted_at + _LOGIN_GRACE_S:
+            if oldest.account.waiting or asyncio.get_running_loop().time() < oldest.grace_from + _LOGIN_GRACE_S:
                 await asyncio.sleep(_EVICTABLE_AFTER_IDLE_S / 4)
             else:
                 logger.warning(
@@ -347,6 +350,11 @@ class Listener:
     async def _handshake(self, connection: _Connection, tls_transport: TlsTransport, tls: TlsCredentials) -> None:
         connection.handshake = asyncio.current_task()
         try:
+            async with asyncio.timeout(_TLS_HANDSHAKE_TIMEOUT_S):
+                await tls_transport.wait_for_client()
+            connection.grace_from = math.inf  # no deadline runs while it is the node that is late
+            await connection.account.wait_to_start()
+            connection.grace_from = asyncio.get_running_loop().time()
             async with asyncio.timeout(_TLS_HANDSHAKE_TIMEOUT_S):
                 await tls_transport.handshake(
                     lambda certificate: self._check_certificate(certificate) or tls.disallowed_name_reason(certificate)

@@ -5,7 +5,7 @@ import json
 import ssl
 import tracemalloc
 from base64 import b64encode
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
 from kvproto.etcd.rpc_pb2 import PutResponse, RangeResponse, WatchRequest, WatchResponse
@@ -14,12 +14,13 @@ from kvproto.status import Code
 from benchmarks import BenchmarkError
 from benchmarks.isolation.inputs import message, post
 from benchmarks.load.channel import Channel
-from kvstore.callers import Scheduler
+from kvstore.callers import Account, Scheduler
 from kvstore.net import listener
 from kvstore.net.http2.frames import DATA, END_STREAM, frame, window_update
-from kvstore.net.tls import TlsCredentials
+from kvstore.net.tls import TlsCredentials, TlsTransport
 from kvstore.net.tls.authority import ensure_certificates
 from tests.api.auth.helpers import read_audit_log, secured_node
+from tests.callers.helpers import Node
 from tests.frontend.helpers import HTTP2_HANDSHAKE, Server, connect, headers_frame, serve
 from tests.frontend.test_batching import http2_client
 from tests.state.helpers import entry, get, put, txn
@@ -246,14 +247,12 @@ async def test_paused_programs_are_closed_once_others_need_their_memory():
         assert 1 <= sum(caller.cut_offs for caller in scheduler.callers()) < 7
 
 
-@pytest.mark.parametrize("clients", [pytest.param(200), pytest.param(2500, marks=pytest.mark.soak)])
-async def test_tls_clients_that_connect_at_once_are_all_served(tmp_path, monkeypatch, clients):
-    """They need more than the anonymous pool may hold, so some have to wait in the kernel."""
-    monkeypatch.setattr(listener, "_LOGIN_GRACE_S", 600)
+@asynccontextmanager
+async def tls_crowd(tmp_path, scheduler: Scheduler, clients: int):
+    """Let clients connect at once, and check on exit that each has been served on its first connection."""
     certs = ensure_certificates(tmp_path, nodes=[1], users=["root"])
     context = ssl.create_default_context(cafile=certs.ca.cert)
     context.load_cert_chain(*certs.client("root"))
-    scheduler = Scheduler(memory_max=clients * 100_000)
     async with (
         serve(scheduler=scheduler, tls=TlsCredentials(certs.node_config(1))) as server,
         AsyncExitStack() as stack,
@@ -263,8 +262,53 @@ async def test_tls_clients_that_connect_at_once_are_all_served(tmp_path, monkeyp
             _, channel = await open_channel(stack, server.port, tls=context)
             await channel.call("KV/Put", put(b"a"))
 
-        await asyncio.gather(*(client() for _ in range(clients)))
+        served = asyncio.gather(*(client() for _ in range(clients)))
+        yield
+        await served
         assert server.frontend.connections == clients
+
+
+@pytest.mark.parametrize("clients", [pytest.param(200), pytest.param(2500, marks=pytest.mark.soak)])
+async def test_tls_clients_that_connect_at_once_are_all_served(tmp_path, monkeypatch, clients):
+    """They need more than the anonymous pool may hold, so some have to wait in the kernel."""
+    monkeypatch.setattr(listener, "_LOGIN_GRACE_S", 600)
+    async with tls_crowd(tmp_path, Scheduler(memory_max=clients * 100_000), clients):
+        pass
+
+
+async def test_slow_node_finishes_handshakes_before_it_begins_all_others(tmp_path, monkeypatch):
+    node, unfinished, counts = Node(), set(), []
+    continue_handshake = TlsTransport._continue_handshake
+
+    def slowly(transport: TlsTransport) -> bool:
+        node.now += 0.001 if transport in unfinished else 0.02
+        unfinished.add(transport)
+        counts.append(len(unfinished))
+        if is_complete := continue_handshake(transport):
+            unfinished.remove(transport)
+        return is_complete
+
+    monkeypatch.setattr(TlsTransport, "_continue_handshake", slowly)
+    async with tls_crowd(tmp_path, node.scheduler, 150):
+        pass
+    assert max(counts) < 75
+
+
+async def test_connection_is_not_displaced_while_its_handshake_waits_for_the_node(tmp_path, monkeypatch):
+    queued, may_start = [], asyncio.Event()
+
+    async def wait_to_start(account: Account) -> None:
+        queued.append(account)
+        await may_start.wait()
+
+    monkeypatch.setattr(Account, "wait_to_start", wait_to_start)
+    monkeypatch.setattr(listener, "_LOGIN_GRACE_S", 600)
+    async with tls_crowd(tmp_path, unhurried(memory_max=2 * MB), 20):
+        await until(lambda: len(queued) == 13)  # which fill the pool
+        monkeypatch.setattr(listener, "_LOGIN_GRACE_S", 0)
+        await asyncio.sleep(0.1)
+        monkeypatch.setattr(listener, "_LOGIN_GRACE_S", 600)
+        may_start.set()
 
 
 async def test_connections_that_never_log_in_make_way_for_new_ones(monkeypatch):

@@ -61,6 +61,10 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self._has_input = asyncio.Event()
         self._error: TlsError | None = None
 
+    async def wait_for_client(self) -> None:
+        """Wait until the client of an accepted connection begins its handshake. Raise like `handshake`."""
+        await self._wait_for_records(is_server=True)
+
     async def handshake(self, check: CertificateCheck, *, server_name: str | None = None) -> None:
         """Perform the handshake. If this fails or is cancelled, the caller must close the connection.
 

@@ -319,13 +319,13 @@ class Archiver(Collector):
     def reconcile(self) -> Report:
         """Find out what the archive can restore and what is due, log new problems, and publish that as `report`."""
         with self._reconcile_lock:
-            began, self._reconcile_at, report = self._clock(), inf, Report()
+            began, self._reconcile_at, report, wait_s = self._clock(), inf, Report(), _RECONCILE_MIN_S
             try:
                 report = self._survey()
+                wait_s = min(max(10 * (self._clock() - began), wait_s), _RECONCILE_MAX_S)  # a long listing is costly
             finally:
-                previous, self.report, now = self.report, report, self._clock()
-                wait_s = min(max(10 * (now - began), _RECONCILE_MIN_S), _RECONCILE_MAX_S)  # a long listing is costly
-                self._reconcile_at = min(self._reconcile_at, now + wait_s)
+                previous, self.report = self.report, report
+                self._reconcile_at = min(self._reconcile_at, self._clock() + wait_s)
             for problem in sorted({*report.problems} - {*previous.problems}):
                 logger.warning("%s", problem)
             if previous.is_whole and not report.is_whole:

@@ -245,6 +245,15 @@ def test_nothing_is_claimed_while_the_archive_cannot_be_listed(rig):
     assert rig.metric(RESTORABLE) == 0
 
 
+@pytest.mark.parametrize(("denied", "wait_s"), [(set(), 60), ({"list"}, 5)])
+def test_slow_reconciliation_delays_the_next_only_if_it_succeeds(rig, denied, wait_s):
+    rig.location.denied = denied
+    rig.location.meanwhile["list"] = lambda: setattr(rig, "monotonic_s", 30)
+    with suppress(StorageUnavailable):
+        rig.archiver.reconcile()
+    assert rig.archiver._reconcile_at == 30 + wait_s
+
+
 @pytest.mark.parametrize("content", ["empty", "rubbish", "renamed", "foreign"])
 def test_planted_base_is_reported_and_ignored(rig, directory, content):
     rig.start(keep_s=0)

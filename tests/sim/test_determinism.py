@@ -27,6 +27,7 @@ def _trace(seed: int, *, lines_max: float = inf) -> list[str]:
     simulation.trace.subscribe(lambda event: lines.append(format_event(event)))
     while len(lines) < lines_max and simulation.step():
         pass
+    simulation.world.cancel_tasks()  # or their cleanup would run in whichever test is running when they are collected
     return lines
 
 

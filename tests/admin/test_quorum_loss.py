@@ -31,6 +31,7 @@ def survivor(kv_cluster) -> Path:
     return kv_cluster.data_dir / "1"
 
 
+@pytest.mark.slow
 def test_survivor_becomes_a_cluster_that_others_join(kv_cluster, caplog):
     directory = kv_cluster.data_dir / "2"
     with Client(kv_cluster.endpoint(2), timeout=WAIT_S, pipelined=False) as client:

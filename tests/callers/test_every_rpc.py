@@ -184,6 +184,7 @@ every_rpc = pytest.mark.parametrize(
 )
 
 
+@pytest.mark.slow
 @every_rpc
 @pytest.mark.skipif(sys.platform != "linux", reason="only on Linux can the process be measured")
 async def test_caller_is_charged_what_it_makes_the_node_hold(method, flood_of, large_values):

@@ -88,6 +88,7 @@ def test_member_rejoins_after_losing_its_lease(endpoint) -> None:
             assert not member.wait_until_lost(timeout=0)
 
 
+@pytest.mark.slow
 async def test_member_rejoins_after_an_outage_unless_replaced(virtual_cluster: VirtualCluster, caplog) -> None:
     client = virtual_cluster.client()
     group = client.group("web", ttl=3)

@@ -243,6 +243,7 @@ def test_node_that_refuses_between_two_checks_is_not_started_again(tmp_path, mon
     assert contents(tmp_path) == {}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("path", "settings", "message"),
     [

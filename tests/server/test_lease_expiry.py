@@ -52,6 +52,7 @@ async def test_renewing_holder_keeps_its_lease_when_the_leader_is_killed(virtual
         assert await client.get("key") is not None
 
 
+@pytest.mark.slow
 @pytest.mark.kv_cluster(nodes=1)
 @pytest.mark.parametrize("stop", [VirtualCluster.kill, VirtualCluster.terminate])
 async def test_first_call_sees_no_lease_that_ran_out_while_the_only_voter_was_down(virtual_cluster, stop) -> None:

@@ -87,6 +87,7 @@ def test_interrupted_recovery_is_finished_by_another_run(kv_cluster, survivor, t
     assert index_to_fail > 5, "too few renames were intercepted"
 
 
+@pytest.mark.slow
 def test_corrupt_log_is_a_warning_and_corrupt_state_an_error(survivor):
     (survivor / "acceptor.db-wal").unlink(missing_ok=True)
     (survivor / "acceptor.db").write_bytes(b"garbage" * 1000)

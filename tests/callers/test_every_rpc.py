@@ -193,6 +193,7 @@ async def test_caller_is_charged_what_it_makes_the_node_hold(method, flood_of, l
         assert resident_bytes() - before - scheduler.held_bytes < UNCHARGED_BYTES_MAX
 
 
+@pytest.mark.slow
 @every_rpc
 async def test_no_step_is_long(method, flood_of, many_items):
     async with receiving(many_items, flood_of(method, 1)) as scheduler:

@@ -268,6 +268,7 @@ async def tls_crowd(tmp_path, scheduler: Scheduler, clients: int):
         assert server.frontend.connections == clients
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("clients", [pytest.param(200), pytest.param(2500, marks=pytest.mark.soak)])
 async def test_tls_clients_that_connect_at_once_are_all_served(tmp_path, monkeypatch, clients):
     """They need more than the anonymous pool may hold, so some have to wait in the kernel."""
@@ -276,6 +277,7 @@ async def test_tls_clients_that_connect_at_once_are_all_served(tmp_path, monkeyp
         pass
 
 
+@pytest.mark.slow
 async def test_slow_node_finishes_handshakes_before_it_begins_all_others(tmp_path, monkeypatch):
     node, unfinished, counts = Node(), set(), []
     continue_handshake = TlsTransport._continue_handshake

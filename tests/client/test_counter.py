@@ -29,6 +29,7 @@ def test_ttl_is_set_only_when_the_counter_is_created(client) -> None:
     assert (lease.granted_ttl_s, lease.keys) == (600, (b"n",))
 
 
+@pytest.mark.slow
 @pytest.mark.kv_cluster(nodes=1)
 @pytest.mark.parametrize("pipelined", [True, False])
 async def test_counter_with_a_ttl_counts_in_fixed_windows(virtual_cluster, pipelined) -> None:

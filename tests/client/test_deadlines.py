@@ -62,6 +62,7 @@ async def test_each_request_gets_only_the_remaining_time(client, monkeypatch):
 
 
 # With less time left than the first backoff, a call fails without suspending. Repeating it must let the loop run.
+@pytest.mark.slow
 @pytest.mark.parametrize("wait_s", [1, BACKOFF_INITIAL_S * 0.9])
 async def test_acquire_gives_up_at_any_step(client, monkeypatch, wait_s):
     async with client:
@@ -103,6 +104,7 @@ async def test_member_that_does_not_wait_sees_those_who_joined_after_it(client):
             assert len(await group.wait_for(2, timeout=0)) == 2
 
 
+@pytest.mark.slow
 async def test_timeout_of_none_waits_without_limit(virtual_cluster):
     async with AsyncClient(virtual_cluster.endpoints) as client, client.mirror("") as mirror:
         async with client.lock("job"), client.lock("permits"):

@@ -281,6 +281,7 @@ main()
 """
 
 
+@pytest.mark.slow
 def test_ctrl_c_while_up_starts_nodes_leaves_none_running(tmp_path: Path) -> None:
     port = free_base_port(nodes=1)
     arguments = ("up", "--nodes=1", f"--base-port={port}", f"--data-dir={tmp_path}")

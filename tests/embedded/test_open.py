@@ -105,6 +105,7 @@ def counting(kv: Client) -> Iterator[None]:
         counter.result()
 
 
+@pytest.mark.slow
 def test_store_is_private_and_outlives_its_node(data):
     with socket.create_server(("127.0.0.1", 0)) as inheritable:
         inheritable.set_inheritable(True)  # as gunicorn does

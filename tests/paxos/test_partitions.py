@@ -52,6 +52,7 @@ def test_all_three_node_partitions(leader: int) -> None:
         assert_progress(cluster, topology, within_s=4 * ELECTION_TIMEOUT_S)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hub", [1, 3, 5])
 def test_star_topology(hub: int) -> None:
     """Only the hub reaches a quorum. Constant pre-votes from the leaves must not stop it from campaigning."""
@@ -100,6 +101,7 @@ def test_chain_topology_keeps_leader() -> None:
     assert cluster.paxos(3).status().decided_end == cluster.checker.decided_end  # caught up from node 2
 
 
+@pytest.mark.slow
 def test_random_five_node_partitions() -> None:
     rng = Random(7)
     pairs = [(AcceptorId(a), AcceptorId(b)) for a, b in itertools.permutations(range(1, 6), 2)]

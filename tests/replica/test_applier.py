@@ -92,6 +92,7 @@ def test_lease_granted_in_a_long_slot_still_expires() -> None:
     iterate_until(cluster, lambda: leader.store.leases.get(NEW_LEASE) is None)
 
 
+@pytest.mark.slow
 def test_leader_elected_during_a_long_apply_renews_leases() -> None:
     cluster, leader, follower = slow_cluster()
     leader.replica.write(entry(delete(b"k", b"l")))

@@ -78,6 +78,7 @@ def test_response_does_not_wait_for_leader_disk(cluster: Cluster) -> None:
     assert leader.disk.pending_writes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(range(6), in_ci=3))
 def test_step_order_holds_under_random_load(seed: int) -> None:
     # With only two slots cached in memory, catching up a follower requires a `ReadLog` step.

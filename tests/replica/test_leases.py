@@ -230,6 +230,7 @@ def test_many_leases_expire_together_and_cost_nothing_while_they_wait(cluster: C
     assert leader.store.leases.count == 0
 
 
+@pytest.mark.slow
 def test_renewals_work_under_the_nospace_alarm(cluster: Cluster) -> None:
     leader, follower, _ = cluster.elect_and_put_via_each_member()
     grant(cluster, leader, LEASE_ID)

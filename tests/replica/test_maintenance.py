@@ -108,6 +108,7 @@ def test_frequent_elections_delay_neither_compaction_nor_session_expiry() -> Non
     assert not leader.store.has_session_unused_since(leader.store.applied_end)
 
 
+@pytest.mark.slow
 def test_all_replicas_compact_and_collect_garbage() -> None:
     cluster = Cluster(history=HistoryRetention(seconds=4.0))
     members = cluster.elect_and_put_via_each_member()

@@ -73,6 +73,7 @@ def test_closure_over_mutable_state_is_refused() -> None:
         Snapshots().save([lambda: numbers])
 
 
+@pytest.mark.slow
 def test_nodes_that_are_copied_at_every_step_behave_like_the_originals() -> None:
     snapshots, rng, decided_slots = Snapshots(), Random(1), set()
     for _ in range(8):

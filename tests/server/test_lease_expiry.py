@@ -43,6 +43,7 @@ async def test_key_expires_although_the_leader_keeps_changing(
     assert elections
 
 
+@pytest.mark.slow
 async def test_renewing_holder_keeps_its_lease_when_the_leader_is_killed(virtual_cluster: VirtualCluster) -> None:
     client = virtual_cluster.client()
     async with client.lease(ttl=TTL_S) as lease:

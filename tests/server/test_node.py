@@ -101,6 +101,7 @@ async def test_partly_proposed_batch_has_an_unknown_outcome(cluster: VirtualClus
     assert 2 < (await node.write(put(b"later"))).header.revision < 50
 
 
+@pytest.mark.slow
 async def test_write_that_times_out_without_a_leader_fails_definitely(cluster: VirtualCluster) -> None:
     await isolate_all(cluster)
     node = cluster.node(1)
@@ -143,6 +144,7 @@ async def test_leadership_transfer_returns_on_a_single_node(cluster: VirtualClus
     await cluster.node(1).transfer_leadership()
 
 
+@pytest.mark.slow
 async def test_listeners_are_notified_of_leader_changes(cluster: VirtualCluster) -> None:
     leaders: dict[Node, int | None] = {}
 
@@ -181,6 +183,7 @@ async def test_publishing_an_unchanged_member_writes_nothing(cluster: VirtualClu
     write_all.assert_not_called()
 
 
+@pytest.mark.slow
 async def test_publishing_can_be_cancelled_without_a_leader(cluster: VirtualCluster, monkeypatch) -> None:
     """A cancelled write raises a retryable error instead of CancelledError, and publish_member must not retry it."""
 

@@ -51,6 +51,7 @@ def random_call(rng: Random, cluster_id: bytes) -> tuple[str, bytes]:
     return method, mutate(request.SerializeToString(), rng) if rng.random() < 0.2 else request.SerializeToString()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [300, pytest.param(10_000, marks=pytest.mark.soak)])
 def test_random_peer_requests_leave_the_node_serving(count, caplog):
     rng = Random(count)

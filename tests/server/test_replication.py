@@ -52,6 +52,7 @@ async def repeating(*calls: Callable[[], Awaitable[object]]) -> AsyncIterator[Ca
         is_stopping = True
 
 
+@pytest.mark.slow
 async def test_write_is_immediately_visible_on_every_node(cluster: VirtualCluster) -> None:
     clients, revisions = client_per_node(cluster), []
     for round_ in range(3):
@@ -83,6 +84,7 @@ async def test_five_nodes_tolerate_two_failures(cluster: VirtualCluster) -> None
         assert await value_of(clients[node_id], "during") == b"three"
 
 
+@pytest.mark.slow
 async def test_crash_of_all_nodes_keeps_data_revisions_and_ballots(cluster: VirtualCluster) -> None:
     clients = client_per_node(cluster)
     last = [(await client.put(f"key {i}", f"value {i}")).revision for i, client in clients.items()][-1]
@@ -111,6 +113,7 @@ async def test_leadership_transfer_causes_no_client_errors(cluster: VirtualClust
             await progress()
 
 
+@pytest.mark.slow
 async def test_returning_follower_catches_up_without_an_election(cluster: VirtualCluster) -> None:
     """Pre-vote keeps the follower, whose election timer has expired, from deposing the leader."""
     clients, leader, follower = client_per_node(cluster), cluster.leader, cluster.followers[0]
@@ -165,6 +168,7 @@ async def test_pending_write_fails_when_its_node_crashes(cluster: VirtualCluster
             await write
 
 
+@pytest.mark.slow
 async def test_abandoned_write_stays_in_the_write_window_until_it_is_settled(cluster: VirtualCluster) -> None:
     follower = cluster.followers[0]
     client, writes = cluster.client(follower, pipelined=False), cluster.node(follower).replica.writes
@@ -188,6 +192,7 @@ async def test_client_skips_dead_endpoint(cluster: VirtualCluster) -> None:
         await cluster.client(1).put("key", "value", timeout=1)
 
 
+@pytest.mark.slow
 @pytest.mark.kv_cluster(log_retention_slots=100)
 async def test_lagging_follower_installs_a_snapshot(cluster: VirtualCluster, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("INFO")
@@ -221,6 +226,7 @@ async def test_auto_compaction(tmp_path, mode: str, retention: str, writes: int)
         assert (await client.get("key", revision=results[-1].revision)).value == b"%d" % (writes - 1)
 
 
+@pytest.mark.slow
 @pytest.mark.kv_cluster(log_retention_slots=10**9)
 async def test_history_is_linearizable_under_crashes_and_partitions(cluster: VirtualCluster) -> None:
     recorder = linearizability.Recorder()

@@ -41,6 +41,7 @@ async def start_and_count_members(config: ServerConfig) -> int:
         return len(server.configuration().members)
 
 
+@pytest.mark.slow
 async def test_refused_join_names_a_remedy_that_works(tmp_path: Path) -> None:
     """`--join` reads the members from a client port, which needs a password. `--peer-addresses` avoids that need."""
     async with cluster_with_auth(tmp_path) as (first, configure):
@@ -78,6 +79,7 @@ async def test_copy_from_before_the_cluster_grew_is_refused(tmp_path: Path) -> N
         assert await start_and_count_members(first) == 2
 
 
+@pytest.mark.slow
 async def test_distant_node_joins_over_tls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The nodes are 350 ms apart, and their names also have an IPv6 address, on which they do not listen."""
     loop = asyncio.get_running_loop()

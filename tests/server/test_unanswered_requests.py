@@ -63,6 +63,7 @@ async def test_session_works_although_every_node_is_slower_than_the_stall_timeou
     assert (await client.get("key", timeout=5)).version == 1
 
 
+@pytest.mark.slow
 async def test_unary_call_takes_the_answer_to_an_attempt_that_it_has_repeated(
     virtual_cluster: VirtualCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -42,6 +42,7 @@ def test_invalid_socket_is_refused(settings):
         ServerConfig.build(**settings)
 
 
+@pytest.mark.slow
 def test_socket_replaces_a_stale_file_and_is_removed(path, monkeypatch):
     with socket.socket(socket.AF_UNIX) as stale:
         stale.bind(str(path))

@@ -54,6 +54,7 @@ def test_retention_follows_the_stamps_across_short_runs() -> None:
         assert world.machines[1].store.compacted_revision == (revisions[-4] if len(revisions) >= 4 else 0)
 
 
+@pytest.mark.slow
 def test_long_lease_costs_few_writes_and_ends_on_time() -> None:
     world = start_world(heartbeat_s=1.0, election_timeout_s=4.0)
     leader = wait_for_election(world)

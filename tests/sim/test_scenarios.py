@@ -95,6 +95,7 @@ def _wait_until_a_node_leads(world: World, *, within_s: float) -> int:
     return leader
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("nodes", "round_trip_s"), [(3, 0.25), (5, 0.5), (3, 1.0), (5, 2.5)])
 def test_leader_is_stable_at_high_latency(nodes: int, round_trip_s: float) -> None:
     world = start_world(

@@ -157,6 +157,7 @@ def test_results_match_model(requests, commit_flags):
         check_surviving_rows(checked_store, model)
 
 
+@pytest.mark.slow
 @settings(max_examples=50, deadline=None, suppress_health_check=[HealthCheck.too_slow, HealthCheck.data_too_large])
 @given(requests=requests, commit_flags=commit_flags, gc_rows=st.integers(1, 5))
 def test_results_match_model_with_tiny_buffers_and_concurrent_gc(requests, commit_flags, gc_rows):

@@ -303,6 +303,7 @@ EXTREME_COMMANDS = st.one_of(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=40, deadline=None, suppress_health_check=list(HealthCheck))
 @given(st.lists(st.builds(entry, EXTREME_COMMANDS, session=UNSIGNED, sequence=UNSIGNED), min_size=10, max_size=20))
 def test_extreme_integers_never_stop_a_replica(entries):

@@ -96,6 +96,7 @@ def test_stamps_need_permission_to_read_the_key() -> None:
         stamps(store, (b"a/1", 2), (b"b/1", 3), credential=alice)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_lookups_agree_with_a_model_across_compactions(seed: int) -> None:
     rng, store, keys = Random(seed), new_store(), (b"a", b"b", b"c")

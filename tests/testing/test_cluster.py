@@ -45,6 +45,7 @@ def open_files() -> set[object]:
 # Lifecycle
 
 
+@pytest.mark.slow
 def test_stop_releases_all_resources() -> None:
     cluster = InProcessCluster()
     threads, descriptors = set(threading.enumerate()), open_files()
@@ -130,6 +131,7 @@ def test_leader_requires_quorum(cluster: InProcessCluster) -> None:
     assert cluster.leader() in {1, 3}
 
 
+@pytest.mark.slow
 def test_partition_survives_restart(cluster: InProcessCluster) -> None:
     cluster.partition(3, {1, 2})
     cluster.kill(3)

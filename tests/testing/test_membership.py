@@ -25,6 +25,7 @@ def test_changed_membership_survives_a_restart(kv_cluster, kv_client):
         assert client.get("key").value == b"value"
 
 
+@pytest.mark.slow
 @pytest.mark.kv_cluster(nodes=1)
 def test_learner_is_no_part_of_a_quorum(kv_cluster, kv_client):
     learner = kv_cluster.add(learner=True)
@@ -42,6 +43,7 @@ def test_learner_is_no_part_of_a_quorum(kv_cluster, kv_client):
     block_until(lambda: not kv_cluster.is_alive(learner))
 
 
+@pytest.mark.slow
 def test_removal_outlasts_a_voter_that_is_briefly_silent(kv_cluster, monkeypatch):
     silent, removed = set(kv_cluster.node_ids) - {kv_cluster.leader()}
     kv_cluster.kill(silent)

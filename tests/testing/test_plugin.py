@@ -40,6 +40,7 @@ def test_write_survives_partition_and_crash(kv_cluster: ProcessCluster, kv_clien
     assert entry.value == b"hello"
 
 
+@pytest.mark.slow
 @pytest.mark.kv_cluster(nodes=2, max_txn_ops=1)
 def test_marker_sets_size_and_settings(kv_cluster: ProcessCluster, kv_client: Client, tmp_path: Path) -> None:
     assert kv_cluster.node_ids == (1, 2)
@@ -63,6 +64,7 @@ def test_stall_causes_no_election_and_a_kill_needs_no_timeout(tmp_path: Path) ->
         assert cluster.wait_settled() != leader
 
 
+@pytest.mark.slow
 def test_unused_plugin_imports_nothing_heavy(pytester: pytest.Pytester) -> None:
     pytester.makepyfile(
         """
@@ -131,6 +133,7 @@ def test_misspelt_setting_raises_node_failed() -> None:
     assert not cluster.data_dir.exists()
 
 
+@pytest.mark.slow
 def test_nodes_end_with_a_killed_test_process(tmp_path: Path) -> None:
     program = f"""
 import os, pathlib

@@ -192,6 +192,7 @@ async def test_link_redials_after_protocol_violation(
     assert "unexpected error" not in caplog.text
 
 
+@pytest.mark.slow
 async def test_handshake_reply_times_out(caplog: pytest.LogCaptureFixture) -> None:
     async def never_reply(context: Any) -> None:
         await context.read()

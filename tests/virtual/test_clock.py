@@ -43,6 +43,7 @@ async def test_timers_fire_while_a_job_waits_for_them() -> None:
     assert await asyncio.to_thread(fired.wait, WAIT_S)
 
 
+@pytest.mark.slow
 async def test_lease_outlives_a_partitioned_leader_and_then_expires(virtual_cluster: VirtualCluster) -> None:
     old_leader, others = virtual_cluster.leader, virtual_cluster.followers
     client = virtual_cluster.client(*others, pipelined=False)
@@ -57,6 +58,7 @@ async def test_lease_outlives_a_partitioned_leader_and_then_expires(virtual_clus
     assert await client.get("key") is None
 
 
+@pytest.mark.slow
 @pytest.mark.kv_cluster(heartbeat_ms=10, election_timeout_ms=100)
 async def test_stall_causes_no_election(virtual_cluster: VirtualCluster) -> None:
     before = ballots(virtual_cluster)

@@ -73,6 +73,7 @@ async def test_random_json(count, caplog):
     assert not failures, "\n".join(failures.values())
 
 
+@pytest.mark.slow
 @short_and_long
 async def test_damaged_token_is_rejected(count, caplog):
     rng = Random(count)

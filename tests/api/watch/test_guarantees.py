@@ -199,6 +199,7 @@ def test_events_arrive_once_and_in_order(seed: int) -> None:
     assert not any(watcher.compact_revision for watcher in run_scenario(seed, compacts=False))
 
 
+@pytest.mark.slow
 def test_compaction_cancels_only_lagging_watches() -> None:
     watchers = [watcher for seed in range(10) for watcher in run_scenario(seed, compacts=True)]
 

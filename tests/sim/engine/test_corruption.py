@@ -79,6 +79,7 @@ def test_corrupt_log_is_reset_and_node_recovers(name: str, seed: int) -> None:
     assert_recovers(world, follower)
 
 
+@pytest.mark.slow
 def test_writes_after_a_torn_write_are_lost() -> None:
     """A power loss can leave a gap in the log. Writes after the gap are discarded even if they reached the disk."""
     lost_after_gap = 0
@@ -101,6 +102,7 @@ def test_writes_after_a_torn_write_are_lost() -> None:
     assert lost_after_gap > 0
 
 
+@pytest.mark.slow
 def test_peers_detect_directory_rollback() -> None:
     """An old copy of the whole directory looks intact, but peers remember a higher log record number (`sequence`)."""
     world = start_world()

@@ -106,6 +106,7 @@ def test_only_majority_side_of_partition_completes_writes() -> None:
     world.check_histories()  # checks that the recorded client calls are linearizable
 
 
+@pytest.mark.slow
 def test_state_reverted_by_power_loss_is_replayed_from_log() -> None:
     lost = 0
     for seed in range(1, 9):

@@ -34,6 +34,7 @@ PARAMETERS = st.fixed_dictionaries(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(seed=st.integers(0, 2**32), parameters=PARAMETERS)
 def test_valid_history_is_accepted(seed, parameters):
@@ -96,6 +97,7 @@ def test_large_history_is_checked_quickly(execution, with_logs):
     assert cpu_s < 25
 
 
+@pytest.mark.slow
 def test_single_stale_read_is_found():
     execution = make_history(Random(2), 10_000, clients=16, keys=20, unknown_chance=0.02, sessions=True)
     operations = list(execution.history.operations)

@@ -23,6 +23,7 @@ def execute_on_store(store, action) -> Response | None:
     return response_of(result)
 
 
+@pytest.mark.slow
 @settings(max_examples=40, deadline=None)
 @given(seed=st.integers(0, 2**32), key_count=st.integers(1, 4))
 def test_model_matches_store(seed, key_count):

@@ -348,4 +348,4 @@ def test_cluster_version_rises_with_the_last_upgrade_and_excludes_older_nodes(mo
 def test_formats_change_only_with_the_cluster_version() -> None:
     """If this fails, raise `LATEST_CLUSTER_VERSION` and use the new format only once the cluster has reached it."""
     field_counts = [len(message.DESCRIPTOR.fields) for message in (Entry, PeerMessage, WireConfiguration)]
-    assert (LATEST_CLUSTER_VERSION, FORMAT_VERSION, field_counts) == (7, 11, [20, 23, 11])
+    assert (LATEST_CLUSTER_VERSION, FORMAT_VERSION, field_counts) == (8, 11, [20, 23, 11])

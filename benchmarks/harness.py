@@ -183,7 +183,7 @@ class Suite:
 
 def find_version(name: str, settings: Settings) -> str | None:
     """Return the version of a program or of a Python package, or None if it is not installed."""
-    if program := {"etcd": settings.etcd, "kube-apiserver": name, "weed": name}.get(name):
+    if program := {"etcd": settings.etcd, "kube-apiserver": name, "redis-server": name, "weed": name}.get(name):
         if shutil.which(program) is None:
             return None
         command = [program, "version" if name == "weed" else "--version"]

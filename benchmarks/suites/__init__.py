@@ -7,6 +7,7 @@ from benchmarks.suites import (
     archive,
     compare,
     connections,
+    embedded,
     isolation,
     keys,
     kubernetes,
@@ -19,6 +20,7 @@ from benchmarks.suites import (
 SUITES: Final = (
     compare.SUITE,
     connections.SUITE,
+    embedded.SUITE,
     keys.SUITE,
     compare.NETWORK_SUITE,
     compare.FAILOVER_SUITE,

@@ -76,7 +76,7 @@ from kvclient.results import (
 )
 from kvclient.semaphore import AsyncReadWriteLock, AsyncSemaphore, ReadWriteLock, Semaphore
 from kvclient.sync_client import Client, Namespace, Transaction
-from kvclient.transaction import Compare, Comparison, Delete, Get, Put
+from kvclient.transaction import Compare, Comparison, Delete, Get, Increment, Put
 from kvclient.values import BYTES, JSON, TEXT, Codec, UndecodableValue
 from kvclient.watch import AsyncWatch, Watch
 from kvclient.work_queue import AsyncJob, AsyncQueue, Job, Queue
@@ -133,6 +133,7 @@ __all__ = [
     "Get",
     "Group",
     "GroupMember",
+    "Increment",
     "InvalidArgument",
     "Job",
     "KeyValue",

@@ -23,7 +23,7 @@ from kvclient.results import (
     RangeResult,
     TxnResult,
 )
-from kvclient.transaction import Compare, Comparison, Delete, Get, Operation, Put, TransactionBuilder
+from kvclient.transaction import Compare, Comparison, Delete, Get, Increment, Operation, Put, TransactionBuilder
 from kvclient.values import (
     Codec,
     encode_value,
@@ -257,6 +257,8 @@ def _encode_operation(codec: Codec[Any], ttl_leases: Mapping[int, int], operatio
         case Delete(key_range=key_range):
             request = rpc.DeleteRangeRequest(key=key_range.key, range_end=key_range.range_end)
             return rpc.RequestOp(request_delete_range=request)
+        case Increment(key, by):
+            return rpc.RequestOp(request_increment=rpc.IncrementOp(key=to_bytes(key), delta=by))
         case _:
             assert_never(operation)
 
@@ -277,6 +279,8 @@ def _parse_operation(response: rpc.ResponseOp, namespace: bytes) -> OperationRes
             return _parse_range(response.response_range, namespace)
         case "response_delete_range":
             return _parse_delete(response.response_delete_range)
+        case "response_increment":
+            return response.response_increment.value
         case kind:
             raise ValueError(f"unexpected operation type in the transaction response: {kind}")
 

@@ -34,6 +34,7 @@ PERMISSION_DENIED = "etcdserver: permission denied"
 INVALID_TOKEN = "etcdserver: invalid auth token"  # noqa: S105  # an error message
 STALE_TOKEN_MESSAGES = (INVALID_TOKEN, "etcdserver: user name is empty", "etcdserver: revision of auth store is old")
 COMPACTED = "etcdserver: mvcc: required revision has been compacted"
+UNKNOWN_OPERATION = "etcdserver: key not found"  # its other cause is `ignore_value`, which this client never sends
 NO_LEADER = "etcdserver: no leader"
 NOT_PROPOSED = "etcdserver: not proposed"
 NO_QUORUM_AFTER_CHANGE = "etcdserver: unhealthy cluster"  # rejects a membership change that would lose the quorum
@@ -130,6 +131,9 @@ def decide_retry(failure: Failure, *, is_read: bool) -> RetryDecision:
 
 def to_error(failure: Failure) -> KvError:
     """Map a failure to an exception, without considering whether a write may have been applied."""
+    if failure.message == UNKNOWN_OPERATION:
+        message = "queues and Increment need kvstore, and this server is etcd or an older release"
+        return errors.Unsupported(code=Code.UNIMPLEMENTED, message=message, endpoint=failure.endpoint)
     error_type = (
         _ERRORS_BY_MESSAGE.get(failure.message)
         or (errors.ClusterChanged if parse_new_cluster_id(failure) else None)

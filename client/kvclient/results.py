@@ -155,7 +155,7 @@ class LeaseStatus:
     keys: tuple[bytes, ...] = ()
 
 
-OperationResult = PutResult | RangeResult[V] | DeleteResult
+OperationResult = PutResult | RangeResult[V] | DeleteResult | int
 
 
 @dataclass(frozen=True, slots=True)

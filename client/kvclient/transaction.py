@@ -17,7 +17,7 @@ from kvclient.values import (
     check_codec,
 )
 
-__all__ = ["Compare", "Comparison", "Delete", "Get", "Operation", "Put", "TransactionBuilder"]
+__all__ = ["Compare", "Comparison", "Delete", "Get", "Increment", "Operation", "Put", "TransactionBuilder"]
 
 Target = Literal["VALUE", "VERSION", "CREATE", "MOD", "LEASE"]
 Relation = Literal["EQUAL", "NOT_EQUAL", "GREATER", "LESS"]
@@ -147,7 +147,15 @@ class Delete:
         return prefix_range(self.key) if self.prefix else single_key(self.key)
 
 
-Operation = Put[V] | Get | Delete
+@dataclass(frozen=True, slots=True)
+class Increment:
+    """Adds `by` to the counter `key`, as `Client.incr` does, and produces its new value. etcd does not support it."""
+
+    key: Text
+    by: int = 1
+
+
+Operation = Put[V] | Get | Delete | Increment
 
 
 class TransactionBuilder(Generic[V]):
@@ -182,7 +190,7 @@ class TransactionBuilder(Generic[V]):
         """Add operations to run if all comparisons are true.
 
         Args:
-            *operations: `Put`, `Get` and `Delete` operations, which run in order.
+            *operations: They run in order.
 
         Raises:
             TypeError: If an argument is not an operation.
@@ -194,7 +202,7 @@ class TransactionBuilder(Generic[V]):
         """Add operations to run if any comparison is false.
 
         Args:
-            *operations: `Put`, `Get` and `Delete` operations, which run in order.
+            *operations: They run in order.
 
         Raises:
             TypeError: If an argument is not an operation.
@@ -205,6 +213,6 @@ class TransactionBuilder(Generic[V]):
 
 def _validate_operations(operations: tuple[Operation[V], ...]) -> tuple[Operation[V], ...]:
     for operation in operations:
-        if not isinstance(operation, Put | Get | Delete):
-            raise TypeError(f"a transaction accepts only Put, Get and Delete, not {operation!r}")
+        if not isinstance(operation, Put | Get | Delete | Increment):
+            raise TypeError(f"a transaction accepts only Put, Get, Delete and Increment, not {operation!r}")
     return operations

@@ -13,6 +13,7 @@ from kvproto.etcd.rpc_pb2 import CORRUPT, NONE, NOSPACE, AlarmMember, AlarmReque
 
 from kvstore.state.database.tables import ALARMS
 from kvstore.state.errors import CorruptCluster, MemberNotFound, NoSpace
+from kvstore.state.extensions import EXTENSIONS
 from kvstore.state.members import MemberTable
 from kvstore.state.mvcc.history_table import ROW_HEADER, make_header
 from kvstore.state.mvcc.key_index import KeyIndex
@@ -190,8 +191,10 @@ def _txn_bytes(txn: TxnRequest, index: KeyIndex) -> int:
 def _branch_bytes(operations: Iterable[RequestOp], index: KeyIndex) -> int:
     size_bytes = 0
     for operation in operations:
-        if operation.HasField("request_put"):
+        if (kind := operation.WhichOneof("request")) == "request_put":
             size_bytes += _put_bytes(operation.request_put, index)
-        elif operation.HasField("request_txn"):
+        elif kind == "request_txn":
             size_bytes += _txn_bytes(operation.request_txn, index)
+        elif kind in EXTENSIONS:
+            size_bytes += _puts_bytes(*EXTENSIONS[kind].added_rows(getattr(operation, kind)))
     return size_bytes

@@ -239,7 +239,7 @@ class Executor:
         parsed = check_txn(request, self._limits, operations_max=operations_max)
         self._budget.begin_command()
         # Planning evaluates the comparisons and selects the operations to run, without writing anything.
-        plan = yield from plan_txn(self._keyspace, parsed, self._budget)
+        plan = yield from plan_txn(self._keyspace, parsed, self._budget, now_ms=self._stamps.time_ms)
         response: TxnResponse | EncodedTxnResponse
         if plan.only_puts:
             response = yield from execute_puts(self._keyspace, plan)

@@ -113,11 +113,20 @@ class CostBudget:
             self._charge_key(compare.key, with_value=True, returned=False)
             yield 1
 
-    def charge_operations(self, operations: Iterable[Operation]) -> Resumable[None]:
-        """Charge for the operations that a transaction will run, given in order and including nested ones."""
-        puts: list[tuple[bytes, int]] = []  # key and value length, sorted
+    def charge_access(self, size_bytes: int) -> None:
+        """Charge for a key that an extension reads or writes."""
+        self._charge(_KEY_POINTS, read_bytes=size_bytes)
+
+    def charge_operations(
+        self, operations: Iterable[Operation], planned: Iterable[tuple[bytes, int]] = ()
+    ) -> Resumable[None]:
+        """Charge for the operations that a transaction will run, given in order and including nested ones.
+
+        `planned` has the key and value length of each write of its extensions, which are assumed to come first.
+        """
+        puts = sorted(planned)  # key and value length
         deletes: list[Interval] = []
-        after_write = False
+        after_write = bool(puts)
         for kind, request in operations:
             self._response_bytes += ITEM_OVERHEAD_BYTES
             match kind:

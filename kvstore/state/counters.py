@@ -7,8 +7,10 @@ import re
 from typing import Final
 
 from kvproto.command_pb2 import Increment, IncrementResponse
+from kvproto.etcd.rpc_pb2 import IncrementOp, IncrementResult
 
-from kvstore.state.errors import KeyNotProvided, NotAnInteger
+from kvstore.state.draft import Draft
+from kvstore.state.errors import CounterOverflow, DuplicateKey, KeyNotProvided, NotAnInteger
 from kvstore.state.mvcc.keyspace import Keyspace
 
 _VALUES: Final = range(-(2**63), 2**63)
@@ -30,17 +32,34 @@ def cut_increment(request: Increment, text: bytes, revisions: int) -> None:
             value, revisions = value + delta, revisions - 1
 
 
+def _read(keyspace: Keyspace, key: bytes) -> tuple[int, int]:
+    """Return a counter's value and lease, or raise `NotAnInteger`."""
+    if (header := keyspace.live_header(key)) is None:
+        return 0, 0
+    text = keyspace.value(header) if header.value_length <= _DECIMAL_BYTES_MAX else b""
+    if not _DECIMAL.fullmatch(text) or int(text) not in _VALUES:
+        raise NotAnInteger
+    return int(text), header.lease
+
+
+def plan_increment(draft: Draft, request: IncrementOp) -> IncrementResult:
+    """Plan an increment within a transaction, or raise `RequestRejected`."""
+    if request.key in draft.writes:
+        raise DuplicateKey
+    value, lease = _read(draft.keyspace, request.key)
+    if (value := value + request.delta) not in _VALUES:
+        raise CounterOverflow
+    draft.set(request.key, b"%d" % value, lease)
+    return IncrementResult(value=value)
+
+
 def execute_increment(keyspace: Keyspace, request: Increment) -> IncrementResponse:
     """Apply an increment, or raise `RequestRejected` without writing."""
     if not request.key:
         raise KeyNotProvided
-    key, value, lease = request.key, 0, 0
-    if (header := keyspace.live_header(key)) is not None:
-        text = keyspace.value(header) if header.value_length <= _DECIMAL_BYTES_MAX else b""
-        if not _DECIMAL.fullmatch(text) or int(text) not in _VALUES:
-            raise NotAnInteger
-        value, lease = int(text), header.lease
-    elif request.HasField("lease_if_missing"):
+    key = request.key
+    value, lease = _read(keyspace, key)
+    if request.HasField("lease_if_missing") and keyspace.live_header(key) is None:
         lease = keyspace.leases.grant(request.lease_if_missing.ID, request.lease_if_missing.TTL).id
     response, texts = IncrementResponse(), []
     for index, delta in enumerate(request.deltas):

@@ -44,6 +44,13 @@ class NotAnInteger(RequestRejected):
     message = "kvstore: the value is not a 64-bit decimal integer"
 
 
+class CounterOverflow(RequestRejected):
+    """An increment in a transaction whose sum is out of range."""
+
+    code = Code.OUT_OF_RANGE
+    message = "kvstore: the increment would overflow 64 bits; nothing was changed"
+
+
 class ReadInterruptedBySnapshot(RequestRejected):
     """A snapshot replaced the database during a read."""
 

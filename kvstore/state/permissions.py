@@ -91,7 +91,7 @@ class Permissions:
         if kind is rpc.DeleteRangeRequest:
             keys = request.key, request.range_end
             return self.writable.covers(*keys) and (not request.prev_kv or self.readable.covers(*keys))
-        if kind is Increment:  # the response reveals the value
+        if kind is Increment or kind is rpc.IncrementOp:  # the response reveals the value
             return self.writable.covers(request.key) and self.readable.covers(request.key)
         if kind is rpc.TxnRequest:
             return all(map(self.allows, flatten_txn(request)))

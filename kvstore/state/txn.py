@@ -29,7 +29,9 @@ from kvproto.etcd.rpc_pb2 import (
 )
 
 from kvstore.state.cost_budget import CostBudget
+from kvstore.state.draft import Draft
 from kvstore.state.errors import Compacted, KeyNotFound, LeaseNotFound
+from kvstore.state.extensions import EXTENSIONS
 from kvstore.state.limits import ITEM_OVERHEAD_BYTES, SMALL_COMMAND_BYTES
 from kvstore.state.mvcc.encoding import as_prev_kv, encode_txn_response
 from kvstore.state.mvcc.history_table import ROW_HEADER, RowHeader, make_header
@@ -37,7 +39,7 @@ from kvstore.state.mvcc.keyspace import BULK_ROWS_MIN, Keyspace
 from kvstore.state.mvcc.ranges import RangeScan
 from kvstore.state.results import EncodedTxnResponse
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable
-from kvstore.state.validation import Interval, Operation, ParsedTxn, interval
+from kvstore.state.validation import Interval, Operation, ParsedExtension, ParsedTxn, check_planned_writes, interval
 
 _COMPARED_KEYS_PER_STEP = 256
 _PUTS_PER_STEP = 128
@@ -93,6 +95,8 @@ def txn_may_be_expensive(request: TxnRequest) -> bool:
                 reads += 1
             case "request_delete_range" if not operation.request_delete_range.range_end:
                 reads += operation.request_delete_range.prev_kv
+            case kind if kind in EXTENSIONS:
+                reads += 1
             case _:
                 return True
     return reads > _CHEAP_READS_MAX
@@ -126,7 +130,7 @@ class Plan:
 
 
 def plan_txn(
-    keyspace: Keyspace, request: ParsedTxn, budget: CostBudget, pinned_revision: int | None = None
+    keyspace: Keyspace, request: ParsedTxn, budget: CostBudget, pinned_revision: int | None = None, now_ms: int = 0
 ) -> Resumable[Plan]:
     """Choose the branches of a transaction and raise any rejection, without writing.
 
@@ -135,6 +139,7 @@ def plan_txn(
         request: The transaction.
         budget: Limits what the transaction reads and returns.
         pinned_revision: For a read-only transaction that bypasses the log, the revision that all its reads see.
+        now_ms: The Unix time of the batch, for extensions.
 
     Returns:
         Whether the compares succeeded, and the operations that will run.
@@ -151,10 +156,14 @@ def plan_txn(
     # A plain put does not read the existing key, and adds only a fixed overhead to the response. A transaction of plain
     # puts is not charged to `budget`, provided that its response is small enough to be exempt from the limits.
     only_plain_puts = len(operations) * ITEM_OVERHEAD_BYTES <= SMALL_COMMAND_BYTES
+    draft = None
     # etcd checks all puts before any range, which determines the error if both are invalid.
     for kind, operation in operations:
         if kind != "request_put":
             only_plain_puts = False
+            if kind in EXTENSIONS:
+                draft = draft or Draft(keyspace, budget, now_ms)
+                yield _plan_extension(draft, kind, operation)
             continue
         if operation.prev_kv or operation.ignore_value or operation.ignore_lease:
             only_plain_puts = False
@@ -163,13 +172,25 @@ def plan_txn(
             check_put_lease(keyspace, operation)
         if lease or not only_plain_puts:
             yield 1
-    if not only_plain_puts:
+    if not only_plain_puts and not (draft and len(operations) == 1):  # the draft has charged for a lone extension
         for kind, operation in operations:
             if kind == "request_range":
                 _check_revision(keyspace, operation.revision)
-        yield from budget.charge_operations(operations)
+        planned = []
+        if draft:
+            check_planned_writes(operations, draft.keys)
+            planned = [(key, len(written[0]) if written else 0) for key, written in draft.writes.items()]
+        yield from budget.charge_operations(operations, planned)
     plan.only_puts = only_plain_puts and bool(operations)
     return plan
+
+
+def _plan_extension(draft: Draft, kind: str, operation: ParsedExtension) -> int:
+    """Fill in the outcome of `operation`, and return the cost in work units."""
+    first, measured_bytes = len(draft.keys), draft.budget.measured_bytes
+    operation.response = EXTENSIONS[kind].plan(draft, operation.request)
+    operation.writes = draft.execute(draft.keys[first:])
+    return 1 + len(draft.keys) - first + (draft.budget.measured_bytes - measured_bytes) // BYTES_PER_WORK_UNIT
 
 
 def check_put_lease(keyspace: Keyspace, request: PutRequest) -> None:
@@ -335,8 +356,9 @@ def _execute(
             case "request_txn":
                 yield from _execute(keyspace, next(nested), add().response_txn, budget, pinned_revision)
                 yield 1
-            case other:
-                raise AssertionError(f"unknown operation {other} passed validation")
+            case _:
+                yield from operation.writes
+                getattr(add(), EXTENSIONS[kind].response_field).CopyFrom(operation.response)
 
 
 def _holds_for_range(keyspace: Keyspace, compare: Compare, pinned_revision: int | None) -> Resumable[bool]:

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from math import inf
 from typing import Any, NamedTuple
 
-from kvproto.etcd.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
+from kvproto.etcd.rpc_pb2 import Compare, DeleteRangeRequest, IncrementOp, PutRequest, RangeRequest, TxnRequest
 
 from kvstore.state.errors import (
     DuplicateKey,
@@ -84,7 +84,7 @@ def check_delete_range(request: DeleteRangeRequest) -> None:
 
 
 Operation = tuple[str, Any]
-"""The name of the field that is set in a `RequestOp`, and the request in it: a `ParsedTxn` if it is a transaction."""
+"""The name of the field that is set in a `RequestOp`, and its request, `ParsedTxn` or `ParsedExtension`."""
 
 
 @dataclass(slots=True)
@@ -95,6 +95,15 @@ class ParsedTxn:
     success: list[Operation]
     failure: list[Operation]
     total: int  # compares and operations, nested ones included
+
+
+@dataclass(slots=True)
+class ParsedExtension:
+    """An operation that etcd lacks. Planning adds its response, and the work that makes its writes."""
+
+    request: Any
+    response: Any = None
+    writes: Iterable[int] = ()
 
 
 def parse_txn(request: TxnRequest, limits: StateLimits) -> ParsedTxn:
@@ -186,9 +195,27 @@ def _check_and_parse(
                 )
                 total += nested.total
                 parsed.append(("request_txn", nested))
-            case _:
+            case None:
                 raise KeyNotFound  # etcd's error for an empty operation
+            case kind:
+                _check_extension(extension := getattr(operation, kind))
+                parsed.append((kind, ParsedExtension(extension)))
     return ParsedTxn(compare_list, parsed[:success_count], parsed[success_count:], total)
+
+
+def _check_extension(request: object) -> None:
+    if type(request) is IncrementOp and not request.key:
+        raise KeyNotProvided
+
+
+def check_planned_writes(operations: list[Operation], keys: list[bytes]) -> None:
+    """Raise `DuplicateKey` if a put or delete among `operations` writes one of the `keys` that extensions write."""
+    written = [
+        (interval(request.key, getattr(request, "range_end", b"")), 0)
+        for kind, request in operations
+        if kind in ("request_put", "request_delete_range")
+    ]
+    _check_overlaps(dict.fromkeys(keys, 1), written)
 
 
 def _check_writes(branch: Iterable[Operation]) -> tuple[list[bytes], list[Interval]]:

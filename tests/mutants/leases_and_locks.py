@@ -77,7 +77,7 @@ MUTANTS: Final = (
     # Expiry
     Mutant(
         "restarts a counter's TTL at each increment",
-        Edit(counters.execute_increment, "elif request.HasField", "if request.HasField"),
+        Edit(counters.execute_increment, " and keyspace.live_header(key) is None", ""),
         test="tests/state/test_counters.py::test_only_the_increment_that_creates_a_counter_grants_its_lease",
     ),
     Mutant(

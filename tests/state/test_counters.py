@@ -2,11 +2,19 @@
 
 import pytest
 from kvproto.command_pb2 import Entry, Increment, OpenRetrySession
-from kvproto.etcd.rpc_pb2 import NOSPACE, AlarmRequest, LeaseGrantRequest, LeaseRevokeRequest, Permission, RangeRequest
+from kvproto.etcd.rpc_pb2 import (
+    NOSPACE,
+    AlarmRequest,
+    IncrementOp,
+    LeaseGrantRequest,
+    LeaseRevokeRequest,
+    Permission,
+    RangeRequest,
+)
 
 from kvstore.state.permissions import Permissions
 from kvstore.state.results import Rejection
-from tests.state.helpers import batch, crash_and_reopen, run
+from tests.state.helpers import batch, crash_and_reopen, delete, get, grant, put, run, txn, verify
 
 
 def increment(store, key: bytes, deltas: list[int], lease: dict[str, int] | None = None, **fields: int):
@@ -57,10 +65,43 @@ def test_empty_key_is_rejected(store):
 def test_nospace_blocks_increments(store):
     run(store, AlarmRequest(action=AlarmRequest.ACTIVATE, alarm=NOSPACE))
     assert "space exceeded" in increment(store, b"n", [1]).message
+    assert "space exceeded" in run(store, txn(success=[IncrementOp(key=b"n")])).message
 
 
 @pytest.mark.parametrize("kind", [Permission.READ, Permission.WRITE, Permission.READWRITE])
-def test_increment_needs_both_permissions(kind):
+@pytest.mark.parametrize("build", [Increment, lambda key: txn(failure=[IncrementOp(key=key)])])
+def test_increment_needs_both_permissions(kind, build):
     permissions = Permissions([(b"n", b"", kind)])
-    assert permissions.allows(Increment(key=b"n")) == (kind == Permission.READWRITE)
-    assert not permissions.allows(Increment(key=b"other"))
+    assert permissions.allows(build(key=b"n")) == (kind == Permission.READWRITE)
+    assert not permissions.allows(build(key=b"other"))
+
+
+def test_increment_in_a_transaction_runs_in_order_and_keeps_the_lease(store):
+    run(store, grant(7))
+    run(store, put(b"n", b"4", lease=7))
+    nested = txn(success=[IncrementOp(key=b"n", delta=-6)])
+    before, inner, _, after = run(store, txn(success=[get(b"n"), nested, put(b"k"), get(b"n")])).responses
+    assert inner.response_txn.responses[0].response_increment.value == -2
+    assert [read.response_range.kvs[0].value for read in (before, after)] == [b"4", b"-2"]
+    assert (store.get(b"n"), store.revision) == ((b"-2", 2, 3, 2, 7), 3)
+    verify(store)
+
+
+@pytest.mark.parametrize(
+    "other",
+    [
+        IncrementOp(key=b""),
+        IncrementOp(key=b"text"),
+        IncrementOp(key=b"one", delta=2**63 - 1),
+        IncrementOp(key=b"n"),
+        put(b"n"),
+        put(b"k", lease=9),
+        txn(success=[delete(b"m", b"o")]),
+    ],
+)
+def test_rejected_transaction_increments_nothing(store, other):
+    run(store, txn(success=[put(b"text", b"x"), put(b"one", b"1")]))
+    operations = [IncrementOp(key=b"n", delta=1), other]
+    for order in (operations, operations[::-1]):
+        assert isinstance(run(store, txn(success=order)), Rejection)
+    assert (store.revision, store.get(b"n")[0]) == (2, b"")

@@ -142,6 +142,8 @@ def print_txn(result: TxnResult, output: str | None) -> None:
                 print_delete(item, None)
             case RangeResult():
                 print_range(item, output, keys=True, values=True)
+            case int():
+                click.echo(item)
             case _:
                 assert_never(item)
 
@@ -381,6 +383,7 @@ def _print_json(document: object) -> None:
 
 
 def _result_json(result: OperationResult) -> dict[str, Any]:
+    assert not isinstance(result, int), "the shell's transactions have only etcd's operations"
     header = {"header": {"revision": result.revision}}
     match result:
         case PutResult():

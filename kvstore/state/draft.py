@@ -1,0 +1,53 @@
+"""The writes that a transaction's extensions have planned; see `kvstore.state.extensions`."""
+
+from kvstore.state.cost_budget import CostBudget
+from kvstore.state.mvcc.keyspace import Keyspace
+from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable
+
+
+class Draft:
+    """A view of the key space that collects writes. Each access is charged, and may raise `LimitExceeded`.
+
+    Attributes:
+        now_ms: The Unix time of the batch.
+        writes: The final value and lease of each written key, or None if it is deleted.
+        keys: Those keys, in the order of their first write.
+    """
+
+    def __init__(self, keyspace: Keyspace, budget: CostBudget, now_ms: int) -> None:
+        self.keyspace = keyspace
+        self.budget = budget
+        self.now_ms = now_ms
+        self.writes: dict[bytes, tuple[bytes, int] | None] = {}
+        self.keys: list[bytes] = []
+
+    def get(self, key: bytes) -> bytes | None:
+        """Return the value of a key, or None if it is absent."""
+        if key in self.writes:
+            value = written[0] if (written := self.writes[key]) else None
+        elif header := self.keyspace.live_header(key):
+            value = self.keyspace.value(header) if header.value_length else b""
+        else:
+            return None
+        self.budget.charge_access(len(value or b""))
+        return value
+
+    def set(self, key: bytes, value: bytes | None, lease: int = 0) -> None:
+        """Plan a put or, with None, a delete."""
+        self.budget.charge_access(len(key))
+        if key not in self.writes:
+            self.keys.append(key)
+        self.writes[key] = None if value is None else (value, lease)
+
+    def execute(self, keys: list[bytes]) -> Resumable[None]:
+        """Make the planned writes to `keys` part of the write transaction in progress."""
+        keyspace, deleted, size_bytes = self.keyspace, [], 0
+        for key in keys:
+            if written := self.writes[key]:
+                keyspace.put(key, *written)
+                size_bytes += len(key) + len(written[0])
+            elif keyspace.live_header(key):
+                deleted.append(key)
+        if deleted:
+            yield from keyspace.delete(deleted)
+        yield len(keys) - len(deleted) + size_bytes // BYTES_PER_WORK_UNIT

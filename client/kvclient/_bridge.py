@@ -10,6 +10,7 @@ import asyncio
 import importlib
 import os
 import selectors
+import socket
 import sys
 import threading
 import weakref
@@ -60,8 +61,10 @@ class BlockingDispatcher:
         connections = self._connections
         call.deadline = monotonic() + connections.context.timeout_or_default(timeout_s)
         if connections.can_pipeline(call):
-            with suppress(StreamUnsupported):
+            try:
                 return self._bridge.execute(call)
+            except StreamUnsupported:
+                pass
         return self._bridge.run(connections.run_unary(call.to_unary(), remaining_s(call.deadline, monotonic())))
 
     def current_caller(self) -> object:
@@ -100,12 +103,12 @@ class Bridge:
         self.pid = os.getpid()
         self._main_thread = threading.main_thread().ident
         self._lock = _new_reentrant_lock()  # a signal handler or finalizer may re-enter while the lock is held
-        self._loop: asyncio.AbstractEventLoop | None = None
+        self._loop: _Loop | None = None
         self._tasks: dict[_Waiter, asyncio.Task[Any]] = {}
         self._inbox: deque[PendingCall] = deque()  # calls not yet submitted to the pipeline
-        self._ready: deque[_Waiter] = deque()  # callers that have a result but are still blocked
+        self.finished: list[_Waiter] = []  # callers that got their result in this iteration of the loop
+        self._ready: deque[_Waiter] = deque()  # callers that wait to be woken
         self._drain_scheduled = False
-        self._wakeup_scheduled = False
         self._is_concurrent = False  # whether the last response batch woke several callers
         self._closer: _Waiter | None = None
         return inherited
@@ -133,10 +136,10 @@ class Bridge:
         waiter = call.future = _Waiter(self, wakes_next=threading.get_ident() != self._main_thread)
         try:
             with self._lock:
-                self._start()
+                loop = self._start()
                 self._inbox.append(call)
             if not waiter.wakes_next:
-                self._schedule(self._drain_inbox)
+                loop.notify()
             elif not self._ready:  # otherwise the last thread in the chain wakes the loop
                 self._wake_loop()
             waiter.wait()
@@ -161,12 +164,12 @@ class Bridge:
         if closer is not None:
             closer.wait()
 
-    def _start(self) -> asyncio.AbstractEventLoop:
+    def _start(self) -> "_Loop":
         if self._is_closed or sys.is_finalizing():  # other threads no longer run during finalization
             raise ClientClosed
         if self._loop is None:
-            selector = _Selector()
-            loop = _Loop(selector)
+            selector = _Selector(before_wait=self._start_wakeups)
+            loop = _Loop(selector, on_notified=self._drain_inbox)
             _process.start_thread(lambda: self._run_loop(loop, selector.fork_lock))
             self._loop = loop
         return self._loop
@@ -191,9 +194,9 @@ class Bridge:
             self._wake_loop()
 
     def _wake_loop(self) -> None:
-        if not self._drain_scheduled:
+        if not self._drain_scheduled and self._loop is not None:
             self._drain_scheduled = True
-            self._schedule(self._drain_inbox)
+            self._loop.notify()
 
     # The methods below run on the background thread.
 
@@ -206,7 +209,7 @@ class Bridge:
             finally:
                 _process.fork_locks.discard(fork_lock)
                 loop.close()
-                self._wake_next()
+                self._start_wakeups()
                 if self._closer is not None:
                     self._closer.lock.release()
 
@@ -224,8 +227,7 @@ class Bridge:
         def finish(task: "asyncio.Task[Any]") -> None:
             del self._tasks[waiter]
             waiter.error = ClientClosed() if task.cancelled() else task.exception()
-            waiter.value = None if waiter.error else task.result()
-            waiter.lock.release()
+            waiter.set_result(None if waiter.error else task.result())
 
         self._tasks[waiter] = _process.start_task(coroutine)
         self._tasks[waiter].add_done_callback(finish)
@@ -234,21 +236,20 @@ class Bridge:
         if waiter in self._tasks:
             self._tasks[waiter].cancel()
 
-    def enqueue_ready(self, waiter: "_Waiter") -> None:
-        """Add a waiter whose call has finished to the wakeup chain."""
-        self._ready.append(waiter)
-        if not self._wakeup_scheduled:
-            assert self._loop is not None, "calls finish on the loop"
-            self._wakeup_scheduled = True
-            self._loop.call_soon(self._start_wakeups)
-
     def _start_wakeups(self) -> None:
-        self._wakeup_scheduled = False
-        self._is_concurrent = len(self._ready) > 1
-        self._wake_next()
+        """Start the chain just before the loop waits. A caller that woke earlier would sleep again, for the GIL."""
+        if self.finished:
+            self._ready += self.finished
+            self.finished.clear()
+            self._is_concurrent = len(self._ready) > 1
+            self._wake_next()
 
     def _drain_inbox(self) -> None:
-        self._yield_to_callers()
+        # Release the GIL while the inbox keeps growing, so that concurrent calls share a batch.
+        queue_length = 0 if self._is_concurrent else 1  # a lone caller does not wait
+        while len(self._inbox) > queue_length:
+            queue_length = len(self._inbox)
+            _sleep(0)
         self._drain_scheduled = False
         pipeline = None
         while self._inbox:
@@ -263,13 +264,6 @@ class Bridge:
         if pipeline is not None:
             pipeline.flush()
 
-    def _yield_to_callers(self) -> None:
-        """Release the GIL while the inbox keeps growing, so that concurrent calls share a batch."""
-        queue_length = 0 if self._is_concurrent else 1  # a lone caller does not wait
-        while len(self._inbox) > queue_length:
-            queue_length = len(self._inbox)
-            _sleep(0)
-
     def _abandon(self, call: PendingCall) -> None:
         with suppress(ClientClosed):
             if pipeline := self._connections.pipeline():
@@ -277,8 +271,30 @@ class Bridge:
 
 
 class _Loop(asyncio.SelectorEventLoop):
-    def time(self) -> float:
-        return monotonic()
+    """Calls `on_notified` after any thread calls `notify`, at a fraction of the cost of `call_soon_threadsafe`."""
+
+    time = staticmethod(monotonic)
+
+    def __init__(self, selector: selectors.BaseSelector, *, on_notified: Callable[[], None]) -> None:
+        super().__init__(selector)
+        receiver, self._sender = self._sockets = socket.socketpair()
+        for sock in self._sockets:
+            sock.setblocking(False)
+
+        def on_readable() -> None:
+            receiver.recv(256)
+            on_notified()
+
+        self.add_reader(receiver, on_readable)
+
+    def notify(self) -> None:
+        with suppress(OSError):  # the loop has unread notifications, or is closed and has failed all calls
+            self._sender.send(b"\0")
+
+    def close(self) -> None:
+        super().close()
+        for sock in self._sockets:
+            sock.close()
 
 
 class _Selector(getattr(selectors, "PollSelector", selectors.SelectSelector)):  # type: ignore[misc]
@@ -291,11 +307,13 @@ class _Selector(getattr(selectors, "PollSelector", selectors.SelectSelector)):  
     if hasattr(selectors, "PollSelector"):
         _selector_cls = unpatched_by_gevent("select", "poll")
 
-    def __init__(self) -> None:
+    def __init__(self, *, before_wait: Callable[[], None]) -> None:
         super().__init__()
+        self._before_wait = before_wait
         self.fork_lock = _new_reentrant_lock()
 
     def select(self, timeout: float | None = None) -> Any:
+        self._before_wait()
         self.fork_lock.release()
         try:
             return super().select(timeout)
@@ -350,7 +368,7 @@ class _Waiter:
     def set_result(self, result: Any) -> None:
         self.value = result
         self._is_done = True
-        self._bridge.enqueue_ready(self)
+        self._bridge.finished.append(self)
 
     def set_exception(self, error: BaseException) -> None:
         self.error = error

@@ -3,8 +3,8 @@
 The wire format is described in https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md. Failures are returned
 as values, and say whether the server can have seen the request.
 
-Two kinds of received frames bypass h2: DATA, which h2 would copy several times, and GOAWAY, after which h2 would reject
-the responses that are still due. This module therefore does the flow control for received data itself.
+Two kinds of frames bypass h2: DATA, on which it would spend a quarter of a call's time, and a received GOAWAY, after
+which it would reject the responses that are still due. This module therefore does the flow control for data itself.
 """
 
 import asyncio
@@ -405,23 +405,28 @@ class Connection(asyncio.BufferedProtocol):
 
     def send(self, stream: Stream) -> None:
         """Send as much of a stream's request as flow control allows."""
-        h2, unsent, unflushed_bytes = self._h2, stream.unsent, 0
-        with suppress(H2Error):  # the server has ended the stream, and that event is about to be handled
-            while unsent and (size := min(h2.local_flow_control_window(stream.id), h2.max_outbound_frame_size)) > 0:
-                chunk = unsent.popleft()
-                if len(chunk) > size:
-                    view = memoryview(chunk)
-                    chunk = view[:size]
-                    unsent.appendleft(view[size:])
-                h2.send_data(stream.id, chunk, end_stream=stream.is_request_complete and not unsent)
-                self._bytes_sent_since_receive += len(chunk)
-                unflushed_bytes += len(chunk)
-                if unflushed_bytes >= FRAME_BYTES_MAX:  # keep h2's output buffer small enough for the CPU's cache
-                    unflushed_bytes = 0
-                    self._flush()
-        # Deferring the flush gains nothing if few calls are running. Nor does it for a stream with `on_message`,
-        # because the code that uses such a stream already batches its requests.
-        if stream.on_message or len(self._streams) <= 2:
+        h2, unsent = self._h2, stream.unsent
+        if (h2_stream := h2.streams.get(stream.id)) is None or h2_stream.closed:
+            return  # the server has ended the stream, and that event is about to be handled
+        while unsent and (size := min(h2.local_flow_control_window(stream.id), h2.max_outbound_frame_size)) > 0:
+            chunk = unsent.popleft()
+            if len(chunk) > size:
+                view = memoryview(chunk)
+                chunk = view[:size]
+                unsent.appendleft(view[size:])
+            size = len(chunk)
+            self._bytes_sent_since_receive += size
+            if stream.is_request_complete and not unsent:  # h2 must learn that the stream is half-closed
+                h2.send_data(stream.id, chunk, end_stream=True)
+                self._flush_soon()
+            else:
+                h2.outbound_flow_control_window -= size
+                h2_stream.outbound_flow_control_window -= size
+                header = _FRAME_HEADER.pack(size >> 16, size & 0xFFFF, _DATA, 0, stream.id)
+                self._write(h2.data_to_send() + header + chunk)
+
+    def _flush_soon(self) -> None:
+        if len(self._streams) <= 2:  # deferring gains nothing if few calls are running
             self._flush()
         elif not self._flush_scheduled:  # concurrent calls share a system call
             self._flush_scheduled = True
@@ -465,7 +470,6 @@ class Connection(asyncio.BufferedProtocol):
                 self._receive_frames(received)
             except H2Error as error:
                 self.close(f"HTTP/2 protocol error: {error}")
-            self._flush()
 
     def _receive_frames(self, received: memoryview) -> None:
         """Handle the complete frames, and move the rest to the start of the buffer."""
@@ -485,6 +489,7 @@ class Connection(asyncio.BufferedProtocol):
             else:
                 for event in self._h2.receive_data(bytes(received[start:end])):
                     self._on_event(event)
+                self._flush()
             start = end
         self._unparsed_bytes = len(received) - start
         received[: self._unparsed_bytes] = received[start:]

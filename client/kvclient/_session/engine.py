@@ -142,16 +142,17 @@ class SessionEngine:
     def on_batch(self, batch: ServerBatch, now: float) -> None:
         """Process a batch of responses."""
         self._window.last_activity_at = now
-        for consecutive_puts in zip(batch.put_sequences, batch.put_revisions, batch.put_counts, strict=False):
-            self._on_put_results(*consecutive_puts)
+        if sequences := batch.put_sequences[:]:  # slicing a repeated field is faster than iterating over it
+            for consecutive_puts in zip(sequences, batch.put_revisions, batch.put_counts, strict=False):
+                self._on_put_results(*consecutive_puts)
         if batch.HasField("get_results"):
             self._reads.on_get_results(batch.get_results, self._window, self._results)
             self._backoff.reset()
-        for write in batch.writes:
+        for write in batch.writes[:]:
             call = self._writes.by_sequence.get(write.sequence)
             if call is not None and self._release_window(call):
                 self._on_response(call, write, now)
-        for read in batch.reads:
+        for read in batch.reads[:]:
             call = self._reads.by_sequence.get(read.read_id)
             if call is not None and self._release_window(call):
                 self._on_response(call, read, now)
@@ -235,7 +236,8 @@ class SessionEngine:
         batch = BatchBuilder(writes.session)
         batch.message.first_new_sequence = writes.next_sequence  # writes with lower sequence numbers are retries
         requests = window.requests_in_flight
-        self._fill(batch, writes.retries)
+        if writes.retries:
+            self._fill(batch, writes.retries)
         if not writes.retries:
             self._fill(batch, self._queue)
         if window.requests_in_flight == requests:

@@ -114,7 +114,7 @@ class InFlightReads:
     def on_get_results(self, response: GetResults, window: SendWindow, results: list[tuple[PendingCall, Any]]) -> None:
         """Remove completed gets from `window` and append those not abandoned to `results`."""
         reads = self.by_sequence
-        numbers, values, versions, leases = response.read_ids, response.values, response.versions, response.leases
+        numbers, values, versions, leases = response.read_ids[:], response.values, response.versions, response.leases
         columns = (numbers, values, response.create_revisions, response.mod_revisions, versions, leases)
         requests, size_bytes = window.requests_in_flight, window.bytes_in_flight
         for sequence, value, create_revision, mod_revision, version, lease in zip(*columns, strict=False):

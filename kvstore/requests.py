@@ -4,8 +4,8 @@ The server and the simulator both run this module, so it reads no clock and uses
 """
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
-from typing import Generic, TypeVar, assert_never
+from collections.abc import Callable, Hashable, Mapping, Sequence
+from typing import TypeVar, assert_never
 
 from google.protobuf.message import Message as Response
 from kvproto.command_pb2 import Entry
@@ -29,48 +29,34 @@ from kvstore.replica.steps import (
     SessionReady,
     SessionResults,
     WriteApplied,
-    WriteFailed,
 )
+from kvstore.replica.write_queue import Write
 from kvstore.state.results import Rejection, Result
 
 T = TypeVar("T")
 
 
-class _PendingRequests(Generic[T]):
-    """Futures by request id. A result that has no waiter is dropped."""
+class _PendingRequests(dict[Hashable, "asyncio.Future[T]"]):
+    """Futures by request. A result that has no waiter is dropped."""
 
-    def __init__(self) -> None:
-        self._futures: dict[int, asyncio.Future[T]] = {}
-
-    def __len__(self) -> int:
-        return len(self._futures)
-
-    async def wait(self, request_id: int, *, cleanup: Callable[[int], object]) -> T:
-        """Wait for a result, and call `cleanup` with the id however the wait ends."""
-        self._futures[request_id] = asyncio.get_running_loop().create_future()
+    async def wait(self, request_id: int, *, cancel: Callable[[int], object] = lambda _request_id: None) -> T:
+        """Wait for a result, and call `cancel` with the id if the wait ends without one."""
+        self[request_id] = asyncio.get_running_loop().create_future()
         try:
-            return await self._futures[request_id]
+            return await self[request_id]
+        except BaseException:
+            cancel(request_id)
+            raise
         finally:
-            del self._futures[request_id]
-            cleanup(request_id)
+            del self[request_id]
 
-    async def wait_all(self, request_ids: Sequence[int]) -> list[T]:
-        create_future = asyncio.get_running_loop().create_future
-        futures = {request_id: create_future() for request_id in request_ids}
-        self._futures |= futures
-        try:
-            return [await future for future in futures.values()]
-        finally:
-            for request_id in request_ids:
-                del self._futures[request_id]
-
-    def resolve(self, request_id: int, result: T) -> None:
-        future = self._futures.get(request_id)
+    def resolve(self, request: Hashable, result: T) -> None:
+        future = self.get(request)
         if future is not None and not future.done():
             future.set_result(result)
 
     def fail_all(self, make_error: Callable[[], Exception]) -> None:
-        for future in self._futures.values():
+        for future in self.values():
             if not future.done():
                 future.set_exception(make_error())
 
@@ -115,29 +101,31 @@ class ClientRequests:
             NotProposed: If the call is cancelled earlier. This tells a client that timed out that a retry is safe.
             NoLeader: In place of `NotProposed`, if the node knows no leader.
         """
-        request_ids: list[int] = []
+        pipeline, futures, create_future = self.replica.writes, self._writes, asyncio.get_running_loop().create_future
+        writes: list[Write] = []
         try:
-            request_ids.extend(map(self.replica.write, entries))
+            for write in map(pipeline.add, entries):
+                writes.append(write)
+                futures[write] = create_future()
             self._wake_for_requests(len(entries))
-            return await self._writes.wait_all(request_ids)
-        except Overloaded:
+            return [await futures[write] for write in writes]
+        except (Overloaded, asyncio.CancelledError) as error:
             self.failed_writes += len(entries)
-            for request_id in request_ids:
-                self.replica.cancel_write(request_id)
-            raise TooManyRequests from None
-        except asyncio.CancelledError:
-            self.failed_writes += len(entries)
-            unproposed = [self.replica.cancel_write(request_id) for request_id in request_ids]
+            unproposed = list(map(pipeline.cancel, reversed(writes)))
+            if isinstance(error, Overloaded):
+                raise TooManyRequests from None
             if all(unproposed):
                 raise (NoLeader if self.replica.status().leader is None else NotProposed) from None
             raise
+        finally:
+            for write in writes:
+                del futures[write]
 
     async def open_session(self, token_hash: bytes) -> int:
         """Replicate a new session and return its id. `token_hash` is the hash of the secret needed to resume it."""
         request_id = self.replica.writes.open_session(token_hash)
         self._wake_for_requests(1)
-        (session,) = await self._session_opens.wait_all([request_id])
-        return session
+        return await self._session_opens.wait(request_id)
 
     def attach_session(self, session: int, callback: SessionResultsCallback) -> None:
         """Deliver the session's results to `callback`, replacing any earlier one."""
@@ -175,12 +163,12 @@ class ClientRequests:
             TooManyRequests: If the node is overloaded.
             ApiError: If the node has found its state corrupt and therefore serves no clients.
         """
-        await self._reads.wait(self._start_request(self.replica.read), cleanup=self.replica.cancel_read)
+        await self._reads.wait(self._start_request(self.replica.read), cancel=self.replica.cancel_read)
 
     async def keep_alive(self, lease_ids: Sequence[int]) -> Mapping[int, int]:
         """Renew leases and return the TTL of each in seconds, or -1 if it does not exist."""
         request_id = self._start_request(lambda: self.replica.keep_alive(lease_ids))
-        return await self._renewals.wait(request_id, cleanup=self.replica.cancel_keep_alive)
+        return await self._renewals.wait(request_id, cancel=self.replica.cancel_keep_alive)
 
     async def change_members(self, change: Change) -> ChangeOutcome:
         """Send `change` to the leader, and wait until it is in effect or refused.
@@ -189,7 +177,7 @@ class ClientRequests:
             TooManyRequests: If too many changes are pending.
         """
         request_id = self._start_request(lambda: self.replica.membership.request(change))
-        return await self._member_changes.wait(request_id, cleanup=self.replica.membership.cancel)
+        return await self._member_changes.wait(request_id, cancel=self.replica.membership.cancel)
 
     def _start_request(self, start: Callable[[], int]) -> int:
         """Return the request id from `start`, or raise `TooManyRequests` if the replica is overloaded."""
@@ -208,11 +196,11 @@ class ClientRequests:
         for response in responses:
             match response:
                 case WriteApplied():  # the usual response; capturing its fields in the pattern is slower
-                    self._writes.resolve(response.request_id, response.result)
-                case WriteFailed(request_id):  # the write may have been applied, but its result is lost
-                    self.failed_writes += 1
-                    lost = LeadershipLost()
-                    self._writes.resolve(request_id, Rejection(lost.code, lost.message, outcome_unknown=True))
+                    result = response.result
+                    if type(result) is Rejection and result.outcome_unknown:  # etcd's clients know only etcd's errors
+                        self.failed_writes += 1
+                        result = Rejection((lost := LeadershipLost()).code, lost.message, outcome_unknown=True)
+                    self._writes.resolve(response.write, result)
                 case ReadAllowed(request_id):
                     self._reads.resolve(request_id, None)
                 case LeasesRenewed(request_id, ttls_s):

@@ -18,7 +18,7 @@ class LeaderRequests(Generic[Content]):
 
     Attributes:
         next_message_id: Ids increase, even across restarts.
-        unanswered: Each message's send time and content, by id, oldest first. Do not modify it.
+        unanswered: Each message's send time and content, by id, oldest first.
     """
 
     def __init__(self, config: ReplicaConfig, *, requeue: Callable[[Content], None]) -> None:

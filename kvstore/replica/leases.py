@@ -24,7 +24,8 @@ from kvstore.replica.config import Overloaded, ReplicaConfig
 from kvstore.replica.leader_requests import LeaderRequests
 from kvstore.replica.messages import RenewLeases, RenewLeasesReply
 from kvstore.replica.steps import LeasesRenewed
-from kvstore.replica.writes import Proposals, ProposedBatch
+from kvstore.replica.write_queue import ProposedBatch
+from kvstore.replica.writes import Proposals
 from kvstore.state import Store
 from kvstore.state.leases import TICK_MS
 

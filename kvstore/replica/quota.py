@@ -14,6 +14,7 @@ from kvproto.etcd.rpc_pb2 import NOSPACE, AlarmRequest, TxnRequest
 
 from kvstore.paxos.types import node_id_of
 from kvstore.replica.config import ReplicaConfig
+from kvstore.replica.write_queue import ProposedBatch
 from kvstore.state.alarms import added_bytes
 from kvstore.state.store import Store
 
@@ -30,11 +31,12 @@ class Quota:
         self._store = store
         self._ample_until = -inf
 
-    def limit(self, batch: CommandBatch, *, unapplied: Collection[CommandBatch], now: float) -> None:
+    def limit(self, batch: CommandBatch, *, unapplied: Collection[ProposedBatch], now: float) -> None:
         """Set `batch.quota_room` if a quota is near. The `unapplied` batches, proposed earlier, take room first."""
         config, store = self._config, self._store
+        has_alarm = store.alarms.active and any(alarm.alarm == NOSPACE for alarm in store.alarms.all())
         # A follower can apply and acknowledge the end of the alarm before the leader has applied it.
-        if any(alarm.alarm == NOSPACE for alarm in store.alarms.all()) and not any(map(_may_end_alarm, unapplied)):
+        if has_alarm and not any(map(_may_end_alarm, unapplied)):
             _reject_without_logging_values(batch)
             return
         if config.index_quota_bytes is not None and store.index_size_in_use_bytes() > config.index_quota_bytes:
@@ -46,13 +48,14 @@ class Quota:
             if room_bytes >= _AMPLE_ROOM_BYTES:
                 self._ample_until = now + _MEASURE_INTERVAL_S
                 return
-            room_bytes -= sum(added_bytes(entry, store.key_index) for each in unapplied for entry in each.entries)
+            room_bytes -= sum(added_bytes(entry, store.key_index) for each in unapplied for entry in each.batch.entries)
         batch.quota_room.member_id = node_id_of(config.acceptor_id) if config.raises_quota_alarm else 0
         batch.quota_room.size_bytes = max(0, room_bytes)
 
 
-def _may_end_alarm(batch: CommandBatch) -> bool:
-    return any(entry.alarm.action == AlarmRequest.DEACTIVATE or entry.HasField("disk_alarm") for entry in batch.entries)
+def _may_end_alarm(proposal: ProposedBatch) -> bool:
+    entries = proposal.batch.entries
+    return any(entry.alarm.action == AlarmRequest.DEACTIVATE or entry.HasField("disk_alarm") for entry in entries)
 
 
 def _reject_without_logging_values(batch: CommandBatch) -> None:

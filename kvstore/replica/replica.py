@@ -52,7 +52,6 @@ from kvstore.replica.messages import (
     ReplicaMessage,
     StateDigest,
 )
-from kvstore.replica.node_session import NodeSession
 from kvstore.replica.quota import Quota
 from kvstore.replica.reconfiguration import Membership
 from kvstore.replica.router import Router
@@ -66,8 +65,6 @@ from kvstore.replica.steps import (
     ReportLeadership,
     Respond,
     Send,
-    SessionReady,
-    SessionResults,
     StateQuarantined,
     Step,
     TruncateLog,
@@ -95,8 +92,7 @@ class Replica:
     """One member of the cluster. The driver passes in events, calls `run_loop_iteration` and performs its steps.
 
     Client requests return a request id, which reappears in a `Respond` step, or raise `Overloaded` if too many are
-    pending. Client sessions use `writes` directly, and get `SessionReady` and `SessionResults` responses.
-    Membership changes use `membership`.
+    pending. Writes use `writes` directly, and membership changes use `membership`.
 
     Args:
         config: Limits and timeouts.
@@ -126,13 +122,7 @@ class Replica:
         self._clock = clock
         self._paxos = paxos
         self.store = store
-        self.writes = WritePipeline(config)
-        self._node_session = NodeSession(
-            self.writes,
-            # The store caches only this many responses for retries, so no more writes than that may be unanswered.
-            window=store.limits.responses_per_session_max,
-            pending_requests_max=config.sessionless_writes_max,
-        )
+        self.writes = WritePipeline(config, window=store.limits.responses_per_session_max)
         self._reads = LinearizableReads(config)
         self._maintenance = MaintenanceScheduler(
             config,
@@ -145,7 +135,7 @@ class Replica:
             paxos,
             self.writes,
             Quota(config, store),
-            requests_max=config.batch_requests_max,
+            config=config,
             stopwatch=Stopwatch(paxos, store, downtime),
             stamp_time=self._stamp_time,
         )
@@ -220,10 +210,6 @@ class Replica:
         """Return whether `message` is a vote only for slots already decided. Safe to call during an iteration."""
         return isinstance(message, Accepted) and message.end <= self._paxos.decided_end
 
-    def write(self, entry: Entry) -> int:
-        """Start a sessionless write. The response is `WriteApplied` or `WriteFailed`."""
-        return self._node_session.add(entry)
-
     def read(self) -> int:
         """Start a linearizable read. The response is `ReadAllowed`."""
         return self._reads.add()
@@ -248,10 +234,6 @@ class Replica:
     def is_behind_downtime(self) -> bool:
         """Whether this node, as the only voter, has yet to end the leases that ran out while it was down."""
         return self._leases.is_behind_downtime
-
-    def cancel_write(self, request_id: int) -> bool:
-        """Cancel a `write`, and return whether it is certain never to be proposed."""
-        return self._node_session.cancel(request_id)
 
     def on_persisted(self, write_id: WriteId, now: float) -> None:
         """Report that an `AppendLog` step is durable. Unlike other inputs, this may be called between steps."""
@@ -369,7 +351,6 @@ class Replica:
         if self.membership.has_work:
             self.membership.run(now)
         self.health.run_due(now)
-        self._node_session.submit()
         self._router.dispatch(now)
         if self.membership.has_work:
             self._paxos.pad_with_noops(now)
@@ -445,7 +426,7 @@ class Replica:
         if self._corruption is not None:
             deadline = min(self._paxos.next_deadline(), self._router.next_forward_retry_at())
             return deadline if self._quarantine_reported else -inf
-        if self._iteration.messages or self._node_session.can_submit or self._applier.has_backlog:
+        if self._iteration.messages or self._applier.has_backlog:
             return -inf
         return min(
             self._router.next_deadline(),
@@ -501,18 +482,11 @@ class Replica:
                 self.quarantine(error)
 
     def _collect_responses(self) -> list[ClientResponse]:
-        """Return the responses for clients. The results of the node's own retry session go to `_node_session`."""
         allowed = self._reads.take_ready_to_serve(Slot(self.store.applied_end))
         responses: list[ClientResponse] = [ReadAllowed(read) for read in allowed]
         responses += self._leases.renewals.take_results()
-        for request_id, session in self.writes.take_new_sessions():
-            if not self._node_session.adopt_session_if_requested(request_id, session):
-                responses.append(SessionReady(request_id, session))
-        for session, results in self.writes.take_results():
-            if self._node_session.owns(session):
-                responses += self._node_session.to_responses(session, results)
-            else:
-                responses.append(SessionResults(session, results))
+        responses += self.writes.responses
+        self.writes.responses.clear()
         return responses
 
     def _apply(self, decided: Sequence[DecidedValue], now: float) -> None:
@@ -533,7 +507,7 @@ class Replica:
 
     def _write_internal(self, entry: Entry) -> None:
         with suppress(Overloaded):  # the periodic checks that submit these entries will try again
-            self._node_session.add(entry)
+            self.writes.add(entry)
 
     def _send(self, to: AcceptorId, message: Message | ReplicaMessage) -> None:
         self._iteration.messages.append(Envelope(to, message))

@@ -19,7 +19,8 @@ from kvstore.replica.leases import LeaseManager
 from kvstore.replica.linearizable_reads import LinearizableReads, RemoteReader
 from kvstore.replica.maintenance import MaintenanceScheduler
 from kvstore.replica.messages import Forward, ForwardRejected, ReadIndex, ReadIndexReply, RenewLeases, RenewLeasesReply
-from kvstore.replica.writes import Proposals, ReceivedForward, WritePipeline
+from kvstore.replica.write_queue import ReceivedForward
+from kvstore.replica.writes import Proposals, WritePipeline
 
 _SLOW_LINK_TIMEOUTS: Final = 30  # how many times longer a forward may take on a link that is busy
 
@@ -63,7 +64,7 @@ class Router:
         """Handle a follower's request or the leader's reply."""
         match message:
             case Forward():
-                if not self._writes.try_queue_forward(ReceivedForward.of(sender, message.message_id, message.batch)):
+                if not self._writes.try_queue_forward(ReceivedForward(sender, message.message_id, message.batch)):
                     self._send(sender, ForwardRejected(message.message_id))
             case ForwardRejected():
                 self._writes.forwards.retry(message.message_id)
@@ -143,10 +144,10 @@ class Router:
         self._expire_backoff(now)
         self._retry_forwards(now)
         if self._paxos.is_leader:
-            while self._paxos.proposal_capacity and (proposal := self._writes.take_batch()) is not None:
+            while self._paxos.proposal_capacity and (proposal := self._writes.queue.take()) is not None:
                 self._proposals.propose(proposal, now)
-        elif (leader := self._available_leader()) is not None:
-            self._forward(leader, now)
+        else:
+            self._forward(is_due=True, now=now)
 
     def on_read_index_results(self, effects: Effects) -> None:
         """Process Paxos's leadership confirmations and reply to the followers that requested them."""
@@ -177,7 +178,7 @@ class Router:
         ):
             deadline = lease_due
         if self._backoff_until > -inf:
-            has_queued = self._writes.queued_count or self._reads.needs_attempt or self._renewals.has_queued
+            has_queued = self._writes.queue.request_count or self._reads.needs_attempt or self._renewals.has_queued
             return min(deadline, self._backoff_until) if has_queued else deadline
         return -inf if self._forward_is_due and self._available_leader() is not None else deadline
 
@@ -214,21 +215,24 @@ class Router:
                 self._leases.propose_due(now)
             if not self._applier.has_backlog:  # backpressure: decide slots no faster than they are applied
                 self._proposals.propose_queued(now)
-            return
-        for forwarded in self._writes.take_received_forwards():
-            self._send(forwarded.sender, ForwardRejected(forwarded.message_id))
-        if self._forward_is_due and (leader := self._available_leader()) is not None:
-            self._forward(leader, now)
+        elif self._writes.queue.request_count:
+            self._forward(is_due=self._forward_is_due, now=now)
 
-    def _forward(self, leader: AcceptorId, now: float) -> None:
-        for message_id, batch in self._writes.take_forwards(now):
-            self._send(leader, Forward(message_id, batch))
+    def _forward(self, *, is_due: bool, now: float) -> None:
+        """Reject what other nodes have forwarded to this one and, if it `is_due`, forward the rest of the queue."""
+        queue = self._writes.queue
+        if queue.forwarded_count:
+            for forwarded in queue.take_received_forwards():
+                self._send(forwarded.sender, ForwardRejected(forwarded.message_id))
+        if is_due and (leader := self._available_leader()) is not None:
+            while queue.request_count and (taken := queue.take()) is not None:
+                self._send(leader, Forward(self._writes.forwards.track(taken.local, now), taken.batch))
 
     @property
     def _forward_is_due(self) -> bool:
         """Whether to forward now: the queue holds a full batch, or at least as many writes as are in flight."""
-        queued = self._writes.queued_count
-        return queued > 0 and queued >= min(self._writes.in_flight_count, self._config.batch_requests_max)
+        queued = self._writes.queue.request_count
+        return queued > 0 and queued >= min(self._writes.pending_count - queued, self._config.batch_requests_max)
 
     def _expire_backoff(self, now: float) -> None:
         if now >= self._backoff_until:

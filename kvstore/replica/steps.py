@@ -15,6 +15,7 @@ from kvstore.paxos.effects import LeadershipChanged, LogRead
 from kvstore.paxos.messages import Envelope, Message
 from kvstore.paxos.types import AcceptorId, Configuration, Slot
 from kvstore.replica.messages import ReplicaMessage
+from kvstore.replica.write_queue import Write
 from kvstore.state.errors import StateCorrupt
 from kvstore.state.results import Result
 
@@ -70,17 +71,10 @@ class StateQuarantined:
 
 @dataclass(slots=True)
 class WriteApplied:
-    """A sessionless write was applied on this node. The result may be a rejection."""
+    """A sessionless write was applied on this node. The result may be a rejection, even with an unknown outcome."""
 
-    request_id: int
+    write: Write
     result: Result
-
-
-@dataclass(frozen=True, slots=True)
-class WriteFailed:
-    """A sessionless write will get no result from this node. It may have been applied, may still be, or never."""
-
-    request_id: int
 
 
 @dataclass(slots=True)
@@ -122,9 +116,7 @@ class MembershipResult:
     outcome: ChangeOutcome
 
 
-ClientResponse = (
-    WriteApplied | WriteFailed | ReadAllowed | LeasesRenewed | SessionReady | SessionResults | MembershipResult
-)
+ClientResponse = WriteApplied | ReadAllowed | LeasesRenewed | SessionReady | SessionResults | MembershipResult
 
 
 @dataclass(slots=True)

@@ -1,101 +1,123 @@
-"""The queue in which writes wait to be proposed or forwarded.
+"""The queue in which writes wait to be proposed or forwarded. On the leader, the followers' forwards wait there too.
 
-An entry is never split, but each put of a put batch counts as one request towards the limits.
+The limits count client requests, of which an entry may hold several.
 """
 
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
-from operator import attrgetter
-from typing import Final, Generic, Protocol, Self, TypeVar
 
-from kvproto.command_pb2 import Entry
+from kvproto.command_pb2 import CommandBatch, Entry
 
+from kvstore.paxos.types import AcceptorId
 from kvstore.state.put_batch import count_requests
 
-_request_count: Final = attrgetter("request_count")
+
+class Write:
+    """An entry that originates on this node. The object identifies the write until it is answered.
+
+    Attributes:
+        attempts: How often it was proposed or forwarded. Each attempt may be applied at any later time.
+        is_wanted: False once it has been answered, cancelled or submitted again. It is then sent no more.
+    """
+
+    __slots__ = ("attempts", "entry", "is_wanted", "request_count", "size_bytes")
+
+    def __init__(self, entry: Entry) -> None:
+        # Deeply nested unknown fields could exceed protobuf's depth limit once the entry is wrapped in a slot's value.
+        entry.DiscardUnknownFields()
+        self.entry = entry
+        self.request_count = count_requests(entry)
+        self.size_bytes = entry.ByteSize()
+        self.attempts = 0
+        self.is_wanted = True
+
+
+class ReceivedForward:
+    """A follower's `Forward`, queued on the leader."""
+
+    is_wanted = True
+
+    def __init__(self, sender: AcceptorId, message_id: int, batch: CommandBatch) -> None:
+        self.sender = sender
+        self.message_id = message_id
+        self.entries = batch.entries[:]
+        self.request_count = sum(map(count_requests, self.entries))
+        self.size_bytes = batch.ByteSize()
 
 
 @dataclass(slots=True)
-class Submission:
-    """A pending write: its entry, with frequently used fields cached. `sequence` is that of its first request.
+class ProposedBatch:
+    """The batch for one slot or forward. `local` lists the entries that originate on this node."""
 
-    `attempts` counts how often it was proposed or forwarded. Each of them may be applied at any later time.
+    batch: CommandBatch
+    local: list[Write]
+    request_count: int = 0
+    forwarded_by: tuple[AcceptorId, ...] = ()
+    decided_in: int | None = None  # the slot
+
+
+class WriteQueue:
+    """A FIFO queue that is drained in batches of at most `requests_max` requests and `bytes_max` bytes.
+
+    Attributes:
+        request_count: The queued requests, including unwanted ones until they are skipped or purged.
+        forwarded_count: Those of them that followers have forwarded.
     """
 
-    entry: Entry
-    session: int
-    sequence: int
-    request_count: int
-    size_bytes: int
-    attempts: int = 0
+    def __init__(self, *, requests_max: int, bytes_max: int) -> None:
+        self._requests_max = requests_max
+        self._bytes_max = bytes_max
+        self._items: deque[Write | ReceivedForward] = deque()
+        self.request_count = self.forwarded_count = 0
 
-    @classmethod
-    def of(cls, entry: Entry) -> Self:
-        """Wrap `entry`, discarding its unknown fields."""
-        # Deeply nested unknown fields could exceed protobuf's depth limit once the entry is wrapped in a slot's value.
-        entry.DiscardUnknownFields()
-        return cls(entry, entry.session, entry.sequence, count_requests(entry), entry.ByteSize())
+    def add(self, item: Write | ReceivedForward) -> None:
+        """Append an item."""
+        self._items.append(item)
+        self.request_count += item.request_count
+        if type(item) is ReceivedForward:
+            self.forwarded_count += item.request_count
 
+    def put_back(self, writes: Sequence[Write]) -> None:
+        """Insert writes at the head, keeping their order."""
+        self._items.extendleft(reversed(writes))
+        self.request_count += sum(write.request_count for write in writes)
 
-class _QueueItem(Protocol):
-    @property
-    def request_count(self) -> int: ...
-
-    @property
-    def size_bytes(self) -> int: ...
-
-
-Item = TypeVar("Item", bound=_QueueItem)
-
-
-class RequestQueue(Generic[Item]):
-    """A FIFO queue drained in bounded batches. `take` never splits an item, and skips cancelled ones."""
-
-    def __init__(self, is_cancelled: Callable[[Item], bool] = lambda _: False) -> None:
-        self._is_cancelled = is_cancelled
-        self._items: deque[Item] = deque()
-        self.request_count = 0  # includes cancelled items until they are skipped or purged
-
-    def add(self, items: Sequence[Item]) -> None:
-        """Append items."""
-        self._items.extend(items)
-        self.request_count += total_requests(items)
-
-    def put_back(self, items: Sequence[Item]) -> None:
-        """Insert items at the head, keeping their order."""
-        self._items.extendleft(reversed(items))
-        self.request_count += total_requests(items)
-
-    def take(self, *, requests_max: int, bytes_max: int, at_least_one: bool) -> list[Item]:
-        """Dequeue as many items as both limits allow. With `at_least_one`, the first may exceed them."""
-        taken: list[Item] = []
-        requests = size_bytes = 0
-        while self._items:
-            item = self._items.popleft()
-            if not self._is_cancelled(item):
-                requests += item.request_count
-                size_bytes += item.size_bytes
-                if (requests > requests_max or size_bytes > bytes_max) and (taken or not at_least_one):
-                    self._items.appendleft(item)
+    def take(self) -> ProposedBatch | None:
+        """Dequeue a batch, and count an attempt for its writes. An item that exceeds a limit gets a batch to itself."""
+        taken, items, size_bytes = ProposedBatch(CommandBatch(), []), self._items, 0
+        add_entry = taken.batch.entries.add  # `extend` would copy each entry three times, by encoding and decoding it
+        while items:
+            item = items.popleft()
+            if item.is_wanted:
+                requests, size_bytes = taken.request_count + item.request_count, size_bytes + item.size_bytes
+                if (requests > self._requests_max or size_bytes > self._bytes_max) and taken.request_count:
+                    items.appendleft(item)
                     break
-                taken.append(item)
+                taken.request_count = requests
+                if isinstance(item, Write):
+                    item.attempts += 1
+                    taken.local.append(item)
+                    add_entry().CopyFrom(item.entry)
+                else:
+                    self.forwarded_count -= item.request_count
+                    if item.sender not in taken.forwarded_by:
+                        taken.forwarded_by += (item.sender,)
+                    for entry in item.entries:
+                        add_entry().CopyFrom(entry)
             self.request_count -= item.request_count
-        return taken
+        return taken if taken.request_count else None
 
-    def take_all(self) -> list[Item]:
-        """Dequeue all items, including cancelled ones."""
-        items = list(self._items)
-        self._items.clear()
-        self.request_count = 0
-        return items
+    def take_received_forwards(self) -> list[ReceivedForward]:
+        """Dequeue all forwards, for a node that is not the leader to reject."""
+        forwards = [item for item in self._items if isinstance(item, ReceivedForward)]
+        for forward in forwards:
+            forward.is_wanted = False
+        self.forwarded_count = 0
+        self.purge()
+        return forwards
 
-    def purge_cancelled(self) -> None:
-        """Remove all cancelled items."""
-        self._items = deque(item for item in self._items if not self._is_cancelled(item))
-        self.request_count = total_requests(self._items)
-
-
-def total_requests(items: Iterable[_QueueItem]) -> int:
-    """Return the number of client requests in `items`."""
-    return sum(map(_request_count, items))
+    def purge(self) -> None:
+        """Remove all unwanted items."""
+        self._items = deque(item for item in self._items if item.is_wanted)
+        self.request_count = sum(item.request_count for item in self._items)

@@ -4,104 +4,126 @@ Every client write belongs to a retry session, so the state machine applies it o
 without a result are therefore simply resent when the leader changes, the link to the leader is restored, or a *forward*
 (a batch that a follower sends to the leader to propose) is rejected or times out.
 
+For clients that have no session, such as etcd's, the node opens one of its own through the log, on first use. If the
+state machine expires it, the writes that were certainly not applied move to a new one.
+
 A node responds when it applies a write itself, regardless of which node proposed it. Responses thus survive leader
 changes, and clients read their own writes on that node.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass, field, replace
-from itertools import chain
-from typing import NamedTuple, Self
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
+from itertools import chain, starmap
+from operator import attrgetter
 
 from kvproto.command_pb2 import CommandBatch, Entry, OpenRetrySession, Origin
 
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.effects import DecidedValue
-from kvstore.paxos.types import AcceptorId, ProposalId
+from kvstore.paxos.types import ProposalId
 from kvstore.replica.config import Overloaded, ReplicaConfig
 from kvstore.replica.leader_requests import LeaderRequests
 from kvstore.replica.quota import Quota
+from kvstore.replica.steps import ClientResponse, SessionReady, SessionResults, WriteApplied
 from kvstore.replica.stopwatch import Stopwatch
-from kvstore.replica.write_queue import RequestQueue, Submission, total_requests
+from kvstore.replica.write_queue import ProposedBatch, ReceivedForward, Write, WriteQueue
 from kvstore.state.put_batch import count_requests
 from kvstore.state.results import Rejection, Result, RetrySessionOpened
 
 _CANCELLED_MAX = 1024  # cancelled requests tolerated in the queue before it is purged
-
-
-def _add_entries(batch: CommandBatch, entries: Iterable[Entry]) -> None:
-    """Append entries, copying each once. `extend` copies each three times, because it encodes and decodes them."""
-    add = batch.entries.add
-    for entry in entries:
-        add().CopyFrom(entry)
-
-
-@dataclass(slots=True)
-class _AttachedSession:
-    """A session whose client is connected to this node."""
-
-    pending: dict[int, Submission] = field(default_factory=dict)  # by the sequence number of their first request
-    results: list[tuple[int, Result]] = field(default_factory=list)  # with their sequence numbers
-
-
-class ReceivedForward(NamedTuple):
-    """A follower's `Forward`, queued on the leader."""
-
-    sender: AcceptorId
-    message_id: int
-    batch: CommandBatch
-    request_count: int
-    size_bytes: int
-
-    @classmethod
-    def of(cls, sender: AcceptorId, message_id: int, batch: CommandBatch) -> Self:
-        """Wrap `batch` with its request count and size."""
-        return cls(sender, message_id, batch, sum(map(count_requests, batch.entries)), batch.ByteSize())
-
-
-@dataclass(slots=True)
-class ProposedBatch:
-    """The batch for one slot. `local` lists the entries that originate on this node."""
-
-    batch: CommandBatch
-    request_count: int = 0
-    local: list[Submission] = field(default_factory=list)
-    forwarded_by: tuple[AcceptorId, ...] = ()
-    decided_in: int | None = None  # the slot
+_request_count = attrgetter("request_count")
 
 
 class WritePipeline:
-    """Tracks writes from submission until they are applied on this node."""
+    """Tracks writes from submission until they are applied on this node.
 
-    def __init__(self, config: ReplicaConfig) -> None:
+    Args:
+        config: The limits.
+        window: How many responses a session caches for retries. The node's sequence numbers may run no further ahead of
+            the lowest one without a result.
+
+    Attributes:
+        responses: Those that `on_applied` has produced, for the caller to remove and deliver.
+        pending_count: The number of local requests that have a sequence number but no result yet.
+    """
+
+    def __init__(self, config: ReplicaConfig, *, window: int) -> None:
         self._config = config
-        self._next_batch_number = 1
-        self._next_open_session_request_id = 1
-        self._attached: dict[int, _AttachedSession] = {}
-        self._sessions_with_results: dict[int, _AttachedSession] = {}
-        self._open_session_requests: dict[int, Entry] = {}
-        self._new_sessions: list[tuple[int, int]] = []  # (request id, session)
-        self._pending_count = 0
-        self._local_queue: RequestQueue[Submission] = RequestQueue(self._is_cancelled)
-        self._received_forwards: RequestQueue[ReceivedForward] = RequestQueue()
-        self.forwards: LeaderRequests[list[Submission]] = LeaderRequests(config, requeue=self._requeue)
+        self._window = window
+        self.queue = WriteQueue(requests_max=config.batch_requests_max, bytes_max=config.batch_bytes_max)
+        self.forwards: LeaderRequests[list[Write]] = LeaderRequests(config, requeue=self._requeue)
+        self.responses: list[ClientResponse] = []
+        self.pending_count = 0
+        self._pending: dict[int, dict[int, Write]] = {}  # by attached session, and by first sequence number
+        self._opening: dict[int, Write] = {}  # the requests to open a session, by request id
+        self._next_open_request_id = 1
+        # The node's own session
+        self._session = 0  # 0 while none is open
+        self._own_sessions: set[int] = set()  # includes expired ones, whose writes still get results
+        self._own_open_request_id = 0
+        self._next_sequence = 1
+        self._unnumbered: OrderedDict[Write, None] = OrderedDict()  # wait for the session to open or to have room
+        self._sessionless_count = 0
 
-    def attach(self, session: int) -> None:
-        """Start accepting writes and collecting results for a session."""
-        self._attached.setdefault(session, _AttachedSession())
+    # Writes without a session
 
-    def detach(self, session: int) -> None:
-        """Cancel a session's pending writes. Those already sent may still be applied."""
-        self._sessions_with_results.pop(session, None)
-        attached = self._attached.pop(session, None)
-        if attached is not None:
-            self._pending_count -= total_requests(attached.pending.values())
-            self._purge_cancelled()
+    def add(self, entry: Entry) -> Write:
+        """Queue a write in the node's session. The response is `WriteApplied`. Raises `Overloaded` at the limit."""
+        write = Write(entry)
+        if self._sessionless_count + write.request_count > self._config.sessionless_writes_max:
+            raise Overloaded
+        self._sessionless_count += write.request_count
+        if self._unnumbered or not self._try_to_number(write):
+            self._unnumbered[write] = None
+        return write
+
+    def cancel(self, write: Write) -> bool:
+        """Drop a write that `add` returned, and return whether it is certain never to be proposed."""
+        if write in self._unnumbered:
+            del self._unnumbered[write]
+            write.is_wanted = False
+        elif write.is_wanted:
+            self._forget(self._pending[write.entry.session].pop(write.entry.sequence))
+        else:
+            return False
+        self._sessionless_count -= write.request_count
+        self._after_cancelling()
+        return not write.attempts
+
+    def _try_to_number(self, write: Write) -> bool:
+        """Give a write its sequence number and queue it, unless the node's session is full or has yet to be opened."""
+        if not self._session:
+            if self._own_open_request_id not in self._opening:
+                self._own_open_request_id = self.open_session()
+            return False
+        pending, entry, sequence = self._pending[self._session], write.entry, self._next_sequence
+        lowest = next(iter(pending), sequence)
+        room = min(lowest + self._window - sequence, self._config.pending_requests_max - self.pending_count)
+        if write.request_count > room:
+            return False
+        entry.session, entry.sequence = self._session, sequence
+        entry.acknowledged_below = lowest  # lets the state machine forget the results of lower numbers
+        self._next_sequence += write.request_count
+        self.pending_count += write.request_count
+        pending[sequence], write.is_wanted = write, True
+        self.queue.add(write)
+        return True
+
+    def _number_waiting_writes(self) -> None:
+        while self._unnumbered and self._try_to_number(next(iter(self._unnumbered))):
+            self._unnumbered.popitem(last=False)
+
+    def submit_without_deduplication(self, entry: Entry) -> None:
+        """Queue an internal entry without a session. It may be lost or applied twice."""
+        self.queue.add(Write(entry))
+
+    # Clients' sessions
 
     def open_session(self, token_hash: bytes = b"") -> int:
-        """Propose a new session, and return the request id under which `take_new_sessions` will report it."""
-        request_id = self._next_open_session_request_id
-        self._next_open_session_request_id += 1
+        """Propose a new session, and return the request id of the response, which is `SessionReady`."""
+        request_id = self._next_open_request_id
+        self._next_open_request_id += 1
         # Request ids start again from 1 after a restart, so `incarnation`, which grows with each start, is included.
         request = OpenRetrySession(
             acceptor_id=self._config.acceptor_id,
@@ -109,129 +131,66 @@ class WritePipeline:
             number=request_id,
             token_hash=token_hash,  # the hash of the secret that a client needs to resume the session
         )
-        self._open_session_requests[request_id] = entry = Entry(open_session=request)
-        self.submit_without_deduplication(entry)
+        self._opening[request_id] = write = Write(Entry(open_session=request))
+        self.queue.add(write)
         return request_id
 
-    def submit_without_deduplication(self, entry: Entry) -> None:
-        """Queue an internal entry without a session. It may be lost or applied twice."""
-        self._local_queue.add([Submission.of(entry)])
+    def attach(self, session: int) -> None:
+        """Start accepting a session's writes. Their responses are `SessionResults`."""
+        self._pending.setdefault(session, {})
+
+    def detach(self, session: int) -> None:
+        """Cancel a session's pending writes. Those already sent may still be applied."""
+        for write in self._pending.pop(session, {}).values():
+            self._forget(write)
+        self._after_cancelling()
 
     def submit(self, session: int, entries: Sequence[Entry]) -> None:
         """Queue an attached session's entries, given in sequence order. Raises `Overloaded` if they do not fit."""
-        submissions = list(map(Submission.of, entries))
-        if total_requests(submissions) > self.capacity:
+        writes, pending = list(map(Write, entries)), self._pending[session]
+        if self.pending_count + sum(map(_request_count, writes)) > self._config.pending_requests_max:
             raise Overloaded
-        pending = self._attached[session].pending
-        for submission in submissions:
-            if (previous := pending.get(submission.sequence)) is not None:
-                submission.attempts = previous.attempts
-                self._pending_count -= previous.request_count
-            self._pending_count += submission.request_count
-            pending[submission.sequence] = submission
-        self._local_queue.add(submissions)
-
-    def cancel(self, session: int, sequence: int) -> bool:
-        """Drop a write whose result nobody waits for, and return whether it is certain never to be proposed."""
-        attached = self._attached.get(session)
-        submission = attached.pending.pop(sequence, None) if attached is not None else None
-        if submission is None:
-            return False
-        self._pending_count -= submission.request_count
-        self._purge_cancelled()
-        return not submission.attempts
+        for write in writes:
+            if (previous := pending.get(sequence := write.entry.sequence)) is not None:
+                write.attempts = previous.attempts
+                self._forget(previous)
+            self.pending_count += write.request_count
+            pending[sequence] = write
+            self.queue.add(write)
 
     def withdraw(self, session: int, sequence: int) -> bool:
         """Cancel a write only if it was never sent, and return whether it was cancelled. Otherwise it gets a result."""
-        attached = self._attached.get(session)
-        submission = attached.pending.get(sequence) if attached is not None else None
-        return submission is not None and not submission.attempts and self.cancel(session, sequence)
-
-    def try_queue_forward(self, forwarded: ReceivedForward) -> bool:
-        """Queue a forward, or return False if it does not fit. An empty queue takes any size, to avoid starvation."""
-        if (
-            self._received_forwards.request_count
-            and self._received_forwards.request_count + forwarded.request_count > self._config.pending_requests_max
-        ):
+        pending = self._pending.get(session, {})
+        if sequence not in pending or pending[sequence].attempts:
             return False
-        self._received_forwards.add([forwarded])
+        self._forget(pending.pop(sequence))
+        self._after_cancelling()
         return True
 
-    @property
-    def queued_count(self) -> int:
-        """The number of requests waiting to be proposed or forwarded."""
-        return self._local_queue.request_count + self._received_forwards.request_count
+    def _forget(self, write: Write) -> None:
+        write.is_wanted = False
+        self.pending_count -= write.request_count
 
-    @property
-    def pending_count(self) -> int:
-        """The number of local requests that have no result yet."""
-        return self._pending_count
+    def _after_cancelling(self) -> None:
+        """Use the room that became free, and keep the queue bounded while clients time out without a leader."""
+        self._number_waiting_writes()
+        if self.queue.request_count - self.queue.forwarded_count > 2 * self.pending_count + _CANCELLED_MAX:
+            self.queue.purge()
 
-    @property
-    def in_flight_count(self) -> int:
-        """The number of local requests in flight. Cancellations make it approximate."""
-        return max(0, self._pending_count - self._local_queue.request_count)
+    # Forwarding and resending
 
-    @property
-    def capacity(self) -> int:
-        """The number of further requests that `submit` accepts."""
-        return max(0, self._config.pending_requests_max - self._pending_count)
-
-    def lowest_pending(self, session: int, *, default: int) -> int:
-        """Return the session's lowest sequence number without a result, or `default` if there is none."""
-        return next(iter(self._attached[session].pending), default)
-
-    def take_batch(self) -> ProposedBatch | None:
-        """Dequeue the batch for the next slot.
-
-        The batch exceeds the size limits only if it consists of a single entry or forward. Local and forwarded writes
-        alternate in going first, so that neither starves the other.
-        """
-        proposal = ProposedBatch(CommandBatch())
-        batch = proposal.batch
-        bytes_max = self._config.batch_bytes_max
-        forwarded_first = self._next_batch_number % 2 == 1
-        for is_forwarded in (forwarded_first, not forwarded_first):
-            requests_max = self._config.batch_requests_max - proposal.request_count
-            is_first = not proposal.request_count
-            if is_forwarded:
-                taken = self._received_forwards.take(
-                    requests_max=requests_max, bytes_max=bytes_max, at_least_one=is_first
-                )
-                for forwarded in taken:
-                    _add_entries(batch, forwarded.batch.entries)
-                    bytes_max -= forwarded.size_bytes
-                proposal.forwarded_by = tuple(dict.fromkeys([forwarded.sender for forwarded in taken]))
-                proposal.request_count += total_requests(taken)
-            else:
-                proposal.local = self._take_local(requests_max, bytes_max, at_least_one=is_first)
-                _add_entries(batch, [submission.entry for submission in proposal.local])
-                bytes_max -= sum([submission.size_bytes for submission in proposal.local])
-                proposal.request_count += total_requests(proposal.local)
-        if not proposal.request_count:
-            return None
-        return self._stamp_origin(proposal)
-
-    def separate_batch(self, entries: Sequence[Entry]) -> ProposedBatch:
-        """Wrap entries that the leader itself created in a batch, which is not resent if it is lost."""
-        return self._stamp_origin(ProposedBatch(CommandBatch(entries=entries)))
-
-    def take_forwards(self, now: float) -> Iterator[tuple[int, CommandBatch]]:
-        """Dequeue all local entries, and yield the message id and batch of each `Forward` to send."""
-        while local := self._take_local(
-            self._config.batch_requests_max, self._config.batch_bytes_max, at_least_one=True
-        ):
-            batch = CommandBatch()
-            _add_entries(batch, [submission.entry for submission in local])
-            yield self.forwards.track(local, now), batch
-
-    def take_received_forwards(self) -> list[ReceivedForward]:
-        """Dequeue all received forwards, for a node that is not the leader to reject."""
-        return self._received_forwards.take_all()
+    def try_queue_forward(self, forward: ReceivedForward) -> bool:
+        """Queue a forward, or return False if it does not fit. The first may have any size, to avoid starvation."""
+        queued = self.queue.forwarded_count
+        if queued and queued + forward.request_count > self._config.pending_requests_max:
+            return False
+        if forward.request_count:
+            self.queue.add(forward)
+        return True
 
     def forget_applied_forwards(self) -> None:
         """Release the oldest forwards whose writes all have results, without waiting for their timeout."""
-        self.forwards.forget_oldest_while(lambda sent: not any(map(self._is_pending, sent)))
+        self.forwards.forget_oldest_while(lambda sent: not any(map(_awaits_result, sent)))
 
     def resend(self, proposals: Iterable[ProposedBatch]) -> None:
         """Requeue the pending local entries of `proposals` and of all forwards in flight."""
@@ -240,93 +199,73 @@ class WritePipeline:
         for local in sent:
             local.clear()  # so that a later call does not requeue them twice
 
+    def _requeue(self, sent: Iterable[Write]) -> None:
+        self.queue.put_back(list(filter(_awaits_result, sent)))
+
+    # Results
+
     def on_applied(self, batch: CommandBatch, results: Sequence[Result]) -> None:
-        """Collect the results of an applied batch that local clients are waiting for."""
-        if not self._pending_count and not self._open_session_requests:
+        """Add to `responses` the results of an applied batch that local clients are waiting for."""
+        if not self.pending_count and not self._opening:
             return
-        attached_sessions = self._attached
-        for entry, result in zip(batch.entries, results, strict=True):
-            attached = attached_sessions.get(entry.session)
-            if attached is None:
+        by_session: dict[int, list[tuple[int, Result]]] = {}
+        for entry, result in zip(batch.entries[:], results, strict=True):
+            if (pending := self._pending.get(session := entry.session)) is None:
                 if type(result) is RetrySessionOpened:
-                    self._complete_open_session(entry.open_session, result)
+                    self._complete_open_session(entry.open_session, result.session)
+            elif (write := pending.get(sequence := entry.sequence)) is None:
                 continue
-            submission = attached.pending.get(entry.sequence)
+            elif session in self._own_sessions:
+                self._complete_sessionless(write, self._complete(pending.pop(sequence), result))
             # The client may have sent the same puts through another node, grouped differently. The pending entry then
             # waits until it is applied itself.
-            if submission is not None and submission.request_count == count_requests(entry):
-                self._complete(attached, submission, result)
+            elif write.request_count == count_requests(entry):
+                by_session.setdefault(session, []).append((sequence, self._complete(pending.pop(sequence), result)))
+        self.responses += starmap(SessionResults, by_session.items())
+        if self._unnumbered:
+            self._number_waiting_writes()
+        if not self.pending_count and not self._opening:
+            self.forwards.unanswered.clear()
 
-    def take_results(self) -> Iterator[tuple[int, list[tuple[int, Result]]]]:
-        """Yield each session that has new results, with its (sequence, result) pairs."""
-        for session, attached in self._sessions_with_results.items():
-            results, attached.results = attached.results, []
-            yield session, results
-        self._sessions_with_results.clear()
-        if self.forwards.unanswered and not self._pending_count and not self._open_session_requests:
-            self.forwards.pop_all()
+    def _complete(self, write: Write, result: Result) -> Result:
+        self._forget(write)
+        if write.attempts > 1 and type(result) is Rejection and result.session_expired:
+            return replace(result, outcome_unknown=True)  # an earlier copy may have been applied in time
+        return result
 
-    def take_new_sessions(self) -> list[tuple[int, int]]:
-        """Return the (request_id, session) pairs opened since the last call."""
-        opened, self._new_sessions = self._new_sessions, []
-        return opened
+    def _complete_sessionless(self, write: Write, result: Result) -> None:
+        if type(result) is Rejection and result.session_expired:
+            if write.entry.session == self._session:
+                self._session = 0
+            if not result.outcome_unknown:
+                write.entry.session = write.attempts = 0
+                self._unnumbered[write] = None
+                return
+        self._sessionless_count -= write.request_count
+        self.responses.append(WriteApplied(write, result))
 
-    def _stamp_origin(self, proposal: ProposedBatch) -> ProposedBatch:
-        """Record who proposes the batch. This also makes its bytes unique, as `Paxos.propose` requires."""
-        origin = proposal.batch.origin
-        origin.acceptor_id = self._config.acceptor_id
-        origin.incarnation = self._config.incarnation
-        origin.start_id = self._config.start_id
-        origin.batch_number = self._next_batch_number
-        self._next_batch_number += 1
-        return proposal
-
-    def _take_local(self, requests_max: int, bytes_max: int, *, at_least_one: bool) -> list[Submission]:
-        taken = self._local_queue.take(requests_max=requests_max, bytes_max=bytes_max, at_least_one=at_least_one)
-        for submission in taken:
-            submission.attempts += 1
-        return taken
-
-    def _requeue(self, sent: Iterable[Submission]) -> None:
-        self._local_queue.put_back([submission for submission in sent if self._is_pending(submission)])
-
-    def _purge_cancelled(self) -> None:
-        """Keep the queue bounded while clients time out and retry without a leader."""
-        if self._local_queue.request_count > 2 * self._pending_count + _CANCELLED_MAX:
-            self._local_queue.purge_cancelled()
-
-    def _is_pending(self, submission: Submission) -> bool:
-        """Return whether a client still waits for this submission, and has not replaced it by submitting it again."""
-        if not submission.session:
-            return submission.entry.open_session.number in self._open_session_requests
-        attached = self._attached.get(submission.session)
-        return attached is not None and attached.pending.get(submission.sequence) is submission
-
-    def _is_cancelled(self, submission: Submission) -> bool:
-        if self._is_pending(submission):
-            return False
-        return submission.session > 0 or submission.entry.HasField("open_session")  # other entries are never pending
-
-    def _complete(self, attached: _AttachedSession, submission: Submission, result: Result) -> None:
-        sequence = submission.sequence
-        del attached.pending[sequence]
-        self._pending_count -= submission.request_count
-        if submission.attempts > 1 and isinstance(result, Rejection) and result.session_expired:
-            result = replace(result, outcome_unknown=True)  # an earlier copy may have been applied in time
-        attached.results.append((sequence, result))
-        self._sessions_with_results[submission.session] = attached
-
-    def _complete_open_session(self, request: OpenRetrySession, opened: RetrySessionOpened) -> None:
+    def _complete_open_session(self, request: OpenRetrySession, session: int) -> None:
         is_ours = request.acceptor_id == self._config.acceptor_id and request.incarnation == self._config.incarnation
-        if is_ours and self._open_session_requests.pop(request.number, None) is not None:
-            self._new_sessions.append((request.number, opened.session))
+        if not is_ours or request.number not in self._opening:
+            return
+        self._opening.pop(request.number).is_wanted = False
+        if request.number == self._own_open_request_id:
+            self._session, self._next_sequence = session, 1
+            self._own_sessions.add(session)
+            self.attach(session)
+        else:
+            self.responses.append(SessionReady(request.number, session))
+
+
+def _awaits_result(write: Write) -> bool:
+    return write.is_wanted and (write.entry.session > 0 or write.entry.HasField("open_session"))
 
 
 class Proposals:
     """The leader's proposals in flight, and its batching policy.
 
     An idle leader proposes immediately. A busy one waits until as many requests are queued as are in flight, or until
-    `requests_max` are queued. A steady load thus spreads evenly over a few slots, without a timer and at any round-trip
+    a batch is full. A steady load thus spreads evenly over a few slots, without a timer and at any round-trip
     time.
     """
 
@@ -336,7 +275,7 @@ class Proposals:
         writes: WritePipeline,
         quota: Quota,
         *,
-        requests_max: int,
+        config: ReplicaConfig,
         stopwatch: Stopwatch,
         stamp_time: Callable[[Origin], None],
     ) -> None:
@@ -344,35 +283,41 @@ class Proposals:
         self._paxos = paxos
         self._writes = writes
         self._quota = quota
-        self._requests_max = requests_max
+        self._config = config
+        self._next_batch_number = 1
         self.stopwatch = stopwatch
         self.in_flight: dict[ProposalId, ProposedBatch] = {}
 
     @property
     def should_propose_now(self) -> bool:
         """Whether to propose now rather than let the batch grow."""
-        queued = self._writes.queued_count
+        queued = self._writes.queue.request_count
         if not queued or not self._paxos.proposal_capacity:
             return False
-        return queued >= min(sum([proposal.request_count for proposal in self.in_flight.values()]), self._requests_max)
+        return queued >= min(sum(map(_request_count, self.in_flight.values())), self._config.batch_requests_max)
 
     def propose_queued(self, now: float) -> None:
         """Propose all batches that are due."""
-        while self.should_propose_now and (proposal := self._writes.take_batch()) is not None:
-            self._quota.limit(proposal.batch, unapplied=[each.batch for each in self.in_flight.values()], now=now)
+        while self.should_propose_now and (proposal := self._writes.queue.take()) is not None:
+            self._quota.limit(proposal.batch, unapplied=self.in_flight.values(), now=now)
             self.propose(proposal, now)
 
     def propose(self, proposal: ProposedBatch, now: float) -> None:
         """Propose a batch in the next slot. Paxos must have room for another proposal in flight."""
-        proposal.batch.origin.round = self._paxos.ballot.round
-        self.stopwatch.stamp(proposal.batch.origin, now)
-        self._stamp_time(proposal.batch.origin)
+        origin, config = proposal.batch.origin, self._config
+        # These also make the batch's bytes unique, as `Paxos.propose` requires.
+        origin.acceptor_id, origin.incarnation = config.acceptor_id, config.incarnation
+        origin.start_id, origin.batch_number = config.start_id, self._next_batch_number
+        self._next_batch_number += 1
+        origin.round = self._paxos.ballot.round
+        self.stopwatch.stamp(origin, now)
+        self._stamp_time(origin)
         value = proposal.batch.SerializeToString()
         self.in_flight[self._paxos.propose(value, now, awaited_by=proposal.forwarded_by)] = proposal
 
     def propose_entries(self, entries: Sequence[Entry], now: float) -> ProposedBatch:
         """Like `propose`, but for entries of the leader's own, which go ahead of the queued writes."""
-        proposal = self._writes.separate_batch(entries)
+        proposal = ProposedBatch(CommandBatch(entries=entries), local=[])  # so they are not resent if they are lost
         self.propose(proposal, now)
         return proposal
 

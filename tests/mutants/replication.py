@@ -10,9 +10,8 @@ from typing import Final
 from kvstore.replica.applier import Applier
 from kvstore.replica.leases import LeaseManager
 from kvstore.replica.linearizable_reads import LinearizableReads
-from kvstore.replica.node_session import NodeSession
 from kvstore.replica.router import Router
-from kvstore.replica.write_queue import RequestQueue
+from kvstore.replica.write_queue import WriteQueue
 from kvstore.replica.writes import Proposals, WritePipeline
 from kvstore.requests import ClientRequests
 from kvstore.state import txn
@@ -150,44 +149,39 @@ MUTANTS: Final = (
         "adopts a session that the node opened before it restarted",
         # A session is opened by a log entry, whose `incarnation` tells which run of the node requested it.
         Edit(WritePipeline._complete_open_session, " and request.incarnation == self._config.incarnation", ""),
-        test="tests/replica/test_write_failover.py"
-        "::test_write_of_previous_incarnation_does_not_complete_reused_request_id",
+        test="tests/replica/test_write_failover.py::test_write_of_previous_incarnation_completes_no_new_write",
     ),
     Mutant(
         "acknowledges responses that are still pending",
         # With its writes, the node tells the store which responses it no longer needs, so that the store can evict
         # them from the cache. `lowest` is the lowest sequence for which the node still awaits a response.
-        Edit(
-            NodeSession.submit,
-            "entries[0].acknowledged_below = lowest",
-            "entries[0].acknowledged_below = self._next_sequence",
-        ),
-        test="tests/replica/test_node_session.py::test_entries_acknowledge_received_results",
+        Edit(WritePipeline._try_to_number, "acknowledged_below = lowest", "acknowledged_below = sequence"),
+        test="tests/replica/test_node_session.py::test_window_waits_for_lowest_pending_sequence",
     ),
     Mutant(
         "has more writes outstanding than the session caches responses for",
-        Edit(NodeSession._capacity, "self._lowest_pending + self._window - self._next_sequence", "self._window"),
+        Edit(WritePipeline._try_to_number, "lowest + self._window", "sequence + self._window"),
         test="tests/replica/test_node_session.py::test_window_waits_for_lowest_pending_sequence",
     ),
     # Writes
     Mutant(
         "answers a put batch with the result of a differently grouped copy",
-        Edit(WritePipeline.on_applied, " and submission.request_count == count_requests(entry)", ""),
+        Edit(WritePipeline.on_applied, "write.request_count == count_requests(entry)", "True"),
         test="tests/replica/test_writes.py::test_differently_batched_copy_does_not_complete_put_batch[decided0]",
     ),
     Mutant(
         "reports a sent write as not proposed",
-        Edit(WritePipeline.cancel, "not submission.attempts", "True"),
+        Edit(WritePipeline.cancel, "not write.attempts", "True"),
         test="tests/replica/test_node_session.py::test_write_cancelled_in_flight_is_applied_without_response",
     ),
     Mutant(
         "forgets a sent write that cannot be withdrawn",
-        Edit(WritePipeline.withdraw, " and not submission.attempts", ""),
+        Edit(WritePipeline.withdraw, " or pending[sequence].attempts", ""),
         test="tests/replica/test_writes.py::test_only_a_write_that_was_never_sent_can_be_withdrawn",
     ),
     Mutant(
         "forgets the attempts of a write that is submitted again",
-        Edit(WritePipeline.submit, "submission.attempts = previous.attempts", "pass"),
+        Edit(WritePipeline.submit, "write.attempts = previous.attempts", "pass"),
         test="tests/replica/test_writes.py::test_only_a_write_that_was_never_sent_can_be_withdrawn",
     ),
     Mutant(
@@ -196,7 +190,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "proposes a cancelled write",
-        Edit(RequestQueue.take, "if not self._is_cancelled(item):", "if True:"),
+        Edit(WriteQueue.take, "if item.is_wanted:", "if True:"),
         test="tests/replica/test_node_session.py::test_cancelled_write_is_not_resent",
     ),
     Mutant(
@@ -206,12 +200,12 @@ MUTANTS: Final = (
     ),
     Mutant(
         "drops the entry that overflows a batch",
-        Edit(RequestQueue.take, "self._items.appendleft(item)", "self.request_count -= item.request_count"),
+        Edit(WriteQueue.take, "items.appendleft(item)", "self.request_count -= item.request_count"),
         test="tests/replica/test_writes.py::test_batch_request_limit",
     ),
     Mutant(
         "returns the results of a batch in reverse order",
-        Edit(WritePipeline.on_applied, "zip(batch.entries, results,", "zip(batch.entries, reversed(results),"),
+        Edit(WritePipeline.on_applied, "zip(batch.entries[:], results,", "zip(batch.entries[:], reversed(results),"),
     ),
     # Reads
     Mutant(

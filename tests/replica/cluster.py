@@ -4,7 +4,7 @@ Start-up, the main loop, the disks and the invariant checkers are the simulator'
 and never run, so nothing happens unless the test asks for it.
 
 An *iteration* is one pass of a node's main loop, and its *steps* are the I/O that the replica asks for. A write is
-*sessionless* if its client has no session; the node then numbers it in a session of its own (`NodeSession`).
+*sessionless* if its client has no session; the node then numbers it in a session of its own.
 """
 
 import sqlite3
@@ -34,8 +34,8 @@ from kvstore.replica.steps import (
     StateQuarantined,
     Step,
     WriteApplied,
-    WriteFailed,
 )
+from kvstore.replica.write_queue import Write
 from kvstore.sim.checkers.consensus import ConsensusChecker
 from kvstore.sim.checkers.invariants import InvariantTracker
 from kvstore.sim.checkers.leases import ClockReadings
@@ -50,7 +50,7 @@ from kvstore.sim.engine.scheduler import Clock, Scheduler
 from kvstore.sim.engine.state_file import StateFile
 from kvstore.sim.workloads.actions import expand_put_batches
 from kvstore.state.limits import StateLimits
-from kvstore.state.results import Result
+from kvstore.state.results import Rejection, Result
 from kvstore.storage.memory_log import MemoryAcceptorLog
 
 REQUEST_TO_LEADER_RETRY_S = 0.3
@@ -120,9 +120,9 @@ class Member(Machine):
         """The steps of each iteration that had any."""
 
     def start(self) -> None:
-        self.results: dict[int, Result] = {}
+        self.results: dict[Write, Result] = {}
         """Results of sessionless writes, by request id."""
-        self.failures: set[int] = set()
+        self.failures: set[Write] = set()
         self.allowed_reads: dict[int, int] = {}
         """The number of applied slots (`applied_end`) when each read was allowed, by request id."""
         self.lease_ttls: dict[int, Mapping[int, int]] = {}
@@ -172,10 +172,10 @@ class Member(Machine):
         match response:
             case WriteApplied(request_id, result):
                 assert request_id not in self.results.keys() | self.failures, "duplicate response"
-                self.results[request_id] = result
-            case WriteFailed(request_id):
-                assert request_id not in self.results.keys() | self.failures, "duplicate response"
-                self.failures.add(request_id)
+                if isinstance(result, Rejection) and result.outcome_unknown:
+                    self.failures.add(request_id)
+                else:
+                    self.results[request_id] = result
             case ReadAllowed(request_id):
                 assert request_id not in self.allowed_reads, "duplicate response"
                 self.allowed_reads[request_id] = self.store.applied_end
@@ -410,7 +410,7 @@ class Cluster:
         return (leader, *(member for member in self.up if member is not leader))
 
     def elect_and_put_via_each_member(self) -> tuple[Member, ...]:
-        """Do the same as `elect`, then put the key "first" through every member, which opens its `NodeSession`."""
+        """Do the same as `elect`, then put the key "first" through every member, which opens its own session."""
         members = self.elect()
         for member in members:
             self.write(member, put("first"))
@@ -426,7 +426,7 @@ class Cluster:
 
     def write(self, member: Member, entry: Entry) -> Result:
         """Run a sessionless write to completion."""
-        request_id = member.replica.write(entry)
+        request_id = member.replica.writes.add(entry)
         self.run_until(lambda: request_id in member.results)
         return member.results[request_id]
 

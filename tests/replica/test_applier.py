@@ -56,7 +56,7 @@ def renew(cluster: Cluster, member: Member, lease_id: int, *, within_s: float = 
 def test_long_apply_causes_no_election_and_delays_no_renewal() -> None:
     cluster, leader, follower = slow_cluster()
     ballot, started = leader.replica.promised, cluster.now
-    request_id = follower.replica.write(entry(delete(b"k", b"l")))
+    request_id = follower.replica.writes.add(entry(delete(b"k", b"l")))
     while request_id not in follower.results:
         for member in (leader, follower):
             assert renew(cluster, member, LOCK_LEASE, within_s=0.3) == TTL_S
@@ -69,7 +69,7 @@ def test_long_apply_causes_no_election_and_delays_no_renewal() -> None:
 
 def test_renewal_waits_for_a_decided_revoke() -> None:
     cluster, leader, follower = slow_cluster()
-    leader.replica.write(entry(revoke(BULK_LEASE)))
+    leader.replica.writes.add(entry(revoke(BULK_LEASE)))
     iterate_until(cluster, lambda: leader.store.is_slot_partly_applied)
     assert renew(cluster, follower, BULK_LEASE) == NOT_FOUND
 
@@ -77,17 +77,17 @@ def test_renewal_waits_for_a_decided_revoke() -> None:
 @pytest.mark.slow
 def test_renewal_waits_for_a_decided_grant() -> None:
     cluster, leader, follower = slow_cluster()
-    leader.replica.write(entry(delete(b"k", b"l")))
-    leader.replica.write(entry(grant(NEW_LEASE, 30)))
+    leader.replica.writes.add(entry(delete(b"k", b"l")))
+    leader.replica.writes.add(entry(grant(NEW_LEASE, 30)))
     iterate_until(cluster, lambda: leader.store.is_slot_partly_applied)
     assert renew(cluster, follower, NEW_LEASE) == 30
 
 
 def test_lease_granted_in_a_long_slot_still_expires() -> None:
     cluster, leader, _ = slow_cluster()
-    leader.replica.write(entry(revoke(LOCK_LEASE)))
-    leader.replica.write(entry(grant(NEW_LEASE, TTL_S)))
-    leader.replica.write(entry(delete(b"k", b"l")))
+    leader.replica.writes.add(entry(revoke(LOCK_LEASE)))
+    leader.replica.writes.add(entry(grant(NEW_LEASE, TTL_S)))
+    leader.replica.writes.add(entry(delete(b"k", b"l")))
     iterate_until(cluster, lambda: leader.store.leases.get(NEW_LEASE) is not None)
     iterate_until(cluster, lambda: leader.store.leases.get(NEW_LEASE) is None)
 
@@ -95,7 +95,7 @@ def test_lease_granted_in_a_long_slot_still_expires() -> None:
 @pytest.mark.slow
 def test_leader_elected_during_a_long_apply_renews_leases() -> None:
     cluster, leader, follower = slow_cluster()
-    leader.replica.write(entry(delete(b"k", b"l")))
+    leader.replica.writes.add(entry(delete(b"k", b"l")))
     # The earlier puts made about KEYS changes, so this waits until every member is partway through the delete.
     iterate_until(cluster, lambda: all(member.store.key_change_count > KEYS + 10 for member in cluster.up))
     cluster.crash(leader.node_id)

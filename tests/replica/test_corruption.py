@@ -118,7 +118,7 @@ def test_split_rejects_writes_until_a_majority_matches() -> None:
     for member in members:
         make_hash_diverge(member, bytes([member.node_id]))
     for _ in range(20):
-        leader.replica.write(put("key"))
+        leader.replica.writes.add(put("key"))
         cluster.run(0.05)
     for member in members:
         assert alarmed_ids(member) == [1, 2, 3]
@@ -141,7 +141,7 @@ def test_diverged_replica_is_quarantined_and_clears_alarm_after_repair() -> None
     assert "state hash mismatch" in str(victim.quarantine_reports[0].reason)
     assert alarmed_ids(leader) == alarmed_ids(other) == [victim.node_id]
     applied_end = victim.store.applied_end
-    request_id = victim.replica.write(put("key"))
+    request_id = victim.replica.writes.add(put("key"))
     read = victim.replica.read()
     assert_puts_succeed(cluster, leader)
     assert victim.store.applied_end == applied_end

@@ -29,7 +29,7 @@ FORWARDED_WRITE_TIMEOUT_S = 1.0  # the wait before resending an unanswered Forwa
 
 def test_follower_responds_after_its_own_apply(cluster: Cluster) -> None:
     leader, follower, _ = cluster.elect_and_put_via_each_member()
-    request_id = follower.replica.write(put("k", "v"))
+    request_id = follower.replica.writes.add(put("k", "v"))
     cluster.run_loop_iteration(follower.node_id)
     (forward,) = [packet for packet in cluster.in_flight if isinstance(packet.message, Forward)]
     assert forward.to == leader.node_id
@@ -47,7 +47,7 @@ def test_follower_responds_after_its_own_apply(cluster: Cluster) -> None:
 def test_follower_responds_to_write_learned_by_catch_up(cluster: Cluster) -> None:
     leader, follower, other = cluster.elect_and_put_via_each_member()
     before = len(proposed_batches(cluster))
-    request_id = follower.replica.write(put("k", "v"))
+    request_id = follower.replica.writes.add(put("k", "v"))
     cluster.run_loop_iteration(follower.node_id)
     cluster.deliver()
     cluster.blocked_links.add((leader.node_id, follower.node_id))
@@ -82,11 +82,11 @@ def test_non_leader_rejects_forward(cluster: Cluster) -> None:
 def test_write_waits_for_link_to_leader(cluster: Cluster) -> None:
     leader, follower, _ = cluster.elect_and_put_via_each_member()
     follower.replica.link_lost(leader.node_id, cluster.now)
-    request_id = follower.replica.write(put("k"))
+    request_id = follower.replica.writes.add(put("k"))
     cluster.run_loop_iteration(follower.node_id)
     assert forwards_of(cluster, "k") == []
-    assert follower.replica.cancel_write(request_id), "a write that was never sent can still be cancelled"
-    second = follower.replica.write(put("l"))
+    assert follower.replica.writes.cancel(request_id), "a write that was never sent can still be cancelled"
+    second = follower.replica.writes.add(put("l"))
     follower.replica.link_up(leader.node_id)
     cluster.run_until(lambda: second in follower.results)
     assert follower.value("k") is None
@@ -94,7 +94,7 @@ def test_write_waits_for_link_to_leader(cluster: Cluster) -> None:
 
 def test_rejected_forward_is_resent_after_backoff(cluster: Cluster) -> None:
     leader, follower, other = cluster.elect_and_put_via_each_member()
-    request_id = follower.replica.write(put("k", "v"))
+    request_id = follower.replica.writes.add(put("k", "v"))
     lose_forwards(cluster, follower)
     (forward,) = forwards_of(cluster, "k")
     follower.replica.receive(leader.node_id, ForwardRejected(forward.message.message_id), cluster.now)
@@ -110,7 +110,7 @@ def test_rejected_forward_is_resent_after_backoff(cluster: Cluster) -> None:
 
 def test_leader_change_ends_backoff(cluster: Cluster) -> None:
     leader, follower, other = cluster.elect_and_put_via_each_member()
-    request_id = follower.replica.write(put("k", "v"))
+    request_id = follower.replica.writes.add(put("k", "v"))
     lose_forwards(cluster, follower)
     (forward,) = forwards_of(cluster, "k")
     leader.replica.transfer_leadership(cluster.now, to=other.node_id)
@@ -122,7 +122,7 @@ def test_leader_change_ends_backoff(cluster: Cluster) -> None:
 
 def test_lost_forward_is_resent_after_timeout(cluster: Cluster) -> None:
     _, follower, _ = cluster.elect_and_put_via_each_member()
-    request_id = follower.replica.write(put("k"))
+    request_id = follower.replica.writes.add(put("k"))
     lose_forwards(cluster, follower)
     started_at = cluster.now
     cluster.run_until(lambda: request_id in follower.results)
@@ -133,7 +133,7 @@ def test_lost_forward_is_resent_after_timeout(cluster: Cluster) -> None:
 
 def test_delayed_and_resent_forward_is_applied_once(cluster: Cluster) -> None:
     leader, follower, other = cluster.elect_and_put_via_each_member()
-    request_id = follower.replica.write(put("k"))
+    request_id = follower.replica.writes.add(put("k"))
     cluster.hold_if = lambda packet: isinstance(packet.message, Forward)
     cluster.run(FORWARDED_WRITE_TIMEOUT_S + 0.1)
     assert len(forwards_of(cluster, "k")) == 2
@@ -146,7 +146,7 @@ def test_delayed_and_resent_forward_is_applied_once(cluster: Cluster) -> None:
 
 def test_forward_is_resent_immediately_on_reconnect(cluster: Cluster) -> None:
     leader, follower, _ = cluster.elect_and_put_via_each_member()
-    request_id = follower.replica.write(put("k"))
+    request_id = follower.replica.writes.add(put("k"))
     lose_forwards(cluster, follower)
     follower.replica.link_lost(leader.node_id, cluster.now)
     follower.replica.link_up(leader.node_id)

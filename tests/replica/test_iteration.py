@@ -20,12 +20,12 @@ STEP_ORDER = "(Send )?(AppendLog (Send )?)*(ReadLog )*(Respond )?(ReportLeadersh
 def test_single_node_logs_and_responds_in_one_iteration() -> None:
     cluster = Cluster(1)
     (node,) = cluster.elect_and_put_via_each_member()
-    request_id = node.replica.write(put("k", "v"))
+    request_id = node.replica.writes.add(put("k", "v"))
     assert node.replica.next_deadline() <= cluster.now
     append, respond = cluster.run_loop_iteration(node.node_id)
     assert isinstance(append, AppendLog)
     assert isinstance(respond, Respond)
-    assert [response.request_id for response in respond.responses] == [request_id]
+    assert [response.write for response in respond.responses] == [request_id]
     assert node.value("k") == "v"
 
 
@@ -33,7 +33,7 @@ def test_single_node_does_not_respond_before_its_log_write() -> None:
     cluster = Cluster(1)
     (node,) = cluster.elect_and_put_via_each_member()
     cluster.stalled_disks.add(node.node_id)
-    request_id = node.replica.write(put("k", "v"))
+    request_id = node.replica.writes.add(put("k", "v"))
     cluster.run_until_idle()
     assert (node.value("k"), request_id in node.results) == (None, False)
     cluster.stalled_disks.clear()
@@ -45,9 +45,9 @@ def test_follower_sends_accepted_before_applying(cluster: Cluster, monkeypatch: 
     leader, follower, _ = cluster.elect_and_put_via_each_member()
     # Hold back heartbeats, so that the follower learns that "a" is decided only from the Accept for "b".
     cluster.hold_if = lambda packet: isinstance(packet.message, Heartbeat)
-    leader.replica.write(put("a"))
+    leader.replica.writes.add(put("a"))
     cluster.run_until_idle()
-    leader.replica.write(put("b"))
+    leader.replica.writes.add(put("b"))
     cluster.run_loop_iteration(leader.node_id)
     cluster.deliver_all()
     assert follower.value("a") is None
@@ -61,7 +61,7 @@ def test_follower_sends_accepted_before_applying(cluster: Cluster, monkeypatch: 
 
 def test_leader_sends_before_writing_its_log(cluster: Cluster) -> None:
     leader, *_ = cluster.elect_and_put_via_each_member()
-    leader.replica.write(put("k"))
+    leader.replica.writes.add(put("k"))
     send, append = cluster.run_loop_iteration(leader.node_id)
     assert isinstance(send, Send)
     assert isinstance(append, AppendLog)
@@ -71,7 +71,7 @@ def test_leader_sends_before_writing_its_log(cluster: Cluster) -> None:
 def test_response_does_not_wait_for_leader_disk(cluster: Cluster) -> None:
     leader, *_ = cluster.elect()
     cluster.stalled_disks.add(leader.node_id)
-    request_id = leader.replica.write(put("k", "v"))
+    request_id = leader.replica.writes.add(put("k", "v"))
     cluster.run_until_idle()
     assert request_id in leader.results
     assert leader.value("k") == "v"
@@ -88,7 +88,7 @@ def test_step_order_holds_under_random_load(seed: int) -> None:
     for number in range(60):
         for member in cluster.up:
             if cluster.rng.random() < 0.7:
-                write_ids[member.node_id].add(member.replica.write(put(f"k{number % 5}", str(number))))
+                write_ids[member.node_id].add(member.replica.writes.add(put(f"k{number % 5}", str(number))))
             if cluster.rng.random() < 0.3:
                 member.replica.read()
         if number == 20:
@@ -115,7 +115,7 @@ def test_leadership_step_is_reported_on_every_node(cluster: Cluster) -> None:
 
 def test_idle_replica_does_not_spin(cluster: Cluster) -> None:
     _, follower, _ = cluster.elect()
-    follower.replica.write(put("k"))
+    follower.replica.writes.add(put("k"))
     cluster.run_until_idle()
     for member in cluster.up:
         assert member.replica.next_deadline() > cluster.now
@@ -126,7 +126,7 @@ def test_iteration_is_due_once_node_session_opens() -> None:
     cluster = Cluster(1)
     (node,) = cluster.elect()
     cluster.stalled_disks.add(node.node_id)
-    node.replica.write(put("k"))
+    node.replica.writes.add(put("k"))
     cluster.run_loop_iteration(node.node_id)
     assert node.replica.next_deadline() > cluster.now, "the log write is pending"
     cluster.stalled_disks.clear()
@@ -138,9 +138,9 @@ def test_iteration_is_due_once_forward_completes(cluster: Cluster) -> None:
     """A follower holds back a small batch of writes only while a larger one that it sent to the leader is pending."""
     _, follower, _ = cluster.elect_and_put_via_each_member()
     for number in range(4):
-        follower.replica.write(put(f"a{number}"))
+        follower.replica.writes.add(put(f"a{number}"))
     cluster.run_loop_iteration(follower.node_id)
-    follower.replica.write(put("b"))
+    follower.replica.writes.add(put("b"))
     cluster.hold_if = lambda packet: packet.to == follower.node_id
     cluster.run_until_idle()
     assert follower.replica.next_deadline() > cluster.now
@@ -156,7 +156,7 @@ def test_iteration_is_due_once_forward_completes(cluster: Cluster) -> None:
 def test_forwarding_follower_responds_without_an_announcement(cluster: Cluster) -> None:
     _, follower, _ = cluster.elect_and_put_via_each_member()
     heartbeats = len(cluster.sent_messages(Heartbeat))
-    request_id = follower.replica.write(put("k"))
+    request_id = follower.replica.writes.add(put("k"))
     cluster.run_until_idle()
     assert request_id in follower.results
     assert len(cluster.sent_messages(Heartbeat)) == heartbeats

@@ -220,7 +220,7 @@ def test_leader_that_installed_a_snapshot_keeps_the_deadline() -> None:
 def test_many_leases_expire_together_and_cost_nothing_while_they_wait(cluster: Cluster) -> None:
     leader, *_ = cluster.elect_and_put_via_each_member()
     for lease_id in range(1, 601):
-        leader.replica.write(Entry(lease_grant=LeaseGrantRequest(ID=lease_id, TTL=TTL_S)))
+        leader.replica.writes.add(Entry(lease_grant=LeaseGrantRequest(ID=lease_id, TTL=TTL_S)))
     cluster.run_until_idle()
     first = len(cluster.sent)
     cluster.run(TTL_S)
@@ -248,7 +248,7 @@ def test_renewal_overtakes_queued_writes() -> None:
     leader, *_ = cluster.elect_and_put_via_each_member()
     grant(cluster, leader, LEASE_ID)
     for number in range(60):
-        leader.replica.write(put(f"k{number}"))
+        leader.replica.writes.add(put(f"k{number}"))
     request_id = leader.replica.keep_alive([LEASE_ID])
     while request_id not in leader.lease_ttls:
         cluster.deliver_all()
@@ -308,7 +308,7 @@ def test_stale_expiry_does_not_end_renewed_lease(cluster: Cluster) -> None:
     # The next leader will reuse the slots of these writes, which leaves the expiry in the following slot untouched.
     for count in (1, 2, 4):
         for _ in range(count):
-            first.replica.write(put("in a slot before"))
+            first.replica.writes.add(put("in a slot before"))
         cluster.run_until_idle()
     cluster.run(0.3)
     (slot,) = {packet.message.slot for packet in cluster.sent if expiries(packet) == [LEASE_ID]}

@@ -22,11 +22,11 @@ from tests.replica.cluster import Cluster, Member, put
 
 def test_transfer_is_immediate_and_loses_no_write(cluster: Cluster) -> None:
     leader, *_ = cluster.elect()
-    before = leader.replica.write(put("before"))
+    before = leader.replica.writes.add(put("before"))
     cluster.run_loop_iteration(leader.node_id)
     successor = leader.replica.transfer_leadership(cluster.now)
     assert successor is not None
-    after = leader.replica.write(put("after"))
+    after = leader.replica.writes.add(put("after"))
     started_at = cluster.now
     cluster.run_until_idle()
     assert cluster.leader().node_id == successor
@@ -116,7 +116,7 @@ def test_configuration_decided_before_restart_takes_effect_after_it() -> None:
     cluster.crash(3)
     cluster.write(leader, put("without 3"))
     cluster.crash(2 if leader.node_id == 1 else 1)
-    request_id = leader.replica.write(put("without a quorum"))
+    request_id = leader.replica.writes.add(put("without a quorum"))
     cluster.run(3.0)
     assert request_id not in leader.results
 
@@ -148,7 +148,7 @@ def test_restart_with_state_behind_log(size: int) -> None:
     states = {node_id: cluster[node_id].copy_database() for node_id in cluster.members}
     request_id = None
     for number in range(5):
-        request_id = leader.replica.write(put("k", str(number)))
+        request_id = leader.replica.writes.add(put("k", str(number)))
         cluster.run_until_idle()
     assert request_id in leader.results
     cluster.run_until(cluster.converged)
@@ -170,7 +170,7 @@ def test_restart_with_state_ahead_of_log(cluster: Cluster) -> None:
     """The followers' votes decide a slot, and the leader crashes before its own log write completes."""
     leader, *_ = cluster.elect()
     cluster.stalled_disks.add(leader.node_id)
-    request_id = leader.replica.write(put("k", "v"))
+    request_id = leader.replica.writes.add(put("k", "v"))
     cluster.run_until_idle()
     assert request_id in leader.results
     cluster.run_until(cluster.converged)
@@ -198,7 +198,7 @@ def test_catch_up_reads_uncached_slots_from_log() -> None:
     start = follower.store.applied_end
     cluster.crash(follower.node_id)
     for number in range(30):
-        leader.replica.write(put(f"k{number}"))
+        leader.replica.writes.add(put(f"k{number}"))
         cluster.run_until_idle()
     cluster.start(follower.node_id)
     cluster.run_until(cluster.converged)
@@ -213,7 +213,7 @@ def test_catch_up_reply_tells_how_many_slots_are_decided() -> None:
     cluster = Cluster(1)
     (node,) = cluster.elect()
     for number in range(3):
-        node.replica.write(put(f"k{number}"))
+        node.replica.writes.add(put(f"k{number}"))
         cluster.run_until_idle()
     end = Slot(node.store.applied_end)
     entries = node.log.read_decided(Slot(0), end, bytes_max=1)

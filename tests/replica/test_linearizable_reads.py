@@ -56,7 +56,7 @@ def test_single_node_reads_in_one_iteration() -> None:
 def test_read_waits_until_index_is_applied(cluster: Cluster) -> None:
     leader, follower, other = cluster.elect()
     cluster.hold_if = lambda packet: packet.to == follower.node_id and isinstance(packet.message, Accept | Decided)
-    write_id = leader.replica.write(put("k", "v"))
+    write_id = leader.replica.writes.add(put("k", "v"))
     cluster.run_until_idle()
     assert write_id in leader.results
     request_id = follower.replica.read()
@@ -184,7 +184,7 @@ def test_deposed_leader_forwards_its_reads() -> None:
 
 def test_new_leader_decides_recovered_slots_before_reading(cluster: Cluster) -> None:
     old, follower, other = cluster.elect()
-    write_id = old.replica.write(put("k", "v"))
+    write_id = old.replica.writes.add(put("k", "v"))
     cluster.hold_if = lambda packet: packet.sender == old.node_id and isinstance(packet.message, Heartbeat)
     cluster.run_until_idle()
     assert write_id in old.results

@@ -60,7 +60,7 @@ def test_truncated_logs_survive_power_loss() -> None:
     cluster = Cluster(log_slots_max=64)
     cluster.elect_and_put_via_each_member()
     for number in range(130):
-        cluster.leader().replica.write(put(f"k{number % 7}", str(number)))
+        cluster.leader().replica.writes.add(put(f"k{number % 7}", str(number)))
         cluster.run(0.02)
     truncations = [step for member in cluster.up for step in member.steps(TruncateLog)]
     assert len(truncations) >= 3 * len(cluster.up)

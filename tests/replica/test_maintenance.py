@@ -113,7 +113,7 @@ def test_all_replicas_compact_and_collect_garbage() -> None:
     cluster = Cluster(history=HistoryRetention(seconds=4.0))
     members = cluster.elect_and_put_via_each_member()
     for number in range(400):
-        members[0].replica.write(put("k", str(number)))
+        members[0].replica.writes.add(put("k", str(number)))
         if number % 5 == 4:
             cluster.run(0.1)
     cluster.run(5.0)
@@ -199,7 +199,7 @@ def test_consecutive_writes_share_one_delayed_sqlite_commit() -> None:
     started_at = cluster.now
     request_ids = []
     for number in range(3):
-        request_ids.append(node.replica.write(put(f"k{number}")))
+        request_ids.append(node.replica.writes.add(put(f"k{number}")))
         cluster.run_until_idle()
     assert set(request_ids) <= set(node.results)
     assert (node.store.sqlite_committed_end, node.store.applied_end) == (committed, committed + 3)
@@ -214,14 +214,14 @@ def test_row_limit_forces_commit(monkeypatch) -> None:
     cluster.run(1.0)
     for number in range(4):
         assert node.store.changes_since_sqlite_commit == number
-        node.replica.write(put(f"k{number}"))
+        node.replica.writes.add(put(f"k{number}"))
         cluster.run_until_idle()
     assert node.store.changes_since_sqlite_commit == 0
 
 
 def test_uncommitted_slots_are_reapplied_after_crash(cluster: Cluster) -> None:
     leader, *_ = cluster.elect_and_put_via_each_member()
-    leader.replica.write(put("k", "v"))
+    leader.replica.writes.add(put("k", "v"))
     cluster.run_until_idle()
     end = leader.store.applied_end
     assert leader.store.sqlite_committed_end < end

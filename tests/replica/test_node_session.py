@@ -3,7 +3,7 @@
 The node sends only the writes in its *window*: the `responses_per_session_max` sequence numbers that start at the
 lowest one without a result. A *put batch* is one log entry with several puts.
 
-`cancel_write` returns whether the write is certain never to be proposed, so it returns False once the write was sent.
+`writes.cancel` returns whether the write is certain never to be proposed, so it returns False once the write was sent.
 """
 
 import pytest
@@ -26,9 +26,9 @@ def expire_all_sessions(leader: Member) -> None:
 
 def test_first_write_opens_node_session(cluster: Cluster) -> None:
     leader, follower, _ = cluster.elect()
-    request_ids = [follower.replica.write(put(f"k{number}")) for number in range(3)]
+    request_ids = [follower.replica.writes.add(put(f"k{number}")) for number in range(3)]
     cluster.run_until_idle()
-    request_ids += [follower.replica.write(put(f"l{number}")) for number in range(3)]
+    request_ids += [follower.replica.writes.add(put(f"l{number}")) for number in range(3)]
     cluster.run_until_idle()
     assert list(follower.results) == request_ids
     entries = [entry for batch in proposed_batches(cluster) for entry in expand_put_batches(batch.entries)]
@@ -45,9 +45,9 @@ def test_entries_acknowledge_received_results() -> None:
     cluster = Cluster(1)
     (node,) = cluster.elect_and_put_via_each_member()
     for number in range(5):
-        node.replica.write(put(f"k{number}"))
+        node.replica.writes.add(put(f"k{number}"))
     cluster.run_until_idle()
-    node.replica.write(put("l"))
+    node.replica.writes.add(put("l"))
     cluster.stalled_disks.add(node.node_id)
     cluster.run_loop_iteration(1)
     (proposal,) = node.replica._proposals.in_flight.values()
@@ -64,7 +64,7 @@ def test_writes_in_flight_are_limited_to_window(count: int, in_flight: int) -> N
     cluster = Cluster(responses_per_session_max=8)
     _, follower, _ = cluster.elect_and_put_via_each_member()
     cluster.hold_if = lambda packet: isinstance(packet.message, Forward)
-    request_ids = [follower.replica.write(put(f"k{number}")) for number in range(count)]
+    request_ids = [follower.replica.writes.add(put(f"k{number}")) for number in range(count)]
     cluster.run_until_idle()
     assert sum(len(list(expand_put_batches(packet.message.batch.entries))) for packet in cluster.held) == in_flight
     cluster.release_held_messages()
@@ -76,7 +76,7 @@ def test_window_waits_for_lowest_pending_sequence() -> None:
     cluster = Cluster(responses_per_session_max=4, batch_requests_max=1)
     _, follower, _ = cluster.elect_and_put_via_each_member()
     cluster.hold_if = lambda packet: isinstance(packet.message, Forward) and not cluster.held  # only the first
-    request_ids = [follower.replica.write(put(f"k{number}")) for number in range(6)]
+    request_ids = [follower.replica.writes.add(put(f"k{number}")) for number in range(6)]
     cluster.run_until_idle()
     assert [request_id in follower.results for request_id in request_ids] == [False, True, True, True, False, False]
     cluster.held.clear()
@@ -88,7 +88,7 @@ def test_expired_node_session_is_replaced_transparently(cluster: Cluster) -> Non
     leader, follower, _ = cluster.elect_and_put_via_each_member()
     expire_all_sessions(leader)
     cluster.run_until_idle()
-    request_ids = [follower.replica.write(put(f"k{number}", "v")) for number in range(3)]
+    request_ids = [follower.replica.writes.add(put(f"k{number}", "v")) for number in range(3)]
     started_at = cluster.now
     cluster.run_until(lambda: set(request_ids) <= set(follower.results))
     assert cluster.now - started_at < 0.1
@@ -100,7 +100,7 @@ def test_expired_node_session_is_replaced_transparently(cluster: Cluster) -> Non
 
 def test_write_resent_into_expired_session_has_unknown_outcome(cluster: Cluster) -> None:
     leader, follower, _ = cluster.elect_and_put_via_each_member()
-    request_id = follower.replica.write(put("k", "v"))
+    request_id = follower.replica.writes.add(put("k", "v"))
     lose_forwards(cluster, follower)
     expire_all_sessions(leader)
     cluster.run_until(lambda: request_id in follower.failures)
@@ -116,7 +116,9 @@ def put_batch(*keys: str) -> Entry:
 
 def test_put_batch_takes_one_sequence_per_put(cluster: Cluster) -> None:
     _, follower, _ = cluster.elect_and_put_via_each_member()
-    request_ids = [follower.replica.write(entry) for entry in (put_batch("a", "b", "c"), put("d"), put_batch("e", "f"))]
+    request_ids = [
+        follower.replica.writes.add(entry) for entry in (put_batch("a", "b", "c"), put("d"), put_batch("e", "f"))
+    ]
     cluster.run_until_idle()
     first, single, last = (follower.results[request_id] for request_id in request_ids)
     assert isinstance(first, PutBatchResult)
@@ -130,7 +132,9 @@ def test_put_batch_waits_until_it_fits_window() -> None:
     cluster = Cluster(responses_per_session_max=4)
     _, follower, _ = cluster.elect_and_put_via_each_member()
     cluster.hold_if = lambda packet: isinstance(packet.message, Forward)
-    request_ids = [follower.replica.write(entry) for entry in (put_batch("a", "b", "c"), put_batch("d", "e"), put("f"))]
+    request_ids = [
+        follower.replica.writes.add(entry) for entry in (put_batch("a", "b", "c"), put_batch("d", "e"), put("f"))
+    ]
     cluster.run_until_idle()
     assert sum(len(list(expand_put_batches(packet.message.batch.entries))) for packet in cluster.held) == 3
     assert follower.replica.next_deadline() > cluster.now, "must not spin while the window is full"
@@ -142,12 +146,12 @@ def test_put_batch_waits_until_it_fits_window() -> None:
 def test_pending_limit_counts_each_put_of_a_batch() -> None:
     cluster = Cluster(sessionless_writes_max=5)  # the limit on pending writes in the node's session
     _, follower, _ = cluster.elect_and_put_via_each_member()
-    cancelled = follower.replica.write(put_batch("a", "b", "c"))
-    first = follower.replica.write(put("d"))
+    cancelled = follower.replica.writes.add(put_batch("a", "b", "c"))
+    first = follower.replica.writes.add(put("d"))
     with pytest.raises(Overloaded):
-        follower.replica.write(put_batch("e", "f"))
-    assert follower.replica.cancel_write(cancelled)
-    second = follower.replica.write(put_batch("e", "f", "g", "h"))
+        follower.replica.writes.add(put_batch("e", "f"))
+    assert follower.replica.writes.cancel(cancelled)
+    second = follower.replica.writes.add(put_batch("e", "f", "g", "h"))
     cluster.run_until(lambda: {first, second} <= set(follower.results))
     assert isinstance(cluster.write(follower, put_batch("i", "j", "k", "l", "m")), PutBatchResult)
     assert follower.value("a") is None
@@ -165,7 +169,7 @@ def test_put_batch_moves_from_expired_session_to_new_one(cluster: Cluster) -> No
 
 def test_put_batch_resent_into_expired_session_has_unknown_outcome(cluster: Cluster) -> None:
     leader, follower, _ = cluster.elect_and_put_via_each_member()
-    request_id = follower.replica.write(put_batch("a", "b"))
+    request_id = follower.replica.writes.add(put_batch("a", "b"))
     lose_forwards(cluster, follower)
     expire_all_sessions(leader)
     cluster.run_until(lambda: request_id in follower.failures)
@@ -175,10 +179,10 @@ def test_put_batch_resent_into_expired_session_has_unknown_outcome(cluster: Clus
 def test_write_cancelled_while_queued_is_never_proposed() -> None:
     cluster = Cluster(1)
     (node,) = cluster.elect()
-    request_id = node.replica.write(put("k"))
-    survivor = node.replica.write(put("l"))
-    assert node.replica.cancel_write(request_id)
-    assert not node.replica.cancel_write(request_id), "already cancelled"
+    request_id = node.replica.writes.add(put("k"))
+    survivor = node.replica.writes.add(put("l"))
+    assert node.replica.writes.cancel(request_id)
+    assert not node.replica.writes.cancel(request_id), "already cancelled"
     cluster.run_until_idle()
     assert list(node.results) == [survivor]
     assert node.value("k") is None
@@ -187,11 +191,11 @@ def test_write_cancelled_while_queued_is_never_proposed() -> None:
 def test_write_cancelled_in_flight_is_applied_without_response(cluster: Cluster) -> None:
     leader, follower, _ = cluster.elect_and_put_via_each_member()
     before = dict(leader.results), dict(follower.results)
-    request_ids = [member.replica.write(put(f"k{member.node_id}")) for member in (leader, follower)]
+    request_ids = [member.replica.writes.add(put(f"k{member.node_id}")) for member in (leader, follower)]
     cluster.run_loop_iteration(leader.node_id)
     cluster.run_loop_iteration(follower.node_id)
-    assert not leader.replica.cancel_write(request_ids[0])
-    assert not follower.replica.cancel_write(request_ids[1])
+    assert not leader.replica.writes.cancel(request_ids[0])
+    assert not follower.replica.writes.cancel(request_ids[1])
     cluster.run_until_idle()
     assert (leader.results, follower.results) == before
     assert leader.value(f"k{leader.node_id}") == leader.value(f"k{follower.node_id}") == ""
@@ -199,11 +203,11 @@ def test_write_cancelled_in_flight_is_applied_without_response(cluster: Cluster)
 
 def test_cancelled_write_is_not_resent(cluster: Cluster) -> None:
     leader, follower, _ = cluster.elect_and_put_via_each_member()
-    request_id = follower.replica.write(put("k"))
+    request_id = follower.replica.writes.add(put("k"))
     lose_forwards(cluster, follower)
     (forward,) = forwards_of(cluster, "k")
     follower.replica.receive(leader.node_id, ForwardRejected(forward.message.message_id), cluster.now)
-    assert not follower.replica.cancel_write(request_id)
+    assert not follower.replica.writes.cancel(request_id)
     cluster.run(2.0)
     assert leader.value("k") is None
     assert len(forwards_of(cluster, "k")) == 1
@@ -212,10 +216,10 @@ def test_cancelled_write_is_not_resent(cluster: Cluster) -> None:
 def test_cancelled_writes_free_the_window() -> None:
     cluster = Cluster(responses_per_session_max=2)
     _, follower, _ = cluster.elect_and_put_via_each_member()
-    request_ids = [follower.replica.write(put(f"k{number}")) for number in range(2)]
+    request_ids = [follower.replica.writes.add(put(f"k{number}")) for number in range(2)]
     lose_forwards(cluster, follower)
     for request_id in request_ids:
-        assert not follower.replica.cancel_write(request_id)
-    later = follower.replica.write(put("l"))
+        assert not follower.replica.writes.cancel(request_id)
+    later = follower.replica.writes.add(put("l"))
     cluster.run_until_idle()
     assert isinstance(follower.results[later], PutResponse)

@@ -52,7 +52,7 @@ def test_batches_in_flight_count_toward_the_quota() -> None:
     cluster = Cluster(quota_bytes=QUOTA_BYTES)
     leader, _, _ = cluster.elect_and_put_via_each_member()
     for key in "abc":
-        leader.replica.write(put(key, LARGE))
+        leader.replica.writes.add(put(key, LARGE))
     cluster.run(1.0)
     for member in cluster.up:
         assert [member.value(key) is not None for key in "abc"] == [True, False, False]
@@ -103,7 +103,7 @@ def test_put_that_lost_its_value_is_rejected_even_if_the_alarm_ends_first() -> N
     cluster = Cluster()
     leader, _, _ = cluster.elect()
     cluster.write(leader, Entry(alarm=AlarmRequest(action=AlarmRequest.ACTIVATE, alarm=NOSPACE)))
-    leader.replica.write(Entry(alarm=AlarmRequest(action=AlarmRequest.DEACTIVATE)))
+    leader.replica.writes.add(Entry(alarm=AlarmRequest(action=AlarmRequest.DEACTIVATE)))
     assert cluster.write(leader, put("k", "value")) == NO_SPACE  # shares a slot with the deactivation
     assert (leader.value("k"), leader.store.alarms.all()) == (None, [])
 

@@ -23,7 +23,7 @@ def count_delays(cluster: Cluster, is_done: Callable[[], bool]) -> int:
 def test_message_delays_of_a_put_and_a_get(size: int, index: int, delays: int) -> None:
     cluster = Cluster(size)
     member = cluster.elect_and_put_via_each_member()[index]  # the leader comes first
-    write = member.replica.write(put("key"))
+    write = member.replica.writes.add(put("key"))
     assert count_delays(cluster, lambda: write in member.results) == delays
     read = member.replica.read()
     assert count_delays(cluster, lambda: read in member.allowed_reads) == delays
@@ -42,7 +42,7 @@ def test_read_sees_a_write_that_only_a_follower_has_decided(cluster: Cluster, in
     members = cluster.elect_and_put_via_each_member()
     leader, follower, reader = members[0], members[1], members[index]
     cluster.hold_if = lambda packet: isinstance(packet.message, Accepted) and packet.to == leader.node_id
-    write = follower.replica.write(put("key", "new"))
+    write = follower.replica.writes.add(put("key", "new"))
     count_delays(cluster, lambda: write in follower.results)
     assert leader.value("key") is None
     read = reader.replica.read()

@@ -14,6 +14,7 @@ from kvstore.replica.writes import WritePipeline
 from kvstore.sim.workloads.actions import expand_put_batches
 from kvstore.state.results import Rejection
 from tests.replica.cluster import Cluster, Member, put, replica_config, session_put
+from tests.replica.test_writes import take_forwards
 
 SESSION = 5
 
@@ -155,38 +156,39 @@ def test_unknown_session_is_rejected(cluster: Cluster) -> None:
 
 @pytest.mark.parametrize("resent", [False, True])
 def test_expired_session_makes_outcome_unknown_only_if_resent(resent: bool) -> None:
-    pipeline = WritePipeline(replica_config(pending_requests_max=9, batch_requests_max=9))
+    pipeline = WritePipeline(replica_config(pending_requests_max=9, batch_requests_max=9), window=99)
     pipeline.attach(SESSION)
     pipeline.submit(SESSION, [session_put(SESSION, 1, "k")])
-    ((_, batch),) = pipeline.take_forwards(now=0.0)
+    ((_, batch),) = take_forwards(pipeline, now=0.0)
     if resent:
         # `resend` requeues all unanswered forwards, plus the given batches that this node proposed as leader.
         pipeline.resend(proposals=())
-        ((_, batch),) = pipeline.take_forwards(now=0.0)
+        ((_, batch),) = take_forwards(pipeline, now=0.0)
     pipeline.on_applied(CommandBatch(entries=batch.entries), [Rejection(code=None, message="", session_expired=True)])  # type: ignore[arg-type]
-    ((session, ((sequence, result),)),) = pipeline.take_results()
-    assert (session, sequence) == (SESSION, 1)
+    (response,) = pipeline.responses
+    ((sequence, result),) = response.results
+    assert (response.session, sequence) == (SESSION, 1)
     assert isinstance(result, Rejection)
     assert result.outcome_unknown == resent
-    assert pipeline.capacity == 9, "the write must no longer count against pending_requests_max"
+    assert pipeline.pending_count == 0, "the write must no longer count against pending_requests_max"
 
 
 def test_resent_writes_keep_their_order() -> None:
-    pipeline = WritePipeline(replica_config(pending_requests_max=99, batch_requests_max=2))
+    pipeline = WritePipeline(replica_config(pending_requests_max=99, batch_requests_max=2), window=99)
     pipeline.attach(SESSION)
     pipeline.submit(SESSION, [session_put(SESSION, n, "k") for n in range(1, 6)])
-    proposal = pipeline.take_batch()  # writes 1 and 2, as a leader would propose them; the rest are forwarded
+    proposal = pipeline.queue.take()  # writes 1 and 2, as a leader would propose them; the rest are forwarded
     assert proposal is not None
-    list(pipeline.take_forwards(now=0.0))
+    list(take_forwards(pipeline, now=0.0))
     pipeline.submit(SESSION, [session_put(SESSION, 6, "k")])
     pipeline.resend([proposal])
     # One entry can hold many puts, which `expand_put_batches` separates.
     retry = [
-        entry.sequence for _, batch in pipeline.take_forwards(now=2.0) for entry in expand_put_batches(batch.entries)
+        entry.sequence for _, batch in take_forwards(pipeline, now=2.0) for entry in expand_put_batches(batch.entries)
     ]
     assert retry == [1, 2, 3, 4, 5, 6]
     pipeline.resend([proposal])
-    assert pipeline.queued_count == 6, "the proposal's entries must not be requeued twice"
+    assert pipeline.queue.request_count == 6, "the proposal's entries must not be requeued twice"
 
 
 # Expiry
@@ -238,7 +240,7 @@ def test_idle_node_session_expires_and_reopens() -> None:
     leader, follower, _ = cluster.elect_and_put_via_each_member()
     cluster.run(10.0)
     assert not any(session in leader.store._sessions for session in range(1, 4))
-    request_id = follower.replica.write(put("k", "v"))
+    request_id = follower.replica.writes.add(put("k", "v"))
     started_at = cluster.now
     cluster.run_until(lambda: request_id in follower.results)
     assert isinstance(follower.results[request_id], PutResponse)

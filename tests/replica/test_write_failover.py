@@ -16,7 +16,7 @@ from tests.replica.cluster import Cluster, Member, forwards_of, lose_forwards, p
 
 def test_forward_is_resent_to_new_leader(cluster: Cluster) -> None:
     leader, follower, other = cluster.elect_and_put_via_each_member()
-    request_id = follower.replica.write(put("k"))
+    request_id = follower.replica.writes.add(put("k"))
     lose_forwards(cluster, follower)
     cluster.crash(leader.node_id)
     cluster.run_until(lambda: request_id in follower.results)
@@ -26,7 +26,7 @@ def test_forward_is_resent_to_new_leader(cluster: Cluster) -> None:
 def test_write_queued_during_election_is_sent_once(cluster: Cluster) -> None:
     leader, follower, other = cluster.elect_and_put_via_each_member()
     cluster.crash(leader.node_id)
-    writes = [member.replica.write(put(f"k{member.node_id}")) for member in (follower, other)]
+    writes = [member.replica.writes.add(put(f"k{member.node_id}")) for member in (follower, other)]
     cluster.run_until(lambda: writes[0] in follower.results and writes[1] in other.results)
     successor, forwarder = (follower, other) if cluster.leader() is follower else (other, follower)
     assert len(forwards_of(cluster, f"k{forwarder.node_id}")) == 1
@@ -37,7 +37,7 @@ def test_write_queued_during_election_is_sent_once(cluster: Cluster) -> None:
 def test_proposal_that_lost_its_slot_is_resent(cluster: Cluster) -> None:
     old, follower, _ = cluster.elect_and_put_via_each_member()
     cluster.isolate(old.node_id)
-    request_id = old.replica.write(put("k", "old"))
+    request_id = old.replica.writes.add(put("k", "old"))
     cluster.run_until_idle()
     cluster.run_until(lambda: cluster.has_leader_other_than(old))
     cluster.write(follower, put("k", "new"))
@@ -51,7 +51,7 @@ def test_proposal_that_lost_its_slot_is_resent(cluster: Cluster) -> None:
 def test_proposal_is_resent_when_slot_and_leadership_are_lost_together(cluster: Cluster) -> None:
     old, follower, other = cluster.elect_and_put_via_each_member()
     cluster.isolate(old.node_id)
-    request_id = old.replica.write(put("k", "old"))
+    request_id = old.replica.writes.add(put("k", "old"))
     cluster.run_until_idle()
     for member in (follower, other):
         member.replica.link_lost(old.node_id, cluster.now)
@@ -75,7 +75,7 @@ def test_proposal_is_resent_when_slot_and_leadership_are_lost_together(cluster: 
 
 def test_forwarded_write_that_lost_its_slot_is_resent(cluster: Cluster) -> None:
     old, follower, other = cluster.elect_and_put_via_each_member()
-    request_id = follower.replica.write(put("k", "v"))
+    request_id = follower.replica.writes.add(put("k", "v"))
     cluster.run_loop_iteration(follower.node_id)
     cluster.hold_if = lambda packet: packet.sender == old.node_id
     cluster.isolate(other.node_id)
@@ -93,7 +93,7 @@ def test_forwarded_write_that_lost_its_slot_is_resent(cluster: Cluster) -> None:
 
 def test_old_leader_responds_to_proposal_completed_by_successor(cluster: Cluster) -> None:
     old, *followers = cluster.elect_and_put_via_each_member()
-    request_id = old.replica.write(put("k", "v"))
+    request_id = old.replica.writes.add(put("k", "v"))
     cluster.hold_if = lambda packet: packet.to == old.node_id
     cluster.run_until_idle()
     assert request_id not in old.results
@@ -110,7 +110,7 @@ def test_old_leader_responds_to_proposal_completed_by_successor(cluster: Cluster
 def test_proposal_covered_by_snapshot_is_resent(cluster: Cluster) -> None:
     old, *_ = cluster.elect_and_put_via_each_member()
     cluster.isolate(old.node_id)
-    request_id = old.replica.write(put("k"))
+    request_id = old.replica.writes.add(put("k"))
     cluster.run_loop_iteration(old.node_id)
     configurations = old.replica.configurations()
     end = Slot(old.store.applied_end + 1)
@@ -118,8 +118,8 @@ def test_proposal_covered_by_snapshot_is_resent(cluster: Cluster) -> None:
     cluster.run_loop_iteration(old.node_id)
     assert not old.failures
     assert old.replica._proposals.in_flight == {}
-    assert old.replica.writes.queued_count == 1
-    assert not old.replica.cancel_write(request_id), "it may have been applied"
+    assert old.replica.writes.queue.request_count == 1
+    assert not old.replica.writes.cancel(request_id), "it may have been applied"
 
 
 def test_writes_survive_repeated_leadership_transfers() -> None:
@@ -129,7 +129,7 @@ def test_writes_survive_repeated_leadership_transfers() -> None:
     for number in range(40):
         for member in cluster.up:
             key = f"{number}-{member.node_id}"
-            writes.append((member, member.replica.write(put(key)), key))
+            writes.append((member, member.replica.writes.add(put(key)), key))
         if number % 4 == 0:
             cluster.leader().replica.transfer_leadership(cluster.now)
         cluster.run(0.01)
@@ -140,16 +140,15 @@ def test_writes_survive_repeated_leadership_transfers() -> None:
     assert [member.failures for member in cluster.up] == [set()] * 3
 
 
-def test_write_of_previous_incarnation_does_not_complete_reused_request_id(cluster: Cluster) -> None:
+def test_write_of_previous_incarnation_completes_no_new_write(cluster: Cluster) -> None:
     leader, follower, _ = cluster.elect_and_put_via_each_member()
-    old_request_id = follower.replica.write(put("k", "old"))
+    follower.replica.writes.add(put("k", "old"))
     cluster.run_loop_iteration(follower.node_id)
     (delayed_forward,) = [packet.message for packet in forwards_of(cluster, "k")]
     cluster.crash(follower.node_id)
     cluster.start(follower.node_id)
-    first = follower.replica.write(put("l", "new"))
-    second = follower.replica.write(put("m", "new"))
-    assert old_request_id in (first, second)
+    first = follower.replica.writes.add(put("l", "new"))
+    second = follower.replica.writes.add(put("m", "new"))
     leader.replica.receive(follower.node_id, delayed_forward, cluster.now)
     cluster.run_until(lambda: second in follower.results)
     assert list(follower.results) == [first, second]
@@ -160,32 +159,32 @@ def test_write_of_previous_incarnation_does_not_complete_reused_request_id(clust
 
 def test_session_opened_by_previous_incarnation_is_not_adopted(cluster: Cluster) -> None:
     leader, follower, _ = cluster.elect()
-    follower.replica.write(put("k"))
+    follower.replica.writes.add(put("k"))
     cluster.run_loop_iteration(follower.node_id)
     (delayed_forward,) = [packet.message for packet in cluster.sent_messages(Forward)]
     cluster.crash(follower.node_id)
     cluster.start(follower.node_id)
     cluster.run(0.2)
-    request_id = follower.replica.write(put("l"))
+    request_id = follower.replica.writes.add(put("l"))
     cluster.hold_if = lambda packet: isinstance(packet.message, Forward)
     cluster.run_until_idle()
     leader.replica.receive(follower.node_id, delayed_forward, cluster.now)
     cluster.run(0.2)
     assert 1 in follower.store._sessions  # session 1 was requested before the crash
-    assert not follower.replica._node_session.owns(1)
+    assert not follower.replica.writes._own_sessions
     cluster.release_held_messages()
     cluster.run_until(lambda: request_id in follower.results)
-    assert follower.replica._node_session.owns(2)
+    assert follower.replica.writes._own_sessions == {2}
 
 
 def test_write_recovered_after_restart_gets_no_response() -> None:
     cluster = Cluster(1)
     (node,) = cluster.elect_and_put_via_each_member()
-    node.replica.write(put("k", "v"))
+    node.replica.writes.add(put("k", "v"))
     cluster.run_loop_iteration(1)
     cluster.crash(1)
     cluster.start(1)
-    request_id = node.replica.write(put("l"))
+    request_id = node.replica.writes.add(put("l"))
     cluster.run_until(lambda: request_id in node.results)
     assert node.value("k") == "v"
     assert list(node.results) == [request_id]

@@ -1,88 +1,48 @@
-"""The queue of pending writes: order, batch limits and cancellation. One item can hold several client requests."""
+"""The queue of pending writes: order, cancellation and forwards. `test_writes.py` covers the limits of a batch."""
 
-from typing import NamedTuple
+from kvproto.command_pb2 import CommandBatch
 
-import pytest
-
-from kvstore.replica.write_queue import RequestQueue
-
-
-class Item(NamedTuple):
-    name: str
-    request_count: int = 1
-    size_bytes: int = 10
+from kvstore.paxos.types import AcceptorId
+from kvstore.replica.write_queue import ReceivedForward, Write, WriteQueue
+from tests.replica.cluster import put
 
 
-def names(items: list[Item]) -> str:
-    return "".join(item.name for item in items)
+def queue_of(keys: str, *, unwanted: str = "") -> WriteQueue:
+    queue = WriteQueue(requests_max=3, bytes_max=999)
+    for key in keys:
+        queue.add(write := Write(put(key)))
+        write.is_wanted = key not in unwanted
+    return queue
 
 
-def take(queue: RequestQueue[Item], *, requests_max: int = 99, bytes_max: int = 999, at_least_one: bool = False) -> str:
-    return names(queue.take(requests_max=requests_max, bytes_max=bytes_max, at_least_one=at_least_one))
-
-
-def test_fifo_order() -> None:
-    queue: RequestQueue[Item] = RequestQueue()
-    queue.add([Item("a"), Item("b")])
-    queue.add([Item("c")])
-    assert take(queue, requests_max=2) == "ab"
-    assert take(queue) == "c"
-    assert take(queue) == ""
-    assert queue.request_count == 0
-
-
-@pytest.mark.parametrize(
-    ("requests_max", "bytes_max", "at_least_one", "expected"),
-    [
-        (6, 60, False, "abc"),
-        (5, 60, False, "ab"),
-        (6, 59, False, "ab"),
-        (3, 30, False, "ab"),
-        (2, 60, False, "a"),
-        (0, 60, False, ""),
-        (0, 60, True, "a"),
-        (6, 0, False, ""),
-        (6, 0, True, "a"),
-    ],
-)
-def test_take_respects_both_limits(requests_max: int, bytes_max: int, at_least_one: bool, expected: str) -> None:
-    items = [
-        Item("a", request_count=1, size_bytes=10),
-        Item("b", request_count=2, size_bytes=20),
-        Item("c", request_count=3, size_bytes=30),
-    ]
-    queue: RequestQueue[Item] = RequestQueue()
-    queue.add(items)
-    assert take(queue, requests_max=requests_max, bytes_max=bytes_max, at_least_one=at_least_one) == expected
-    assert queue.request_count == sum(item.request_count for item in items[len(expected) :])
-    assert expected + names(queue.take_all()) == "abc"
-    assert queue.request_count == 0
+def drain(queue: WriteQueue) -> list[bytes]:
+    batches = [b"".join(entry.put.key for entry in taken.batch.entries) for taken in iter(queue.take, None)]
+    assert queue.request_count == queue.forwarded_count == 0
+    return batches
 
 
 def test_put_back_inserts_at_head_in_order() -> None:
-    queue: RequestQueue[Item] = RequestQueue()
-    queue.add([Item("a", request_count=4), Item("b"), Item("c")])
-    sent = queue.take(requests_max=5, bytes_max=999, at_least_one=True)
-    queue.put_back(sent)
-    assert queue.request_count == 6
-    assert take(queue) == "abc"
+    queue = queue_of("abcd")
+    queue.put_back(queue.take().local[1:])
+    assert queue.request_count == 3
+    assert drain(queue) == [b"bcd"]
 
 
-def test_take_skips_cancelled_items() -> None:
-    cancelled: set[str] = set()
-    queue: RequestQueue[Item] = RequestQueue(lambda item: item.name in cancelled)
-    queue.add([Item("a", request_count=50), Item("b"), Item("c", request_count=50), Item("d")])
-    cancelled |= {"a", "c"}
-    assert take(queue, requests_max=2) == "bd"
-    assert queue.request_count == 0
+def test_unwanted_writes_take_no_room_in_a_batch() -> None:
+    assert drain(queue_of("abcdefg", unwanted="acg")) == [b"bde", b"f"]
 
 
-def test_purge_removes_cancelled_items() -> None:
-    cancelled: set[str] = set()
-    queue: RequestQueue[Item] = RequestQueue(lambda item: item.name in cancelled)
-    queue.add([Item("a"), Item("b", request_count=7), Item("c")])
-    cancelled.add("b")
-    assert queue.request_count == 9
-    queue.purge_cancelled()
+def test_purge_removes_unwanted_writes() -> None:
+    queue = queue_of("abc", unwanted="b")
+    queue.purge()
     assert queue.request_count == 2
-    assert names(queue.take_all()) == "ac"
+    assert drain(queue) == [b"ac"]
+
+
+def test_taking_the_forwards_leaves_the_local_writes() -> None:
+    queue = queue_of("a")
+    queue.add(forward := ReceivedForward(AcceptorId(2), 1, CommandBatch(entries=[put("x"), put("y")])))
+    queue.add(Write(put("b")))
+    assert (queue.request_count, queue.forwarded_count) == (4, 2)
+    assert queue.take_received_forwards() == [forward]
+    assert drain(queue) == [b"ab"]

@@ -12,10 +12,12 @@ from kvproto.command_pb2 import CommandBatch, Entry, PutBatch
 from kvstore.paxos.types import NodeId
 from kvstore.replica.config import Overloaded
 from kvstore.replica.messages import Forward, ForwardRejected
-from kvstore.replica.writes import ProposedBatch, ReceivedForward, WritePipeline
+from kvstore.replica.steps import SessionReady
+from kvstore.replica.write_queue import ProposedBatch, ReceivedForward
+from kvstore.replica.writes import WritePipeline
 from kvstore.sim.workloads.actions import expand_put_batches
 from kvstore.state.results import PutBatchResult, RetrySessionOpened
-from tests.replica.cluster import REQUEST_TO_LEADER_RETRY_S, Cluster, put, replica_config, session_put
+from tests.replica.cluster import REQUEST_TO_LEADER_RETRY_S, Cluster, proposed_batches, put, replica_config, session_put
 
 SESSION = 1
 PUT_BYTES = session_put(1, 1, "k00", "x" * 50).ByteSize()
@@ -23,7 +25,7 @@ PUT_BYTES = session_put(1, 1, "k00", "x" * 50).ByteSize()
 
 def make_pipeline(**limits: int) -> WritePipeline:
     """Return a pipeline that accepts the writes of session 1."""
-    pipeline = WritePipeline(replica_config(**limits))
+    pipeline = WritePipeline(replica_config(**limits), window=4096)
     pipeline.attach(SESSION)
     return pipeline
 
@@ -39,14 +41,18 @@ def make_forward(sender: int, *sequences: int, number: int = 1) -> ReceivedForwa
     `number` identifies the forward among those of its sender.
     """
     entries = [session_put(sender, sequence, f"f{sequence:02}", "x" * 50) for sequence in sequences]
-    return ReceivedForward.of(NodeId(sender), number, CommandBatch(entries=entries))
+    return ReceivedForward(NodeId(sender), number, CommandBatch(entries=entries))
 
 
 def take_batches(pipeline: WritePipeline) -> list[ProposedBatch]:
     proposals = []
-    while (proposal := pipeline.take_batch()) is not None:
+    while (proposal := pipeline.queue.take()) is not None:
         proposals.append(proposal)
     return proposals
+
+
+def take_forwards(pipeline: WritePipeline, now: float) -> list[tuple[int, CommandBatch]]:
+    return [(pipeline.forwards.track(taken.local, now), taken.batch) for taken in take_batches(pipeline)]
 
 
 def take_batch_sizes(pipeline: WritePipeline) -> list[int]:
@@ -88,7 +94,7 @@ def test_forwarded_and_local_entries_share_a_slot(count: int, sizes: list[int]) 
 
 
 @pytest.mark.parametrize(
-    "limit", [{"batch_requests_max": 3}, {"batch_bytes_max": make_forward(2, 1, 2).batch.ByteSize() + 1}]
+    "limit", [{"batch_requests_max": 3}, {"batch_bytes_max": make_forward(2, 1, 2).size_bytes + 1}]
 )
 def test_forward_is_never_split(limit: dict[str, int]) -> None:
     pipeline = make_pipeline(**limit)
@@ -97,28 +103,25 @@ def test_forward_is_never_split(limit: dict[str, int]) -> None:
     assert take_batch_sizes(pipeline) == [2, 2]
 
 
-def test_local_and_forwarded_entries_alternate() -> None:
+def test_local_and_forwarded_entries_go_in_order_of_arrival() -> None:
     pipeline = make_pipeline(batch_requests_max=2)
     for number in range(3):
         assert pipeline.try_queue_forward(make_forward(2, 2 * number + 1, 2 * number + 2, number=number))
-    pipeline.submit(SESSION, local_puts(*range(1, 7)))
+        pipeline.submit(SESSION, local_puts(2 * number + 1, 2 * number + 2))
     proposals = take_batches(pipeline)
     assert [p.batch.entries[0].session for p in proposals] == [2, 1, 2, 1, 2, 1]
     assert [(len(p.local), bool(p.forwarded_by)) for p in proposals] == [(0, True), (2, False)] * 3
 
 
-def test_each_batch_has_a_unique_origin() -> None:
-    """The origin is the node, the count of its starts (incarnation) and a counter. Even a resend gets a new one."""
-    pipeline = make_pipeline()
-    pipeline.submit(SESSION, local_puts(1))
-    batches = []
+def test_equal_batches_get_different_origins(cluster: Cluster) -> None:
+    """The origin is the node, the count of its starts (incarnation) and a counter."""
+    leader, *_ = cluster.elect()
     for _ in range(3):
-        (proposal,) = take_batches(pipeline)
-        batches.append(proposal.batch)
-        pipeline.resend([proposal])
-    assert len({batch.SerializeToString() for batch in batches}) == 3
-    assert [(b.origin.acceptor_id, b.origin.incarnation, b.origin.batch_number) for b in batches] == [
-        (1, 1, n) for n in (1, 2, 3)
+        leader.replica.writes.submit_without_deduplication(put("k"))
+        cluster.run_until_idle()
+    origins = [batch.origin for batch in proposed_batches(cluster)]
+    assert [(o.acceptor_id, o.incarnation, o.batch_number) for o in origins] == [
+        (leader.node_id, 1, n) for n in (1, 2, 3)
     ]
 
 
@@ -126,16 +129,16 @@ def test_each_batch_has_a_unique_origin() -> None:
 def test_forwards_respect_batch_limits(count: int, sizes: list[int]) -> None:
     pipeline = make_pipeline(batch_requests_max=4)
     pipeline.submit(SESSION, local_puts(*range(1, count + 1)))
-    forwards = list(pipeline.take_forwards(now=0.0))
+    forwards = take_forwards(pipeline, now=0.0)
     assert [len(list(expand_put_batches(batch.entries))) for _, batch in forwards] == sizes
     assert len({number for number, _ in forwards}) == len(sizes)
-    assert pipeline.queued_count == 0
+    assert pipeline.queue.request_count == 0
 
 
 def test_concurrent_writes_share_a_slot(cluster: Cluster) -> None:
     leader, follower, other = cluster.elect_and_put_via_each_member()
     before = leader.store.applied_end
-    request_ids = [leader.replica.write(put(f"a{number}")) for number in range(20)]
+    request_ids = [leader.replica.writes.add(put(f"a{number}")) for number in range(20)]
     cluster.run_until_idle()
     assert leader.store.applied_end == before + 1
     assert set(request_ids) <= set(leader.results)
@@ -151,16 +154,16 @@ def test_busy_leader_waits_until_queue_matches_requests_in_flight() -> None:
     cluster = Cluster(1)
     (node,) = cluster.elect_and_put_via_each_member()
     for number in range(8):
-        node.replica.write(put(f"a{number}"))
+        node.replica.writes.add(put(f"a{number}"))
     cluster.stalled_disks.add(node.node_id)
     cluster.run_loop_iteration(1)
     for number in range(7):
-        node.replica.write(put(f"b{number}"))
+        node.replica.writes.add(put(f"b{number}"))
         assert cluster.run_loop_iteration(1) == []
     assert node.replica.next_deadline() > cluster.now
-    node.replica.write(put("b7"))
+    node.replica.writes.add(put("b7"))
     assert cluster.run_loop_iteration(1) != []
-    node.replica.write(put("c"))
+    node.replica.writes.add(put("c"))
     assert cluster.run_loop_iteration(1) == [], "sixteen are in flight now"
     cluster.stalled_disks.clear()
     before = node.store.applied_end
@@ -174,11 +177,11 @@ def test_full_batch_is_proposed_immediately() -> None:
     (node,) = cluster.elect_and_put_via_each_member()
     cluster.stalled_disks.add(node.node_id)
     for number in range(6):
-        node.replica.write(put(f"a{number}"))
+        node.replica.writes.add(put(f"a{number}"))
     cluster.run_loop_iteration(1)
     assert [proposal.request_count for proposal in node.replica._proposals.in_flight.values()] == [4]
     for number in range(2):
-        node.replica.write(put(f"b{number}"))
+        node.replica.writes.add(put(f"b{number}"))
     cluster.run_loop_iteration(1)
     assert [proposal.request_count for proposal in node.replica._proposals.in_flight.values()] == [4, 4]
 
@@ -188,10 +191,10 @@ def test_follower_batches_forwards_without_a_timer(cluster: Cluster) -> None:
     forwards = len(cluster.sent_messages(Forward))
     cluster.hold_if = lambda packet: isinstance(packet.message, Forward)
     for number in range(8):
-        follower.replica.write(put(f"a{number}"))
+        follower.replica.writes.add(put(f"a{number}"))
     cluster.run_until_idle()
     for number in range(3):
-        follower.replica.write(put(f"b{number}"))
+        follower.replica.writes.add(put(f"b{number}"))
     cluster.run_until_idle()
     assert len(cluster.sent_messages(Forward)) == forwards + 1
     cluster.release_held_messages()
@@ -208,11 +211,11 @@ def test_sessionless_writes_are_bounded() -> None:
     cluster = Cluster(1, sessionless_writes_max=3)
     (node,) = cluster.elect_and_put_via_each_member()
     for number in range(3):
-        node.replica.write(put(f"k{number}"))
+        node.replica.writes.add(put(f"k{number}"))
     with pytest.raises(Overloaded):
-        node.replica.write(put("k3"))
+        node.replica.writes.add(put("k3"))
     cluster.run_until_idle()
-    node.replica.write(put("k4"))
+    node.replica.writes.add(put("k4"))
     cluster.run_until_idle()
     assert node.value("k3") is None
     assert node.value("k4") == ""
@@ -227,8 +230,8 @@ def test_session_writes_are_bounded(count: int, fits: bool) -> None:
     else:
         with pytest.raises(Overloaded):
             pipeline.submit(SESSION, local_puts(*range(3, 3 + count)))
-    assert pipeline.queued_count == 2 + (count if fits else 0)
-    assert pipeline.capacity == 5 - pipeline.queued_count  # how many more writes it accepts
+    assert pipeline.queue.request_count == 2 + (count if fits else 0)
+    assert pipeline.pending_count == pipeline.queue.request_count
 
 
 def test_sessionless_write_waits_for_pipeline_capacity() -> None:
@@ -237,7 +240,7 @@ def test_sessionless_write_waits_for_pipeline_capacity() -> None:
     session = cluster.open_session(leader)
     cluster.hold_if = lambda packet: packet.to == leader.node_id
     leader.replica.writes.submit(session, [session_put(session, n, f"s{n}") for n in range(1, 5)])
-    request_id = leader.replica.write(put("k", "v"))
+    request_id = leader.replica.writes.add(put("k", "v"))
     cluster.run_until_idle()
     assert request_id not in leader.results
     cluster.release_held_messages()
@@ -253,7 +256,7 @@ def test_overloaded_leader_rejects_forward_and_follower_retries() -> None:
     leader, follower, other = cluster.elect_and_put_via_each_member()
     for member, count in ((follower, 3), (other, 2)):
         for number in range(count):
-            member.replica.write(put(f"{member.node_id}-{number}"))
+            member.replica.writes.add(put(f"{member.node_id}-{number}"))
         cluster.run_loop_iteration(member.node_id)
     while any(isinstance(packet.message, Forward) for packet in cluster.in_flight):
         cluster.deliver()
@@ -282,16 +285,16 @@ def test_cancelled_requests_do_not_accumulate_without_leader(cluster: Cluster) -
     cluster.crash(3)
     replica = cluster[1].replica
     for number in range(20_000):
-        assert replica.cancel_write(replica.write(put(f"k{number}")))
+        assert replica.writes.cancel(replica.writes.add(put(f"k{number}")))
         replica.cancel_read(replica.read())
     for number in range(1_000):
         replica.writes.attach(7)
         replica.writes.submit(7, [session_put(7, sequence, f"k{number}") for sequence in range(1, 11)])
         replica.writes.detach(7)  # cancels the pending writes of session 7
     assert cluster[1].pending_writes == 0
-    # Each queue is purged once it holds about a thousand cancelled requests.
-    assert len(replica._node_session._queued) < 2_000
-    assert replica.writes.queued_count < 2_000
+    # The queue is purged once it holds about a thousand cancelled requests.
+    assert not replica.writes._unnumbered
+    assert replica.writes.queue.request_count < 2_000
     assert not replica._reads.needs_attempt
 
 
@@ -299,43 +302,43 @@ def test_cancelled_resends_do_not_accumulate() -> None:
     pipeline = make_pipeline(pending_requests_max=10)
     for sequence in range(1, 10_000):
         pipeline.submit(SESSION, local_puts(sequence))
-        list(pipeline.take_forwards(now=0.0))
+        take_forwards(pipeline, now=0.0)
         pipeline.resend(proposals=())  # also requeues the forwards in flight
-        assert not pipeline.cancel(SESSION, sequence), "it was sent"
-    assert pipeline.queued_count < 2_000
+        pipeline.detach(SESSION)
+        pipeline.attach(SESSION)
+    assert pipeline.queue.request_count < 2_000
     assert not pipeline.forwards.unanswered
 
 
 def test_only_a_write_that_was_never_sent_can_be_withdrawn() -> None:
     pipeline = make_pipeline()
     pipeline.submit(SESSION, local_puts(1, 2))
-    list(pipeline.take_forwards(now=0.0))
+    take_forwards(pipeline, now=0.0)
     pipeline.resend(proposals=())
     pipeline.submit(SESSION, local_puts(2, 3))  # the client repeats a write
 
     assert [pipeline.withdraw(SESSION, sequence) for sequence in (1, 2, 3, 4)] == [False, False, True, False]
-    assert [entry.sequence for _, batch in pipeline.take_forwards(now=1.0) for entry in batch.entries] == [1, 2]
+    assert [entry.sequence for _, batch in take_forwards(pipeline, now=1.0) for entry in batch.entries] == [1, 2]
 
 
 def test_open_session_is_resent_until_applied() -> None:
     pipeline = make_pipeline()
     request_id = pipeline.open_session()
-    ((forward_number, batch),) = pipeline.take_forwards(now=0.0)
-    assert list(pipeline.take_results()) == []
+    ((forward_number, batch),) = take_forwards(pipeline, now=0.0)
+    assert not pipeline.responses
     pipeline.forwards.retry(forward_number)
-    ((_, resent),) = pipeline.take_forwards(now=5.0)
+    ((_, resent),) = take_forwards(pipeline, now=5.0)
     assert list(resent.entries) == list(batch.entries)
-    assert list(pipeline.take_results()) == []
+    assert not pipeline.responses
     assert pipeline.forwards.next_retry_at(timeout_s=1.0) == 6.0
     pipeline.forwards.retry_overdue(5.9, timeout_s=1.0)
-    assert pipeline.queued_count == 0
+    assert pipeline.queue.request_count == 0
     pipeline.forwards.retry_overdue(6.0, timeout_s=1.0)
-    assert pipeline.queued_count == 1
+    assert pipeline.queue.request_count == 1
     pipeline.on_applied(resent, [RetrySessionOpened(33)])
-    assert pipeline.take_new_sessions() == [(request_id, 33)]
     pipeline.on_applied(resent, [RetrySessionOpened(34)])
-    assert pipeline.take_new_sessions() == [], "the duplicate's session is not reported"
-    assert list(pipeline.take_forwards(now=7.0)) == []
+    assert pipeline.responses == [SessionReady(request_id, 33)], "the duplicate's session is not reported"
+    assert take_forwards(pipeline, now=7.0) == []
 
 
 # Put batches
@@ -368,14 +371,14 @@ def test_limits_count_each_put_of_a_batch() -> None:
             put_batch_entry(SESSION, sequence=10, length=10),
         ],
     )
-    assert (pipeline.queued_count, pipeline.capacity) == (19, 1)
+    assert (pipeline.queue.request_count, pipeline.pending_count) == (19, 19)
     with pytest.raises(Overloaded):
         pipeline.submit(SESSION, [put_batch_entry(SESSION, sequence=20, length=2)])
-    batches = [pipeline.take_batch() for _ in range(3)]
+    batches = [pipeline.queue.take() for _ in range(3)]
     assert [proposal.request_count for proposal in batches if proposal] == [5, 4, 10]
-    assert pipeline.queued_count == 0
-    assert not pipeline.cancel(SESSION, 1), "it was proposed"
-    assert pipeline.capacity == 20 - (4 + 10)  # the two put batches that were not cancelled
+    assert pipeline.queue.request_count == 0
+    pipeline.on_applied(batches[0].batch, [PutBatchResult(range(2, 7))])
+    assert pipeline.pending_count == 4 + 10
 
 
 @pytest.mark.parametrize("decided", [[(1, 8)], [(1, 3), (4, 5)], [(1, 1), (2, 1), (3, 6)]])
@@ -392,12 +395,12 @@ def test_differently_batched_copy_does_not_complete_put_batch(decided: list[tupl
     )
     copies = [put_batch_entry(SESSION, *span) for span in decided]
     pipeline.on_applied(CommandBatch(entries=copies), [PutBatchResult(range(9, 9 + length)) for _, length in decided])
-    assert [results for _, results in pipeline.take_results()] == []
-    proposal = pipeline.take_batch()
+    assert not pipeline.responses
+    proposal = pipeline.queue.take()
     assert proposal is not None
     assert proposal.request_count == 8
     pipeline.on_applied(
         proposal.batch, [PutBatchResult(range(9, 11)), PutBatchResult(range(11, 14)), PutBatchResult(range(14, 17))]
     )
-    ((_, results),) = pipeline.take_results()
-    assert [sequence for sequence, _ in results] == [1, 3, 6]
+    (response,) = pipeline.responses
+    assert [sequence for sequence, _ in response.results] == [1, 3, 6]

@@ -93,7 +93,7 @@ async def test_partly_proposed_batch_has_an_unknown_outcome(cluster: VirtualClus
     """The request is cancelled as soon as the first of its 50 puts is applied."""
 
     node = cluster.node(1)
-    monkeypatch.setattr(node.replica._node_session, "_window", 1)  # one write in flight at a time
+    monkeypatch.setattr(node.replica.writes, "_window", 1)  # one write in flight at a time
     task = await start_task(node.write_all([put(b"key") for _ in range(50)]))
     node.add_apply_listener(task.cancel)
     await asyncio.wait([task])

@@ -23,7 +23,7 @@ SHORT_LOG = {"log_slots_max": 32, "cached_slots_max": 2}
 def submit(world: World, node_id: int, *entries: Entry) -> None:
     for entry in entries:
         copy = Entry.FromString(entry.SerializeToString())
-        world.machines[node_id].run_on_replica(lambda replica, _now, copy=copy: replica.write(copy))
+        world.machines[node_id].run_on_replica(lambda replica, _now, copy=copy: replica.writes.add(copy))
 
 
 def start_secured(**settings: object) -> tuple[World, int]:

@@ -9,6 +9,7 @@ from kvproto.etcd.rpc_pb2 import PutRequest
 from kvstore.paxos.effects import Role
 from kvstore.paxos.messages import Heartbeat, HeartbeatReply, Transfer
 from kvstore.paxos.types import AcceptorId, Ballot
+from kvstore.replica.write_queue import Write
 from kvstore.sim import InvariantViolation, World, WorldConfig
 from kvstore.sim.diagrams.recording import Recording
 from kvstore.sim.diagrams.text import TextTrace
@@ -176,11 +177,11 @@ class ScriptedCluster:
     def _open_session(self, node: MachineId) -> None:
         """Submit and cancel a write, because a node opens its deduplication session before its first write."""
         machine, slot = self.world.machines[node], self.world.consensus_checker.decided_end
-        request_ids: list[int] = []
+        writes: list[Write] = []
         entry = Entry(put=PutRequest(key=b"never written"))
-        machine.run_on_replica(lambda replica, _now: request_ids.append(replica.write(entry)))
-        self.wait_for("the write to be queued", lambda: bool(request_ids))
-        machine.run_on_replica(lambda replica, _now: replica.cancel_write(request_ids[0]))
+        machine.run_on_replica(lambda replica, _now: writes.append(replica.writes.add(entry)))
+        self.wait_for("the write to be queued", lambda: bool(writes))
+        machine.run_on_replica(lambda replica, _now: replica.writes.cancel(writes[0]))
         self.wait_until_stable(
             f"node {node} to open a session", lambda: self.world.consensus_checker.decided_end > slot
         )

@@ -30,7 +30,6 @@ from kvstore.callers import Ticket, write_units
 from kvstore.state.auth import INTERNAL_CREDENTIAL
 from kvstore.state.errors import RequestRejected
 from kvstore.state.limits import SMALL_COMMAND_BYTES
-from kvstore.state.put_batch import count_requests
 from kvstore.state.results import Rejection, Result
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable
 
@@ -52,30 +51,31 @@ class Deadlines:
     One `asyncio.timeout` per call would cost more than everything else that the API does for a put. In exchange, a
     call may time out up to `DEADLINE_CHECK_S` late.
 
+    `timeout_s` is the server's own limit. It does not apply while `is_busy`, nor for `_BUSY_GRACE_S` afterwards.
     `is_busy` returns whether the node is in the middle of applying a slow write, which delays other calls.
     """
 
-    def __init__(self, is_busy: Callable[[], bool] = lambda: False) -> None:
+    def __init__(self, timeout_s: float, is_busy: Callable[[], bool] = lambda: False) -> None:
+        self._timeout_s = timeout_s
         self._is_busy = is_busy
         self._busy_until = 0.0
         self._deadlines: dict[asyncio.Task[object], tuple[float, float]] = {}  # (usual deadline, deadline while busy)
         self._is_scheduled = False
 
-    async def wait(self, awaitable: Awaitable[T], timeout_s: float, *, busy_timeout_s: float = 0.0) -> T:
-        """Await `awaitable` for at most `timeout_s`.
-
-        While the node is busy, and for `_BUSY_GRACE_S` afterwards, the limit is extended to `busy_timeout_s`.
+    async def wait(self, awaitable: Awaitable[T], context: Context) -> T:
+        """Await `awaitable` until the server's timeout, or until just before the client's.
 
         Raises:
-            TimeoutError: If the deadline passes, unless `awaitable` converts its cancellation to another error.
+            TimedOut: If the deadline passes, unless `awaitable` converts its cancellation to another error.
         """
         loop = asyncio.get_running_loop()
         task = asyncio.current_task(loop)
         assert task is not None, "must be called from a task"
         assert task not in self._deadlines, "deadlines cannot be nested"
         cancelling = task.cancelling()
-        now = loop.time()
-        self._deadlines[task] = now + timeout_s, now + busy_timeout_s
+        now, started_at = loop.time(), time.perf_counter()
+        client_deadline = now + context.timeout_s * _CLIENT_TIMEOUT_FRACTION
+        self._deadlines[task] = min(now + self._timeout_s, client_deadline), client_deadline
         if not self._is_scheduled:
             self._is_scheduled = True
             loop.call_later(DEADLINE_CHECK_S, self._cancel_expired, loop)
@@ -85,10 +85,11 @@ class Deadlines:
             # As in asyncio.timeout, a simultaneous cancellation from outside takes precedence.
             timed_out = task not in self._deadlines and task.uncancel() <= cancelling
             if timed_out and isinstance(error, asyncio.CancelledError):
-                raise TimeoutError from None
+                raise TimedOut from None
             raise
         finally:
             self._deadlines.pop(task, None)
+            context.consensus_s += time.perf_counter() - started_at
 
     def _cancel_expired(self, loop: asyncio.AbstractEventLoop) -> None:
         """Cancel expired tasks. `wait` recognizes a timeout by the task's absence from `_deadlines`."""
@@ -192,8 +193,7 @@ class Service:
 
     def __init__(self, backend: Backend, *, request_timeout_s: float = REQUEST_TIMEOUT_S) -> None:
         self._backend = backend
-        self._request_timeout_s = request_timeout_s
-        self._deadlines = Deadlines(is_busy=lambda: backend.store.is_slot_partly_applied)
+        self._with_deadline = Deadlines(request_timeout_s, lambda: backend.store.is_slot_partly_applied).wait
         self.pacer = ReadPacer()
         self._abandoned: set[asyncio.Task[None]] = set()  # see `leave_window_when_applied`
 
@@ -244,23 +244,22 @@ class Service:
     async def _write(
         self, entry: Entry, response_class: type[ResponseT], context: Context, *, extra_units: int = 0
     ) -> ResponseT:
-        (response,) = await self._write_all([entry], context, extra_units=extra_units)
+        (response,) = await self._with_deadline(self._write_all([entry], 1, context, extra_units), context)
         if isinstance(response, Rejection):
             raise write_rejection_to_error(response)
         assert isinstance(response, response_class), f"expected {response_class}, got {type(response)}"
         return self._fill_header(response)
 
-    async def _write_all(self, entries: Sequence[Entry], context: Context, *, extra_units: int = 0) -> Sequence[Result]:
-        """Replicate validated entries under one deadline. Every unary write takes this path."""
+    async def _write_all(
+        self, entries: Sequence[Entry], requests: int, context: Context, extra_units: int = 0
+    ) -> Sequence[Result]:
+        """Pass the validated entries of `requests` unary calls through the write window, and replicate them."""
         if context.credential:
             for entry in entries:
                 entry.credential = context.credential
-        return await self._with_deadline(self._write_in_window(entries, context, extra_units), context)
-
-    async def _write_in_window(self, entries: Sequence[Entry], context: Context, extra_units: int) -> Sequence[Result]:
         account = context.account
         window = account.scheduler.writes
-        units = write_units(sum(map(count_requests, entries)), context.request_bytes) + extra_units
+        units = write_units(requests, context.request_bytes) + extra_units
         is_response_large = extra_units * BYTES_PER_WORK_UNIT > SMALL_COMMAND_BYTES
         try:
             ticket = window.try_enter(account, units) or await window.wait(account, units)
@@ -355,19 +354,6 @@ class Service:
                 self._backend.store.auth.permissions(context.credential)  # raises without a valid login
         except RequestRejected as error:
             raise ApiError.from_rejection(error) from None
-
-    async def _with_deadline(self, awaitable: Awaitable[T], context: Context) -> T:
-        """Await `awaitable`, raising `TimedOut` at the server's timeout or just before the client's."""
-        client_timeout_s = context.timeout_s * _CLIENT_TIMEOUT_FRACTION
-        started_at = time.perf_counter()
-        try:
-            return await self._deadlines.wait(
-                awaitable, min(client_timeout_s, self._request_timeout_s), busy_timeout_s=client_timeout_s
-            )
-        except TimeoutError:
-            raise TimedOut from None
-        finally:
-            context.consensus_s += time.perf_counter() - started_at
 
     async def _delete_compacted_rows(self, context: Context) -> None:
         """Delete all compacted rows, yielding to other requests and waiting for the reads that need those rows."""

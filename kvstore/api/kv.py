@@ -1,15 +1,18 @@
-"""etcd's KV service, and the checks and reads that it shares with the batch handlers and the session stream.
+"""etcd's KV service, and the checks and reads that it shares with the session stream.
 
 Every write passes `KvService.check_write` before it is proposed, so an invalid one never enters the log. Ranges and
 read-only transactions bypass the log: they wait for the leader's read index, unless they are serializable, and then
 read the local state with `KvService.read`, or with `KvService.get_all` if they name single keys without options.
 
 Handlers raise `ApiError`. They first enforce the call's gRPC metadata, with which a client can require a leader or a
-particular cluster id. `kvstore.api.batch` serves most small gRPC requests in groups, with the same responses.
+particular cluster id.
+
+A task, a deadline and a wake-up per call would cost more than a small request. The gRPC server therefore passes cheap
+calls that arrive together to `write_batch` or `get_batch`. A batch is not a transaction: each has its own outcome.
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import Any, Final, TypeVar, cast
@@ -21,6 +24,8 @@ from kvproto.etcd.rpc_pb2 import (
     CompactionResponse,
     DeleteRangeRequest,
     DeleteRangeResponse,
+    LeaseGrantRequest,
+    LeaseRevokeRequest,
     PutRequest,
     PutResponse,
     RangeRequest,
@@ -33,21 +38,30 @@ from kvproto.etcd.rpc_pb2 import (
 from kvproto.status import Code
 
 from kvstore.api.base import ResponseT, Service
-from kvstore.api.errors import ApiError, TooManyRequests
-from kvstore.api.method import Context
+from kvstore.api.errors import ApiError, TooManyRequests, write_rejection_to_error
+from kvstore.api.lease import grant_entry
+from kvstore.api.method import BatchResponses, Context
 from kvstore.api.pacing import result_if_cheap
 from kvstore.callers import WINDOW_UNITS, write_units
-from kvstore.state import txn_is_readonly
+from kvstore.state import Rejection, txn_is_readonly
 from kvstore.state.errors import KeyNotProvided, LimitExceeded, RequestRejected, RequestTooLarge
-from kvstore.state.limits import REQUEST_BYTES_MAX, TXN_OPERATIONS_MAX, TXN_TOTAL_OPERATIONS_MAX
+from kvstore.state.limits import REQUEST_BYTES_MAX, SMALL_COMMAND_BYTES, TXN_OPERATIONS_MAX, TXN_TOTAL_OPERATIONS_MAX
 from kvstore.state.mvcc.ranges import has_revision_filters
+from kvstore.state.put_batch import merge_puts, split_result
 from kvstore.state.resumable import Resumable, finish
-from kvstore.state.txn import keys_read, txn_may_be_expensive
+from kvstore.state.txn import keys_read
 from kvstore.state.validation import check_delete_range, check_put, check_range, check_txn
 
 _STREAM_PAGE_BYTES: Final = 1 << 20
 _CHEAP_SCAN_UNITS: Final = 3
-_ENTRY_FIELDS: Final = {PutRequest: "put", DeleteRangeRequest: "delete_range", TxnRequest: "txn"}
+_ENTRY_FIELDS: Final = {
+    PutRequest: "put",
+    DeleteRangeRequest: "delete_range",
+    TxnRequest: "txn",
+    LeaseRevokeRequest: "lease_revoke",
+}
+_LARGE_VALUE_BYTES: Final = 8 << 10  # a whole batch of smaller values takes about one slice
+_BATCHED_READ_UNITS_MAX = 8  # the write window does not count what a batch reads
 
 T = TypeVar("T")
 
@@ -138,6 +152,61 @@ class KvService(Service):
             extra_units = await self.reject_if_too_expensive(request, context)
         return await self._write(self._entry(request), response_class, context, extra_units=extra_units)
 
+    def is_cheap_write(self, request: Message) -> bool:
+        """Return whether a request of permitted size is a valid write that needs no dry run and reads little."""
+        if (keys := keys_read(request)) is None or (type(request) is TxnRequest and txn_is_readonly(request)):
+            return False
+        try:
+            self.check_write(request, is_size_checked=True)
+        except RequestRejected:
+            return False
+        return not keys or self._read_units(keys) <= _BATCHED_READ_UNITS_MAX
+
+    async def write_batch(self, requests: Sequence[Any], context: Context) -> BatchResponses:
+        """Replicate cheap writes of one type: puts, deletes, transactions, or the grants or revocations of leases."""
+        await self._check_leader_and_cluster_id(context)
+        merged = merge_puts(requests)
+        entries = list(map(self._entry, requests)) if merged is None else [merged]
+        results = await self._with_deadline(self._write_all(entries, len(requests), context), context)
+        return self._encode_writes(results if merged is None else split_result(results[0], len(requests)))
+
+    def _encode_writes(self, results: Iterable[Any]) -> BatchResponses:
+        fields = self._backend.header_fields()
+        for result in results:
+            if type(result) is Rejection:
+                yield write_rejection_to_error(result)
+            else:
+                header = result.header
+                header.cluster_id, header.member_id, header.raft_term = fields
+                yield result.SerializeToString()
+
+    async def get_batch(self, gets: Sequence[RangeRequest], context: Context) -> BatchResponses:
+        """Read all keys after waiting once for the local state to reach the leader's read index."""
+        await self._check_leader_and_cluster_id(context)
+        await self.wait_for_read_index(context)
+        account, store = context.account, self._backend.store
+        if not account.has_room() or (account.pressure > 1 and store.value_bytes([gets[0].key]) > SMALL_COMMAND_BYTES):
+            await account.wait_for_room()
+        return self._encode_gets(gets, context)
+
+    def _encode_gets(self, gets: Sequence[RangeRequest], context: Context) -> BatchResponses:
+        response = self._fill_header(RangeResponse())
+        response.header.revision = self._backend.store.revision
+        not_found = response.SerializeToString()
+        kv, response.count = response.kvs.add(), 1
+        keys, account = [request.key for request in gets], context.account
+        for key, result in zip(keys, self.get_all(keys, context.credential), strict=True):
+            if isinstance(result, RequestRejected):
+                yield ApiError.from_rejection(result)
+            else:
+                kv.key = key
+                kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease = result
+                yield response.SerializeToString() if kv.version else not_found  # a missing key has version 0
+                if len(result[0]) > _LARGE_VALUE_BYTES and (
+                    account.is_slice_over() or account.pressure > 1 or not account.can_buffer_response()
+                ):
+                    return  # the rest get their chance to wait
+
     async def compact(self, request: CompactionRequest, context: Context) -> CompactionResponse:
         """Compact the history. With `physical`, also wait until this node has deleted the old rows."""
         await self._check_leader_and_cluster_id(context)
@@ -179,6 +248,8 @@ class KvService(Service):
             raise RequestTooLarge
 
     def _entry(self, request: Message) -> Entry:
+        if type(request) is LeaseGrantRequest:
+            return grant_entry(request)
         entry = Entry()
         getattr(entry, _ENTRY_FIELDS[type(request)]).CopyFrom(request)  # the constructor would copy it three times
         if type(request) is TxnRequest:
@@ -203,10 +274,12 @@ class KvService(Service):
             LimitExceeded: If the write exceeds a limit on up-to-date state.
             ApiError: If this node cannot catch up with the leader.
         """
-        if type(request) is DeleteRangeRequest and request.prev_kv:
+        if (keys := keys_read(request)) is not None:
+            return self._read_units(keys) if keys else 0
+        if type(request) is DeleteRangeRequest:
+            if not request.prev_kv:
+                return 0
             request = TxnRequest(success=[RequestOp(request_delete_range=request)])
-        if type(request) is not TxnRequest or not txn_may_be_expensive(request):
-            return self._read_units(request)
         # Permissions come first: a dry run evaluates the comparisons, so its duration could leak stored values.
         dry_run = partial(
             self._authorized, self._backend.store.dry_run_txn_in_steps, request, Context(credential=context.credential)
@@ -222,9 +295,9 @@ class KvService(Service):
             read_bytes = 0
         return WINDOW_UNITS + write_units(0, read_bytes)  # so that a caller's expensive writes go one at a time
 
-    def _read_units(self, request: Message) -> int:
+    def _read_units(self, keys: list[bytes]) -> int:
         """Return what the values that a write reads from single keys count towards the write window."""
-        return write_units(0, self._backend.store.value_bytes(keys)) if (keys := keys_read(request)) else 0
+        return write_units(0, self._backend.store.value_bytes(keys))
 
     async def read(self, steps: Callable[[Any], Resumable[T]], request: Message, context: Context) -> T:
         """Authorize a range or read-only transaction, and run `steps(request)` on the local state.
@@ -267,6 +340,11 @@ class KvService(Service):
                 yield store.get(key)
             except RequestRejected as error:
                 yield error
+
+
+def is_plain_get(request: RangeRequest) -> bool:
+    """Return whether the request reads one key and sets no option but a limit, which Kubernetes always sends."""
+    return bool(request.key) and len(request.ListFields()) == 1 + bool(request.limit)
 
 
 @contextmanager

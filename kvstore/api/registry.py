@@ -4,7 +4,6 @@ Besides etcd's methods it has the *session stream*, through which kvclient pipel
 """
 
 from collections.abc import Callable
-from dataclasses import replace
 from inspect import isasyncgenfunction
 from typing import Any
 
@@ -20,15 +19,14 @@ from kvstore.api.auth.interceptor import AuthInterceptor
 from kvstore.api.auth.service import AuthService
 from kvstore.api.auth.tokens import TOKEN_TTL_S, TokenProvider
 from kvstore.api.backend import Backend
-from kvstore.api.batch import BatchService
 from kvstore.api.callers import CALLER_LIST_PATH, list_callers
 from kvstore.api.cluster import ClusterService
 from kvstore.api.concurrency import ElectionService, LockService, WaitQueues
 from kvstore.api.history import HistoryService
-from kvstore.api.kv import KvService
+from kvstore.api.kv import KvService, is_plain_get
 from kvstore.api.lease import LeaseService
 from kvstore.api.maintenance import MaintenanceService
-from kvstore.api.method import Method, Policy
+from kvstore.api.method import BatchHandler, Method, Policy
 from kvstore.api.metrics import RequestMetrics
 from kvstore.api.session import SessionService
 from kvstore.api.watch import PROGRESS_INTERVAL_S, WatchService
@@ -82,7 +80,7 @@ def all_methods(
     auth = AuthService(backend, tokens)
     sessions = SessionService(backend, metrics)
     kv = KvService(backend)
-    batch_handlers = BatchService(backend).handlers()  # these serve several unary calls of one method at once
+    gets, writes = BatchHandler(is_plain_get, kv.get_batch), BatchHandler(kv.is_cheap_write, kv.write_batch)
     maintenance = MaintenanceService(backend)
     history = HistoryService(backend)
     cluster = ClusterService(backend, peer_scheme=peer_scheme)
@@ -94,15 +92,15 @@ def all_methods(
     locks = LockService(kv, queues)
     elections = ElectionService(kv, queues, watches)
     methods = (
-        _method("/etcdserverpb.KV/Range", Policy.USER, kv.range_in_parts),  # encodes a large response in parts
-        _method("/etcdserverpb.KV/Put", Policy.USER, kv.put),
-        _method("/etcdserverpb.KV/DeleteRange", Policy.USER, kv.delete_range),
-        _method("/etcdserverpb.KV/Txn", Policy.USER, kv.txn),
+        _method("/etcdserverpb.KV/Range", Policy.USER, kv.range_in_parts, gets),  # encodes a large response in parts
+        _method("/etcdserverpb.KV/Put", Policy.USER, kv.put, writes),
+        _method("/etcdserverpb.KV/DeleteRange", Policy.USER, kv.delete_range, writes),
+        _method("/etcdserverpb.KV/Txn", Policy.USER, kv.txn, writes),
         _method("/etcdserverpb.KV/RangeStream", Policy.USER, kv.range_stream),
         _method("/etcdserverpb.KV/Compact", Policy.ROOT, kv.compact),
         _method("/etcdserverpb.Watch/Watch", Policy.USER, watches.watch),
-        _method("/etcdserverpb.Lease/LeaseGrant", Policy.USER, leases.grant),
-        _method("/etcdserverpb.Lease/LeaseRevoke", Policy.USER, leases.revoke),
+        _method("/etcdserverpb.Lease/LeaseGrant", Policy.USER, leases.grant, writes),
+        _method("/etcdserverpb.Lease/LeaseRevoke", Policy.USER, leases.revoke, writes),
         _method("/etcdserverpb.Lease/LeaseKeepAlive", Policy.USER, leases.keep_alive),
         _method("/etcdserverpb.Lease/LeaseTimeToLive", Policy.USER, leases.time_to_live),
         _method("/etcdserverpb.Lease/LeaseLeases", Policy.USER, leases.leases),
@@ -152,15 +150,17 @@ def all_methods(
         _method(SESSION_PATH, Policy.USER, sessions.stream),
     )
     protect = AuthInterceptor(backend, tokens, audit or AuditLog()).protect
-    return {method.path: protect(replace(method, batch_handler=batch_handlers.get(method.path))) for method in methods}
+    return {method.path: protect(method) for method in methods}
 
 
-def _method(path: str, policy: Policy, handler: Callable[..., Any]) -> Method:
+def _method(
+    path: str, policy: Policy, handler: Callable[..., Any], batch_handler: BatchHandler | None = None
+) -> Method:
     """Describe a method. It is a streaming one if `handler` is an async generator."""
     messages = _IRREGULAR_MESSAGES.get(path) or _messages_named_after(path)
     if isasyncgenfunction(handler):
         return Method(path, *messages, policy=policy, stream_handler=handler)
-    return Method(path, *messages, policy=policy, handler=handler)
+    return Method(path, *messages, policy=policy, handler=handler, batch_handler=batch_handler)
 
 
 def _messages_named_after(path: str) -> tuple[type[Message], type[Message]]:

@@ -68,8 +68,9 @@ class AlarmTable(Alarms):
 
     def begin_batch(self, batch: CommandBatch) -> None:
         """Limit the batch's commands to the room that the leader found under its quota."""
-        room = batch.quota_room
-        self._room_bytes, self._leader_id = room.size_bytes if batch.HasField("quota_room") else None, room.member_id
+        self._room_bytes = None
+        if batch.HasField("quota_room"):
+            self._room_bytes, self._leader_id = batch.quota_room.size_bytes, batch.quota_room.member_id
 
     def may_put(self, keys: Sequence[bytes], values: Sequence[bytes]) -> bool:
         """Return whether `admit` would pass all of these plain puts."""

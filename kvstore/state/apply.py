@@ -64,10 +64,6 @@ def decode_batch(data: bytes) -> CommandBatch:
     return CommandBatch.FromString(data)
 
 
-def _decoded(result: CommandResult | EncodedTxnResponse) -> CommandResult:
-    return TxnResponse.FromString(result.encoded) if isinstance(result, EncodedTxnResponse) else result
-
-
 class Executor:
     """Dispatches entries to the parts of the state that they change."""
 
@@ -95,26 +91,29 @@ class Executor:
     def apply(self, slot: int, entry: Entry) -> Resumable[Result]:
         """Apply one entry of the batch decided in `slot`, or return the cached result if it is a retry."""
         user = self._auth.user_with_credential(entry.credential) if self._auth.is_enabled else None
-        self._stamps.set_author(NO_AUTHOR if user is None else user.id)
-        if entry.HasField("put_batch"):
-            return self._apply_put_batch(slot, entry)
-        return self._apply(slot, entry)
-
-    def _apply(self, slot: int, entry: Entry) -> Resumable[CommandResult]:
+        if user is not None or self._stamps.author != NO_AUTHOR:
+            self._stamps.set_author(NO_AUTHOR if user is None else user.id)
+        if (command := entry.WhichOneof("command")) == "put_batch":
+            return (yield from self._apply_put_batch(slot, entry))
         session, sequence = entry.session, entry.sequence
-        if not session:
-            return _decoded((yield from self._execute(slot, entry)))
         try:
-            result = self._sessions.lookup(session, sequence, slot, entry.acknowledged_below)
+            cached = self._sessions.lookup(session, sequence, slot, entry.acknowledged_below) if session else None
         except RequestRejected as error:
             return Rejection.from_error(error)  # not cached: the command was never executed
-        if result is None:
-            executed = yield from self._execute(slot, entry)
-            self._sessions.record(session, sequence, executed)
-            result = _decoded(executed)
-        else:
-            yield logical_size(result) // BYTES_PER_WORK_UNIT  # a retry's cost depends on the keys and values returned
-        return result
+        if cached is not None:
+            yield logical_size(cached) // BYTES_PER_WORK_UNIT  # a retry's cost depends on the keys and values returned
+            return cached
+        result: CommandResult | EncodedTxnResponse
+        try:
+            if self._auth.is_enabled:
+                yield from self._auth.authorize(entry)
+            self._alarms.admit(entry)
+            result = yield from self._dispatch(slot, entry, command)
+        except RequestRejected as error:
+            result = Rejection.from_error(error)
+        if session:
+            self._sessions.record(session, sequence, result)
+        return TxnResponse.FromString(result.encoded) if isinstance(result, EncodedTxnResponse) else result
 
     def _apply_put_batch(self, slot: int, entry: Entry) -> Resumable[PutBatchResult | Rejection]:
         """Apply the puts in bulk if none is a retry and none can fail, otherwise one by one."""
@@ -131,13 +130,13 @@ class Executor:
             session, sequence, len(keys), slot, acknowledged_below
         ):
             self._alarms.charge_puts(keys, values)
-            put_revisions = self._keyspace.put_batch(keys, values, leases)
+            put_revisions = self._keyspace.put_each(keys, values, leases)
             self._sessions.record_puts(session, sequence, put_revisions)
             yield len(keys) // 2  # a put in bulk costs about half as much as a single one
             return PutBatchResult(put_revisions)
         results = []
         for put in split_entry(entry):
-            result = yield from self._apply(slot, put)
+            result = yield from self.apply(slot, put)
             if isinstance(result, Rejection) and result.session_expired:
                 return result  # which rejects the whole entry
             results.append(result)
@@ -155,30 +154,12 @@ class Executor:
                 return False
         return all(lease in self._keyspace.leases for lease in leases)
 
-    def _execute(self, slot: int, entry: Entry) -> Resumable[CommandResult | EncodedTxnResponse]:
-        try:
-            if self._auth.is_enabled:
-                yield from self._auth.authorize(entry)
-            self._alarms.admit(entry)
-            # Puts and transactions bypass `_dispatch`, because every nested generator slows them down measurably.
-            if not entry.HasField("put"):
-                if entry.HasField("txn"):
-                    return (yield from self._txn(entry.txn, entry.txn_operations_max))
-                return (yield from self._dispatch(slot, entry))
-            request = entry.put
-            if request.prev_kv or request.ignore_value or request.ignore_lease or not request.key:
-                self._check_put(request)
-            else:  # an ordinary put can fail only because its lease does not exist
-                check_put_lease(self._keyspace, request)
-        except RequestRejected as error:
-            return Rejection.from_error(error)
-        response = PutResponse()
-        yield execute_put(self._keyspace, request, response, self._budget)
-        self._keyspace.end_write_txn()
-        return response
-
-    def _dispatch(self, slot: int, entry: Entry) -> Resumable[Response]:
-        match entry.WhichOneof("command"):
+    def _dispatch(self, slot: int, entry: Entry, command: str | None) -> Resumable[Response | EncodedTxnResponse]:
+        match command:
+            case "put":
+                return self._put(entry.put)
+            case "txn":
+                return (yield from self._txn(entry.txn, entry.txn_operations_max))
             case "delete_range":
                 return (yield from self._delete_range(entry.delete_range))
             case "increment":
@@ -218,13 +199,18 @@ class Executor:
     def _header(self) -> ResponseHeader:
         return ResponseHeader(revision=self._keyspace.revision)
 
-    def _check_put(self, request: PutRequest) -> None:
-        check_put(request)
-        check_put_lease(self._keyspace, request)
-        check_key_exists_if_required(self._keyspace, request)
-        if request.prev_kv or request.ignore_value:
-            self._budget.begin_command()
-            self._budget.charge_put(request)
+    def _put(self, request: PutRequest) -> PutResponse:
+        if request.lease or request.prev_kv or request.ignore_value or request.ignore_lease or not request.key:
+            check_put(request)
+            check_put_lease(self._keyspace, request)
+            check_key_exists_if_required(self._keyspace, request)
+            if request.prev_kv or request.ignore_value:
+                self._budget.begin_command()
+                self._budget.charge_put(request)
+        response = PutResponse()
+        self._budget.work += execute_put(self._keyspace, request, response, self._budget)
+        self._keyspace.end_write_txn()
+        return response
 
     def _delete_range(self, request: DeleteRangeRequest) -> Resumable[DeleteRangeResponse]:
         check_delete_range(request)
@@ -242,7 +228,7 @@ class Executor:
         plan = yield from plan_txn(self._keyspace, parsed, self._budget, now_ms=self._stamps.time_ms)
         response: TxnResponse | EncodedTxnResponse
         if plan.only_puts:
-            response = yield from execute_puts(self._keyspace, plan)
+            response = yield from execute_puts(self._keyspace, plan, self._budget)
         else:
             response = yield from execute_txn(self._keyspace, plan, self._budget)
         self._keyspace.end_write_txn()

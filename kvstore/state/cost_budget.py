@@ -28,7 +28,7 @@ from kvstore.state.mvcc.garbage_collection import GarbageCollector
 from kvstore.state.mvcc.history_table import ROW_HEADER, make_header
 from kvstore.state.mvcc.keyspace import Keyspace
 from kvstore.state.mvcc.ranges import match_filters
-from kvstore.state.resumable import Resumable
+from kvstore.state.resumable import STEP_WORK_MIN, Resumable
 from kvstore.state.validation import Interval, Operation, interval
 
 # Reads are priced in points. Visiting an entry of the key index, to count a key or skip a deleted one, costs one.
@@ -61,12 +61,15 @@ class CostBudget:
         keyspace: The key space.
         gc: Removes compacted rows. Background collection waits while a slot is being applied, so scans may have to
             run it themselves. None for a read-only transaction, during which background collection continues.
+
+    Attributes:
+        work: The work units that have been spent but not yet yielded.
     """
 
     def __init__(self, keyspace: Keyspace, gc: GarbageCollector | None = None) -> None:
         self._gc = gc
         self._keyspace = keyspace
-        self._unreported_points = 0
+        self.work = 0.0
         self.begin_slot()
 
     def begin_slot(self) -> None:
@@ -86,6 +89,11 @@ class CostBudget:
         self._slot_read_bytes += min(self._read_bytes, READ_BYTES_MAX)
         self._slot_response_bytes += self._actual_response_bytes
         self._points = self._read_bytes = self._response_bytes = self._actual_response_bytes = 0
+
+    def take_work(self) -> int:
+        """Remove and return the whole units of `work`."""
+        units, self.work = divmod(self.work, 1)
+        return int(units)
 
     # Before a command runs
 
@@ -143,7 +151,8 @@ class CostBudget:
                     yield from self._charge_range(request, after_write=after_write)
                     if puts:
                         self._charge_own_puts(request, puts)
-            yield self._take_work_units()
+            if self.work >= STEP_WORK_MIN:
+                yield self.take_work()
         if len(deletes) > 1:
             yield from self._charge_overlaps(deletes)
         self._charge()  # checks the limits, since the overhead per operation was added without a check
@@ -257,7 +266,7 @@ class CostBudget:
                     if 0 < matches_max == len(sizes):
                         return sizes  # the range reads one more match to learn whether there are more
                     sizes.append(len(key) + ITEM_OVERHEAD_BYTES + (0 if keys_only else value_length))
-            yield self._take_work_units()
+            yield self.take_work()
         return sizes
 
     def _charge_index(self, keys: Interval, row_id_end: int | None = None) -> Resumable[tuple[int, int]]:
@@ -340,13 +349,8 @@ class CostBudget:
             or self._slot_response_bytes >= _SLOT_LIMIT_FACTOR * RESPONSE_BYTES_MAX
         )
 
-    def _take_work_units(self) -> int:
-        """Return the work units spent on measuring since the last call."""
-        cost, self._unreported_points = divmod(self._unreported_points, 2 * _KEY_POINTS)
-        return cost
-
     def _charge(self, points: int = 0, *, read_bytes: int = 0, response_bytes: int = 0) -> None:
-        self._unreported_points += points
+        self.work += points / (2 * _KEY_POINTS)
         self._points += points
         self._read_bytes += read_bytes
         self._response_bytes += response_bytes

@@ -70,6 +70,6 @@ def execute_increment(keyspace: Keyspace, request: Increment) -> IncrementRespon
             response.overflowed.append(index)
         response.values.append(value)
     if texts:
-        keyspace.put_batch([key] * len(texts), texts, [lease] * len(texts))
+        keyspace.put_each([key] * len(texts), texts, [lease] * len(texts))
     response.header.revision = keyspace.revision
     return response

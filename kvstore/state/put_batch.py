@@ -4,17 +4,21 @@ A put batch is equivalent to one entry per put, with consecutive sequence number
 together, and kvclient sends its own already merged. The replica never regroups them.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
+from operator import attrgetter
+from typing import Any
 
 from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import PutRequest, PutResponse
 
 from kvstore.state.results import CommandResult, PutBatchResult, Result
 
+_options = attrgetter("prev_kv", "ignore_value", "ignore_lease")
 
-def merge_puts(puts: Sequence[PutRequest]) -> Entry | None:
-    """Return one entry for `puts`, or None if there is only one or any needs its key's previous state."""
-    if len(puts) == 1 or any(put.prev_kv or put.ignore_value or put.ignore_lease for put in puts):
+
+def merge_puts(puts: Sequence[Any]) -> Entry | None:
+    """Return one entry for requests of one type, if they are several puts and none needs its key's previous state."""
+    if len(puts) == 1 or type(puts[0]) is not PutRequest or any(map(any, map(_options, puts))):
         return None
     entry = Entry()
     entry.put_batch.keys.extend([put.key for put in puts])
@@ -45,11 +49,14 @@ def split_entry(entry: Entry) -> Iterator[Entry]:
         )
 
 
-def split_result(result: Result, requests: int) -> Iterable[CommandResult]:
+def split_result(result: Result, requests: int) -> list[CommandResult]:
     """Return one result per request of an entry. A rejection of the whole entry applies to each."""
     if not isinstance(result, PutBatchResult):
         return [result] * requests
-    return [
-        result.rejections.get(index) or PutResponse(header={"revision": revision})
-        for index, revision in enumerate(result.revisions)
-    ]
+    results: list[CommandResult] = []
+    for revision in result.revisions:
+        results.append(response := PutResponse())
+        response.header.revision = revision
+    for index, rejection in result.rejections.items():
+        results[index] = rejection
+    return results

@@ -19,6 +19,9 @@ Resumable: TypeAlias = Generator[int, None, T]
 BYTES_PER_WORK_UNIT: Final = 2048
 """Reading or writing this many bytes of keys and values costs one unit."""
 
+STEP_WORK_MIN: Final = 4
+"""A yield passes through every enclosing generator and costs about a unit itself, so less than this is carried over."""
+
 WORK_PER_ITERATION: Final = 512
 """Default budget for one event loop iteration: about 5 ms, short enough not to hold up heartbeats."""
 

@@ -122,21 +122,21 @@ class Stamper(Stamps):
     def __init__(self, database: Database, state_hash: StateHash, keyspace: Keyspace, time_ms: int) -> None:
         super().__init__(database, keyspace, time_ms)
         self._hash = state_hash
-        self._author = NO_AUTHOR
+        self.author = NO_AUTHOR
 
     def begin_batch(self, origin: Origin) -> None:
         """Take the time from a batch, before its commands are applied."""
         time_ms = min(origin.time_ms, _TIME_MAX_MS)
         if origin.resets_time and time_ms < self.time_ms:
             self._reset(time_ms)
-        self.time_ms, self._author = max(self.time_ms, time_ms), NO_AUTHOR
-        self._hash.add_event("time", self.time_ms)
+        self.time_ms, self.author = max(self.time_ms, time_ms), NO_AUTHOR
+        self._hash.add_time(self.time_ms)
         self._keyspace.rows.set_stamp(self.time_ms, NO_AUTHOR)
 
     def set_author(self, author: int) -> None:
         """Attribute the following changes of this batch to `author`."""
-        if author != self._author:
-            self._author = author
+        if author != self.author:
+            self.author = author
             self._hash.add_event("author", author)
             self._keyspace.rows.set_stamp(self.time_ms, author)
 

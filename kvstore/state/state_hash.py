@@ -23,6 +23,7 @@ _RESPONSES = struct.Struct("<BQQQ")  # tag, session, first sequence, count
 _INTEGER_MODULUS = 2**64  # negative integers are hashed in two's complement
 
 _EVENT_TAG, _INTEGER_TAG, _BYTES_TAG, _RESPONSES_TAG = 1, 2, 3, 4
+_TIME_EVENT = _EVENT.pack(_EVENT_TAG, 2) + _BYTES.pack(_BYTES_TAG, 4) + b"time"
 
 
 class StateHash:
@@ -32,10 +33,12 @@ class StateHash:
         assert len(digest) == DIGEST_SIZE, f"a digest has {DIGEST_SIZE} bytes, not {len(digest)}"
         self.digest = digest
         self._effects = xxh3_128()
-
-    def add_rows(self, checksums: bytes) -> None:
+        self.add_rows = self._effects.update
         """Add rows of the `revisions` table, given their concatenated record checksums."""
-        self._effects.update(checksums)
+
+    def add_time(self, time_ms: int) -> None:
+        """Do the same as `add_event("time", time_ms)`, which every batch needs, in a fraction of the time."""
+        self._effects.update(_TIME_EVENT + _INTEGER.pack(_INTEGER_TAG, time_ms))
 
     def add_cached_responses(self, session: int, sequence: int, count: int) -> None:
         """Record that a retry session has cached `count` responses, numbered from `sequence`."""

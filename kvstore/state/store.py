@@ -56,7 +56,7 @@ from kvstore.state.mvcc.key_index import KeyIndex, load_key_index
 from kvstore.state.mvcc.keyspace import Keyspace
 from kvstore.state.mvcc.ranges import RangeScan
 from kvstore.state.results import Result
-from kvstore.state.resumable import Resumable, finish
+from kvstore.state.resumable import STEP_WORK_MIN, Resumable, finish
 from kvstore.state.retry_sessions import RetrySessions
 from kvstore.state.stamps import IMPORT, RESTORE, Stamp, Stamper, Stamps
 from kvstore.state.state_hash import StateHash
@@ -262,9 +262,11 @@ class Store:
                 self._leases.clock.advance(slot, batch.origin)
                 self._stamps.begin_batch(batch.origin)
                 self._alarms.begin_batch(batch)
-                for entry in batch.entries:
-                    yield 1
+                for entry in batch.entries[:]:
+                    if self._budget.work >= STEP_WORK_MIN:
+                        yield self._budget.take_work()
                     results.append((yield from self._executor.apply(slot, entry)))
+                    self._budget.work += 1
             if configuration is not None:
                 self._hash.add_event("configuration", configuration)
             if members is not None:

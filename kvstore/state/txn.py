@@ -38,7 +38,7 @@ from kvstore.state.mvcc.history_table import ROW_HEADER, RowHeader, make_header
 from kvstore.state.mvcc.keyspace import BULK_ROWS_MIN, Keyspace
 from kvstore.state.mvcc.ranges import RangeScan
 from kvstore.state.results import EncodedTxnResponse
-from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable
+from kvstore.state.resumable import BYTES_PER_WORK_UNIT, STEP_WORK_MIN, Resumable
 from kvstore.state.validation import Interval, Operation, ParsedExtension, ParsedTxn, check_planned_writes, interval
 
 _COMPARED_KEYS_PER_STEP = 256
@@ -77,46 +77,40 @@ def _operation_is_readonly(operation: RequestOp) -> bool:
             return False
 
 
-def txn_may_be_expensive(request: TxnRequest) -> bool:
-    """Return whether the transaction has a range of keys, a nested transaction, or more than a few reads."""
-    if len(request.compare) > _CHEAP_READS_MAX:
-        return True
-    reads = 0
-    for compare in request.compare[:]:  # iterating over a slice is faster than over the protobuf container
-        if compare.range_end:
-            return True
-        reads += 1
-    for operation in request.success[:] + request.failure[:]:
-        match operation.WhichOneof("request"):
-            case "request_put":
-                put = operation.request_put
-                reads += put.prev_kv or put.ignore_value
-            case "request_range" if not operation.request_range.range_end:
-                reads += 1
-            case "request_delete_range" if not operation.request_delete_range.range_end:
-                reads += operation.request_delete_range.prev_kv
-            case kind if kind in EXTENSIONS:
-                reads += 1
-            case _:
-                return True
-    return reads > _CHEAP_READS_MAX
+def keys_read(request: object) -> list[bytes] | None:
+    """List the keys whose values a write may read.
 
-
-def keys_read(request: object) -> list[bytes]:
-    """List the keys whose values a write may read. Key ranges and nested transactions are not covered."""
+    Returns:
+        None if the write may be expensive: it has a range of keys, a nested transaction, or more than a few reads.
+    """
     if type(request) is PutRequest:
         return [request.key] if request.prev_kv or request.ignore_value else []
     if type(request) is DeleteRangeRequest:
-        return [request.key] if request.prev_kv else []
+        return None if request.range_end else [request.key] if request.prev_kv else []
     if type(request) is not TxnRequest:
         return []
-    keys = [compare.key for compare in request.compare[:] if compare.target == _VALUE]
-    for operation in request.success[:] + request.failure[:]:
-        if (kind := operation.WhichOneof("request")) == "request_range":
-            keys.append(operation.request_range.key)
-        elif kind in ("request_put", "request_delete_range"):
-            keys += keys_read(getattr(operation, kind))
-    return keys
+    keys, compares = [], request.compare[: _CHEAP_READS_MAX + 1]
+    for compare in compares:
+        if compare.range_end:
+            return None
+        if compare.target == _VALUE:
+            keys.append(compare.key)
+    other_reads = len(compares) - len(keys)
+    for operation in request.success[:] + request.failure[:]:  # a slice iterates faster than the protobuf container
+        match operation.WhichOneof("request"):
+            case "request_put":
+                if (put := operation.request_put).prev_kv or put.ignore_value:
+                    keys.append(put.key)
+            case "request_range" if not (read := operation.request_range).range_end:
+                keys.append(read.key)
+            case "request_delete_range" if not (delete := operation.request_delete_range).range_end:
+                if delete.prev_kv:
+                    keys.append(delete.key)
+            case kind if kind in EXTENSIONS:
+                other_reads += 1
+            case _:
+                return None
+    return keys if len(keys) + other_reads <= _CHEAP_READS_MAX else None
 
 
 @dataclass(slots=True)
@@ -171,7 +165,9 @@ def plan_txn(
         if lease := operation.lease:
             check_put_lease(keyspace, operation)
         if lease or not only_plain_puts:
-            yield 1
+            budget.work += 1
+            if budget.work >= STEP_WORK_MIN:
+                yield budget.take_work()
     if not only_plain_puts and not (draft and len(operations) == 1):  # the draft has charged for a lone extension
         for kind, operation in operations:
             if kind == "request_range":
@@ -286,7 +282,9 @@ def _choose_branches(
     for kind, operation in plan.operations:
         if kind == "request_txn":
             plan.nested.append((yield from _choose_branches(keyspace, operation, budget, pinned_revision)))
-    yield 1 + (len(compares) + len(plan.operations)) // 4  # each costs a quarter of a unit
+    budget.work += (2 + len(compares) + len(plan.operations)) / 4
+    if budget.work >= STEP_WORK_MIN:
+        yield budget.take_work()
     return plan
 
 
@@ -318,14 +316,14 @@ def execute_txn(
     return response
 
 
-def execute_puts(keyspace: Keyspace, plan: Plan) -> Resumable[EncodedTxnResponse]:
+def execute_puts(keyspace: Keyspace, plan: Plan, budget: CostBudget) -> Resumable[EncodedTxnResponse]:
     """Run a plan with `only_puts`. The puts all have the same response, so only one is encoded."""
     count = len(plan.operations)
     if count < BULK_ROWS_MIN:  # too few puts for a bulk write to be faster
         for _, put in plan.operations:
             key, value = put.key, put.value
             keyspace.put(key, value, put.lease)
-            yield 1 + (len(key) + len(value)) // BYTES_PER_WORK_UNIT
+            budget.work += 1 + (len(key) + len(value)) // BYTES_PER_WORK_UNIT
     else:
         for start in range(0, count, _PUTS_PER_STEP):
             puts = [put for _, put in plan.operations[start : start + _PUTS_PER_STEP]]
@@ -346,19 +344,21 @@ def _execute(
     for kind, operation in plan.operations:
         match kind:
             case "request_put":
-                yield execute_put(keyspace, operation, add().response_put, budget)
+                budget.work += execute_put(keyspace, operation, add().response_put, budget)
             case "request_range":
                 (yield from _scan(keyspace, operation, budget, pinned_revision)).fill(add().response_range)
-                yield 1
+                budget.work += 1
             case "request_delete_range":
                 yield from execute_delete_range(keyspace, operation, add().response_delete_range, budget)
-                yield 1
+                budget.work += 1
             case "request_txn":
                 yield from _execute(keyspace, next(nested), add().response_txn, budget, pinned_revision)
-                yield 1
+                budget.work += 1
             case _:
                 yield from operation.writes
                 getattr(add(), EXTENSIONS[kind].response_field).CopyFrom(operation.response)
+        if budget.work >= STEP_WORK_MIN:
+            yield budget.take_work()
 
 
 def _holds_for_range(keyspace: Keyspace, compare: Compare, pinned_revision: int | None) -> Resumable[bool]:

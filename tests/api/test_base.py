@@ -12,7 +12,7 @@ import pytest
 from kvproto.etcd.rpc_pb2 import WatchCreateRequest
 from kvproto.session_pb2 import Read
 
-from kvstore.api import Context, NoLeader, base, pacing
+from kvstore.api import Context, NoLeader, TimedOut, base, pacing
 from kvstore.api.base import Deadlines
 from kvstore.api.concurrency import _watch_events
 from kvstore.api.kv import KvService
@@ -33,17 +33,19 @@ async def test_deadline_passes_results_and_errors_through():
     async def fail() -> None:
         raise ValueError("a fault")
 
-    deadlines = Deadlines()
-    assert await deadlines.wait(asyncio.sleep(0, "done"), 60) == "done"
+    deadlines = Deadlines(60)
+    assert await deadlines.wait(asyncio.sleep(0, "done"), Context(60)) == "done"
     with pytest.raises(ValueError, match="a fault"):
-        await deadlines.wait(fail(), 60)
+        await deadlines.wait(fail(), Context(60))
 
 
 async def test_deadlines_are_independent():
-    deadlines = Deadlines()
-    tasks = [await start_task(deadlines.wait(asyncio.Event().wait(), timeout_s)) for timeout_s in (0.01, 60, 0.05)]
+    deadlines = Deadlines(60)
+    tasks = [
+        await start_task(deadlines.wait(asyncio.Event().wait(), Context(timeout_s))) for timeout_s in (0.01, 60, 0.05)
+    ]
     for short in (tasks[0], tasks[2]):
-        with pytest.raises(TimeoutError):
+        with pytest.raises(TimedOut):
             await short
         assert short.cancelling() == 0
     assert not tasks[1].done()
@@ -59,21 +61,21 @@ async def test_error_raised_on_cancellation_replaces_timeout():
         except asyncio.CancelledError:
             raise ValueError("write was not applied") from None
 
-    call = asyncio.create_task(Deadlines().wait(write(), 0.01))
+    call = asyncio.create_task(Deadlines(60).wait(write(), Context(0.01)))
     with pytest.raises(ValueError, match="write was not applied"):
         await call
     assert call.cancelling() == 0
 
 
 async def test_deadline_applies_during_cleanup_of_cancelled_task():
-    deadlines = Deadlines()
+    deadlines = Deadlines(60)
 
     async def work() -> str:
         try:
-            await deadlines.wait(asyncio.Event().wait(), 60)
+            await deadlines.wait(asyncio.Event().wait(), Context(60))
         finally:
-            with pytest.raises(TimeoutError):
-                await deadlines.wait(asyncio.Event().wait(), 0.01)
+            with pytest.raises(TimedOut):
+                await deadlines.wait(asyncio.Event().wait(), Context(0.01))
         return "unreachable"
 
     task = await start_task(work())
@@ -143,9 +145,9 @@ async def test_small_reads_finish_in_one_event_loop_iteration():
 
 
 def test_server_timeout_is_extended_during_a_long_apply():
-    """While the node is busy applying a large write, `busy_timeout_s` replaces the normal timeout."""
-    deadlines = Deadlines(is_busy=lambda: True)
-    assert asyncio.run(deadlines.wait(asyncio.sleep(0.1, "done"), 0.01, busy_timeout_s=60)) == "done"
+    """While the node is busy applying a large write, only the client's timeout applies."""
+    deadlines = Deadlines(0.01, is_busy=lambda: True)
+    assert asyncio.run(deadlines.wait(asyncio.sleep(0.1, "done"), Context(60))) == "done"
 
 
 def replica_with_data(megabytes: int) -> FakeReplica:

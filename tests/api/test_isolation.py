@@ -6,7 +6,6 @@ import pytest
 from kvproto.etcd.rpc_pb2 import Compare, LeaseGrantRequest, LeaseLeasesRequest
 
 from kvstore.api import Context
-from kvstore.api.batch import BatchService
 from kvstore.api.concurrency import WaitQueues
 from kvstore.api.kv import KvService
 from kvstore.api.lease import LeaseService
@@ -35,13 +34,13 @@ MB = 1 << 20
     ],
 )
 async def test_values_that_a_write_reads_count_towards_the_window(request_, megabytes, replica):
-    kv = BatchService(replica)
+    kv = KvService(replica)
     await kv.put(put(b"large", bytes(MB)), Context())
 
     units = await kv.reject_if_too_expensive(request_, Context())
 
     assert units // write_units(0, MB) == megabytes
-    assert kv.handlers()["/etcdserverpb.KV/Txn"].accepts(request_) == (megabytes == 0)
+    assert kv.is_cheap_write(request_) == (megabytes == 0)
 
 
 async def test_large_reads_queue_under_a_low_memory_limit():

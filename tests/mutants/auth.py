@@ -25,7 +25,7 @@ _API_TESTS: Final = "tests/api/auth/test_authorization.py"
 MUTANTS: Final = (
     Mutant(
         "applies writes without authorizing them",
-        Edit(Executor._execute, "self._auth.is_enabled", "False"),
+        Edit(Executor.apply, "yield from self._auth.authorize(entry)", "pass"),
         test=f"{_PARTITION_TEST}[permission]",
     ),
     Mutant(

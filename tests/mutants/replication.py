@@ -70,7 +70,7 @@ MUTANTS: Final = (
         test="tests/replica/test_applier.py::test_renewal_waits_for_a_decided_grant",
     ),
     # Retry sessions
-    Mutant("applies a duplicate request again", Edit(Executor._apply, "if result is None:", "if True:")),
+    Mutant("applies a duplicate request again", Edit(Executor.apply, "if cached is not None:", "if False:")),
     Mutant(
         "deletes all cached responses on flush",
         Edit(

@@ -13,7 +13,7 @@ _SCENARIO: Final = "tests/sim/test_scenarios.py::test_entry_carries_the_rules_un
 MUTANTS: Final = (
     Mutant(
         "ignores the transaction limit in a log entry",
-        Edit(Executor._execute, "entry.txn_operations_max", "0"),
+        Edit(Executor._dispatch, "entry.txn_operations_max", "0"),
         test=_SCENARIO,
     ),
     Mutant(

@@ -11,6 +11,7 @@ from kvstore.state.auth import INTERNAL_CREDENTIAL, PermissionDenied
 from kvstore.state.errors import StateCorrupt
 from kvstore.state.resumable import finish
 from kvstore.state.stamps import Stamp
+from kvstore.state.state_hash import EMPTY_DIGEST, StateHash
 from tests.state.accounts import auth_entry, enable_auth
 from tests.state.helpers import (
     apply_batches,
@@ -144,3 +145,13 @@ def test_altered_stamp_is_detected(change: str) -> None:
         verify(store)
     with pytest.raises(StateCorrupt):
         stamps(store, (b"k", 2))
+
+
+def test_time_is_hashed_as_an_event():
+    """Stored hashes cover the time in that encoding."""
+    short, general = StateHash(EMPTY_DIGEST), StateHash(EMPTY_DIGEST)
+    short.add_time(1_700_000_000_000)
+    general.add_event("time", 1_700_000_000_000)
+    short.end_slot(1)
+    general.end_slot(1)
+    assert short.digest == general.digest

@@ -60,6 +60,9 @@ class AuthInterceptor(Service):
 
     def identify(self, context: Context) -> None:
         """Move the account if the local state already knows the caller."""
+        if not self._backend.store.auth.is_enabled:
+            context.account.log_in("")
+            return
         with suppress(AccessDenied):
             self._identify(Policy.USER, find_token(context), context)
             self._log_in(context)

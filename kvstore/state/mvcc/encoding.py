@@ -39,15 +39,16 @@ def encode_record(  # noqa: PLR0917 - hot path; keyword arguments are slower
     """Encode a key-value pair, or a tombstone if `version` is 0."""
     if not version:
         return encode_tombstones([key], revision)[0]
+    encoded_revision = varint(revision)
     # Each field is preceded by its tag byte, `field number << 3 | wire type`. 0x12 is the tag of the whole record.
     fields = (
         b"\x0a",
         _VARINTS[len(key)],
         key,
         b"\x10",
-        varint(create_revision),
+        encoded_revision if create_revision == revision else varint(create_revision),
         b"\x18",
-        varint(revision),
+        encoded_revision,
         b"\x20",
         _VARINTS[version],
         _encode_lease(lease) if lease else b"",

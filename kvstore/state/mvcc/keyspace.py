@@ -296,7 +296,7 @@ class Keyspace:
             for key, header in zip(keys, headers, strict=True):
                 self.index.set(key, header)
 
-    def put_batch(self, keys: Sequence[bytes], values: Sequence[bytes], leases: Sequence[int]) -> range:
+    def put_each(self, keys: Sequence[bytes], values: Sequence[bytes], leases: Sequence[int]) -> range:
         """Append puts, each in its own write transaction, and return their revisions."""
         assert self._first_unfinished_row == self.rows.next_row_id, "a write transaction is in progress"
         self.put_count += len(keys)

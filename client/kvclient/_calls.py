@@ -3,7 +3,8 @@
 The same `Call` can be sent as a unary RPC or on kvstore's own streaming RPC, which batches and deduplicates calls.
 """
 
-from collections.abc import Callable, Iterable, Mapping
+import secrets
+from collections.abc import Callable, Iterable, Iterator, Mapping, MutableSequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final, Generic, TypedDict, TypeVar, Unpack, assert_never
@@ -11,12 +12,13 @@ from typing import Any, Final, Generic, TypedDict, TypeVar, Unpack, assert_never
 from google.protobuf.message import DecodeError, Message
 from kvproto.etcd import rpc_pb2 as rpc
 
-from kvclient.arguments import to_lease_id, to_ttl_s
+from kvclient.arguments import Duration, to_lease_id, to_ttl_s
 from kvclient.keys import KeyRange, Text, single_key, to_bytes
 from kvclient.results import (
     DeleteResult,
     EndpointStatus,
     KeyValue,
+    LeaseStatus,
     Member,
     OperationResult,
     PutResult,
@@ -35,6 +37,7 @@ _Keyed = TypeVar("_Keyed", Comparison, Operation[Any])
 # gRPC metadata that makes a node without a leader reject the request immediately, before proposing it.
 REQUIRE_LEADER: Final = (("hasleader", "true"), ("kvstore-fail-fast", "true"))
 
+TXN_METHOD: Final = "/etcdserverpb.KV/Txn"
 PAGE_BYTES: Final = 1 << 20
 FIRST_PAGE_KEYS: Final = 100
 PAGE_KEYS_MAX: Final = 10_000
@@ -51,6 +54,7 @@ class Call(Generic[T]):
         is_read: Whether the request leaves the stored data unchanged, so that it is safe to send more than once.
         needs_leader: Whether a node without a leader should reject the request.
         wants_error_details: Whether the server should append specifics to etcd's fixed error messages.
+        grants_leases: Whether the request is a transaction with a `request_lease_grant`, which etcd lacks.
     """
 
     method: str
@@ -60,6 +64,7 @@ class Call(Generic[T]):
     is_read: bool
     needs_leader: bool = True
     wants_error_details: bool = False
+    grants_leases: bool = False
 
     def decode(self, payload: bytes) -> T:
         """Parse a serialized response, raising ValueError if it is malformed."""
@@ -182,27 +187,61 @@ def delete(key_range: KeyRange) -> Call[DeleteResult]:
     return Call("/etcdserverpb.KV/DeleteRange", request, rpc.DeleteRangeResponse, _parse_delete, is_read=False)
 
 
-def transaction(builder: TransactionBuilder[Any], ttl_leases: Mapping[int, int] | None = None) -> Call[TxnResult]:
-    """Build a Txn call, which counts as a read if both branches contain only `Get`.
+def new_lease_id() -> int:
+    """Return a random lease id. Choosing the id on the client makes LeaseGrant safe to retry."""
+    return secrets.randbits(62) + 1
 
-    `ttl_leases` has a lease id for the TTL, in seconds, of each `Put` that has one.
-    """
+
+def grant_call(ttl_s: int, *, lease_id: int) -> Call[LeaseStatus]:
+    def parse(response: rpc.LeaseGrantResponse) -> LeaseStatus:
+        return LeaseStatus(lease_id=response.ID, granted_ttl_s=response.TTL, ttl_s=response.TTL)
+
+    request = rpc.LeaseGrantRequest(TTL=ttl_s, ID=lease_id)
+    return Call("/etcdserverpb.Lease/LeaseGrant", request, rpc.LeaseGrantResponse, parse, is_read=False)
+
+
+def revoke_call(lease_id: int) -> Call[int]:
+    request = rpc.LeaseRevokeRequest(ID=lease_id)
+    method = "/etcdserverpb.Lease/LeaseRevoke"
+    return Call(method, request, rpc.LeaseRevokeResponse, lambda response: response.header.revision, is_read=False)
+
+
+def transaction(builder: TransactionBuilder[Any]) -> Call[TxnResult]:
+    """Build a Txn call, which counts as a read if it contains only `Get`. Puts with equal TTLs share a lease."""
     namespace = builder.namespace
-    encode = partial(_encode_operation, builder.codec, ttl_leases or {})
+    ttl_leases: dict[int, int] = {}
+
+    def encode(branch: list[Operation[Any]]) -> Iterator[rpc.RequestOp]:
+        for ttl_s in {to_ttl_s(put.ttl) for put in branch if isinstance(put, Put) and put.ttl}:
+            yield grant_operation(ttl_s, ttl_leases.setdefault(ttl_s, new_lease_id()))
+        for operation in _add_namespace(branch, namespace):
+            yield _encode_operation(builder.codec, ttl_leases, operation)
+
     request = rpc.TxnRequest(
         compare=map(partial(_encode_comparison, builder.codec), _add_namespace(builder.comparisons, namespace)),
-        success=map(encode, _add_namespace(builder.success, namespace)),
-        failure=map(encode, _add_namespace(builder.failure, namespace)),
+        success=encode(builder.success),
+        failure=encode(builder.failure),
     )
     is_read = all(isinstance(operation, Get) for operation in (*builder.success, *builder.failure))
-    return Call("/etcdserverpb.KV/Txn", request, rpc.TxnResponse, partial(_parse_txn, namespace), is_read=is_read)
+    parse = partial(_parse_txn, namespace)
+    return Call(TXN_METHOD, request, rpc.TxnResponse, parse, is_read=is_read, grants_leases=bool(ttl_leases))
 
 
-def compare_and_swap(key: Text, expected: Text | None, new: Text, lease: int = 0) -> Call[bool]:
+def grant_operation(ttl_s: int, lease_id: int) -> rpc.RequestOp:
+    return rpc.RequestOp(request_lease_grant=rpc.LeaseGrantRequest(ID=lease_id, TTL=ttl_s))
+
+
+def pop_grants(branch: MutableSequence[rpc.RequestOp]) -> dict[int, int]:
+    """Remove the grants, which come first in a branch, and return their TTLs by lease id."""
+    grants = {op.request_lease_grant.ID: op.request_lease_grant.TTL for op in branch if op.request_lease_grant.ID}
+    del branch[: len(grants)]
+    return grants
+
+
+def compare_and_swap(key: Text, expected: Text | None, new: Text, ttl: Duration | None = None) -> Call[TxnResult]:
     """Build a Txn call that puts `new` if the value equals `expected` (None: the key does not exist)."""
     comparison = Compare.absent(key) if expected is None else Compare.value(key) == expected
-    swap = transaction(TransactionBuilder().when(comparison).then(Put(key, new, lease)))
-    return Call(swap.method, swap.request, rpc.TxnResponse, lambda response: bool(response.succeeded), is_read=False)
+    return transaction(TransactionBuilder().when(comparison).then(Put(key, new, ttl=ttl)))
 
 
 # Namespaces: key prefixes that are added to requests and removed from results
@@ -264,11 +303,8 @@ def _encode_operation(codec: Codec[Any], ttl_leases: Mapping[int, int], operatio
 
 
 def _parse_txn(namespace: bytes, response: rpc.TxnResponse) -> TxnResult:
-    return TxnResult(
-        succeeded=response.succeeded,
-        results=tuple(_parse_operation(operation, namespace) for operation in response.responses),
-        revision=response.header.revision,
-    )
+    results = [_parse_operation(op, namespace) for op in response.responses if not op.HasField("response_lease_grant")]
+    return TxnResult(succeeded=response.succeeded, results=tuple(results), revision=response.header.revision)
 
 
 def _parse_operation(response: rpc.ResponseOp, namespace: bytes) -> OperationResult:
@@ -342,8 +378,8 @@ class MultiGet:
             return None
         reads = (rpc.RangeRequest(key=key, revision=self._revision, serializable=self._serializable) for key in keys)
         request = rpc.TxnRequest(success=[rpc.RequestOp(request_range=read) for read in reads])
-        parse, method = partial(_parse_txn, self._namespace), "/etcdserverpb.KV/Txn"
-        return Call(method, request, rpc.TxnResponse, parse, is_read=True, needs_leader=not self._serializable)
+        parse = partial(_parse_txn, self._namespace)
+        return Call(TXN_METHOD, request, rpc.TxnResponse, parse, is_read=True, needs_leader=not self._serializable)
 
     def consume(self, result: TxnResult) -> None:
         """Record the response to `next_call`."""

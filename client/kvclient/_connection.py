@@ -13,9 +13,9 @@ from collections.abc import Coroutine
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
-from kvproto.etcd.rpc_pb2 import LeaseRevokeResponse
+from kvproto.etcd.rpc_pb2 import LeaseRevokeResponse, TxnRequest, TxnResponse
 
 from kvclient import _calls
 from kvclient._calls import Call
@@ -28,7 +28,7 @@ from kvclient._session.pending import OVERHEAD_BYTES, PIPELINED_BYTES_MAX, Pendi
 from kvclient._session.pipeline import Pipeline, StreamUnsupported
 from kvclient._update import Contention
 from kvclient.arguments import Duration
-from kvclient.errors import ClientClosed, Code, KvError
+from kvclient.errors import ClientClosed, Code, FailedPrecondition, KvError
 from kvclient.results import EndpointStatus
 
 T = TypeVar("T")
@@ -103,12 +103,12 @@ class ConnectionManager:
         # Opening a stream needs a leader, so a serializable read uses one only if it is open.
         return call.unary_call is None or call.unary_call.needs_leader or (pipeline is not None and pipeline.is_open)
 
-    async def run(self, call: Call[T], timeout_s: Duration | None) -> T:
-        """Execute a key-value call, on the session stream if possible. A timeout of None means the client's default."""
-        result: T = await self.run_pipelined(PendingCall.from_call(call), timeout_s)
+    async def run(self, call: Call[T], timeout_s: Duration | None, *, is_idempotent: bool = False) -> T:
+        """Execute a key-value call on the session stream if possible, and otherwise with `run_unary`."""
+        result: T = await self.run_pipelined(PendingCall.from_call(call), timeout_s, is_idempotent=is_idempotent)
         return result
 
-    async def run_pipelined(self, call: PendingCall, timeout_s: Duration | None) -> Any:
+    async def run_pipelined(self, call: PendingCall, timeout_s: Duration | None, *, is_idempotent: bool = False) -> Any:
         """Do the same as `run` for a call that is already prepared for the stream."""
         timeout_s = self.context.timeout_or_default(timeout_s)
         pipeline = self.pipeline()
@@ -123,7 +123,7 @@ class ConnectionManager:
                 raise
             except StreamUnsupported:
                 timeout_s = remaining_s(call.deadline, loop.time())
-        return await self.run_unary(call.to_unary(), timeout_s)
+        return await self.run_unary(call.to_unary(), timeout_s, is_idempotent=is_idempotent)
 
     async def run_on_loop(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Await `coroutine`: the caller is on the client's loop already."""
@@ -158,6 +158,8 @@ class ConnectionManager:
         """
         if not call.method:
             raise StreamUnsupported(code=Code.UNIMPLEMENTED, message="", endpoint="")
+        if call.grants_leases:
+            return await self._run_with_separate_grants(call, timeout_s, is_idempotent=is_idempotent)
         cluster = self.context.cluster
         required_id = cluster_id or (0 if call.is_read else cluster.id)
         retries = self.context.new_retry_state(is_read=call.is_read, is_idempotent=is_idempotent, timeout_s=timeout_s)
@@ -194,6 +196,29 @@ class ConnectionManager:
                 for task in running:
                     task.cancel()
                 await asyncio.gather(*running, return_exceptions=True)
+
+    async def grant_lease(self, lease_id: int, ttl_s: int, timeout_s: float) -> int:
+        """Grant a lease with a fresh client-chosen id and return its TTL in seconds."""
+        call = _calls.grant_call(ttl_s, lease_id=lease_id)
+        try:
+            return (await self.run_unary(call, timeout_s, is_idempotent=True)).granted_ttl_s
+        except FailedPrecondition:  # an earlier attempt created the lease, but its response was lost
+            return ttl_s
+
+    async def _run_with_separate_grants(self, call: Call[T], timeout_s: Duration | None, *, is_idempotent: bool) -> T:
+        """Grant a transaction's leases first, as etcd needs, and revoke unused ones. After an error they expire."""
+        deadline, txn = monotonic() + self.context.timeout_or_default(timeout_s), TxnRequest()
+        txn.CopyFrom(cast("TxnRequest", call.request))
+        success, failure = _calls.pop_grants(txn.success), _calls.pop_grants(txn.failure)
+        for lease_id, ttl_s in (success | failure).items():
+            await self.grant_lease(lease_id, ttl_s, remaining_s(deadline, monotonic()))
+        plain = Call(call.method, txn, TxnResponse, lambda reply: (reply.succeeded, call.parse(reply)), is_read=False)
+        succeeded, result = await self.run_unary(plain, remaining_s(deadline, monotonic()), is_idempotent=is_idempotent)
+        if not is_idempotent:  # otherwise an earlier attempt may have run the other branch
+            for lease_id in (success | failure).keys() - (success if succeeded else failure):
+                with suppress(KvError):
+                    await self.run_unary(_calls.revoke_call(lease_id), remaining_s(deadline, monotonic()))
+        return result
 
     async def fetch_statuses(self, timeout_s: float) -> tuple[EndpointStatus, ...]:
 

@@ -6,9 +6,8 @@ from typing import Final
 from kvproto.command_pb2 import Increment, IncrementResponse
 from kvproto.etcd.rpc_pb2 import LeaseGrantRequest
 
-from kvclient._calls import Call
+from kvclient._calls import Call, new_lease_id
 from kvclient.errors import Code, FailedPrecondition, OutOfRange
-from kvclient.lease import new_lease_id
 
 _VALUES: Final = range(-(2**63), 2**63)
 _DECIMAL: Final = re.compile(rb"-?[0-9]{1,19}")

@@ -6,14 +6,14 @@ The blocking client runs these methods without an event loop, so they may await 
 # ruff: noqa: SLF001  # a transaction is part of its client
 
 import inspect
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
+from collections.abc import AsyncIterator, Coroutine, Iterable
 from contextlib import suppress
 from functools import partial
 from os import PathLike
 from typing import Any, Generic, Literal, Protocol, Self, TypeVar, Unpack, cast, overload
 
 from kvclient import _calls, _counter
-from kvclient._calls import Call, MultiGet, RangeOptions, Scan
+from kvclient._calls import Call, MultiGet, RangeOptions, Scan, grant_call, revoke_call
 from kvclient._clock import monotonic
 from kvclient._connection import ConnectionManager
 from kvclient._context import DEFAULT_TIMEOUT_S, ClientContext, remaining_s
@@ -30,18 +30,7 @@ from kvclient.errors import ClientClosed, FailedPrecondition, OutOfRange
 from kvclient.group import AsyncGroup
 from kvclient.history import Change, Diff, History, Moment, Rollback, parse_moment, to_revision
 from kvclient.keys import KeyRange, Text, bounded_range, prefix_range, single_key, to_bytes, to_printable
-from kvclient.lease import (
-    DEFAULT_TTL_S,
-    AsyncLease,
-    commit_with_ttls,
-    grant_call,
-    keep_alive_call,
-    list_call,
-    revoke_call,
-    time_to_live_call,
-    ttls_in,
-    write_with_ttl,
-)
+from kvclient.lease import DEFAULT_TTL_S, AsyncLease, keep_alive_call, list_call, time_to_live_call
 from kvclient.maintenance import AsyncMaintenance
 from kvclient.mirror import CHECK_INTERVAL_S, AsyncMirror, MirrorUpdater
 from kvclient.options import ClientOptions, parse_environment, parse_url
@@ -57,7 +46,7 @@ from kvclient.results import (
     V,
 )
 from kvclient.semaphore import AsyncReadWriteLock, AsyncSemaphore
-from kvclient.transaction import TransactionBuilder
+from kvclient.transaction import Put, TransactionBuilder
 from kvclient.values import (
     BYTES,
     Codec,
@@ -370,9 +359,8 @@ class AsyncClient(Generic[V]):
         """
         key, raw = self._key(key), encode_value(self._values, value)
         if ttl is not None:
-            if lease:
-                raise ValueError("lease and ttl are mutually exclusive")
-            return await self._write_with_ttl(partial(_calls.put, key, raw), to_ttl_s(ttl), timeout)
+            call = _calls.transaction(TransactionBuilder().then(Put(key, raw, lease, ttl)))
+            return PutResult((await self._run(call, timeout)).revision)
         if lease:
             return await self._run(_calls.put(key, raw, lease=to_lease_id(lease)), timeout)
         result: PutResult = await self._dispatcher.run_pipelined(PendingCall.put(key, raw), timeout)
@@ -419,7 +407,8 @@ class AsyncClient(Generic[V]):
         key, raw = self._key(key), encode_value(self._values, new)
         old = None if expected is None else encode_value(self._values, expected)
         deadline = monotonic() + self._context.timeout_or_default(timeout)
-        while not await self._swap(key, old, raw, to_ttl_s(ttl), remaining_s(deadline, monotonic())):
+        swap = partial(_calls.compare_and_swap, key, new=raw, ttl=ttl)
+        while not (await self._run(swap(old), remaining_s(deadline, monotonic()))).succeeded:
             if expected is None or has_one_encoding(self._values):
                 return False
             kv = await self._run(_calls.get(key, revision=0, serializable=False), remaining_s(deadline, monotonic()))
@@ -427,14 +416,6 @@ class AsyncClient(Generic[V]):
                 return False
             old = kv.value
         return True
-
-    async def _swap(self, key: bytes, old: bytes | None, new: bytes, ttl_s: int, timeout_s: float) -> bool:
-        write = partial(_calls.compare_and_swap, key, old, new)
-        return await (self._write_with_ttl(write, ttl_s, timeout_s) if ttl_s else self._run(write(), timeout_s))
-
-    async def _write_with_ttl(self, write: Callable[[int], Call[T]], ttl_s: int, timeout: Duration | None) -> T:
-        timeout_s = self._context.timeout_or_default(timeout)
-        return await self._dispatcher.run_on_loop(write_with_ttl(self._connections, ttl_s, write, timeout_s))
 
     async def update(
         self, key: Text, function: AsyncUpdater[V], *, ttl: Duration | None = None, timeout: Duration | None = None
@@ -793,12 +774,7 @@ class AsyncClient(Generic[V]):
         return revision, remaining_s(deadline, monotonic())
 
     async def _commit(self, txn: TransactionBuilder[V], timeout: Duration | None) -> TxnResult[V]:
-        if ttls_in(txn.success + txn.failure):
-            timeout_s = self._context.timeout_or_default(timeout)
-            result = await self._dispatcher.run_on_loop(commit_with_ttls(self._connections, txn, timeout_s))
-        else:
-            result = await self._run(_calls.transaction(txn), timeout)
-        return decode_txn(txn.codec, result)
+        return decode_txn(txn.codec, await self._run(_calls.transaction(txn), timeout))
 
     async def _range(
         self, keys: KeyRange, moment: Moment, serializable: bool, options: RangeOptions, timeout: Duration | None

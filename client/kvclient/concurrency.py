@@ -21,7 +21,7 @@ from typing import Any, Self, TypeVar
 from kvproto.etcd import rpc_pb2 as rpc
 
 from kvclient._blocking import Blocking, blocking, documented_by, wrapping
-from kvclient._calls import Call, parse_key_value, strip_namespace
+from kvclient._calls import TXN_METHOD, Call, grant_operation, parse_key_value, strip_namespace
 from kvclient._connection import ConnectionManager
 from kvclient._context import remaining_s
 from kvclient.arguments import Duration, to_lease_ttl_s, to_wait_s
@@ -39,7 +39,7 @@ from kvclient.errors import (
     UnknownOutcome,
 )
 from kvclient.keys import KeyRange, Text, prefix_range, single_key, to_bytes, to_printable
-from kvclient.lease import AsyncLeaseHolder, LeaseHolder, clock
+from kvclient.lease import AsyncLeaseHolder, KeepAlive, LeaseHolder, clock
 from kvclient.results import Event, KeyValue
 from kvclient.watch import AsyncWatch, WatchCursor
 
@@ -55,8 +55,6 @@ __all__ = [
 ]
 
 T = TypeVar("T")
-
-_TXN_METHOD = "/etcdserverpb.KV/Txn"
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,21 +86,21 @@ def _contenders(connections: ConnectionManager, queue: KeyRange, kvs: Sequence[K
     return [kv for kv in kvs if kv.key == queue.key + b"%x" % kv.lease]
 
 
-def _enqueue_call(key: bytes, value: bytes, lease_id: int) -> Call[int]:
-    """Build an idempotent call that creates `key` and returns its create revision."""
+def _enqueue_call(queue: KeyRange, put: rpc.PutRequest, ttl_s: int) -> Call[tuple[int, bool]]:
+    """Build an idempotent call that creates a key and its lease. It returns the revision, and if the key is alone."""
 
-    def parse(response: rpc.TxnResponse) -> int:
+    def parse(response: rpc.TxnResponse) -> tuple[int, bool]:
         if response.succeeded:
-            return response.header.revision
-        return response.responses[0].response_range.kvs[0].create_revision
+            return response.header.revision, not response.responses[-2].response_range.count
+        return response.responses[0].response_range.kvs[0].create_revision, False
 
-    put = rpc.PutRequest(key=key, value=value, lease=lease_id)
+    count = rpc.RequestOp(request_range=rpc.RangeRequest(key=queue.key, range_end=queue.range_end, count_only=True))
     request = rpc.TxnRequest(
-        compare=[rpc.Compare(key=key, target="CREATE", result="EQUAL", create_revision=0)],
-        success=[rpc.RequestOp(request_put=put)],
-        failure=[rpc.RequestOp(request_range=rpc.RangeRequest(key=key))],
+        compare=[rpc.Compare(key=put.key, target="CREATE", result="EQUAL", create_revision=0)],
+        success=[grant_operation(ttl_s, put.lease), count, rpc.RequestOp(request_put=put)],
+        failure=[rpc.RequestOp(request_range=rpc.RangeRequest(key=put.key))],
     )
-    return Call(_TXN_METHOD, request, rpc.TxnResponse, parse, is_read=False)
+    return Call(TXN_METHOD, request, rpc.TxnResponse, parse, is_read=False, grants_leases=True)
 
 
 def _position_call(queue: KeyRange, key: bytes, create_revision: int, *, limit: int) -> Call[_QueuePosition]:
@@ -120,7 +118,7 @@ def _position_call(queue: KeyRange, key: bytes, create_revision: int, *, limit: 
     ahead.max_create_revision = create_revision - 1
     ranges = (rpc.RangeRequest(key=key), ahead)
     request = rpc.TxnRequest(success=[rpc.RequestOp(request_range=read) for read in ranges])
-    return Call(_TXN_METHOD, request, rpc.TxnResponse, parse, is_read=True)
+    return Call(TXN_METHOD, request, rpc.TxnResponse, parse, is_read=True)
 
 
 async def _find_holder(
@@ -143,7 +141,7 @@ def _proclaim_call(key: bytes, value: bytes, lease_id: int, create_revision: int
         compare=[rpc.Compare(key=key, target="CREATE", result="EQUAL", create_revision=create_revision)],
         success=[rpc.RequestOp(request_put=rpc.PutRequest(key=key, value=value, lease=lease_id))],
     )
-    return Call(_TXN_METHOD, request, rpc.TxnResponse, lambda response: response.succeeded, is_read=False)
+    return Call(TXN_METHOD, request, rpc.TxnResponse, lambda response: response.succeeded, is_read=False)
 
 
 def _by_create_revision(queue: KeyRange, order: str, *, limit: int) -> rpc.RangeRequest:
@@ -285,19 +283,17 @@ class AsyncLock(AsyncLeaseHolder):
             raise self._error(NotAcquired, Code.DEADLINE_EXCEEDED, message) from None
         self._mutex_owner = owner
         deadline = clock() + self._timeout_s  # for all requests up to the first look at the queue
+        self._keep_alive = keep_alive = KeepAlive(self._connections, ttl_s=self._ttl_s)
         try:
-            keep_alive = await self._start_lease(self._timeout_s)
-            call = _enqueue_call(self._stored_key, self._value, keep_alive.lease_id)
-            create_revision = await self._connections.run_unary(
-                call, remaining_s(deadline, clock()), is_idempotent=True
-            )
-            if keep_alive.is_lost:
-                raise keep_alive.lease_lost_error()
-            await keep_alive.run_while_held(self._wait_until_first(create_revision, wait_until, deadline))
+            put = rpc.PutRequest(key=self._stored_key, value=self._value, lease=keep_alive.lease_id)
+            call = _enqueue_call(self._queue, put, self._ttl_s)
+            create_revision, is_alone = await keep_alive.start(self._timeout_s, call)
+            if not is_alone:
+                await keep_alive.run_while_held(self._wait_until_first(create_revision, wait_until, deadline))
         except BaseException as error:
             is_outage = isinstance(error, Unavailable | DeadlineExceeded | UnknownOutcome)
             # Leaving the queue revokes the lease. After Ctrl-C or a cancellation, wait for that only briefly.
-            self._require_keep_alive().limit_revocation_wait(type(error), deadline=deadline if is_outage else math.inf)
+            keep_alive.limit_revocation_wait(type(error), deadline=deadline if is_outage else math.inf)
             await self._leave_queue(owner)
             raise
         self._create_revision, self._is_acquired = create_revision, True
@@ -307,7 +303,7 @@ class AsyncLock(AsyncLeaseHolder):
             await self._leave_queue(self._mutex_owner)
 
     async def _leave_queue(self, owner: object) -> None:
-        """Revoke the lease of `owner`, which deletes its key and makes a put that is still in flight fail."""
+        """Revoke the lease of `owner`, which deletes its key."""
         if self._mutex_owner is not owner or self._pid != os.getpid():
             return
         self._is_acquired = False

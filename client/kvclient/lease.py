@@ -8,37 +8,33 @@ paused right after checking its lease, so resources outside the store must be pr
 import asyncio
 import math
 import os
-import secrets
 import sys
 import time
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final, Self, TypeVar
 
 from kvproto.etcd import rpc_pb2 as rpc
 
-from kvclient import _calls
 from kvclient._blocking import Blocking, blocking, documented_by
-from kvclient._calls import Call
+from kvclient._calls import Call, new_lease_id, revoke_call
 from kvclient._connection import ConnectionManager
 from kvclient._context import remaining_s
 from kvclient._retry import Failure, parse_new_cluster_id
-from kvclient.arguments import Duration, to_lease_ttl_s, to_ttl_s, to_wait_s
+from kvclient.arguments import Duration, to_lease_ttl_s, to_wait_s
 from kvclient.errors import (
     ClientClosed,
     ClusterChanged,
     ClusterChangedLeaseLost,
     Code,
     DeadlineExceeded,
-    FailedPrecondition,
     KvError,
     LeaseLost,
     Unavailable,
     UnknownOutcome,
 )
-from kvclient.results import LeaseStatus, TxnResult
-from kvclient.transaction import Operation, Put, TransactionBuilder
+from kvclient.results import LeaseStatus
 
 __all__ = ["AsyncLease", "Lease"]
 
@@ -54,25 +50,6 @@ T = TypeVar("T")
 # CLOCK_MONOTONIC on macOS do. `time.monotonic` does so only on Windows.
 _CLOCK_ID: Final = getattr(time, "CLOCK_MONOTONIC" if sys.platform == "darwin" else "CLOCK_BOOTTIME", None)
 clock: Callable[[], float] = time.monotonic if _CLOCK_ID is None else partial(time.clock_gettime, _CLOCK_ID)
-
-
-def new_lease_id() -> int:
-    """Return a random lease id. Choosing the id on the client makes LeaseGrant safe to retry."""
-    return secrets.randbits(62) + 1
-
-
-def grant_call(ttl_s: int, *, lease_id: int) -> Call[LeaseStatus]:
-    def parse(response: rpc.LeaseGrantResponse) -> LeaseStatus:
-        return LeaseStatus(lease_id=response.ID, granted_ttl_s=response.TTL, ttl_s=response.TTL)
-
-    request = rpc.LeaseGrantRequest(TTL=ttl_s, ID=lease_id)
-    return Call("/etcdserverpb.Lease/LeaseGrant", request, rpc.LeaseGrantResponse, parse, is_read=False)
-
-
-def revoke_call(lease_id: int) -> Call[int]:
-    request = rpc.LeaseRevokeRequest(ID=lease_id)
-    method = "/etcdserverpb.Lease/LeaseRevoke"
-    return Call(method, request, rpc.LeaseRevokeResponse, lambda response: response.header.revision, is_read=False)
 
 
 def keep_alive_call(lease_id: int) -> Call[int]:
@@ -148,15 +125,6 @@ class CancelScope:
         return is_ours
 
 
-async def _grant_idempotent(connections: ConnectionManager, lease_id: int, ttl_s: int, timeout_s: float) -> int:
-    """Grant a lease with a fresh client-chosen id and return its TTL in seconds."""
-    call = grant_call(ttl_s, lease_id=lease_id)
-    try:
-        return (await connections.run_unary(call, timeout_s, is_idempotent=True)).granted_ttl_s
-    except FailedPrecondition:  # an earlier attempt created the lease, but its response was lost
-        return ttl_s
-
-
 class KeepAlive:
     """Grants one lease, renews it in the background and detects its loss. Bound to one event loop."""
 
@@ -167,6 +135,7 @@ class KeepAlive:
         self.stopped = asyncio.Event()
         self._scope: CancelScope | None = None
         self._was_released = False
+        self._is_in_doubt = False  # whether an unfinished `start` may have attached keys to the lease
         # The reason to report if the lease is lost. A failed renewal replaces it.
         self._failure = Failure(Code.NOT_FOUND, "the TTL expired", connections.context.endpoints[0])
         self._connections = connections
@@ -199,13 +168,21 @@ class KeepAlive:
         error_type = ClusterChangedLeaseLost if parse_new_cluster_id(failure) else LeaseLost
         return error_type(code=failure.code, message=message, endpoint=failure.endpoint)
 
-    async def start(self, timeout_s: float) -> None:
-        """Grant the lease and start renewing it."""
-        deadline = clock() + timeout_s
+    async def start(self, timeout_s: float, grant: Call[Any] | None = None) -> Any:
+        """Grant the lease and start renewing it. Return the result of `grant`, an idempotent call that grants it."""
+        deadline, result = clock() + timeout_s, None
         while True:
             requested_at = clock()
             left_s = remaining_s(deadline, requested_at)
-            self.ttl_s = await _grant_idempotent(self._connections, self.lease_id, self.ttl_s, left_s)
+            if grant is None:
+                self.ttl_s = await self._connections.grant_lease(self.lease_id, self.ttl_s, left_s)
+            else:
+                was_in_doubt, self._is_in_doubt = self._is_in_doubt, True
+                try:
+                    result = await self._connections.run(grant, left_s, is_idempotent=True)
+                except Unavailable:  # certainly not applied
+                    self._is_in_doubt = was_in_doubt
+                    raise
             self._deadline.reset(self.ttl_s, requested_at=requested_at)
             if clock() < self._deadline.renew_at:
                 break
@@ -220,6 +197,8 @@ class KeepAlive:
         self.cluster_id = cluster.id
         cluster.id_change_listeners.add(self._on_cluster_changed)
         self._task.add_done_callback(self._on_renewal_ended)  # runs even if the task is cancelled before it starts
+        self._is_in_doubt = False
+        return result
 
     async def stop(self, timeout_s: float) -> None:
         """Revoke the lease, which deletes its keys. If that fails, the lease expires by itself.
@@ -228,8 +207,8 @@ class KeepAlive:
         """
         if self.is_inherited:
             return
-        if self.is_held:
-            self._was_released = True
+        if self.is_held or self._is_in_doubt:
+            self._was_released, self._is_in_doubt = True, False
             with suppress(ClientClosed):
                 self._revocation = self._connections.spawn(self._revoke(timeout_s))
         self.stopped.set()
@@ -251,7 +230,7 @@ class KeepAlive:
         with suppress(KvError, asyncio.CancelledError):
             while clock() < deadline:
                 with suppress(Unavailable, DeadlineExceeded, UnknownOutcome):
-                    await self._connections.run_unary(revoke_call(self.lease_id), timeout_s, is_idempotent=True)
+                    await self._connections.run(revoke_call(self.lease_id), timeout_s, is_idempotent=True)
                     return
                 await asyncio.sleep(RETRY_INTERVAL_S)
 
@@ -317,45 +296,6 @@ class KeepAlive:
             self._deadline.reset(ttl_s, requested_at=now)
             if not ttl_s:
                 self._failure = Failure(Code.NOT_FOUND, "expired or revoked on the server", self._failure.endpoint)
-
-
-async def write_with_ttl(
-    connections: ConnectionManager, ttl_s: int, write: Callable[[int], Call[T]], timeout_s: float
-) -> T:
-    """Grant a lease that is never renewed and execute `write(lease_id)`.
-
-    A result of False (a failed compare-and-swap) revokes the unused lease. An error leaves the lease to expire.
-
-    Returns:
-        The result of the write.
-    """
-    deadline = clock() + timeout_s
-    lease_id = new_lease_id()
-    await _grant_idempotent(connections, lease_id, ttl_s, timeout_s)
-    result = await connections.run(write(lease_id), remaining_s(deadline, clock()))
-    if result is False:
-        with suppress(KvError):
-            await connections.run_unary(revoke_call(lease_id), remaining_s(deadline, clock()))
-    return result
-
-
-def ttls_in(operations: Iterable[Operation[Any]]) -> set[int]:
-    """Return the TTLs of the puts among `operations`, in seconds."""
-    return {to_ttl_s(operation.ttl) for operation in operations if isinstance(operation, Put) and operation.ttl}
-
-
-async def commit_with_ttls(connections: ConnectionManager, txn: TransactionBuilder[Any], timeout_s: float) -> TxnResult:
-    """Grant a lease for each TTL in `txn`, commit it, and revoke the leases of the branch that did not run."""
-    deadline = clock() + timeout_s
-    leases = {ttl_s: new_lease_id() for ttl_s in ttls_in(txn.success + txn.failure)}
-    call = _calls.transaction(txn, leases)
-    for ttl_s, lease_id in leases.items():
-        await _grant_idempotent(connections, lease_id, ttl_s, remaining_s(deadline, clock()))
-    result = await connections.run(call, remaining_s(deadline, clock()))
-    for ttl_s in leases.keys() - ttls_in(txn.success if result.succeeded else txn.failure):
-        with suppress(KvError):
-            await connections.run_unary(revoke_call(leases[ttl_s]), remaining_s(deadline, clock()))
-    return result
 
 
 class AsyncLeaseHolder:

@@ -36,6 +36,7 @@ _PATH_BY_REQUEST_KIND: Final[dict[str | None, str]] = {
     "increment": "/etcdserverpb.KV/Put",
     "delete_range": "/etcdserverpb.KV/DeleteRange",
     "txn": "/etcdserverpb.KV/Txn",
+    "lease_revoke": "/etcdserverpb.Lease/LeaseRevoke",
 }
 
 

@@ -1,6 +1,9 @@
 """The writes that a transaction's extensions have planned; see `kvstore.state.extensions`."""
 
+from kvproto.etcd.rpc_pb2 import LeaseGrantRequest, LeaseGrantResponse
+
 from kvstore.state.cost_budget import CostBudget
+from kvstore.state.errors import LeaseExists
 from kvstore.state.mvcc.keyspace import Keyspace
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable
 
@@ -12,6 +15,7 @@ class Draft:
         now_ms: The Unix time of the batch.
         writes: The final value and lease of each written key, or None if it is deleted.
         keys: Those keys, in the order of their first write.
+        leases: The TTL of each lease to grant, by its id.
     """
 
     def __init__(self, keyspace: Keyspace, budget: CostBudget, now_ms: int) -> None:
@@ -20,6 +24,7 @@ class Draft:
         self.now_ms = now_ms
         self.writes: dict[bytes, tuple[bytes, int] | None] = {}
         self.keys: list[bytes] = []
+        self.leases: dict[int, int] = {}
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of a key, or None if it is absent."""
@@ -39,9 +44,20 @@ class Draft:
             self.keys.append(key)
         self.writes[key] = None if value is None else (value, lease)
 
+    def grant(self, request: LeaseGrantRequest) -> LeaseGrantResponse:
+        """Plan a new lease, or raise an error of `LeaseTable.check_grant`."""
+        if request.ID in self.leases:
+            raise LeaseExists
+        self.budget.charge_access(0)
+        self.leases[request.ID] = ttl_s = self.keyspace.leases.check_grant(request.ID, request.TTL)
+        return LeaseGrantResponse(ID=request.ID, TTL=ttl_s)
+
     def execute(self, keys: list[bytes]) -> Resumable[None]:
-        """Make the planned writes to `keys` part of the write transaction in progress."""
+        """Grant the planned leases, and make the writes to `keys` part of the write transaction in progress."""
         keyspace, deleted, size_bytes = self.keyspace, [], 0
+        while self.leases:
+            keyspace.leases.grant(*self.leases.popitem())
+            yield 1
         for key in keys:
             if written := self.writes[key]:
                 keyspace.put(key, *written)

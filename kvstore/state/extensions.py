@@ -31,5 +31,6 @@ class Extension(NamedTuple):
 
 
 EXTENSIONS: Final = {
+    "request_lease_grant": Extension("response_lease_grant", Draft.grant, lambda _: ([b""], [])),
     "request_increment": Extension("response_increment", plan_increment, lambda request: ([request.key], [])),
 }

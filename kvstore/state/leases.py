@@ -206,8 +206,8 @@ class LeaseTable(Leases):
         found = self._find(lease_id)
         return found is not None and found.expires_at_ms <= self.clock.now_ms
 
-    def grant(self, lease_id: int, ttl_s: int) -> Lease:
-        """Create a lease with a TTL of at least `TTL_MIN_S`.
+    def check_grant(self, lease_id: int, ttl_s: int) -> int:
+        """Return the TTL that a new lease would get, which is at least `TTL_MIN_S`.
 
         Raises:
             LeaseExists: If the id is in use.
@@ -220,7 +220,11 @@ class LeaseTable(Leases):
             raise LeaseTtlTooLarge
         if lease_id in self:
             raise LeaseExists
-        row = self._start(lease_id, max(ttl_s, TTL_MIN_S))
+        return max(ttl_s, TTL_MIN_S)
+
+    def grant(self, lease_id: int, ttl_s: int) -> Lease:
+        """Create a lease, or raise an error of `check_grant`."""
+        row = self._start(lease_id, self.check_grant(lease_id, ttl_s))
         self.count += 1
         self.earliest_expiry_ms = min(self.earliest_expiry_ms, row.expires_at_ms)
         self._hash.add_event("lease granted", *row)

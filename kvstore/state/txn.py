@@ -162,7 +162,7 @@ def plan_txn(
         if operation.prev_kv or operation.ignore_value or operation.ignore_lease:
             only_plain_puts = False
             check_key_exists_if_required(keyspace, operation)
-        if lease := operation.lease:
+        if (lease := operation.lease) and not (draft and lease in draft.leases):
             check_put_lease(keyspace, operation)
         if lease or not only_plain_puts:
             budget.work += 1

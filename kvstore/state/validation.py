@@ -159,6 +159,9 @@ def _check_and_parse(
     compares, success, failure = request.compare, request.success, request.failure
     compare_count, success_count, failure_count = len(compares), len(success), len(failure)
     longest_list = max(compare_count, success_count, failure_count)
+    if operations_max < longest_list <= 2 * operations_max:  # a put with a TTL counts once, without its grant
+        counts = (sum(not op.HasField("request_lease_grant") for op in branch) for branch in (success, failure))
+        longest_list = max(compare_count, *counts)
     # etcd has no depth limit, and hence no separate error for it.
     if longest_list > operations_max or depth_max == 0:
         raise TooManyOperations

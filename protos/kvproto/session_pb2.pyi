@@ -112,20 +112,22 @@ class Leader(_message.Message):
     def __init__(self, node_id: _Optional[int] = ..., client_urls: _Optional[_Iterable[str]] = ..., is_this_node: bool = ...) -> None: ...
 
 class WriteResponse(_message.Message):
-    __slots__ = ("sequence", "put", "delete_range", "txn", "error", "increment")
+    __slots__ = ("sequence", "put", "delete_range", "txn", "error", "increment", "lease_revoke")
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     PUT_FIELD_NUMBER: _ClassVar[int]
     DELETE_RANGE_FIELD_NUMBER: _ClassVar[int]
     TXN_FIELD_NUMBER: _ClassVar[int]
     ERROR_FIELD_NUMBER: _ClassVar[int]
     INCREMENT_FIELD_NUMBER: _ClassVar[int]
+    LEASE_REVOKE_FIELD_NUMBER: _ClassVar[int]
     sequence: int
     put: _rpc_pb2.PutResponse
     delete_range: _rpc_pb2.DeleteRangeResponse
     txn: _rpc_pb2.TxnResponse
     error: Error
     increment: _command_pb2.IncrementResponse
-    def __init__(self, sequence: _Optional[int] = ..., put: _Optional[_Union[_rpc_pb2.PutResponse, _Mapping]] = ..., delete_range: _Optional[_Union[_rpc_pb2.DeleteRangeResponse, _Mapping]] = ..., txn: _Optional[_Union[_rpc_pb2.TxnResponse, _Mapping]] = ..., error: _Optional[_Union[Error, _Mapping]] = ..., increment: _Optional[_Union[_command_pb2.IncrementResponse, _Mapping]] = ...) -> None: ...
+    lease_revoke: _rpc_pb2.LeaseRevokeResponse
+    def __init__(self, sequence: _Optional[int] = ..., put: _Optional[_Union[_rpc_pb2.PutResponse, _Mapping]] = ..., delete_range: _Optional[_Union[_rpc_pb2.DeleteRangeResponse, _Mapping]] = ..., txn: _Optional[_Union[_rpc_pb2.TxnResponse, _Mapping]] = ..., error: _Optional[_Union[Error, _Mapping]] = ..., increment: _Optional[_Union[_command_pb2.IncrementResponse, _Mapping]] = ..., lease_revoke: _Optional[_Union[_rpc_pb2.LeaseRevokeResponse, _Mapping]] = ...) -> None: ...
 
 class ReadResponse(_message.Message):
     __slots__ = ("read_id", "range", "txn", "error")

@@ -131,7 +131,7 @@ def test_proclaim_fails_after_losing_leadership(client):
 
 @pytest.mark.parametrize("acquire_method", ["acquire", "__aenter__"])
 async def test_lock_cancelled_while_enqueuing_leaves_no_key(endpoint, monkeypatch, acquire_method):
-    send = ConnectionManager.run_unary
+    send = ConnectionManager.run
     enqueued = asyncio.Event()
 
     async def withhold_response(connections, call, *args, **kwargs):
@@ -143,7 +143,7 @@ async def test_lock_cancelled_while_enqueuing_leaves_no_key(endpoint, monkeypatc
         return result
 
     async with AsyncClient(endpoint) as client:
-        monkeypatch.setattr(ConnectionManager, "run_unary", withhold_response)
+        monkeypatch.setattr(ConnectionManager, "run", withhold_response)
         task = asyncio.create_task(getattr(client.lock("job", ttl=600), acquire_method)())
         await enqueued.wait()
         while not task.done():  # cancelling repeatedly also interrupts the lock's cleanup

@@ -41,7 +41,8 @@ async def test_each_request_gets_only_the_remaining_time(client, monkeypatch):
         timeouts, run_unary = [], ConnectionManager.run_unary
 
         def record(connections, call, timeout_s, **options):
-            timeouts.append(timeout_s)
+            if not call.grants_leases:  # such a call is split into several requests
+                timeouts.append(timeout_s)
             return run_unary(connections, call, timeout_s, **options)
 
         monkeypatch.setattr(ConnectionManager, "run_unary", record)
@@ -64,29 +65,34 @@ async def test_each_request_gets_only_the_remaining_time(client, monkeypatch):
 # With less time left than the first backoff, a call fails without suspending. Repeating it must let the loop run.
 @pytest.mark.slow
 @pytest.mark.parametrize("wait_s", [1, BACKOFF_INITIAL_S * 0.9])
-async def test_acquire_gives_up_at_any_step(client, monkeypatch, wait_s):
+@pytest.mark.parametrize(("pipelined", "until_seen"), [(False, 3), (True, 2)])
+async def test_acquire_gives_up_at_any_step(client, monkeypatch, wait_s, pipelined, until_seen):
     async with client:
         await client.lock("job", ttl=FOREVER_S).acquire()
         # The waiter makes five requests: it obtains a lease, joins the lock's queue, reads its place in the queue,
-        # watches the key ahead of its own, and revokes the lease.
-        for requests in range(5):
-            async with AsyncClient(client.endpoints, timeout=5) as waiter, asyncio.timeout(7):
+        # watches the key ahead of its own, and revokes the lease. A session stream carries all of the writes.
+        for requests in range(until_seen + 2):
+            async with AsyncClient(client.endpoints, timeout=5, pipelined=pipelined) as waiter, asyncio.timeout(7):
                 lock = waiter.lock("job", ttl=FOREVER_S)
                 with monkeypatch.context() as patch:
                     begin_outage(patch, after_requests=requests)
                     (outcome,) = await asyncio.gather(lock.acquire(timeout=wait_s), return_exceptions=True)
                 # Once the waiter has seen the holder, an outage no longer matters. Before that, it is reported.
-                assert isinstance(outcome, Unavailable) if requests < 3 else outcome is False, (requests, outcome)
+                assert isinstance(outcome, Unavailable) if requests < until_seen else outcome is False, (
+                    requests,
+                    outcome,
+                )
                 assert not lock.locked()
 
 
-async def test_lock_released_during_an_outage_is_freed_afterwards(client, monkeypatch):
-    async with client, AsyncClient(client.endpoints) as holder:
+@pytest.mark.parametrize("pipelined", [False, True])
+async def test_lock_released_during_an_outage_is_freed_afterwards(client, virtual_cluster, pipelined):
+    async with client, AsyncClient(client.endpoints, pipelined=pipelined) as holder:
         lock = holder.lock("job", ttl=FOREVER_S)
         assert await lock.acquire(timeout=WAIT_S)
-        with monkeypatch.context() as patch:
-            begin_outage(patch, after_requests=0)
-            await lock.release()
+        await virtual_cluster.kill(1)
+        await lock.release()
+        await virtual_cluster.restart(1)
         assert await client.lock("job", ttl=FOREVER_S).acquire(timeout=WAIT_S)
 
 

@@ -14,6 +14,7 @@ from kvstore.replica.leases import LeaseManager, Renewals
 from kvstore.replica.stopwatch import Stopwatch
 from kvstore.state import counters, leases
 from kvstore.state.apply import Executor
+from kvstore.state.draft import Draft
 from kvstore.state.leases import LeaseClock, LeaseTable
 from kvstore.state.mvcc.key_index import KeyIndex
 from tests.mutants.mutant import Edit, Mutant
@@ -22,6 +23,17 @@ _TESTS: Final = "tests/replica/test_leases.py"
 _DOWNTIME: Final = "tests/sim/test_downtime.py"
 
 MUTANTS: Final = (
+    # Grants in a transaction
+    Mutant(
+        "attaches a key to a lease that its transaction has only planned",
+        Edit(Draft.execute, "while self.leases:", "while False:"),
+        test="tests/sim/test_leases_and_locks.py::test_lease_that_a_transaction_grants_expires_with_its_key",
+    ),
+    Mutant(
+        "lets a transaction grant one lease twice",
+        Edit(Draft.grant, "request.ID in self.leases", "False"),
+        test="tests/state/test_leases.py::test_rejected_transaction_grants_no_lease",
+    ),
     # The lease clock
     Mutant(
         "counts the time of two rival leaders towards leases",

@@ -10,6 +10,7 @@ from kvstore.sim.engine.network import LinkFault
 from kvstore.sim.linearizability.history import Unknown
 from kvstore.sim.linearizability.model import Put, Range
 from tests.sim.helpers import any_follower, call, read, send, start_world, wait, wait_for_election
+from tests.state.helpers import grant, put, txn
 
 LEASE_TTL_S = 2
 SHORT_LEASE, LONG_LEASE = 7, 8  # lease ids; the short one has `LEASE_TTL_S`
@@ -40,6 +41,16 @@ def test_expiry_deletes_all_keys_in_one_revision() -> None:
     assert all(machine.store.revision == revision + 1 for machine in world.machines.values())
     assert read(world, leader, b"a") is read(world, leader, b"b") is None
     world.check_histories()  # checks what the clients observed, including linearizability
+
+
+def test_lease_that_a_transaction_grants_expires_with_its_key() -> None:
+    world = start_world()
+    leader = wait_for_election(world)
+    call(world, leader, txn(success=[grant(SHORT_LEASE, LEASE_TTL_S), put(b"a", b"1", lease=SHORT_LEASE)]))
+    assert read(world, leader, b"a") == b"1"
+    assert wait_for_expiry(world) > LEASE_TTL_S
+    assert read(world, leader, b"a") is None
+    world.check_histories()
 
 
 def test_fast_leader_clock_does_not_expire_lease_early() -> None:

@@ -7,9 +7,9 @@ written as (round, acceptor id). `to_model_format` converts a rejection to (stat
 
 import pytest
 from kvproto.command_pb2 import CommandBatch, OpenRetrySession, UpdateLeases
-from kvproto.etcd.rpc_pb2 import LeaseGrantResponse, LeaseRevokeResponse, ResponseHeader
+from kvproto.etcd.rpc_pb2 import NOSPACE, AlarmRequest, LeaseGrantResponse, LeaseRevokeResponse, ResponseHeader
 
-from kvstore.state import Lease, LeasesExpired
+from kvstore.state import Lease, LeasesExpired, Rejection
 from tests.state.helpers import (
     apply_batches,
     batch,
@@ -195,3 +195,18 @@ def test_clock_ignores_intervals_that_may_overlap_another_leader(store):
     tick(store, 4, ballot=(2, 2), decided_end=3)
     tick(store, 8, ballot=(3, 1))  # a new leader that had seen all earlier batches
     assert store.leases.clock.now_ms == 1 + 2 + 4 + 8
+
+
+def test_transaction_grants_only_the_leases_of_the_branch_that_runs(store):
+    response = run(store, txn(success=[grant(7, 1), txn(success=[put(b"a", lease=7)]), grant(8)], failure=[grant(9)]))
+    assert response.responses[0].response_lease_grant == LeaseGrantResponse(ID=7, TTL=2)
+    assert (store.leases.all(), lease_keys(store, 7)) == ([Lease(7, 2), Lease(8, 60)], [b"a"])
+
+
+def test_rejected_transaction_grants_no_lease(store):
+    run(store, grant(1))
+    for invalid in (grant(0), grant(1), grant(7), grant(8, 2**62), put(b"b", lease=9), get(b"a", revision=99)):
+        assert isinstance(run(store, txn(success=[grant(7), put(b"a", lease=7), invalid, grant(9)])), Rejection)
+        assert (store.revision, store.leases.all()) == (1, [Lease(1, 60)])
+    run(store, AlarmRequest(action=AlarmRequest.ACTIVATE, alarm=NOSPACE))
+    assert "space exceeded" in run(store, txn(success=[grant(7)])).message

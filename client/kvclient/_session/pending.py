@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from kvproto.command_pb2 import Entry, Increment
-from kvproto.etcd.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
+from kvproto.etcd.rpc_pb2 import DeleteRangeRequest, LeaseRevokeRequest, PutRequest, RangeRequest, TxnRequest
 from kvproto.session_pb2 import ClientBatch, Read, ReadResponse, WriteResponse
 
 from kvclient import _calls, errors
@@ -43,6 +43,7 @@ _FIELDS: Final = {
     DeleteRangeRequest: "delete_range",
     TxnRequest: "txn",
     Increment: "increment",
+    LeaseRevokeRequest: "lease_revoke",
 }
 _PLAIN_FIELDS: Final = {Kind.PUT: "put", Kind.GET: "range"}
 
@@ -124,7 +125,7 @@ class PendingCall:
 
     @classmethod
     def from_call(cls, call: Call[Any], *, deadline: float = math.inf, future: Any = None) -> "PendingCall":
-        """Wrap a Range, Put, DeleteRange or Txn call."""
+        """Wrap a call whose type of request the stream carries."""
         kind = Kind.READ if call.is_read else Kind.WRITE
         size_bytes = call.request.ByteSize()
         return cls(kind, b"", b"", call, call.parse, size_bytes=size_bytes, deadline=deadline, future=future)

@@ -10,7 +10,7 @@ from typing import Final
 
 from google.protobuf.message import Message
 from kvproto.command_pb2 import IncrementResponse
-from kvproto.etcd.rpc_pb2 import DeleteRangeResponse, PutResponse, TxnResponse
+from kvproto.etcd.rpc_pb2 import DeleteRangeResponse, LeaseRevokeResponse, PutResponse, TxnResponse
 from kvproto.session_pb2 import Error, ReadResponse, ServerBatch
 
 from kvstore.callers import Account, Holding
@@ -135,6 +135,8 @@ class ResponseBuffer:
                 response.txn.CopyFrom(result)
             case IncrementResponse():
                 response.increment.CopyFrom(result)
+            case LeaseRevokeResponse():
+                response.lease_revoke.CopyFrom(result)
             case Rejection():
                 self._fill_error(response.error, result)
             case _:

@@ -37,7 +37,7 @@ PUT_BATCH_MAX: Final = 512
 _WRITE_BYTES: Final = 1024  # approximate memory of a pending entry without its keys and values
 _READING_COMMANDS: Final = ("txn", "delete_range", "put")
 _SUBMIT_UNITS: Final = 128  # a large batch enters the write window in parts of this size
-_COMMANDS: Final = ("put", "put_batch", "delete_range", "txn", "increment")
+_COMMANDS: Final = ("put", "put_batch", "delete_range", "txn", "increment", "lease_revoke")
 _SEQUENCE_LIMIT: Final = 2**63
 
 

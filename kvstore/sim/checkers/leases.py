@@ -6,11 +6,11 @@ from typing import Final, NamedTuple
 
 from kvproto.command_pb2 import Entry, Origin
 from kvproto.etcd.lock_pb2 import LockResponse
-from kvproto.etcd.rpc_pb2 import LeaseGrantResponse, LeaseRevokeResponse
+from kvproto.etcd.rpc_pb2 import LeaseGrantResponse, LeaseRevokeResponse, TxnResponse
 
 from kvstore.paxos.types import Payload, Value
 from kvstore.sim.checkers.invariants import InvariantTracker
-from kvstore.sim.engine.events import LOCK_NAME
+from kvstore.sim.engine.events import LOCK_NAME, grant_in
 from kvstore.sim.linearizability.model import KeyValue, Model, prefix_end
 from kvstore.state.results import CommandResult, LeasesExpired
 
@@ -89,6 +89,8 @@ class LeaseChecker:
     def on_apply(self, entry: Entry, result: CommandResult) -> None:
         """Record the first application of an entry."""
         match result:
+            case TxnResponse() if grant_in(entry).ID:
+                self.on_apply(entry, result.responses[0].response_lease_grant)
             case LeaseGrantResponse():
                 self._leases[result.ID] = _Lease(result.TTL, self._served_s)
                 self.active[result.ID] = None

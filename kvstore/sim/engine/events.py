@@ -19,6 +19,7 @@ from kvproto.etcd.rpc_pb2 import (
     LeaseRevokeRequest,
     RangeRequest,
     RangeResponse,
+    TxnRequest,
 )
 
 from kvstore.configuration.changes import Change, ChangeOutcome
@@ -51,6 +52,11 @@ Reply = Result | RangeResponse | LeaseKeepAliveResponse | LockResponse | UnlockR
 """`Failed` means that the request will never take effect; `Unknown` that it may have, or still may."""
 
 
+def grant_in(entry: Entry) -> LeaseGrantRequest:
+    """Return the grant that an entry is or starts with. Its id is 0 if there is none."""
+    return entry.txn.success[0].request_lease_grant if entry.txn.success else entry.lease_grant
+
+
 @dataclass(frozen=True, slots=True)
 class Attempt:
     """A request that a client sends to one node, without retries.
@@ -60,7 +66,7 @@ class Attempt:
     """
 
     node: MachineId
-    action: Action | LeaseOrLockRequest | OpenRetrySession
+    action: Action | LeaseOrLockRequest | OpenRetrySession | TxnRequest
     timeout_s: float
     session: int = 0
     sequence: int = 0

@@ -7,7 +7,7 @@ from typing import Any, TypeVar, assert_never, cast
 
 from kvproto.command_pb2 import Entry
 from kvproto.etcd.lock_pb2 import LockRequest, UnlockRequest
-from kvproto.etcd.rpc_pb2 import LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, RangeRequest
+from kvproto.etcd.rpc_pb2 import LeaseKeepAliveRequest, LeaseKeepAliveResponse, RangeRequest
 from kvproto.status import Code
 
 from kvstore.api.backend import Backend, HeaderFields, NodeLimits
@@ -21,7 +21,7 @@ from kvstore.replica.replica import Replica
 from kvstore.replica.steps import ClientResponse
 from kvstore.requests import ClientRequests
 from kvstore.sim.checkers.state import StateChecker
-from kvstore.sim.engine.events import Call, MachineId, Reply
+from kvstore.sim.engine.events import Call, MachineId, Reply, grant_in
 from kvstore.sim.engine.scheduler import SimulatedEventLoop
 from kvstore.sim.linearizability.history import Failed, Unknown
 from kvstore.state.errors import RequestRejected
@@ -45,14 +45,14 @@ class CheckedRequests(ClientRequests):
     async def write_all(self, entries: Sequence[Entry]) -> Sequence[Result]:
         """Replicate one entry. Simulated clients and the lock service send no more at a time."""
         (entry,), check_id = entries, object()
-        if entry.HasField("lease_grant"):
-            self._checker.leases.on_request(check_id, entry.lease_grant.ID)
+        if lease_id := grant_in(entry).ID:
+            self._checker.leases.on_request(check_id, lease_id)
         try:
             (result,) = await super().write_all(entries)
         except (NotProposed, NoLeader):
             self._checker.on_write_cancelled(self._machine_id, entry)
             raise
-        if isinstance(result, LeaseGrantResponse):
+        if lease_id and not isinstance(result, Rejection):
             self._checker.leases.on_granted_or_renewed(check_id)
         elif isinstance(result, Rejection) and result.outcome_unknown:
             self._checker.on_unknown_outcome(self._machine_id, entry)

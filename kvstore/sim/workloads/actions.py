@@ -26,7 +26,7 @@ from kvproto.etcd.rpc_pb2 import (
 from kvproto.etcd.rpc_pb2 import KeyValue as WireKeyValue
 
 from kvstore.paxos.types import Payload, Value
-from kvstore.sim.engine.events import LOCK_NAME, Reply
+from kvstore.sim.engine.events import LOCK_NAME, Reply, grant_in
 from kvstore.sim.linearizability.decided_log import Command, NoKeyChange
 from kvstore.sim.linearizability.model import (
     Action,
@@ -107,8 +107,8 @@ def commands_of(
     """Convert a decided value and its results to model commands.
 
     Node-owned sessions do not appear in client histories. The first occurrence of a write in such a session therefore
-    becomes a command without a session, and duplicates become `NoKeyChange`, which the model skips. Lease expiries,
-    revocations and the lock service's writes are marked as having no matching client operation.
+    becomes a command without a session, and duplicates become `NoKeyChange`, which the model skips. Lease grants,
+    expiries, revocations and the lock service's writes are marked as having no matching client operation.
 
     Returns:
         The commands in apply order. A no-op or a configuration gives one `NoKeyChange` command.
@@ -129,7 +129,8 @@ def commands_of(
             action = _action_of(entry)
             # Simulated clients all compete for one lock, whose keys the lock service writes under this prefix.
             is_lock_key = isinstance(action, Write) and action.key.startswith(LOCK_NAME + b"/")
-            commands.append(Command(action, from_client=not (is_lock_key or isinstance(action, EndLease))))
+            is_about_lease = isinstance(action, EndLease) or grant_in(entry).ID
+            commands.append(Command(action, from_client=not (is_lock_key or is_about_lease)))
     return tuple(commands)
 
 
@@ -139,8 +140,8 @@ def _action_of(entry: Entry) -> Action | EndLease | NoKeyChange:
             return Put(entry.put.key, entry.put.value, entry.put.lease)
         case "delete_range":
             return Delete(entry.delete_range.key, entry.delete_range.range_end)
-        case "txn" if not entry.txn.compare:  # The lock service's put, followed by a read.
-            put = entry.txn.success[0].request_put
+        case "txn" if not entry.txn.compare:  # The lock service's put, followed by a read; or a grant and a put.
+            (put,) = (operation.request_put for operation in entry.txn.success if operation.HasField("request_put"))
             return Put(put.key, put.value, put.lease)
         case "txn":
             return _compare_and_swap(entry.txn)
@@ -170,7 +171,7 @@ def _compare_and_swap(request: TxnRequest) -> CompareAndSwap:
 
 
 def _previous_key_values(response: TxnResponse) -> tuple[KeyValue, ...]:
-    (operation,) = response.responses
+    operation = response.responses[-1]
     match operation.WhichOneof("response"):
         case "response_put":
             put = operation.response_put

@@ -16,7 +16,7 @@ from typing import Final
 
 from kvproto.command_pb2 import Entry, OpenRetrySession
 from kvproto.etcd.lock_pb2 import LockRequest, UnlockRequest
-from kvproto.etcd.rpc_pb2 import LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, RangeRequest
+from kvproto.etcd.rpc_pb2 import LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, RangeRequest, TxnRequest
 
 from kvstore.sim.engine.events import Attempt, Call, ClientCalled, ClientReturned, MachineId, Reply, Trace
 from kvstore.sim.engine.scheduler import Scheduler
@@ -306,6 +306,8 @@ def _request(attempt: Attempt) -> Entry | RangeRequest | LeaseKeepAliveRequest |
             return Entry(lease_grant=grant)
         case LeaseRevokeRequest() as revoke:
             return Entry(lease_revoke=revoke)
+        case TxnRequest() as txn:
+            return Entry(txn=txn)
         case LeaseKeepAliveRequest() | LockRequest() | UnlockRequest() as request:
             return request
         case action:

@@ -19,6 +19,8 @@ from kvproto.etcd.rpc_pb2 import (
     LeaseKeepAliveRequest,
     LeaseKeepAliveResponse,
     LeaseRevokeRequest,
+    TxnRequest,
+    TxnResponse,
 )
 
 from kvstore.sim.checkers.leases import LockChecker
@@ -81,11 +83,13 @@ class LeaseHolder:
             if self._owner.stopping:
                 return
             request = LeaseGrantRequest(ID=self._first_lease_id + self._rng.randrange(_LEASE_IDS), TTL=LEASE_TTL_S)
+            put = {"key": b"ttl/%d" % request.ID, "lease": request.ID}
+            txn = TxnRequest(success=[{"request_lease_grant": request}, {"request_put": put}])  # as kvclient grants
             requested_at = self._owner.scheduler.now
-            reply = yield Attempt(self._any_node(self._owner), request, self._timeout_s)
-            if not isinstance(reply, LeaseGrantResponse):
+            reply = yield Attempt(self._any_node(self._owner), txn if request.ID % 2 else request, self._timeout_s)
+            if not isinstance(reply, LeaseGrantResponse | TxnResponse):
                 continue
-            self._lease, self._renewed_at = reply.ID, requested_at
+            self._lease, self._renewed_at = request.ID, requested_at
             for _ in range(self._rng.randint(1, 5)):
                 if self._lease:
                     yield from self._hold_lock() if self._rng.random() < 0.5 else self._put()

@@ -29,7 +29,7 @@ from itertools import count
 from math import inf
 from typing import Final, NamedTuple, Self
 
-from tests.search.driver import NODES, Cluster, Crash, Decision, Deliver, Event, Node, Read, ReadAnswer, Step, Sync
+from playground.driver import NODES, Cluster, Crash, Decision, Deliver, Event, Node, Read, ReadAnswer, Step, Sync
 from tests.search.invariants import Violation, find_violation
 from tests.search.scopes import Scope
 from tests.search.snapshots import Copy, RepeatedItem, Snapshot, Snapshots

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from kvstore.paxos import AcceptorId, Ballot, Slot, Value
-from tests.search.driver import NODES, Decision, Event, ReadAnswer, Vote
+from playground.driver import NODES, Decision, Event, ReadAnswer, Vote
 from tests.search.text import describe_value
 
 _MAJORITY: Final = len(NODES) // 2 + 1

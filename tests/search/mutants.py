@@ -6,9 +6,9 @@ from contextlib import contextmanager
 from typing import Final
 from unittest.mock import patch
 
+from playground.driver import Event, Node, Step
 from tests.mutants import consensus, durability, membership, round_trips
 from tests.mutants.mutant import Mutant
-from tests.search.driver import Event, Node, Step
 from tests.search.explorer import Counterexample, Explorer
 from tests.search.scopes import Scope
 

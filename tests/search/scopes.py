@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from kvstore.paxos import AcceptorId, AcceptRecord, CatchUp, Heartbeat, HeartbeatReply, Nack
-from tests.search.driver import NODES, Campaign, Crash, Deliver, HandOver, Node, Propose, Read, Step, Timeout
+from playground.driver import NODES, Campaign, Crash, Deliver, HandOver, Node, Propose, Read, Step, Timeout
 
 A, B, C = NODES
 BETWEEN_A_AND_B: Final = ((A, B), (B, A))

@@ -7,7 +7,7 @@ from functools import cache
 import pytest
 
 from kvstore.paxos import CatchUp, Heartbeat, HeartbeatReply
-from tests.search.driver import NODES, Campaign, Crash, Decision, Deliver, Event, Node, Propose, Step, Sync, Vote
+from playground.driver import NODES, Campaign, Crash, Decision, Deliver, Event, Node, Propose, Step, Sync, Vote
 from tests.search.explorer import Explorer
 from tests.search.scopes import BETWEEN_A_AND_B, SCOPES, A, B, C, Scope, crash_of, each
 from tests.search.snapshots import Copy, RepeatedItem, Snapshot, Snapshots

@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from tests.search.driver import NODES, Campaign, Cluster, Crash, Decision, Deliver, Propose, Read, Sync, Timeout
+from playground.driver import NODES, Campaign, Cluster, Crash, Decision, Deliver, Propose, Read, Sync, Timeout
 from tests.search.snapshots import Copy, RepeatedItem, Snapshots
 
 

@@ -4,7 +4,7 @@ from dataclasses import MISSING, fields, is_dataclass
 from typing import assert_never
 
 from kvstore.paxos import Ballot, Noop, Payload
-from tests.search.driver import (
+from playground.driver import (
     Campaign,
     Crash,
     Decision,

@@ -16,6 +16,11 @@ PYTHON ?=
 ARGS ?=
 # Parallel test processes. Some tests wait on timers and disks, so one more than the cores pays off.
 WORKERS ?= 3
+# Where `make playground` listens.
+PORT ?= 8000
+# The Python that runs the playground in a browser.
+PYODIDE_VERSION := 314.0.8
+PYODIDE := .tools/pyodide/pyodide-$(PYODIDE_VERSION).tgz
 
 PYTEST = $(BIN)/pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder
 # Prefer an older wheel to a newer source release, which might need a compiler. Most installed modules are never
@@ -72,7 +77,7 @@ setup-fuzz: setup ## Install the atheris fuzzer; needs clang on platforms withou
 	@$(call install,.[fuzz])
 
 .PHONY: setup-docs
-setup-docs: $(VENV)/.docs-set-up ## Install MkDocs, which `make docs` and the tests of the site need
+setup-docs: $(VENV)/.docs-set-up $(PYODIDE) ## Install MkDocs and Pyodide, for `make docs` and the tests of the site; needs npm
 
 .PHONY: tools
 tools: ## Install the programs that the slow tests run: etcd, Kubernetes, Helm, Prometheus and Chromium
@@ -150,6 +155,16 @@ docs: setup-docs ## Build the documentation into build/site; warnings are errors
 $(VENV)/.docs-set-up: $(STAMP)
 	@$(call install,.[docs])
 	@touch $@
+
+$(PYODIDE):
+	@command -v npm >/dev/null || { echo "the playground needs npm to fetch Pyodide; on Debian and Ubuntu: apt-get install npm" >&2; exit 1; }
+	@rm -rf $(@D) && mkdir -p $(@D)
+	cd $(@D) && npm pack --loglevel=error pyodide@$(PYODIDE_VERSION) && tar -xzf $(@F) --strip-components=1
+
+.PHONY: playground
+playground: docs ## Build the documentation and serve its Paxos playground; PORT=8000
+	@echo "Open http://127.0.0.1:$(PORT)/playground/ in a browser. Ctrl-C stops the server."
+	@$(BIN)/python -m http.server --bind 127.0.0.1 --directory build/site $(PORT) >/dev/null
 
 .PHONY: dist
 dist: setup ## Build the wheels and source archives of the server and of the client into dist/

@@ -1,4 +1,4 @@
-"""Three `Paxos` nodes with their disks and a network, moved one step at a time by the caller.
+"""`Paxos` nodes with their disks and a network, moved one step at a time by the caller.
 
 Nothing happens by itself. A clock moves only in a `Timeout`, a write is durable only after a `Sync`, and a message
 arrives only in a `Deliver`. This module needs nothing but `kvstore.paxos` and the standard library.
@@ -34,7 +34,6 @@ from kvstore.paxos import (
 )
 
 NODES: Final = (AcceptorId(1), AcceptorId(2), AcceptorId(3))
-_CONFIGURATION: Final = Configuration(epoch=1, voters=NODES)
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,10 +70,10 @@ class Sync:
 
 @dataclass(frozen=True, slots=True)
 class Crash:
-    """The node loses its memory and pending writes, and restarts. Its state machine keeps `applied_end` slots."""
+    """The node restarts without its memory and pending writes. Its state machine keeps `applied_end` slots, or all."""
 
     node: AcceptorId
-    applied_end: int
+    applied_end: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,7 +115,16 @@ class Read:
     leader: AcceptorId
 
 
-Step = Deliver | Sync | Crash | Timeout | Campaign | HandOver | Propose | Read
+@dataclass(frozen=True, slots=True)
+class Reconfigure:
+    """A leader proposes new members. From then on, a `Crash` must keep all applied slots."""
+
+    node: AcceptorId
+    voters: tuple[AcceptorId, ...]
+    learners: tuple[AcceptorId, ...]
+
+
+Step = Deliver | Sync | Crash | Timeout | Campaign | HandOver | Propose | Read | Reconfigure
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,13 +176,27 @@ class Node:
         applied_end: The first slot that the state machine has not applied.
     """
 
-    def __init__(self, node_id: AcceptorId, **settings: Any) -> None:
-        """Start a node with an empty disk. `settings` are fields of `PaxosConfig`."""
+    _now: float
+
+    def __init__(
+        self,
+        node_id: AcceptorId,
+        *,
+        voters: tuple[AcceptorId, ...] = NODES,
+        syncs_at_once: bool = False,
+        **settings: Any,
+    ) -> None:
+        """Start a node with an empty disk. `settings` are fields of `PaxosConfig`.
+
+        With `syncs_at_once`, each step includes the `Sync` of whatever it writes.
+        """
         self.id = node_id
+        self._syncs_at_once = syncs_at_once
         # Without a delay, a leader announces its decisions although its clock stands still.
-        self._config = PaxosConfig(acceptor_id=node_id, **{"announce_delay_s": 0.0} | settings)
+        settings.setdefault("announce_delay_s", 0.0)
+        self._config = PaxosConfig(acceptor_id=node_id, **settings)
         self.log: list[Record] = []
-        self._start(applied_end=0)
+        self._start((EffectiveConfiguration(Slot(0), Configuration(epoch=1, voters=voters)),), applied_end=0)
 
     def can_take(self, step: Step) -> bool:
         """Return whether this node's state allows `step`."""
@@ -184,7 +206,7 @@ class Node:
             case Sync():
                 return bool(self.pending_writes)
             case Crash():
-                return self._recovered_end <= step.applied_end <= self.applied_end
+                return step.applied_end is None or self._recovered_end <= step.applied_end <= self.applied_end
             case Timeout():
                 return self.paxos.next_deadline() < float("inf")
             case Campaign():
@@ -195,6 +217,8 @@ class Node:
                 return self.paxos.status().proposal_capacity > 0
             case Read():
                 return step.leader != self.id or self._is_leader
+            case Reconfigure():
+                return self.paxos.may_reconfigure
             case _:
                 assert_never(step)
 
@@ -209,6 +233,7 @@ class Node:
                     read_id = self.paxos.confirm_leadership(self._now, Asker(step.sender, request.promised))
                     self._required_indexes[read_id] = request.required_index
             case Deliver():
+                assert not isinstance(step.message, ReadRequest)
                 self.paxos.receive(step.sender, step.message, self._now)
             case Sync():
                 write = self.pending_writes.pop(0)
@@ -218,7 +243,8 @@ class Node:
                 ]
                 self.paxos.on_persisted(write.write_id, self._now)
             case Crash():
-                self._start(applied_end=step.applied_end)
+                applied_end = self.applied_end if step.applied_end is None else step.applied_end
+                self._start(self.paxos.configurations(), applied_end=applied_end)
             case Timeout():
                 self._now = max(self._now, self.paxos.next_deadline())
                 self.paxos.tick(self._now)
@@ -234,26 +260,32 @@ class Node:
                 self._required_indexes[self.paxos.confirm_leadership(self._now)] = decided_end
             case Read():
                 events.append(Deliver(step.leader, self.id, ReadRequest(self.paxos.latest_promise, decided_end)))
+            case Reconfigure():
+                epoch = self.paxos.status().configuration_epoch + 1
+                configuration = Configuration(epoch, step.voters, step.learners)
+                self._proposals[self.paxos.propose(configuration, self._now)] = configuration
             case _:
                 assert_never(step)
-        return events + self._carry_out_effects()
+        self.paxos.pad_with_noops(self._now)
+        events += self._carry_out_effects()
+        if self._syncs_at_once and self.pending_writes:
+            events += self.take(Sync(self.id), decided_end=decided_end)
+        return events
 
     @property
     def _is_leader(self) -> bool:
         return self.paxos.status().role is Role.LEADER
 
-    def _start(self, *, applied_end: int) -> None:
+    def _start(self, configurations: tuple[EffectiveConfiguration, ...], *, applied_end: int) -> None:
         self._now = 0.0
-        self.applied_end = self._recovered_end = applied_end
+        self.applied_end: int = applied_end
+        self._recovered_end: int = applied_end
         self.pending_writes: list[LogWrite] = []
         self._proposals: dict[ProposalId, Value] = {}
         self._required_indexes: dict[ReadId, int] = {}
         self._read_requests: list[Deliver] = []
-        self.paxos = Paxos(self._config, self._read_log(), rng=_NO_JITTER, now=self._now)
-
-    def _read_log(self) -> RecoveredState:
-        configurations = (EffectiveConfiguration(Slot(0), _CONFIGURATION),)
-        return RecoveredState.from_records(self.log, configurations=configurations, decided_end=self.applied_end)
+        recovered = RecoveredState.from_records(self.log, configurations=configurations, decided_end=applied_end)
+        self.paxos: Paxos = Paxos(self._config, recovered, rng=_NO_JITTER, now=self._now)
 
     def _carry_out_effects(self) -> list[Event]:
         effects = self.paxos.take_effects()
@@ -274,7 +306,7 @@ class Node:
         return events
 
     def _read_decided(self, read: LogRead) -> Decided:
-        stored, entries = self._read_log().accepted, []
+        stored, entries = RecoveredState.from_records(self.log, configurations=()).accepted, []
         for slot in map(Slot, range(read.start, read.end)):
             if slot not in stored:
                 break

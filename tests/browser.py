@@ -1,8 +1,12 @@
 """Drives the system's Chromium with Playwright."""
 
 import shutil
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
 
 from playwright.sync_api import Browser, Page, expect, sync_playwright
 
@@ -30,3 +34,14 @@ def page_failing_on_errors(browser: Browser, **options) -> Iterator[Page]:
         page.on("console", lambda message: "Content Security Policy" in message.text and errors.append(message.text))
         yield page
     assert not errors
+
+
+@contextmanager
+def serving(directory: Path) -> Iterator[str]:
+    """Serve the files in `directory`, and yield its URL."""
+    with ThreadingHTTPServer(("127.0.0.1", 0), partial(SimpleHTTPRequestHandler, directory=directory)) as server:
+        threading.Thread(target=server.serve_forever).start()
+        try:
+            yield f"http://127.0.0.1:{server.server_port}/"
+        finally:
+            server.shutdown()

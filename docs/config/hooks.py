@@ -1,44 +1,39 @@
-"""MkDocs hooks that complete the command reference and embed the simulator's step-through diagrams."""
+"""MkDocs hooks that complete the command reference and add the playground."""
 
 import inspect
 import re
+import sys
 from importlib import import_module
+from pathlib import Path
 
 import click
 from mkdocs.config.defaults import MkDocsConfig
 from mkdocs.structure.files import File, Files
-from mkdocs.structure.pages import Page
 
-from kvstore.sim.cli.cluster import ScriptedCluster
-from kvstore.sim.cli.run import run_script
-from kvstore.sim.cli.scenarios import SCENARIOS
-from kvstore.sim.diagrams.svg import render_html
+sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # the playground is not an installed package
 
-# A Mermaid diagram after the marker is for readers of the Markdown. The site would need a network to draw it.
-_STEP_THROUGH = re.compile(r"<!-- step-through: (\S+) -->(?:\n```mermaid\n.*?```)?", re.DOTALL)
-_FRAME = (
-    r'<iframe src="diagrams/\1.html" title="The \1 scenario, step by step" loading="lazy" '
-    r'style="width: 100%; height: 680px; border: 1px solid #d1d5db"></iframe>'
-    r'<p><a href="diagrams/\1.html">Open this diagram on its own page</a></p>'
-)
+from playground.bundle import site_files
+from playground.lessons import CHALLENGES
 
 
 def on_files(files: Files, config: MkDocsConfig) -> None:
-    """Run each scenario, and add its diagram to the site."""
-    for name, scenario in SCENARIOS.items():
-        cluster = ScriptedCluster(scenario.seed, scenario.config)
-        run_script(cluster, scenario.script)
-        page = render_html(cluster.recording, f"kv-sim --scenario {name}")
-        files.append(File.generated(config, f"diagrams/{name}.html", content=page))
+    """Add the playground to the site."""
+    for path, content in site_files().items():
+        files.append(File.generated(config, f"playground/{path}", content=content))
 
 
-def on_page_markdown(markdown: str, page: Page, **_context: object) -> str:
-    """Embed a page's diagrams, and convert the help of its commands before mkdocs-click reads it."""
+def on_page_markdown(markdown: str, **_context: object) -> str:
+    """Add a page's links to the playground, and convert the help of its commands before mkdocs-click reads it."""
     for module, name in re.findall(r":module: (\S+)\s+:command: (\S+)", markdown):
         _convert_help(getattr(import_module(module), name))
-    if _STEP_THROUGH.search(markdown):
-        page.meta["hide"] = ["navigation", "toc"]  # the diagrams need the width
-    return _STEP_THROUGH.sub(_FRAME, markdown)
+    # The Markdown has comments in their place, because the links would lead nowhere outside the built site.
+    challenges = " ".join(_button(challenge.title, rule) for rule, challenge in CHALLENGES.items())
+    markdown = markdown.replace("<!-- playground challenges -->", challenges)
+    return re.sub(r"<!-- playground: (\S+) -->", lambda match: _button("Open in the playground", match[1]), markdown)
+
+
+def _button(text: str, lesson: str) -> str:
+    return f'<a class="md-button" href="playground/index.html#lesson={lesson}">{text}</a>'
 
 
 def _convert_help(command: click.Command) -> None:

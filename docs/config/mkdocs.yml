@@ -115,3 +115,4 @@ nav:
       - internals/dependencies.md
       - internals/testing.md
   - Learn Paxos: learn-paxos.md
+  - Playground: playground/index.html

@@ -25,7 +25,7 @@ COMMANDS = {
     "kvstore-etcd": etcd.command,
 }
 MAKE_TARGETS = set(re.findall(r"^([\w-]+):", (ROOT / "Makefile").read_text(encoding="utf-8"), re.MULTILINE))
-SOURCE_PATH = r"(?:\.ci|benchmarks|client|deploy|docs|examples|kvstore|protos|tests)/[\w./-]+"
+SOURCE_PATH = r"(?:\.ci|benchmarks|client|deploy|docs|examples|kvstore|playground|protos|tests)/[\w./-]+"
 
 each_page = pytest.mark.parametrize("page", PAGES, ids=str)
 

@@ -3,18 +3,16 @@
 import re
 import subprocess
 import sys
-import threading
-from functools import partial
-from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 from playwright.sync_api import expect
 
 from kvstore.sim.cli.scenarios import SCENARIOS
-from tests.browser import chromium, page_failing_on_errors
+from tests.browser import chromium, page_failing_on_errors, serving
 from tests.docs.pages import ROOT
+from tests.playground.site import needs_pyodide, wait_until_started
 
-pytestmark = [pytest.mark.slow, pytest.mark.needs("chromium")]
+pytestmark = [pytest.mark.slow, pytest.mark.needs("chromium"), needs_pyodide]
 
 
 @pytest.fixture(scope="module")
@@ -28,10 +26,8 @@ def site(tmp_path_factory):
 
 @pytest.fixture
 def url(site):
-    with ThreadingHTTPServer(("127.0.0.1", 0), partial(SimpleHTTPRequestHandler, directory=site)) as server:
-        threading.Thread(target=server.serve_forever).start()
-        yield f"http://127.0.0.1:{server.server_port}/"
-        server.shutdown()
+    with serving(site) as url:
+        yield url
 
 
 def test_no_page_refers_to_a_remote_resource_or_shows_diagram_source(site):
@@ -42,7 +38,7 @@ def test_no_page_refers_to_a_remote_resource_or_shows_diagram_source(site):
         )
 
 
-def test_diagrams_and_search_work_offline(url):
+def test_playground_diagrams_and_search_work_offline(url):
     failed = []
     with chromium() as browser, page_failing_on_errors(browser) as page:
         page.route(
@@ -50,13 +46,13 @@ def test_diagrams_and_search_work_offline(url):
         )
         page.on("response", lambda response: response.ok or failed.append(response.url))
         page.goto(f"{url}learn-paxos.html")
-        expect(page.locator("iframe")).to_have_count(len(SCENARIOS))
-        page.locator("iframe").first.scroll_into_view_if_needed()
-        diagram = page.locator("iframe").first.content_frame
-        diagram.get_by_role("button", name="Next").click()
-        expect(diagram.locator("#event")).to_contain_text("Step 1 of")
-        diagram.locator("#step").press("End")
-        expect(diagram.locator(".log").nth(1)).to_contain_text("put x=blue")
+        expect(page.locator(".md-tabs a", has_text="Playground")).to_have_attribute("href", "playground/index.html")
+        links = page.get_by_role("link", name="Open in the playground")
+        expect(links).to_have_count(len(SCENARIOS))
+        links.first.click()
+        wait_until_started(page)
+        page.get_by_role("slider").press("End")
+        expect(page.locator("#node-1 .decided")).to_contain_text("blue")
 
         for name in ("architecture", "protocol"):
             page.goto(f"{url}internals/{name}.html")

@@ -1,5 +1,6 @@
 """The command line of the search."""
 
+import json
 import sys
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
@@ -9,6 +10,9 @@ import click
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 
+from playground.lessons import SOLUTIONS_PATH
+from playground.rules import Rule
+from tests.search.challenges import solve
 from tests.search.explorer import Explorer, Result
 from tests.search.mutants import OUT_OF_REACH, safety_mutants, search_with
 from tests.search.scopes import COMPLETE_SCOPES, SCOPES, Scope
@@ -62,6 +66,16 @@ def mutants(words: tuple[str, ...], *, jobs: int | None, verbose: bool) -> None:
             caught += is_caught
             print(f"{'caught  ' if is_caught else 'survives'}  {description}: {text}", flush=True)
     click.echo(f"{caught} of {len(selected)} caught")
+
+
+@main.command()
+def challenges() -> None:
+    """Find a shortest solution of each challenge in the playground, and store them for its "Show me" button."""
+    solutions = {}
+    for rule in Rule:
+        solutions[rule] = solve(rule)
+        click.echo(f"{rule}: {' '.join(solutions[rule])}")
+    SOLUTIONS_PATH.write_text(json.dumps(solutions, indent=2) + "\n")
 
 
 def _try_mutant(description: str, *, verbose: bool) -> tuple[bool, str]:

@@ -190,6 +190,11 @@ class Explorer:
             lengths.setdefault(state.facts & self._checked, length)
         return {frozenset(self._members(facts)): length for facts, length in lengths.items()}
 
+    def shortest_run_to(self, goal: Callable[[Iterator[Event | Violation]], bool]) -> tuple[Step, ...] | None:
+        """Return a shortest run whose votes and decisions satisfy `goal`, whatever invariants fail on the way."""
+        states = (state for _, state in self._states() if goal(self._members(state.facts & self._checked)))
+        return next(map(self._steps_to, states), None)
+
     def _check_time(self) -> None:
         if time.process_time() >= self._stop_at:
             raise _OutOfTime

@@ -30,7 +30,7 @@ class Scope:
         blocks_on_writes: Whether a node with a pending write can only sync or crash.
         rewrites_max: How many votes a node may write that it has written before. An acceptor logs each copy of an
             Accept for a value that it knows to be chosen, so without a bound its log could grow for ever.
-        settings: Fields of `PaxosConfig`.
+        settings: Keyword arguments of `Node`.
     """
 
     name: str

@@ -14,6 +14,7 @@ from playground.driver import (
     Propose,
     Read,
     ReadAnswer,
+    Reconfigure,
     Step,
     Sync,
     Timeout,
@@ -45,7 +46,9 @@ def describe_step(step: Step) -> str:
         case Sync():
             action = "syncs its log"
         case Crash():
-            action = f"crashes, and restarts with {step.applied_end} slots applied"
+            action = (
+                f"crashes, and restarts with {'all' if step.applied_end is None else step.applied_end} slots applied"
+            )
         case Timeout():
             action = "reaches its next timer"
         case Campaign():
@@ -56,6 +59,8 @@ def describe_step(step: Step) -> str:
             action = f"proposes {step.data.decode()!r}" + "".join(f" for node {node}" for node in step.awaited_by)
         case Read():
             action = "gets a read" + (f", and asks node {step.leader}" if step.leader != step.node else "")
+        case Reconfigure():
+            action = f"proposes the voters {step.voters} and the learners {step.learners}"
         case _:
             assert_never(step)
     return f"node {step.node} {action}"

@@ -29,7 +29,7 @@ class _DefaultRunGroup(click.Group):
     epilog="""\b
 Examples:
   kv-sim                                    # trace ten writes on three nodes
-  kv-sim --scenario gap --diagram gap.html  # draw a tutorial scenario
+  kv-sim --scenario gap --diagram gap.svg   # draw a tutorial scenario
   kv-sim check --seeds 1000                 # search for invariant violations
   kv-sim connectivity                       # check every partial partition""",
 )

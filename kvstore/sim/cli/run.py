@@ -8,7 +8,6 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Final
 
 import click
 from rich.markup import escape
@@ -18,17 +17,9 @@ from kvstore.sim import INVARIANTS, FaultKind, InvariantViolation
 from kvstore.sim.cli import common
 from kvstore.sim.cli.cluster import ScriptedCluster, config_for_readable_traces
 from kvstore.sim.cli.scenarios import SCENARIOS, WriteRounds
-from kvstore.sim.diagrams.mermaid import render_mermaid
-from kvstore.sim.diagrams.recording import Recording
-from kvstore.sim.diagrams.svg import render_html, render_svg
+from kvstore.sim.diagrams.svg import render_svg
 from kvstore.sim.diagrams.text import TRACE_COLUMN_HEADINGS
 from kvstore.sim.engine.event_text import label
-
-_RENDERERS: Final[dict[str, Callable[[Recording, str], str]]] = {
-    ".mmd": lambda recording, _title: render_mermaid(recording),
-    ".svg": render_svg,
-    ".html": render_html,
-}
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,7 +110,7 @@ def _log_rows(cluster: ScriptedCluster) -> Iterator[LogRow]:
     epilog="""\b
 Examples:
   kv-sim --nodes 5 --rounds 3               # three writes on five nodes
-  kv-sim --proposers 2 --diagram duel.html  # draw two competing proposers
+  kv-sim --proposers 2 --diagram duel.svg   # draw two competing proposers
   kv-sim --faults crash,loss --seed 7 -q    # inject faults; summary only
   kv-sim --scenario adoption                # run a tutorial scenario"""
 )
@@ -140,7 +131,7 @@ Examples:
     "--diagram",
     type=click.Path(path_type=Path, dir_okay=False, writable=True),
     metavar="FILE",
-    help="Write a diagram to FILE. The extension selects the format: .mmd (Mermaid), .svg or .html.",
+    help="Draw the run as a space-time diagram in FILE, which must end in .svg.",
 )
 @click.option("-q", "--quiet", is_flag=True, help="Omit the message trace.")
 @common.output_option
@@ -166,8 +157,8 @@ def run(
     """
     if proposers > nodes:
         raise click.BadParameter(f"{proposers} proposers exceed the cluster size of {nodes}", param_hint="--proposers")
-    if diagram is not None and diagram.suffix not in _RENDERERS:
-        raise click.BadParameter(f"{diagram.name} must end in one of {', '.join(_RENDERERS)}", param_hint="--diagram")
+    if diagram is not None and diagram.suffix != ".svg":
+        raise click.BadParameter(f"{diagram.name} must end in .svg", param_hint="--diagram")
     if diagram is not None and not diagram.parent.is_dir():
         raise click.BadParameter(f"directory {diagram.parent} does not exist", param_hint="--diagram")
     config = config_for_readable_traces(nodes)
@@ -192,7 +183,7 @@ def run(
         click.echo()
 
     if diagram is not None:
-        diagram.write_text(_RENDERERS[diagram.suffix](cluster.recording, command), encoding="utf-8")
+        diagram.write_text(render_svg(cluster.recording, command), encoding="utf-8")
     if output == "json":
         fields = {"command": command, "ok": result.ok, "verdict": result.verdict, **asdict(result)}
         if quiet:

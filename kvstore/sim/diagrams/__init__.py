@@ -1,1 +1,1 @@
-"""Renders a simulation as a text trace, a Mermaid sequence diagram, or an SVG or HTML space-time diagram."""
+"""Renders a simulation as a text trace, or as a space-time diagram in SVG."""

@@ -18,7 +18,6 @@ from kvstore.paxos.effects import Role
 from kvstore.paxos.messages import Accept, Accepted, Decided, Heartbeat, Nack, Prepare, PreVoteReply, Promise, Transfer
 from kvstore.paxos.types import AcceptorId, Ballot, Configuration, Slot
 from kvstore.replica.messages import StateDigest
-from kvstore.sim.diagrams.acceptors import StateChange, state_changes
 from kvstore.sim.engine import events
 from kvstore.sim.engine.event_text import describe, format_slots, label
 from kvstore.sim.engine.events import AnyMessage, Event, MachineId
@@ -144,7 +143,6 @@ class TimelinePoint(NamedTuple):
     at: float
     item: Item
     is_end: bool
-    state_change_count: int  # the length of `Recording.state_changes` just after this point
 
 
 class Recording:
@@ -153,8 +151,6 @@ class Recording:
     Attributes:
         timeline: Delivered or dropped arrows, faults, and marks that no message caused, in time order.
         points: Every mark, and the starts and ends of arrows and faults, in the order in which they are drawn.
-        state_changes: All changes of acceptor state. The first `initial_state_change_count` of them precede
-            `started_at`.
         initial_roles: Marks for the nodes that were leader or candidate at `started_at`.
         sent_counts: Number of messages sent, by type.
         drop_counts: Number of messages dropped, by reason.
@@ -170,8 +166,6 @@ class Recording:
         self.faults: list[FaultSpan] = []
         self.timeline: list[Item] = []
         self.points: list[TimelinePoint] = []
-        self.state_changes: list[StateChange] = []
-        self.initial_state_change_count = 0
         self.now = 0.0
         self.started_at = 0.0
         self.initial_roles: list[Mark] = []
@@ -189,7 +183,6 @@ class Recording:
     def record(self, event: Event) -> None:
         """Add a simulator event to the recording."""
         self.now = event.at
-        self.state_changes += state_changes(event)
         match event:
             case events.MessageSent():
                 self._record_send(event.message_id, event)
@@ -245,7 +238,6 @@ class Recording:
         roles = {mark.node: mark for mark in self.marks if mark.ballot is not None}
         self.initial_roles = [mark for mark in roles.values() if mark.kind in (MarkKind.LEADER, MarkKind.CANDIDATE)]
         self.started_at = self.now
-        self.initial_state_change_count = len(self.state_changes)
         self.points.clear()
         self.arrows.clear()
         self.marks.clear()
@@ -254,7 +246,7 @@ class Recording:
         self._in_flight.clear()
 
     def _add_point(self, item: Item, *, is_end: bool = False) -> None:
-        self.points.append(TimelinePoint(self.now, item, is_end, len(self.state_changes)))
+        self.points.append(TimelinePoint(self.now, item, is_end))
 
     def _record_lifecycle(self, event: Event) -> None:
         match event:
@@ -382,7 +374,7 @@ class Recording:
             sent, role = self.points[index : index + 2]
             if sent.at != self.now or not isinstance(sent.item, Arrow) or sent.item.sender != str(event.node):
                 break
-            self.points[index : index + 2] = role, sent._replace(state_change_count=role.state_change_count)
+            self.points[index : index + 2] = role, sent
 
     def _find_cause(self, node: MachineId, predicate: Callable[[AnyMessage], bool]) -> Arrow | None:
         """Return the latest matching message delivered to `node` within `CAUSE_WINDOW_S`."""

@@ -1,17 +1,13 @@
-"""Renders a recorded simulation as a space-time diagram, either as an SVG file or as a self-contained HTML page.
+"""Renders a recorded simulation as a space-time diagram in SVG.
 
 Messages are arrows between lifelines, and dropped ones end in a cross. Bars show when a node is leader or candidate,
-and symbols show its state changes. The HTML page (`page.html`, `page.css` and `page.js`) adds message filters, and lets
-the reader step through the events with each acceptor's state beside them.
+and symbols show its state changes.
 
 A *mark* is a state change at one node, and an *idle* heartbeat is one that had no effect. A `Placement` positions one
 `point` of the timeline: a message, a mark, or the start or end of an injected fault. Coordinates are in pixels.
 """
 
-import json
 from html import escape
-from importlib.resources import files
-from string import Template
 from typing import Final
 
 from kvstore.sim.diagrams.layout import (
@@ -68,8 +64,6 @@ _LEGEND_SYMBOLS: Final = {
 }
 _HEADING_PX: Final = 26
 _TIMESTAMP_SPACING_PX: Final = 38
-# The top margin (`TOP_PX`) holds the participants' names. The HTML page cuts them off and shows them in its own header.
-_CROP_PX: Final = TOP_PX - 14
 _STYLE: Final = """
 text { font: 11px ui-monospace, Menlo, Consolas, "DejaVu Sans Mono", monospace; fill: currentColor; }
 svg { color: #1f2937; text-rendering: geometricPrecision; }
@@ -104,68 +98,6 @@ def render_svg(recording: Recording, title: str) -> str:
     )
 
 
-def render_html(recording: Recording, title: str) -> str:
-    """Return an interactive HTML page that loads no external resources."""
-    layout = Layout(recording)
-    used_kinds = dict.fromkeys(arrow.kind for arrow in recording.arrows)
-    kinds = "".join(
-        f'<label><input type="checkbox" checked value="k-{kind.name}"><i style="background:{color}"></i>'
-        f"{escape(kind.value)}</label>"
-        for kind, color in _COLORS.items()
-        if kind in used_kinds
-    )
-    symbols = "".join(
-        f'<span><svg width="18" height="18">{_draw_symbol(shape, 9, 9, color)}</svg>{escape(text)}</span>'
-        for text, (shape, color) in _LEGEND_SYMBOLS.items()
-    )
-    names = "".join(
-        f'<span style="left:{layout.x(name):.0f}px">{_format_name(name)}</span>' for name in layout.participants
-    )
-    width, height = layout.width, layout.height - _CROP_PX
-    diagram = (
-        f'<svg xmlns="http://www.w3.org/2000/svg" width="{width:.0f}" height="{height:.0f}" '
-        f'viewBox="0 {_CROP_PX} {width:.0f} {height:.0f}">\n<line id="cursor" x1="84" x2="{width:.0f}"/>\n'
-        f"{_draw_diagram(layout)}\n</svg>"
-    )
-    page, style, script = (
-        (files("kvstore.sim.diagrams") / f"page.{suffix}").read_text("utf-8") for suffix in ("html", "css", "js")
-    )
-    return Template(page).substitute(
-        title=escape(title),
-        style=_STYLE + style,
-        legend=kinds + symbols,
-        width=width,
-        participants=names,
-        diagram=diagram,
-        recording=_encode_steps(layout),
-        script=script,
-    )
-
-
-def _encode_steps(layout: Layout) -> str:
-    """Return the JSON that `page.js` reads, escaped so that no text can end its script element."""
-    recording = layout.recording
-    hint = "Press → and ← to step through the events, or click one in the diagram."
-    # For each step, "changes" is how many of `recording.state_changes` the page replays to get the acceptors' state.
-    steps = [{"y": 0, "text": hint, "changes": recording.initial_state_change_count}]
-    steps += [{"y": round(p.y), "text": _describe(p), "changes": p.point.state_change_count} for p in layout.placements]
-    return json.dumps({"nodes": recording.nodes, "steps": steps, "changes": recording.state_changes}).replace(
-        "<", "\\u003c"
-    )
-
-
-def _describe(placement: Placement) -> str:
-    item = placement.point.item
-    if isinstance(item, Arrow):
-        drop_note = f" (dropped: {item.drop_reason})" if item.drop_reason else ""
-        text = f"{_format_name(item.sender)} → {_format_name(item.to)}{drop_note}\n{item.text}"
-    elif isinstance(item, Mark) and item.node:
-        text = f"node {item.node} {item.text}"
-    else:
-        text = " ".join(placement.label.lines)
-    return f"{placement.point.at * 1000:.3f} ms: {text}"
-
-
 def _draw_diagram(layout: Layout) -> str:
     """Return the diagram's elements. Labels come last so that lines do not cover them."""
     recording = layout.recording
@@ -183,11 +115,8 @@ def _draw_diagram(layout: Layout) -> str:
         for y, seconds in layout.compressed_idle_periods
     ]
     parts += [_draw_idle_heartbeat(layout, arrow) for arrow in recording.arrows if arrow.is_idle_heartbeat]
-    steps = list(enumerate(layout.placements, start=1))
-    for step, placement in steps:
-        if isinstance(arrow := placement.point.item, Arrow):
-            parts.append(f'<g data-step="{step}">{_draw_arrow(layout, arrow, placement)}</g>')
-    parts += [f'<g data-step="{step}">{_draw_annotation(layout, placement)}</g>' for step, placement in steps]
+    parts += [_draw_arrow(layout, p.point.item, p) for p in layout.placements if isinstance(p.point.item, Arrow)]
+    parts += [_draw_annotation(layout, placement) for placement in layout.placements]
     parts += _draw_timestamps(layout)
     return "\n".join(part for part in parts if part)
 
@@ -205,7 +134,7 @@ def _draw_annotation(layout: Layout, placement: Placement) -> str:
             if item.kind in _SYMBOLS:
                 shape, color = _SYMBOLS[item.kind]
                 label = _draw_symbol(shape, layout.x(item.node), placement.y, color) + label
-            return f"<title>{escape(_describe(placement))}</title>{label}"
+            return f"<g><title>{item.at * 1000:.3f} ms</title>{label}</g>"
 
 
 def _draw_label(label: Label) -> str:
@@ -234,7 +163,7 @@ def _draw_arrow(layout: Layout, arrow: Arrow, placement: Placement) -> str:
 
 def _wrap_arrow(arrow: Arrow, content: str) -> str:
     style = " client" if arrow.kind is MessageKind.CLIENT else " idle" if arrow.is_idle_heartbeat else ""
-    return f'<g class="arrow k-{arrow.kind.name}{style}"><title>{escape(_format_tooltip(arrow))}</title>{content}</g>'
+    return f'<g class="arrow{style}"><title>{escape(_format_tooltip(arrow))}</title>{content}</g>'
 
 
 def _draw_idle_heartbeat(layout: Layout, arrow: Arrow) -> str:

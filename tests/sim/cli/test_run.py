@@ -14,9 +14,8 @@ from tests.sim.cli.helpers import break_value_selection, kv_sim, kv_sim_subproce
     "options",
     ["--rounds 3 --nodes 5", "--proposers 2 --rounds 2 --faults all --seed 9", "--scenario adoption -o json"],
 )
-@pytest.mark.parametrize("extension", ["html", "svg", "mmd"])
-def test_output_is_independent_of_hash_seed(tmp_path: Path, options: str, extension: str) -> None:
-    first, second = tmp_path / f"first.{extension}", tmp_path / f"second.{extension}"
+def test_output_is_independent_of_hash_seed(tmp_path: Path, options: str) -> None:
+    first, second = tmp_path / "first.svg", tmp_path / "second.svg"
     output = kv_sim_subprocess(f"{options} --diagram {first}", PYTHONHASHSEED="0")
     assert kv_sim_subprocess(f"{options} --diagram {second}", PYTHONHASHSEED="4711") == output
     assert first.read_bytes() == second.read_bytes()

@@ -1,4 +1,4 @@
-"""The text, Mermaid, SVG and HTML renderings of a `kv-sim` run are complete and legible.
+"""The text and SVG renderings of a `kv-sim` run are complete and legible.
 
 A `Recording` holds the run as arrows (messages) and marks (state changes). An idle heartbeat is one without effect.
 In `run_write_rounds`, each round is one client write.
@@ -12,9 +12,8 @@ import pytest
 from kvstore.sim.cli.cluster import ScriptedCluster, config_for_readable_traces
 from kvstore.sim.cli.scenarios import SCENARIOS
 from kvstore.sim.diagrams.layout import Layout, find_state_spans
-from kvstore.sim.diagrams.mermaid import render_mermaid
 from kvstore.sim.diagrams.recording import Arrow, Mark, Recording
-from kvstore.sim.diagrams.svg import render_html, render_svg
+from kvstore.sim.diagrams.svg import render_svg
 from tests.sim.cli.helpers import record, run_write_rounds
 
 SVG_NAMESPACE = "http://www.w3.org/2000/svg"
@@ -32,13 +31,6 @@ def test_svg_has_tooltip_for_every_message(recording: Recording) -> None:
     for arrow in recording.arrows:
         if arrow.ended_at is not None:
             assert any(arrow.detail in text and f"{arrow.sender} → {arrow.to}" in text for text in tooltips), arrow
-
-
-def test_html_is_self_contained(recording: Recording) -> None:
-    page = render_html(recording, "title")
-    assert not re.search(r"(?:src|href)=|@import|url\((?!#)", page)
-    assert set(re.findall(r"https?://[^\"' ]+", page)) == {SVG_NAMESPACE}
-    ET.fromstring(page[page.index("<svg xmlns") : page.rindex("</svg>") + len("</svg>")])
 
 
 def test_labels_are_complete(recording: Recording) -> None:
@@ -67,16 +59,6 @@ def test_partition_is_drawn() -> None:
     svg = render_svg(record("partition"), "")
     for text in ("partition: node 1 is isolated", "dropped: ", "partition ends"):
         assert text in svg
-
-
-def test_mermaid_has_each_message_once(recording: Recording) -> None:
-    source = render_mermaid(recording)
-    statements = re.findall(r"^ +\w+(-x|->>).*?(?:\((\d+) times\))?$", source, re.MULTILINE)
-    heads = [head for head, repeats in statements for _ in range(int(repeats or 1))]
-    arrows = [item for item in recording.timeline if isinstance(item, Arrow) and not item.is_idle_heartbeat]
-    assert heads == ["-x" if arrow.drop_reason else "->>" for arrow in arrows]  # Mermaid's cross and plain arrowheads
-    assert all(f"{fault.kind}: " in source for fault in recording.faults)
-    assert not set(source) & set(";#")  # both are special characters in Mermaid
 
 
 def test_trace_prints_or_counts_every_message() -> None:

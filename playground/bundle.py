@@ -1,0 +1,31 @@
+"""The files of the playground, for the documentation site."""
+
+from io import BytesIO
+from pathlib import Path
+from typing import Final
+from zipfile import ZIP_DEFLATED, ZipFile, ZipInfo
+
+_ROOT: Final = Path(__file__).resolve().parents[1]
+PYODIDE: Final = _ROOT / ".tools/pyodide"
+_RUNTIME: Final = ("pyodide.mjs", "pyodide.asm.mjs", "pyodide.asm.wasm", "python_stdlib.zip", "pyodide-lock.json")
+_SOURCES: Final = ("kvstore/__init__.py", "kvstore/paxos/*.py", "playground/*.py", "playground/*.json")
+
+
+def zip_sources() -> bytes:
+    """Return an archive of the unchanged core and of this package."""
+    buffer = BytesIO()
+    with ZipFile(buffer, "w") as archive:
+        for path in sorted(path for pattern in _SOURCES for path in _ROOT.glob(pattern)):
+            archive.writestr(ZipInfo(path.relative_to(_ROOT).as_posix()), path.read_bytes(), ZIP_DEFLATED)
+    return buffer.getvalue()
+
+
+def site_files() -> dict[str, bytes]:
+    """Return the contents of the page and of all that it loads, by relative path."""
+    if not PYODIDE.is_dir():
+        raise FileNotFoundError(f"the playground needs Pyodide in {PYODIDE}; run `make setup-docs`")
+    return {
+        **{path.name: path.read_bytes() for path in (_ROOT / "playground/web").iterdir()},
+        **{f"pyodide/{name}": (PYODIDE / name).read_bytes() for name in _RUNTIME},
+        "sources.zip": zip_sources(),
+    }

@@ -1,0 +1,249 @@
+"""Steps in words, each with the principle behind it. The words come from what the core did, not what it should do."""
+
+import enum
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from typing import NamedTuple, Self
+
+from kvstore.paxos import (
+    Accept,
+    Accepted,
+    AcceptedEntry,
+    AcceptRecord,
+    Ballot,
+    CatchUp,
+    Configuration,
+    Decided,
+    Heartbeat,
+    HeartbeatReply,
+    Nack,
+    Payload,
+    Prepare,
+    PreVote,
+    PreVoteReply,
+    Promise,
+    Record,
+    Role,
+    Value,
+)
+from playground.driver import Campaign, Decision, Deliver, Event, Node, Step, Sync, Timeout
+from playground.rules import Rule
+
+
+class Principle(enum.Enum):
+    """A title, a section of "Paxos Made Simple" and a statement. Those with a switch have the name of their `Rule`."""
+
+    MAJORITY = "Need a majority", "2.2", "Each phase needs over half of the nodes, because any two majorities overlap."
+    ADOPT = (
+        "Adopt the highest reported value",
+        "2.2",
+        "A leader must propose the reported vote with the highest ballot, and is free only where there is none.",
+    )
+    PROMISES = "Keep promises", "2.2", "A node that has promised a ballot never votes in a lower one."
+    SYNC = "Sync before replying", "2.5", "A promise or a vote is on disk before any node hears of it."
+    BALLOTS = "Use a new ballot", "2.2", "Each attempt to lead has its own number: 2.3 is round 2 of node 3."
+    FAULTS = "Expect faults", "2.1", "Nodes may stop and restart, and messages may be late, repeated or lost."
+    LEARNING = "Learn what is chosen", "2.3", "The leader counts the votes, and the others get the result from it."
+    ELECTION = "Prefer one leader", "2.4", "Timers pick a leader so that work gets done. Safety never depends on them."
+    GAPS = "Fill the gaps", "3", "Slots are applied in order, so a new leader puts a no-op into each empty one."
+    MEMBERS = "Agree on the members", "3", "The list of voters is a value in the log, and applies a few slots later."
+
+
+class Explanation(NamedTuple):
+    text: str
+    principle: Principle
+
+
+@dataclass(frozen=True, slots=True)
+class Observation:
+    """A node just before or after a step. `records` includes those that are not synced."""
+
+    role: Role
+    promised: Ballot
+    records: tuple[Record, ...]
+
+    @classmethod
+    def of(cls, node: Node) -> Self:
+        pending = (record for write in node.pending_writes for record in write.records)
+        return cls(node.paxos.status().role, node.paxos.latest_promise, (*node.log, *pending))
+
+
+def name_of(value: Value) -> str:
+    """Return a name such as "red", "no-op" or "voters 1 2 3 +4", where node 4 is a learner."""
+    if isinstance(value, Configuration):
+        return " ".join(["voters", *map(str, value.voters), *(f"+{learner}" for learner in value.learners)])
+    return value.data.decode() if isinstance(value, Payload) else "no-op"
+
+
+def summarize(message: object) -> str:
+    """Return what a message says, as if its sender spoke."""
+    match message:
+        case Prepare():
+            return f"Promise me ballot {message.ballot}."
+        case Promise():
+            decided = f" I have decided {describe_slots(0, message.decided_end)}." if message.decided_end else ""
+            votes = f" I voted for {_votes(message.accepted)}." if message.accepted else ""
+            return f"I promise {message.ballot}.{decided + votes or ' I have not voted.'}"
+        case Accept():
+            return f"Vote for {name_of(message.value)} in slot {message.slot}, ballot {message.ballot}."
+        case Accepted():
+            return f"I voted in {describe_slots(message.start, message.end)}, ballot {message.ballot}."
+        case Nack():
+            return f"No, I have promised {message.promised}."
+        case Heartbeat():
+            decided = f", and have decided {describe_slots(0, message.decided_end)}" if message.decided_end else ""
+            return f"I lead at {message.ballot}{decided}."
+        case HeartbeatReply():
+            return f"I follow {message.ballot}."
+        case PreVote():
+            return "Are you without a leader too?"
+        case PreVoteReply():
+            return "I still have a leader." if message.has_live_leader else "I have no leader. Go ahead."
+        case CatchUp():
+            return f"What was decided from slot {message.page_start} on?"
+        case Decided():
+            return (
+                " ".join(f"Slot {e.slot} is {name_of(e.value)}." for e in message.entries) or "I have nothing to add."
+            )
+        case _:
+            return ""
+
+
+@dataclass(frozen=True, slots=True)
+class Outcome:
+    """A step that a node has taken, and what came of it."""
+
+    step: Step
+    before: Observation
+    after: Observation
+    events: list[Event]
+    off: frozenset[Rule]
+
+    def explain(self) -> Explanation:
+        """Say what the node did and what followed. The principle is that of the last consequence."""
+        parts = [self._action(), *self._consequences()]
+        return Explanation(f"Node {self.step.node} {' '.join(part.text for part in parts)}", parts[-1].principle)
+
+    @property
+    def _sent(self) -> list[object]:
+        return [event.message for event in self.events if isinstance(event, Deliver)]
+
+    def _sends(self, kind: type) -> bool:
+        return any(isinstance(message, kind) for message in self._sent)
+
+    def _action(self) -> Explanation:
+        match self.step:
+            case Deliver():
+                return self._receipt(self.step.message, f"node {self.step.sender}")
+            case Campaign():
+                return Explanation("wants to lead.", Principle.BALLOTS)
+            case Sync():
+                kinds = " and ".join(dict.fromkeys(type(message).__name__ for message in self._sent))
+                return Explanation(f"syncs its disk{kinds and f', and can now send {kinds}'}.", Principle.SYNC)
+            case Timeout():
+                actions = {
+                    PreVote: ", and asks whether the others lack a leader too (a pre-vote)",
+                    Prepare: ", and asks for the promises that it lacks",
+                    Heartbeat: ", and tells the others that it still leads",
+                }
+                action = next((text for kind, text in actions.items() if self._sends(kind)), "")
+                return Explanation(f"reaches its next timer{action}.", Principle.ELECTION)
+            case _:
+                accept = next((message for message in self._sent if isinstance(message, Accept)), None)
+                if accept is None:
+                    return Explanation("proposes a value.", Principle.ADOPT)
+                text = f"proposes {name_of(accept.value)} in slot {accept.slot} and asks for votes (phase 2)."
+                if isinstance(accept.value, Configuration):
+                    return Explanation(text, Principle.MEMBERS)
+                return Explanation(f"{text} Its own is the first." if self._has_voted else text, Principle.ADOPT)
+
+    @property
+    def _has_voted(self) -> bool:
+        return any(isinstance(record, AcceptRecord) for record in self.after.records[len(self.before.records) :])
+
+    def _receipt(self, message: object, sender: str) -> Explanation:
+        promised = self.before.promised
+        match message:
+            case Prepare() | Accept() | Heartbeat() if self._sends(Nack):
+                text = f"rejects {sender}'s ballot {message.ballot}, because it has promised {promised}."
+                return Explanation(text, Principle.PROMISES)
+            case Prepare():
+                votes = _votes(entry for sent in self._sent if isinstance(sent, Promise) for entry in sent.accepted)
+                report = votes and f", and reports its vote for {votes}"
+                text = f"promises {sender} to reject ballots below {message.ballot}{report}."
+                return Explanation(text, Principle.PROMISES)
+            case Promise() if self.before.role is not Role.CANDIDATE or message.ballot != promised:
+                return Explanation(f"gets {sender}'s promise, but no longer waits for it.", Principle.MAJORITY)
+            case Promise() if message.accepted:
+                verb = "ignores" if Rule.ADOPT in self.off else "notes"
+                text = f"gets {sender}'s promise, and {verb} its vote for {_votes(message.accepted)}."
+                return Explanation(text, Principle.ADOPT)
+            case Promise():
+                more = ", and needs more" if self.after.role is Role.CANDIDATE else ""
+                return Explanation(f"gets {sender}'s promise{more}.", Principle.MAJORITY)
+            case Accept():
+                vote = f"{name_of(message.value)} in slot {message.slot} at ballot {message.ballot}"
+                if self._has_voted:
+                    why = f"although it promised {promised}" if message.ballot < promised else "as its promise allows"
+                    return Explanation(f"votes for {vote}, {why}.", Principle.PROMISES)
+                if AcceptRecord(message.slot, message.ballot, message.value) in self.before.records:
+                    return Explanation(f"has already voted for {vote}.", Principle.FAULTS)
+                return Explanation(f"does not vote for {vote}: it has settled that slot.", Principle.LEARNING)
+            case Accepted() if self.before.role is not Role.LEADER or message.ballot != promised:
+                return Explanation(f"ignores {sender}'s vote: it has given up {message.ballot}.", Principle.MAJORITY)
+            case Accepted():
+                text = f"counts {sender}'s vote in {describe_slots(message.start, message.end)}."
+                return Explanation(text, Principle.MAJORITY)
+            case Nack():
+                return Explanation(f"hears that {sender} has promised {message.promised}.", Principle.PROMISES)
+            case Heartbeat():
+                return Explanation(f"hears that {sender} leads at ballot {message.ballot}.", Principle.ELECTION)
+            case HeartbeatReply():
+                return Explanation(f"hears that {sender} follows ballot {message.ballot}.", Principle.ELECTION)
+            case PreVote():
+                refuses = any(isinstance(sent, PreVoteReply) and sent.has_live_leader for sent in self._sent)
+                answer = "has not timed out on its leader yet" if refuses else "has no leader either"
+                return Explanation(f"tells {sender} that it {answer}.", Principle.ELECTION)
+            case PreVoteReply():
+                answer = "still has a leader" if message.has_live_leader else "has no leader"
+                return Explanation(f"hears that {sender} {answer}.", Principle.ELECTION)
+            case CatchUp():
+                return Explanation(f"tells {sender} what it has decided.", Principle.LEARNING)
+            case _:
+                return Explanation(f"hears what {sender} has decided.", Principle.LEARNING)
+
+    def _consequences(self) -> Iterator[Explanation]:
+        before, after = self.before, self.after
+        quorum = "A minority is now enough" if Rule.MAJORITY in self.off else "It now has a majority"
+        if after.promised != before.promised and after.role is not Role.FOLLOWER:
+            yield Explanation(f"It picks ballot {after.promised} and asks for promises (phase 1).", Principle.BALLOTS)
+        if before.role is not after.role is Role.FOLLOWER:
+            yield Explanation(f"It gives up its own ballot {before.promised}.", self._action().principle)
+        if before.role is not after.role is Role.LEADER:
+            principle = Principle.ADOPT if self._action().principle is Principle.ADOPT else Principle.MAJORITY
+            yield Explanation(f"{quorum}, so it becomes leader.", principle)
+        message = self.step.message if isinstance(self.step, Deliver) else None
+        decisions = [f"{name_of(e.value)} in slot {e.slot}" for e in self.events if isinstance(e, Decision)]
+        if decisions and after.role is Role.LEADER and not isinstance(message, Decided):
+            yield Explanation(f"{quorum}, so it decides {' and '.join(decisions)}.", Principle.MAJORITY)
+        elif decisions:
+            yield Explanation(f"It learns the result, and decides {' and '.join(decisions)}.", Principle.LEARNING)
+        accepts = {sent.slot: name_of(sent.value) for sent in self._sent if isinstance(sent, Accept)}
+        proposals = " and ".join(f"{name} in slot {slot}" for slot, name in accepts.items())
+        if accepts and isinstance(message, HeartbeatReply):
+            yield Explanation(f"It still lacks that node's vote for {proposals}, and asks again.", Principle.FAULTS)
+        elif accepts and isinstance(self.step, Deliver | Sync | Campaign | Timeout):
+            principle = Principle.GAPS if "no-op" in accepts.values() else Principle.ADOPT
+            if any(isinstance(e, Decision) and isinstance(e.value, Configuration) for e in self.events):
+                principle = Principle.MEMBERS
+            yield Explanation(f"It must now propose {proposals}.", principle)
+        if self._sends(CatchUp):
+            yield Explanation("It has missed a decision, and asks for it.", Principle.LEARNING)
+
+
+def describe_slots(start: int, end: int) -> str:
+    return f"slot {start}" if end == start + 1 else f"slots {start} to {end - 1}"
+
+
+def _votes(entries: Iterable[AcceptedEntry]) -> str:
+    return " and ".join(f"{name_of(entry.value)} in slot {entry.slot} at {entry.ballot}" for entry in entries)

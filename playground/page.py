@@ -1,0 +1,154 @@
+"""What the page calls. Its whole state is the fragment of its link, such as `lesson=sync&moves=campaign.1,sync.1&at=1`.
+
+`lesson` gives the defaults of the other fields: `nodes` (3 or 5), `off` (rules), `disks` ("manual" or "auto"), `moves`,
+and `at`, the number of moves that have been made. The rest of the moves are still to come.
+"""
+
+import json
+from dataclasses import replace
+from itertools import count
+from typing import Any, Final
+from urllib.parse import parse_qsl
+
+from kvstore.paxos import LearnRecord, PromiseRecord, Record, RecoveredState, Slot
+from playground.driver import Node
+from playground.explanations import Observation, Principle, describe_slots, name_of, summarize
+from playground.lessons import CHALLENGES, FREE_PLAY, SCENARIOS, Lesson, expand, solution, with_every_rule
+from playground.rules import Rule
+from playground.run import Run, Setup, Turn
+
+Json = dict[str, Any]
+
+_LESSONS: Final[dict[str, Lesson]] = {"free": FREE_PLAY, **{r.value: c for r, c in CHALLENGES.items()}, **SCENARIOS}
+_COLORS: Final = ("red", "blue", "green", "amber", "violet")  # the values; the page draws each in its color
+
+
+class Page:
+    """Answers in JSON. It keeps the last run, so that a further move does not replay the earlier ones."""
+
+    def __init__(self) -> None:
+        self._run = Run(Setup())
+
+    def catalog(self) -> str:
+        """Return what never changes: the lessons, their solutions and the principles."""
+        lessons = {name: {"title": each.title, "text": each.text, "hint": each.hint} for name, each in _LESSONS.items()}
+        return json.dumps(
+            {
+                "lessons": lessons,
+                "solutions": {rule: solution(rule) for rule in Rule},
+                "scenarios": list(SCENARIOS),
+                "principles": {principle.name.lower(): principle.value for principle in Principle},
+            }
+        )
+
+    def view(self, fragment: str) -> str:
+        """Return all that the page draws for a link, or only an `error` if the link is invalid."""
+        try:
+            state = self._open(dict(parse_qsl(fragment, keep_blank_values=True)))
+        except ValueError as error:
+            return json.dumps({"error": str(error)})
+        run = self._run
+        return json.dumps(
+            {
+                "state": state,
+                "nodes": [_node(run, node) for node in run.nodes.values()],
+                "turns": [_turn(turn) for turn in run.turns],
+                "disagreement": run.disagreement(),
+                "next": state["moves"][state["at"]] if state["at"] < len(state["moves"]) else run.next_move(),
+            }
+        )
+
+    def moves_with_every_rule(self) -> str:
+        """Return the moves of the last view, with the syncs that they need once every rule is on."""
+        return json.dumps(with_every_rule(self._run.setup, self._run.moves).moves)
+
+    def _open(self, fields: dict[str, str]) -> Json:
+        """Bring the run to the place that a link names, and return all the link's fields."""
+        name, size = fields.get("lesson", "free"), fields.get("nodes", "3")
+        if name not in _LESSONS or size not in (("3",) if name in SCENARIOS else ("3", "5")):
+            raise ValueError(f"there is no lesson {name[:40]!r} for {size[:9]} nodes")
+        lesson = _LESSONS[name]
+        off = frozenset(map(Rule, _split(fields["off"]))) if "off" in fields else lesson.setup.off
+        disks = fields.get("disks", "manual" if lesson.setup.syncs_by_hand else "auto")
+        setup = replace(lesson.setup, size=int(size), off=off, syncs_by_hand=disks == "manual")
+        if "moves" in fields:
+            moves = _split(fields["moves"])
+            at = len(moves)
+        else:
+            moves = expand(lesson.setup, f"{lesson.prelude} {lesson.script}").moves
+            at = len(expand(lesson.setup, lesson.prelude).moves)
+        made = moves[: max(0, int(fields.get("at", at)))]
+        if setup != self._run.setup or made[: len(self._run.turns)] != self._run.moves:
+            self._run = Run(setup)
+        self._run.play(made[len(self._run.turns) :])
+        return {"lesson": name, "nodes": size, "off": sorted(off), "disks": disks, "at": len(made), "moves": moves}
+
+
+def _split(text: str) -> list[str]:
+    return text.split(",") if text else []
+
+
+def _unused_value(run: Run) -> str:
+    used = {move.rpartition(".")[2] for move in run.moves if move.startswith("propose")}
+    values = (f"{color}{number if number > 1 else ''}" for number in count(1) for color in _COLORS)
+    return next(value for value in values if value not in used)
+
+
+def _node(run: Run, node: Node) -> Json:
+    now, decided = Observation.of(node), run.decided[node.id]
+    stored = RecoveredState.from_records(now.records, configurations=()).accepted
+    log = [{"value": value, "state": "decided"} for value in decided]
+    for slot in range(len(decided), max(stored, default=-1) + 1):
+        vote = stored.get(Slot(slot))
+        log.append(
+            {"value": name_of(vote.value), "state": "learned" if vote.learned else f"voted at {vote.ballot}"}
+            if vote
+            else {"value": "", "state": "empty"}
+        )
+    disk = [{"text": _record(each), "isSynced": index < len(node.log)} for index, each in enumerate(now.records)]
+    if decided:  # the state machine, which keeps all its slots in a crash here
+        disk.append({"text": f"{describe_slots(0, len(decided))} decided", "isSynced": True})
+    members = run.members(node.id)
+    role = now.role.value if node.id in members.voters else "learner" if node.id in members.learners else "not a member"
+    moves = [
+        f"campaign.{node.id}",
+        f"propose.{node.id}.{_unused_value(run)}",
+        *([f"sync.{node.id}"] if run.setup.syncs_by_hand else []),
+        f"timeout.{node.id}",
+        f"{'restart' if node.id in run.down else 'crash'}.{node.id}",
+        f"{'reconnect' if node.id in run.cut_off else 'cut'}.{node.id}",
+    ]
+    return {
+        "id": node.id,
+        "role": "down" if node.id in run.down else role,
+        "isCutOff": node.id in run.cut_off,
+        "promised": str(now.promised) if now.promised.round else "",
+        "log": log,
+        "disk": disk,
+        "actions": [{"move": move, "obstacle": (why := run.obstacle(move)) and why.text} for move in moves],
+        "inbox": [
+            {"name": name, "text": summarize(packet.delivery.message), "sentIn": packet.sent_in}
+            for name, packet in run.in_flight().items()
+            if packet.delivery.node == node.id
+        ],
+    }
+
+
+def _record(record: Record) -> str:
+    if isinstance(record, PromiseRecord):
+        return f"promise {record.ballot}"
+    source = "from a peer" if isinstance(record, LearnRecord) else f"at {record.ballot}"
+    return f"slot {record.slot}: {name_of(record.value)} {source}"
+
+
+def _turn(turn: Turn) -> Json:
+    return {
+        "move": turn.move,
+        "node": turn.node,
+        "text": turn.explanation.text,
+        "principle": turn.explanation.principle.name.lower(),
+        "sentIn": turn.packet and turn.packet.sent_in,
+        "decided": turn.decided,
+        "isLost": turn.is_lost,
+        "isSkipped": turn.is_skipped,
+    }

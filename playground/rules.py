@@ -1,0 +1,57 @@
+"""Four rules that safety rests on, and a switch for each. The core has no switches, so each overrides one method."""
+
+import enum
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+from typing import Any, Final
+
+from kvstore.paxos import Accept, AcceptorId, Configuration, Promise
+from kvstore.paxos.acceptor import Acceptor
+from kvstore.paxos.effects import Outbox
+from kvstore.paxos.phase_one import PhaseOne
+
+
+class Rule(enum.StrEnum):
+    """The values appear in links."""
+
+    MAJORITY = "majority"
+    ADOPT = "adopt"
+    PROMISES = "promises"
+    SYNC = "sync"
+
+
+_on_accept: Final = Acceptor.on_accept
+_receive_promise: Final = PhaseOne.receive
+
+
+def _accept_any_ballot(self: Acceptor, sender: AcceptorId, message: Accept, *args: Any, **kwargs: Any) -> bool:
+    promised, self.promised = self.promised, min(self.promised, message.ballot)
+    try:
+        # Vote, but do not also follow the outdated leader, which the core would take for a bug.
+        return _on_accept(self, sender, message, *args, **kwargs) and message.ballot >= promised
+    finally:
+        self.promised = max(self.promised, promised)
+
+
+def _ignore_reported_votes(self: PhaseOne, sender: AcceptorId, promise: Promise) -> bool:
+    return _receive_promise(self, sender, replace(promise, accepted=()))
+
+
+_OVERRIDES: Final[dict[Rule, tuple[type, str, object]]] = {
+    Rule.MAJORITY: (Configuration, "quorum_size", property(lambda self: max(1, len(self.voters) // 2))),
+    Rule.ADOPT: (PhaseOne, "receive", _ignore_reported_votes),
+    Rule.PROMISES: (Acceptor, "on_accept", _accept_any_ballot),
+    Rule.SYNC: (Outbox, "send_when_durable", Outbox.send),
+}
+
+
+@contextmanager
+def switched_off(rules: Iterable[Rule]) -> Iterator[None]:
+    """Make every `Paxos` object in this process ignore `rules` until the block ends."""
+    with ExitStack() as restore:
+        for rule in rules:
+            owner, name, override = _OVERRIDES[rule]
+            restore.callback(setattr, owner, name, vars(owner)[name])
+            setattr(owner, name, override)
+        yield

@@ -1,0 +1,296 @@
+"""A cluster under a learner's control. A run is a function of its setup and its moves, which gives undo and links.
+
+A *move* is a word:
+
+    campaign.1  timeout.1  sync.1  crash.1  restart.1  cut.1  reconnect.1
+    propose.1.red           node 1 proposes "red"
+    members.1.123.4         node 1 proposes the voters 1, 2 and 3, and the learner 4
+    deliver.1.3.Accept      the oldest Accept in flight from node 1 to node 3 arrives
+    drop.1.3.Accept.2       the second oldest is lost
+    repeat.1.3.Accept       it arrives, and a copy stays in flight
+
+Moves do not name a message's contents, so the same ones can be tried under other rules. An impossible move is skipped.
+"""
+
+import re
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from kvstore.paxos import AcceptorId, Ballot, Configuration, Slot
+from playground.driver import (
+    Campaign,
+    Crash,
+    Decision,
+    Deliver,
+    Event,
+    Node,
+    Propose,
+    Reconfigure,
+    Step,
+    Sync,
+    Timeout,
+    Vote,
+)
+from playground.explanations import Explanation, Observation, Outcome, Principle, name_of
+from playground.rules import Rule, switched_off
+
+MOVES_MAX: Final = 1000  # an undo replays them all
+_MOVE: Final = re.compile(
+    r"(campaign|timeout|sync|crash|restart|cut|reconnect)\.\d|propose\.\d\.\w{1,12}|members\.\d\.\d+(\.\d+)?"
+    r"|(deliver|drop|repeat)\.\d\.\d\.[A-Za-z]{1,20}(\.\d+)?",
+    re.ASCII,
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Setup:
+    """How a run starts: with `size` members, and `spares` further nodes that can be added."""
+
+    size: int = 3
+    off: frozenset[Rule] = frozenset()
+    syncs_by_hand: bool = False
+    spares: int = 0
+
+    def node_settings(self) -> dict[str, Any]:
+        """Return the keyword arguments of each `Node`."""
+        return {
+            "voters": tuple(range(1, self.size + 1)),
+            "syncs_at_once": not self.syncs_by_hand,
+            "heartbeat_s": 0.25,  # so that an election timeout takes four clicks
+            **({"reconfig_delay_slots": 2, "inflight_slots_max": 2} if self.spares else {}),
+        }
+
+
+@dataclass(frozen=True, eq=False, slots=True)
+class Packet:
+    """A message, and the index of the move that sent it."""
+
+    delivery: Deliver
+    sent_in: int
+
+
+@dataclass(slots=True)
+class Turn:
+    """A move that was made at `node`, with the `packet` that it handled and the values that the node `decided`."""
+
+    move: str
+    node: AcceptorId
+    explanation: Explanation = field(init=False)
+    packet: Packet | None = None
+    decided: list[str] = field(default_factory=list)
+    is_lost: bool = False
+    is_skipped: bool = False
+
+
+class Run:
+    """The nodes and the network after `turns`. `decided` holds the names of each node's decided values, by slot."""
+
+    def __init__(self, setup: Setup) -> None:
+        self.setup = setup
+        node_ids = map(AcceptorId, range(1, setup.size + setup.spares + 1))
+        with switched_off(setup.off):
+            self.nodes = {node: Node(node, **setup.node_settings()) for node in node_ids}
+        self.decided: dict[AcceptorId, list[str]] = {node: [] for node in self.nodes}
+        self.down: set[AcceptorId] = set()
+        self.cut_off: set[AcceptorId] = set()
+        self.turns: list[Turn] = []
+        self._packets: list[Packet] = []
+        self._votes: set[tuple[AcceptorId, Slot, Ballot, str]] = set()
+
+    @property
+    def moves(self) -> list[str]:
+        return [turn.move for turn in self.turns]
+
+    def in_flight(self) -> dict[str, Packet]:
+        """Return the messages in flight, oldest first, by the names that moves have for them."""
+        packets, counts = {}, Counter[str]()
+        for packet in self._packets:
+            name = f"{packet.delivery.sender}.{packet.delivery.node}.{type(packet.delivery.message).__name__}"
+            counts[name] += 1
+            packets[name if counts[name] == 1 else f"{name}.{counts[name]}"] = packet
+        return packets
+
+    def members(self, node: AcceptorId) -> Configuration:
+        """Return the newest configuration that `node` knows of."""
+        return self.nodes[node].paxos.configurations()[-1].configuration
+
+    def disagreement(self) -> str:
+        """Describe two different decisions in one slot, or return "" if there are none."""
+        first: dict[int, tuple[AcceptorId, str]] = {}
+        for node, values in self.decided.items():
+            for slot, value in enumerate(values):
+                other, others_value = first.setdefault(slot, (node, value))
+                if value != others_value:
+                    return f"In slot {slot}, node {other} decided {others_value} and node {node} decided {value}."
+        return ""
+
+    def obstacle(self, move: str) -> Explanation | None:
+        """Return why `move` is impossible now, if it is. Raises ValueError if it is no move at all."""
+        verb, node, rest = self._parse(move)
+        if verb in ("deliver", "drop", "repeat"):
+            if move.partition(".")[2] in self.in_flight():
+                return None
+            text = f"Node {node} has no such {rest[1]} on its way to node {rest[0]}."
+            principles = {"Accepted": Principle.PROMISES, "Promise": Principle.PROMISES, "Accept": Principle.MAJORITY}
+            principle = Principle.SYNC if self.nodes[node].pending_writes else principles.get(rest[1], Principle.FAULTS)
+            return Explanation(text, principle)
+        if verb in ("cut", "reconnect"):
+            return None
+        if (node in self.down) != (verb == "restart"):
+            return Explanation(f"Node {node} is {'down' if node in self.down else 'running'}.", Principle.FAULTS)
+        if verb == "campaign" and node not in self.members(node).voters:
+            return Explanation(f"Node {node} is not a voter.", Principle.MEMBERS)
+        with switched_off(self.setup.off):
+            if verb == "restart" or self.nodes[node].can_take(_step(verb, node, rest)):
+                return None
+        if verb == "sync":
+            return Explanation(f"Node {node} has nothing to sync.", Principle.SYNC)
+        if verb == "campaign":
+            return Explanation(f"Node {node} has a ballot already, until it times out or loses.", Principle.BALLOTS)
+        if self.nodes[node].paxos.is_leader:
+            return Explanation(f"Node {node} must first get earlier slots decided.", Principle.MAJORITY)
+        return Explanation(f"Node {node} cannot propose until enough promises make it leader.", Principle.MAJORITY)
+
+    def play(self, moves: Iterable[str]) -> None:
+        """Make the moves. Raises ValueError at one that is malformed or beyond `MOVES_MAX`."""
+        for move in moves:
+            if len(self.turns) == MOVES_MAX:
+                raise ValueError(f"a run can have at most {MOVES_MAX} moves")
+            verb, node, rest = self._parse(move)
+            turn = Turn(move, node)
+            if obstacle := self.obstacle(move):
+                turn.explanation, turn.is_skipped = obstacle, True
+            else:
+                with switched_off(self.setup.off):
+                    turn.explanation = self._make(turn, verb, rest)
+            self.turns.append(turn)
+
+    def next_move(self) -> str | None:
+        """Return what would happen next without further faults, or None if the cluster is at rest or has no quorum."""
+        for node in self.nodes.values():
+            if node.pending_writes:
+                return f"sync.{node.id}"
+        if self._packets:
+            return f"deliver.{next(iter(self.in_flight()))}"
+        fired_in = {turn.move: index for index, turn in enumerate(self.turns)}
+        timeouts = [f"timeout.{node.id}" for node in self._waiting_for_timers()]
+        return min(timeouts, key=lambda move: fired_in.get(move, -1), default=None)
+
+    def _waiting_for_timers(self) -> list[Node]:
+        members = self.members(max(self.nodes, key=lambda node: len(self.decided[node])))
+        nodes = [self.nodes[node] for node in members.members if node not in self.down | self.cut_off]
+        with switched_off(self.setup.off):
+            if sum(node.id in members.voters for node in nodes) < members.quorum_size:
+                return []
+        leader = max((node for node in nodes if node.paxos.is_leader), key=lambda node: node.paxos.ballot, default=None)
+        if leader is None:
+            return nodes
+        progress = leader.paxos.progress()
+        lagging = [node for node in nodes if node.paxos.status().is_catching_up]
+        is_followed = all((node.paxos.leader, node.applied_end) == (leader.id, leader.applied_end) for node in nodes)
+        is_idle = progress is not None and progress.waiting_since is None and leader not in lagging
+        return [] if is_followed and is_idle else [leader, *lagging]
+
+    def _parse(self, move: str) -> tuple[str, AcceptorId, list[str]]:
+        if _MOVE.fullmatch(move):
+            verb, node, *rest = move.split(".")
+            others = "" if verb == "propose" else "".join(rest if verb == "members" else rest[:1])
+            if len(set(others)) == len(others) and all(int(digit) in self.nodes for digit in node + others):
+                return verb, AcceptorId(int(node)), rest
+        raise ValueError(f"{move[:40]!r} is not a move for {len(self.nodes)} nodes")
+
+    def _make(self, turn: Turn, verb: str, rest: list[str]) -> Explanation:
+        node = turn.node
+        match verb:
+            case "deliver" | "drop" | "repeat":
+                turn.packet = self.in_flight()[turn.move.partition(".")[2]]
+                delivery = turn.packet.delivery
+                turn.node = delivery.node
+                self._packets.remove(turn.packet)
+                if verb == "drop" or not self._can_arrive(delivery):
+                    turn.is_lost = True
+                    fate = "is lost" if verb == "drop" else "cannot get through, and is lost"
+                    return Explanation(f"The {rest[1]} from node {node} to node {turn.node} {fate}.", Principle.FAULTS)
+                if verb == "repeat":
+                    self._packets.append(turn.packet)
+                return self._take(turn, delivery)
+            case "cut":
+                self.cut_off.add(node)
+                return Explanation(f"Node {node} is cut off: messages to and from it are lost.", Principle.FAULTS)
+            case "reconnect":
+                self.cut_off.discard(node)
+                return Explanation(f"Node {node} is connected again.", Principle.FAULTS)
+            case "crash":
+                loss = "everything that it had not synced" if self.nodes[node].pending_writes else "only its memory"
+                self._crash(turn)
+                return Explanation(f"Node {node} crashes, and loses {loss}.", Principle.SYNC)
+            case "restart":
+                self.down.remove(node)
+                found = "what is on its disk" if self.nodes[node].log else "no promise and no vote on its disk"
+                return Explanation(f"Node {node} restarts as a follower, with {found}.", Principle.SYNC)
+            case _:
+                return self._take(turn, _step(verb, node, rest))
+
+    def _take(self, turn: Turn, step: Step) -> Explanation:
+        node = self.nodes[step.node]
+        before = Observation.of(node)
+        try:
+            events = node.take(step, decided_end=0)  # only reads use `decided_end`
+        except AssertionError as error:
+            if not self.setup.off:
+                raise
+            self._crash(turn)
+            text = f"Node {node.id} stops, because the core has noticed something impossible: {error!r}."
+            return Explanation(text, Principle[min(self.setup.off).name])
+        chosen_before = self._chosen()
+        self._record(turn, events)
+        after = Observation.of(node)
+        text, principle = Outcome(step, before, after, events, self.setup.off).explain()
+        if node.pending_writes and after.records != before.records:
+            wait = "does not wait for" if Rule.SYNC in self.setup.off else "must now wait for"
+            text, principle = f"{text} It {wait} its disk.", Principle.SYNC
+        for slot, value in sorted(self._chosen() - chosen_before):
+            if not any(value in values[slot : slot + 1] for values in self.decided.values()):
+                text += f" That makes {value} chosen, but no node knows yet."
+        unreachable = sorted({str(e.node) for e in events if isinstance(e, Deliver) and not self._can_arrive(e)})
+        if unreachable:
+            text += f" It cannot reach node {' or '.join(unreachable)}."
+        if turn.packet in self._packets:
+            text += " A copy of the message stays in flight."
+        return Explanation(text, principle)
+
+    def _chosen(self) -> set[tuple[Slot, str]]:
+        """Return the values that a majority has on disk in one ballot, or none if the voters can change."""
+        counts = Counter(vote[1:] for vote in self._votes if not self.setup.spares)
+        return {(slot, value) for (slot, _, value), votes in counts.items() if 2 * votes > self.setup.size}
+
+    def _crash(self, turn: Turn) -> None:
+        """Recover the node at once, as the driver does, but keep all inputs from it until its restart."""
+        self.down.add(turn.node)
+        self._record(turn, self.nodes[turn.node].take(Crash(turn.node), decided_end=0))
+
+    def _record(self, turn: Turn, events: list[Event]) -> None:
+        turn.decided = [name_of(event.value) for event in events if isinstance(event, Decision)]
+        self.decided[turn.node] += turn.decided
+        self._votes |= {(e.node, e.slot, e.ballot, name_of(e.value)) for e in events if isinstance(e, Vote)}
+        self._packets += [Packet(e, len(self.turns)) for e in events if isinstance(e, Deliver) and self._can_arrive(e)]
+
+    def _can_arrive(self, delivery: Deliver) -> bool:
+        return delivery.node not in self.down and self.cut_off.isdisjoint((delivery.sender, delivery.node))
+
+
+def _step(verb: str, node: AcceptorId, rest: list[str]) -> Step:
+    if verb == "propose":
+        return Propose(node, rest[0].encode())
+    if verb == "members":
+        voters, learners = (tuple(AcceptorId(int(digit)) for digit in sorted(part)) for part in [*rest, ""][:2])
+        return Reconfigure(node, voters, learners)
+    steps: dict[str, Step] = {
+        "campaign": Campaign(node),
+        "timeout": Timeout(node),
+        "sync": Sync(node),
+        "crash": Crash(node),
+    }
+    return steps[verb]

@@ -1,0 +1,60 @@
+"""The challenges and scenarios. If a stored solution stops working, run `python -m tests.search challenges`."""
+
+from dataclasses import replace
+
+import pytest
+
+from kvstore.sim.cli.scenarios import SCENARIOS as SIMULATOR_SCENARIOS
+from playground.explanations import Principle
+from playground.lessons import CHALLENGES, SCENARIOS, expand, solution, with_every_rule
+from playground.rules import Rule
+from tests.search.challenges import solve
+
+DECIDED = {
+    "single-value": ["blue"],
+    "clean": ["red", "blue"],
+    "leader-crash": ["red"],
+    "adoption": ["blue"],
+    "gap": ["no-op", "blue"],
+    "duel": ["red"],
+    "partition": ["blue"],
+    "reconfiguration": ["voters 1 2 3 +4", "no-op", "voters 1 2 3 4", "no-op", "voters 2 3 4", "no-op", "red"],
+}
+
+
+@pytest.mark.parametrize("rule", Rule)
+def test_solution_breaks_agreement_and_needs_each_of_its_moves(rule):
+    setup, moves = CHALLENGES[rule].setup, solution(rule)
+    assert setup.off == {rule}
+    run = expand(setup, " ".join(moves))
+    assert run.disagreement()
+    assert Principle[rule.name] in {turn.explanation.principle for turn in run.turns}
+    for index in range(len(moves)):
+        assert not expand(setup, " ".join(moves[:index] + moves[index + 1 :])).disagreement()
+
+
+@pytest.mark.parametrize("rule", Rule)
+def test_solution_is_harmless_with_every_rule_on(rule):
+    setup, moves = CHALLENGES[rule].setup, solution(rule)
+    assert not expand(replace(setup, off=frozenset()), " ".join([*moves, "..."])).disagreement()
+    run = with_every_rule(setup, moves)
+    assert [move for move in run.moves if not move.startswith("sync")] == moves
+    assert any(run.decided.values()) == (rule is not Rule.MAJORITY), "only that solution delivers no message"
+    run.play(iter(run.next_move, None))
+    assert not run.disagreement()
+
+
+@pytest.mark.parametrize(
+    "rule", [pytest.param(rule, marks=() if rule is Rule.MAJORITY else pytest.mark.soak) for rule in Rule]
+)
+def test_search_finds_nothing_shorter(rule):
+    assert len(solve(rule)) == len(solution(rule))
+
+
+@pytest.mark.parametrize("name", SIMULATOR_SCENARIOS)
+def test_scenario_ends_as_its_text_says(name):
+    lesson = SCENARIOS[name]
+    run = expand(lesson.setup, f"{lesson.prelude} {lesson.script}")
+    assert [turn.move for turn in run.turns if turn.is_skipped] == []
+    assert max(run.decided.values(), key=len) == DECIDED[name]
+    assert not run.disagreement()

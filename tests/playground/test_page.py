@@ -1,0 +1,112 @@
+"""The Python side of the page, without a browser."""
+
+import json
+import subprocess
+import sys
+from random import Random
+
+import pytest
+
+from playground.bundle import zip_sources
+from playground.lessons import expand
+from playground.page import Page
+from playground.rules import Rule
+from playground.run import MOVES_MAX, Setup
+
+
+def view(fragment: str) -> dict:
+    return json.loads(Page().view(fragment))
+
+
+def click_at_random(seed: int, setup: Setup) -> list[str]:
+    """Press buttons that the page offers, and check that undo and a link lead to what it has shown."""
+    link = f"nodes={setup.size}&off={','.join(setup.off)}&disks={'manual' if setup.syncs_by_hand else 'auto'}&moves="
+    rng, page, moves, views = Random(seed), Page(), [], [view(link)]
+    for _ in range(80):
+        nodes = views[-1]["nodes"]
+        actions = [action["move"] for node in nodes for action in node["actions"] if not action["obstacle"]]
+        offered = {
+            move: {"propose": 8, "sync": 20, "crash": 0.3, "cut": 0.2}.get(move.split(".")[0], 1) for move in actions
+        }
+        for message in (message["name"] for node in nodes for message in node["inbox"]):
+            offered |= {f"deliver.{message}": 10, f"drop.{message}": 1, f"repeat.{message}": 1}
+        moves += rng.choices(list(offered), list(offered.values()))
+        views.append(json.loads(page.view(link + ",".join(moves))))
+        assert not views[-1]["turns"][-1]["isSkipped"]
+    assert view(link + ",".join(moves)) == views[-1]
+    assert json.loads(page.view(f"{link}{','.join(moves)}&at=40"))["nodes"] == views[40]["nodes"]
+    return moves
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_play_brings_all_nodes_to_one_log_after_any_clicks(seed):
+    setup = Setup(size=5 if seed & 1 else 3, syncs_by_hand=bool(seed & 2))
+    repairs = [f"{verb}.{node + 1}" for verb in ("restart", "reconnect") for node in range(setup.size)]
+    proposals = [f"propose.{node + 1}.last" for node in range(setup.size)]
+    run = expand(setup, " ".join([*click_at_random(seed, setup), *repairs, "...", *proposals, "..."]))
+    (log,) = {tuple(values) for values in run.decided.values()}
+    assert log[-1] == "last"
+
+
+@pytest.mark.parametrize("off", [*([rule] for rule in Rule), list(Rule)], ids="+".join)
+def test_page_survives_any_clicks_with_rules_off(off):
+    click_at_random(1, Setup(off=frozenset(off), syncs_by_hand=Rule.SYNC in off))
+
+
+def test_crash_loses_only_what_is_not_synced():
+    link = "disks=manual&moves=campaign.1,campaign.2,sync.2"
+    assert [record["isSynced"] for node in view(link)["nodes"] for record in node["disk"]] == [False, True]
+    assert [node["promised"] for node in view(f"{link},crash.1,crash.2")["nodes"]] == ["", "1.2", ""]
+
+
+@pytest.mark.parametrize(
+    ("moves", "promises", "prepares"),
+    [
+        ("deliver.1.2.Prepare", 1, 0),
+        ("drop.1.2.Prepare", 0, 0),
+        ("repeat.1.2.Prepare,repeat.1.2.Prepare", 2, 1),
+        ("crash.2,deliver.1.2.Prepare", 0, 0),
+        ("cut.1,deliver.1.2.Prepare", 0, 0),
+        ("cut.2,deliver.1.2.Prepare", 0, 0),
+        ("cut.2,reconnect.2,deliver.1.2.Prepare", 1, 0),
+    ],
+)
+def test_fate_of_a_message(moves, promises, prepares):
+    first, second, _ = view(f"moves=campaign.1,{moves}")["nodes"]
+    assert (len(first["inbox"]), len(second["inbox"]), bool(second["promised"])) == (promises, prepares, promises > 0)
+
+
+def test_moment_of_choice_is_pointed_out_once():
+    turns = view("lesson=single-value&at=99")["turns"]
+    assert [turn["move"] for turn in turns if "chosen" in turn["text"]] == ["deliver.3.2.Accept"]
+
+
+def test_failed_assertion_stops_only_its_node():
+    """Node 1 forgets its ballot and uses it again. Node 2 then finds two values with the same ballot."""
+    moves = "campaign.1,deliver.1.2.Prepare,deliver.2.1.Promise,propose.1.red,deliver.1.2.Accept,crash.1,restart.1,"
+    moves += "campaign.1,deliver.1.3.Prepare,deliver.3.1.Promise,propose.1.blue,"
+    moves += "campaign.2,deliver.2.1.Prepare,deliver.1.2.Promise"
+    assert [node["role"] for node in view(f"lesson=sync&moves={moves}")["nodes"]] == ["follower", "down", "follower"]
+
+
+def test_play_stops_without_a_majority():
+    assert view("moves=crash.1")["next"]
+    assert view("moves=crash.1,cut.2")["next"] is None
+
+
+@pytest.mark.parametrize(
+    "fragment",
+    [
+        *("lesson=x", "nodes=99", "lesson=gap&nodes=5", "off=x", "at=x", "moves=x", "moves=crash.4", "moves=crash.1,"),
+        *("moves=members.1.11", "moves=members.1.9", "moves=propose.1.<b>", "moves=deliver.1.9.Accept"),
+        pytest.param("moves=" + ",".join(["cut.1"] * (MOVES_MAX + 1)), id="too long"),
+    ],
+)
+def test_invalid_link_is_reported(fragment):
+    assert list(view(fragment)) == ["error"]
+
+
+def test_sources_need_only_the_standard_library(tmp_path):
+    (tmp_path / "sources.zip").write_bytes(zip_sources())
+    code = "import sys; sys.path.append('sources.zip'); from playground.page import Page; Page().view('lesson=gap')"
+    subprocess.run([sys.executable, "-I", "-S", "-c", code], cwd=tmp_path, check=True)

@@ -264,12 +264,10 @@ class Service:
         try:
             ticket = window.try_enter(account, units) or await window.wait(account, units)
             # Once the write is in the log, its response will be built whether or not there is room for it.
-            must_wait = is_response_large and (account.pressure > 1 or not account.can_buffer_response())
-            while must_wait:
+            while is_response_large and not account.has_room():
                 window.leave(ticket, is_applied=False)  # or the caller's other connections would wait too
-                await account.wait_for_room()
+                await account.wait_until(account.has_room)
                 ticket = window.try_enter(account, units) or await window.wait(account, units)
-                must_wait = not account.can_buffer_response()
         except asyncio.CancelledError:
             raise (NoLeader if self._backend.status().leader is None else NotProposed) from None
         reserved_bytes = 0

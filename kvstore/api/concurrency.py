@@ -83,8 +83,6 @@ async def _watch_events(
         async for batch in responses:
             for response in map(WatchResponse.FromString, batch):
                 if response.canceled:
-                    if response.cancel_reason == TooManyRequests().message:
-                        raise TooManyRequests
                     return
                 if response.events:
                     yield response

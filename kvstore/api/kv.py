@@ -42,7 +42,7 @@ from kvstore.api.errors import ApiError, TooManyRequests, write_rejection_to_err
 from kvstore.api.lease import grant_entry
 from kvstore.api.method import BatchResponses, Context
 from kvstore.api.pacing import result_if_cheap
-from kvstore.callers import WINDOW_UNITS, write_units
+from kvstore.callers import WINDOW_UNITS, Account, write_units
 from kvstore.state import Rejection, txn_is_readonly
 from kvstore.state.errors import KeyNotProvided, LimitExceeded, RequestRejected, RequestTooLarge
 from kvstore.state.limits import REQUEST_BYTES_MAX, SMALL_COMMAND_BYTES, TXN_OPERATIONS_MAX, TXN_TOTAL_OPERATIONS_MAX
@@ -184,9 +184,8 @@ class KvService(Service):
         """Read all keys after waiting once for the local state to reach the leader's read index."""
         await self._check_leader_and_cluster_id(context)
         await self.wait_for_read_index(context)
-        account, store = context.account, self._backend.store
-        if not account.has_room() or (account.pressure > 1 and store.value_bytes([gets[0].key]) > SMALL_COMMAND_BYTES):
-            await account.wait_for_room()
+        if context.account.scheduler.is_short:
+            await self.wait_to_get(gets[0].key, context.account)
         return self._encode_gets(gets, context)
 
     def _encode_gets(self, gets: Sequence[RangeRequest], context: Context) -> BatchResponses:
@@ -195,17 +194,15 @@ class KvService(Service):
         not_found = response.SerializeToString()
         kv, response.count = response.kvs.add(), 1
         keys, account = [request.key for request in gets], context.account
-        for key, result in zip(keys, self.get_all(keys, context.credential), strict=True):
+        for index, result in enumerate(self.get_all(keys, context.credential)):
             if isinstance(result, RequestRejected):
                 yield ApiError.from_rejection(result)
+            elif index and len(result[0]) > _LARGE_VALUE_BYTES and (account.is_slice_over() or not account.has_room()):
+                return  # this and the rest get their chance to wait
             else:
-                kv.key = key
+                kv.key = keys[index]
                 kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease = result
                 yield response.SerializeToString() if kv.version else not_found  # a missing key has version 0
-                if len(result[0]) > _LARGE_VALUE_BYTES and (
-                    account.is_slice_over() or account.pressure > 1 or not account.can_buffer_response()
-                ):
-                    return  # the rest get their chance to wait
 
     async def compact(self, request: CompactionRequest, context: Context) -> CompactionResponse:
         """Compact the history. With `physical`, also wait until this node has deleted the old rows."""
@@ -309,13 +306,13 @@ class KvService(Service):
         start = partial(self._authorized, steps, request, context)
         while True:
             try:
-                if type(request) is not RangeRequest or request.range_end or context.account.pressure > 1:
+                if type(request) is not RangeRequest or request.range_end or context.account.scheduler.is_short:
                     return await self.pacer.run(start, context.account)  # which may abandon the read and start it again
                 if context.account.is_slice_over():
                     await asyncio.sleep(0)
                 return finish(start())  # one key needs no pacing
             except TooManyRequests:
-                await context.account.wait_for_room()
+                await context.account.wait_until(context.account.can_buffer_response)
                 if not context.can_buffer_response():
                     raise
 
@@ -328,6 +325,12 @@ class KvService(Service):
     def read_txn_in_steps(self, request: TxnRequest) -> Resumable[TxnResponse]:
         """Run a read-only transaction under this node's `--max-txn-ops`."""
         return self._backend.store.read_txn_in_steps(request, self._backend.limits.txn_operations_max)
+
+    async def wait_to_get(self, key: bytes, account: Account) -> None:
+        """Wait until the connection has room for the value of `key`."""
+        if not account.has_room():
+            is_large = self._backend.store.value_bytes([key]) > SMALL_COMMAND_BYTES
+            await account.wait_until(account.has_room if is_large else account.can_buffer_response)
 
     def get_all(self, keys: Sequence[bytes], credential: int) -> Iterator[tuple[Any, ...] | RequestRejected]:
         """Yield `Store.get` of each key, or its error. Do not resume after an `await`: permissions may have changed."""

@@ -85,26 +85,31 @@ class _Allowance:
 
 
 class ReadPacer:
-    """Keeps a caller with many large reads from being cut off, by building only a few responses at a time."""
+    """Builds only a few large responses at a time, because unfinished ones cannot be sent to free their memory."""
 
     def __init__(self) -> None:
         self._allowances: WeakKeyDictionary[object, _Allowance] = WeakKeyDictionary()  # by caller
+        self._connection_queues: WeakKeyDictionary[Account, asyncio.Lock] = WeakKeyDictionary()
+        self._restart_queue = asyncio.Lock()
 
     async def run(self, start: Callable[[], Resumable[T]], account: Account) -> T:
         """Run the read that `start` creates, and count its unfinished response against `account`.
 
         A caller's unfinished reads share an allowance. One read at a time may exceed it and continue. Any other that
-        exceeds it discards its partial response and starts again, as does any large read while the node is short of
-        memory. Restarted reads run one after another.
+        exceeds it discards its partial response and starts again, as does any large read for which there is no room.
+        Restarted reads run one after another, for which callers take turns, and so do the connections of a caller.
         """
         if (allowance := self._allowances.get(account.caller)) is None:
             units_max = account.scheduler.memory_max // _ALLOWANCE_DIVISOR // BYTES_PER_WORK_UNIT
             allowance = self._allowances[account.caller] = _Allowance(min(units_max, _READ_MEMORY_UNITS_MAX))
         with suppress(_ReadMemoryFull):
             return await run_in_slices(_counted(start(), account, allowance), account)
-        async with allowance.restart_queue:
-            await account.wait_for_memory()
-            return await run_in_slices(_counted(start(), account, None), account)
+        async with self._connection_queues.setdefault(account, asyncio.Lock()):
+            while True:
+                await account.wait_until(account.has_room)  # outside the queues, where it would hold up others
+                async with allowance.restart_queue, self._restart_queue:
+                    if account.has_room():
+                        return await run_in_slices(_counted(start(), account, None), account)
 
 
 def _counted(work: Resumable[T], account: Account, allowance: _Allowance | None) -> Resumable[T]:
@@ -118,11 +123,11 @@ def _counted(work: Resumable[T], account: Account, allowance: _Allowance | None)
             units += cost
             # A scan may read far more than it returns, and a response has a limit.
             holding.set(min(units * BYTES_PER_WORK_UNIT, account.scheduler.memory_max // 4))
+            if allowance is not None and units > _SMALL_READ_UNITS and not account.has_room():
+                raise _ReadMemoryFull
             if allowance is not None and exceeded is None:
                 shared_units += cost
                 allowance.used_units += cost
-                if units > _SMALL_READ_UNITS and account.pressure > 1:
-                    raise _ReadMemoryFull
                 if units > _SMALL_READ_UNITS and allowance.used_units > allowance.units_max:
                     if allowance.is_exceeded_by_one_read:
                         raise _ReadMemoryFull

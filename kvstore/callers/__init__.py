@@ -13,9 +13,8 @@ which only *light* connections run: those that have used less than their share. 
 next turn, which starts with the branch of the tree that has used the least time, at every level. Opening more
 connections thus gains a caller nothing, and a caller that is alone gets every turn.
 
-**Memory.** What a connection makes the node hold counts against its account and the node's limit. One that holds more
-than is still free starts nothing new until its client reads. Near the limit, a heavy caller's large requests and
-responses wait, and connections that have stopped reading are closed. The heaviest is closed only as a last resort.
+**Memory.** What a connection makes the node hold counts against its account and the node's limit. At the limit,
+whatever would take more waits. While somebody waits, connections that hold memory and make no progress are closed.
 `MemoryGauge` measures the process, and growth that no account has declared goes to the one in whose slice it happened.
 
 **Writes** cost most of their time after they have entered the log, where they can no longer be reordered. `WriteWindow`

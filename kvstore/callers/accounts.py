@@ -14,7 +14,7 @@ import math
 import time
 from collections import deque
 from collections.abc import Callable, Coroutine, Generator, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from contextvars import Context
 from functools import partial
 from typing import Any, Final, Generic, Literal, NamedTuple, TypeAlias, TypeVar
@@ -34,8 +34,7 @@ TASK_BYTES: Final = 6 << 10
 """Approximate memory of a task with the frames, futures and context of a call."""
 
 _PAUSE_PASSES: Final = 8  # event loop passes between turns; an iteration of the node loop takes several
-_STARTING_MAX: Final = 16  # connections of one host that compete to begin a handshake; more would only delay each other
-_SMALL_BYTES: Final = 1 << 20  # less than this is no reason to hold a connection back, or to measure the process
+_MARGIN: Final = 1 / 8  # the unit in which work that frees memory may exceed the limit; see `Account.can_parse`
 _IDLE_CALLERS_MAX: Final = 256  # callers without a connection whose totals are kept
 _RECENT_S: Final = 5.0  # how long a caller counts as slowed after it was held back, and a client as reading
 
@@ -67,14 +66,6 @@ class _Branch:
         self.tag = 0.0 if parent is None else parent.clock
         self.queued_in: Group | None = None
 
-    def next_slice(self, now: float) -> _Slice | None:
-        """Remove and return the waiting slice that is next in this branch."""
-        raise NotImplementedError
-
-    def heaviest(self) -> "Account":
-        """Return the connection that this branch should lose first."""
-        raise NotImplementedError
-
 
 class Group(_Branch):
     """The whole node, a caller, an anonymous pool, or a host within such a pool."""
@@ -84,14 +75,12 @@ class Group(_Branch):
         self.kind = kind
         self.name = name
         self.memory_max = math.inf
-        self.children: dict[object, _Branch] = {}  # oldest first
+        self.children: dict[object, Account | Group] = {}  # oldest first
         self.connections = self.cut_offs = 0
         self.clock = self.waited_s = self.waiting_since = self.waited_until = 0.0
         self.slowed_at = -math.inf
         self.shared: Account | None = None
-        self.memory_queue = asyncio.Lock()
-        self.start_queue = asyncio.Semaphore(_STARTING_MAX)
-        self.queue: list[tuple[float, int, _Branch]] = []  # a heap of the children that may have a slice waiting
+        self.queue: list[tuple[float, int, Account | Group]] = []  # a heap of the children that may be waiting
 
     def next_slice(self, now: float) -> _Slice | None:
         """Take a slice from the child with the lowest tag."""
@@ -123,11 +112,10 @@ class Group(_Branch):
 
         Otherwise a flood of idle connections would displace every login, which holds slightly more than they do.
         """
-        children = self.children.values()
-        heaviest = max(children, key=lambda child: child.held_bytes)
-        if isinstance(heaviest, Group):
-            return heaviest.heaviest()
-        return next(child for child in children if 2 * child.held_bytes >= heaviest.held_bytes).heaviest()
+        heaviest = max(self.children.values(), key=lambda child: child.held_bytes)
+        if isinstance(heaviest, Account):
+            heaviest = next(child for child in self.children.values() if 2 * child.held_bytes >= heaviest.held_bytes)
+        return heaviest.heaviest() if isinstance(heaviest, Group) else heaviest
 
 
 class Account(_Branch):
@@ -137,7 +125,8 @@ class Account(_Branch):
         caller: The user, host or anonymous pool that is charged.
         is_anonymous: Whether the connection is in an anonymous pool.
         is_exempt: Whether the connection is neither charged nor made to wait, as that of a peer is not.
-        is_upload_admitted: Whether a request that is still arriving has already waited for memory.
+        unsent_bytes: The held bytes that wait for the client to read them.
+        reserved_bytes: The held bytes that are reserved for the rest of its large requests.
     """
 
     def __init__(self, scheduler: "Scheduler", host: str, on_cut_off: Callable[[str], None]) -> None:
@@ -146,14 +135,12 @@ class Account(_Branch):
         self.host = host
         self.caller = scheduler.root
         self.pool: Group | None = None
-        self.is_anonymous = self.is_exempt = self.is_closed = self.is_upload_admitted = False
-        self.unsent_bytes = 0
+        self.is_anonymous = self.is_exempt = self.is_closed = False
+        self.unsent_bytes = self.reserved_bytes = 0
         self.on_cut_off = on_cut_off
         self.waiting: deque[_Slice] = deque()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._path: tuple[Group, ...] = ()  # from the parent to the root
-        self._room_queue = asyncio.Lock()  # so that a connection has one place in its caller's queue
-        self._client_has_read: asyncio.Event | None = None
 
     def log_in(self, user: str) -> None:
         """Charge `user` from now on or, with the empty name of a cluster without authentication, the host."""
@@ -165,7 +152,7 @@ class Account(_Branch):
         """Return to the anonymous pool."""
         if self.pool is not None:
             self.move_to(self.scheduler.group(self.pool, "host", self.host))
-            self.scheduler.cut_off_until_within_limit(self.pool)
+            self.scheduler.trim_pool(self.pool)
 
     def exempt(self) -> None:
         """Stop charging and delaying this connection."""
@@ -210,19 +197,15 @@ class Account(_Branch):
 
     # Time
 
-    @property
-    def is_light(self) -> bool:
-        """Whether the connection, or the caller or host that it belongs to, has lately used less than its share."""
-        branch: _Branch = self
-        for group in self._path:
-            if branch.tag < group.clock:
-                return True
-            branch = group
-        return False
-
     def must_wait(self) -> bool:
-        """Return whether a slice has to queue, given that the scheduler `is_contended`."""
-        return not self.is_exempt and (self.scheduler.left_s <= 0 or bool(self.waiting) or not self.is_light)
+        """Return whether a slice has to queue, given that the scheduler `is_contended`. A light one need not."""
+        if self.scheduler.left_s > 0 and not self.waiting:
+            branch: _Branch = self
+            for group in self._path:
+                if branch.tag < group.clock:
+                    return False
+                branch = group
+        return not self.is_exempt
 
     def spawn(self, work: Coroutine[Any, Any, T], *, held_bytes: int = 0) -> "asyncio.Task[T]":
         """Start a task, each step of which is a slice. The task holds `held_bytes` and its own memory until it ends."""
@@ -234,34 +217,19 @@ class Account(_Branch):
         self.hold(TASK_BYTES + held_bytes)
         return task
 
-    def try_run(self, work: Callable[..., object], *arguments: object) -> bool:
-        """Call `work` as a slice, or return False if it would have to wait. Do not call this within a slice."""
-        scheduler = self.scheduler
-        if self.is_exempt:
-            work(*arguments)
-        elif scheduler.is_contended and self.must_wait():
-            return False
-        else:
-            scheduler.run_slice(self, work, *arguments)
-        return True
-
     def run(self, work: Callable[[], object]) -> None:
         """Call `work` as a slice, now or in a later turn. Do not call this within a slice."""
-        if not self.try_run(work):
+        if self.is_exempt:
+            work()
+        elif self.scheduler.is_contended and self.must_wait():
             self.waiting.append(partial(self.scheduler.run_slice, self, work))
             self.scheduler.enqueue(self)
+        else:
+            self.scheduler.run_slice(self, work)
 
-    async def wait_to_start(self) -> None:
-        """Wait for a slice in which to begin a handshake. In a crowd, the connections that have begun go first.
-
-        By tags alone, thousands would each take their costly first step before any took its second, and then time out.
-        """
-        group = self._path[0]
-        is_crowded = group.start_queue.locked()
-        async with group.start_queue:
-            if is_crowded:
-                self.tag = max([self.tag, *(tag for tag, _, _ in group.queue)])
-            await asyncio.sleep(0)
+    def move_to_back(self) -> None:
+        """Let the next slice follow all that the connection's neighbours have waiting."""
+        self.tag = max([self.tag, *(tag for tag, _, _ in self._path[0].queue)])
 
     def is_slice_over(self) -> bool:
         """Return whether the running slice should end. A task ends it with `await asyncio.sleep(0)`."""
@@ -296,18 +264,16 @@ class Account(_Branch):
     # Memory
 
     def hold(self, size: int) -> None:
-        """Count `size` more bytes, or fewer if it is negative. This may cut off any connection, this one included."""
+        """Count `size` more bytes, or fewer if it is negative. Before login, this may close a connection."""
         if self.is_closed:
             return
         self.held_bytes += size
         for group in self._path:
             group.held_bytes += size
-        if size > 0:
-            if self.caller.held_bytes > self.caller.memory_max:
-                self.scheduler.cut_off_until_within_limit(self.caller)
-            if (scheduler := self.scheduler).root.held_bytes > scheduler.measure_above_bytes:
-                scheduler.measure_memory()
-                scheduler.cut_off_until_within_limit(scheduler.root)
+        if size > 0 and self.is_anonymous:
+            self.scheduler.trim_pool(self.caller)
+        if self.scheduler.root.held_bytes > self.scheduler.measure_above_bytes:
+            self.scheduler.measure_memory()
 
     @contextmanager
     def holding(self, size: int) -> Iterator[None]:
@@ -318,69 +284,60 @@ class Account(_Branch):
         finally:
             self.hold(-size)
 
-    def has_room(self) -> bool:
-        """Return whether a call may start without `wait_for_room`. What the caller's others hold is no matter.
+    def note_transfers(self, *, unsent_bytes: int, reserved_bytes: int) -> None:
+        """Report what the client has yet to read, and reserve what it has yet to send. Less of either is progress."""
+        if unsent_bytes < self.unsent_bytes or reserved_bytes < self.reserved_bytes:
+            self.scheduler.awaited_since.pop(self, None)
+        if (unsent_bytes or reserved_bytes) and not self.is_closed:
+            self.scheduler.awaited_since.setdefault(self, time.monotonic())
+        self.hold(reserved_bytes - self.reserved_bytes)
+        self.unsent_bytes, self.reserved_bytes = unsent_bytes, reserved_bytes
 
-        One connection may fill half of the limit, two a third each, and so on, which leaves room for a newcomer without
-        reserving any (Choudhury and Hahne, "Dynamic queue length thresholds", 1998).
-        """
-        if self.held_bytes < _SMALL_BYTES:
-            return True
+    def fits(self, size: int = 0, margin: float = 0) -> bool:
+        """Return whether `size` more bytes would exceed the limit by no more than the fraction `margin`."""
         root = self.scheduler.root
-        return not self.is_anonymous and self.held_bytes <= root.memory_max - root.held_bytes
+        if self.caller.held_bytes + size <= self.scheduler.share_bytes:  # so that a flood leaves others some room
+            margin = max(margin, 1 / self.scheduler.caller_count)
+        return root.held_bytes + size <= root.memory_max * (1 + margin)
+
+    def is_modest(self, size: int = 0) -> bool:
+        """Return whether the connection would be within its part of its caller's share with `size` more bytes."""
+        return (self.held_bytes + size) * self.caller.connections <= self.scheduler.share_bytes
+
+    def can_take_input(self) -> bool:
+        """Return whether input may add memory. Behind it may be the window updates that unsent responses need."""
+        return self.fits(margin=3 * _MARGIN if self.unsent_bytes else _MARGIN / 2) or self.is_modest()
+
+    def can_parse(self) -> bool:
+        """Return whether to parse a large request. Input stops sooner, because only serving it frees its memory."""
+        return self.fits(margin=_MARGIN)
 
     def can_buffer_response(self) -> bool:
-        """Return whether to build another response, rather than wait until the client has read earlier ones."""
-        return not self.unsent_bytes or self.has_room()
+        """Return whether to build another response, rather than wait until the client has read earlier ones.
 
-    @property
-    def pressure(self) -> float:
-        """Above 1, large requests and responses `wait_for_memory`: the caller holds over eight times what is free."""
-        root = self.scheduler.root
-        return self.caller.held_bytes / (8 * max(1, root.memory_max - root.held_bytes))
-
-    def note_unsent(self, size: int) -> None:
-        """Report how many of the held bytes wait for the client to read them."""
-        unread_since = self.scheduler.unread_since
-        if size < self.unsent_bytes:
-            del unread_since[self]
-            if self._client_has_read is not None:
-                self._client_has_read.set()
-        if size:
-            unread_since.setdefault(self, time.monotonic())
-        self.unsent_bytes = size
-
-    async def wait_for_room(self) -> None:
-        """Wait for memory, and then until `can_buffer_response`."""
-        async with self._room_queue:
-            await self.wait_for_memory()
-            while not self.can_buffer_response():
-                self._client_has_read = asyncio.Event()
-                await self._client_has_read.wait()
-
-    async def wait_for_memory(self, pressure_max: float = 1) -> None:
-        """Wait in the caller's queue while its `pressure` is too high, and close stalled connections if that lasts.
-
-        The memory may be held by watches, or by the waiting requests themselves, so that waiting frees none. The head
-        of the queue therefore goes on after a delay, which grows with the pressure up to a second.
+        Once half of the memory is used, the threshold is a small part of what is free, which leaves room for newcomers
+        without reserving any (Choudhury and Hahne, "Dynamic queue length thresholds", 1998).
         """
-        # If an upload queued again, the node would fill up with complete requests.
-        has_queued, self.is_upload_admitted = self.is_upload_admitted, False
-        if self.pressure <= pressure_max:
-            return
-        async with nullcontext() if has_queued else self.caller.memory_queue:
-            started_at = time.monotonic()
-            while (pressure := self.pressure) > pressure_max:
-                if (left_s := started_at + min(TURN_S * pressure**2, 1) - time.monotonic()) > 0:
-                    await asyncio.sleep(min(left_s, SLICE_S))
-                elif pressure > 1 and (stalled := self.scheduler.heaviest_stalled()) is not None:
-                    self.scheduler.cut_off(stalled, self.scheduler.root)
-                else:
-                    return
+        if not self.unsent_bytes:
+            return True
+        group = self.caller if self.is_anonymous else self.scheduler.root
+        free_bytes = group.memory_max - group.held_bytes
+        return group.held_bytes <= free_bytes or self.unsent_bytes <= free_bytes * _MARGIN**2
 
-    def heaviest(self) -> "Account":
-        """Return this account."""
-        return self
+    def has_room(self) -> bool:
+        """Return whether to build a large response."""
+        return self.fits(margin=self.scheduler.response_margin) and self.can_buffer_response()
+
+    async def wait_until(self, condition: Callable[[], bool], *, blocks_input: bool = False) -> None:
+        """Wait for a condition on memory. Take the memory before the next `await`, or another connection will."""
+        while not condition():
+            await self.scheduler.wait_for_memory(_Wait(self, condition, blocks_input))
+
+
+class _Wait(NamedTuple):
+    account: Account
+    is_over: Callable[[], bool]
+    blocks_input: bool  # so that the client cannot be expected to make progress
 
 
 class Holding:
@@ -451,21 +408,20 @@ class _Sliced(Coroutine[Any, Any, T], Generic[T]):
             scheduler.enqueue(account)
             return next(gate.__await__())
         self._is_queued = False
-        return scheduler.run_slice(account, self._step)
-
-    def _step(self) -> Any:
         try:
             if self._error is None:
-                return self._work.send(None)
-            return self._work.throw(self._take_error())
+                return scheduler.run_slice(account, self._work.send, None)
+            return scheduler.run_slice(account, self._deliver_error)
         except BaseException:  # the coroutine has returned or raised
-            self._account.hold(-self._held_bytes)
+            account.hold(-self._held_bytes)
             raise
 
-    def _take_error(self) -> BaseException:
-        error, self._error = self._error, None
-        assert error is not None
-        return error
+    def _deliver_error(self) -> Any:
+        assert self._error is not None
+        try:
+            return self._work.throw(self._error)
+        finally:
+            self._error = None
 
     def throw(self, error: Any, *_: Any) -> Any:  # a task passes only the exception
         self._error = error
@@ -491,7 +447,12 @@ class Scheduler:
     Attributes:
         is_contended: Whether callers have used up a turn, and have had slices waiting ever since.
         left_s: The time that is left for slices in this turn or pause.
-        unread_since: For each connection with unsent responses, the time since which it has read none.
+        is_short: Whether half of the memory was in use when it was last measured. Until then nothing waits for any.
+        caller_count: The callers that hold memory, counted only while it is short.
+        share_bytes: An equal part, for each of them, of a quarter of the limit.
+        response_margin: The part of the limit by which responses may exceed it. It is 0 unless the node is full of
+            something else, such as watches, or the very requests that wait to be answered.
+        awaited_since: For each connection whose client has something to read or to send, the time of its last progress.
     """
 
     def __init__(
@@ -511,7 +472,8 @@ class Scheduler:
         self.is_contended = False
         self.left_s = TURN_S
         self.slice_started_at = self._slice_ended_at = self._measured_at = clock()
-        self.unread_since: dict[Account, float] = {}
+        self.awaited_since: dict[Account, float] = {}
+        self._waits: dict[asyncio.Future[None], _Wait] = {}
         self._order = itertools.count()
         self._idle: dict[Group, None] = {}  # oldest first
         self._undeclared: dict[Account, int] = {}  # the part of `held_bytes` that `_charge_growth` has added
@@ -540,13 +502,6 @@ class Scheduler:
             for group in self.root.children.values()
             if isinstance(group, Group) and group.kind != "node"
         ]
-
-    def most_connected(self) -> Group:
-        """Return the caller that has the most connections."""
-        return max(
-            (child for child in self.root.children.values() if isinstance(child, Group)),
-            key=lambda group: group.connections,
-        )
 
     def pool(self, port: str, wanted_bytes: int = 0) -> Group:
         """Return the anonymous pool of a port. It may hold `wanted_bytes`, from an eighth to half of the limit."""
@@ -616,7 +571,7 @@ class Scheduler:
                 elif now > self._measured_at + SLICE_S:
                     self.measure_memory()
 
-    def enqueue(self, branch: _Branch) -> None:
+    def enqueue(self, branch: Account | Group) -> None:
         """Enter `branch` and its ancestors in their parents' queues."""
         while (group := branch.parent) is not None and branch.queued_in is not group:
             if not group.queue:
@@ -649,11 +604,14 @@ class Scheduler:
     # Memory
 
     def measure_memory(self) -> None:
-        """Update what the accounts may hold. The next `Account.hold` enforces it."""
+        """Update what the accounts may hold."""
         root, gauge = self.root, self.gauge
         self._measured_at = self.clock()
+        self.measure_above_bytes = root.held_bytes + gauge.precision_bytes
         gauge.measure(root.held_bytes - self._undeclared_bytes, root.held_bytes)
-        if self._undeclared_bytes > gauge.missed_bytes + _SMALL_BYTES:  # some was freed, and nobody knows whose
+        if (
+            self._undeclared_bytes > gauge.missed_bytes + gauge.precision_bytes
+        ):  # some was freed, and nobody knows whose
             kept = gauge.missed_bytes / self._undeclared_bytes
             for account, size in self._undeclared.items():
                 self._undeclared[account] = int(size * kept)
@@ -662,7 +620,11 @@ class Scheduler:
         # Callers may always hold a quarter, in case it is the node's own memory that has grown.
         uncharged_bytes = max(0, gauge.missed_bytes - self._undeclared_bytes)
         root.memory_max = max(gauge.usable_bytes - uncharged_bytes, self.memory_max // 4)
-        self.measure_above_bytes = min(root.held_bytes + _SMALL_BYTES, root.memory_max)
+        if root.held_bytes <= root.memory_max:
+            self.response_margin = 0.0
+        self.is_short = root.held_bytes > root.memory_max / 2
+        self.caller_count = len([one for one in root.children.values() if one.held_bytes]) if self.is_short else 1
+        self.share_bytes = root.memory_max / 4 / self.caller_count
 
     def _charge_growth(self, account: Account, resident_bytes: int, missed_bytes: int) -> None:
         """Charge what the process has grown beyond the accounts since it had the given sizes, before a slice."""
@@ -674,24 +636,59 @@ class Scheduler:
             account.hold(size)
 
     def forget(self, account: Account) -> None:
-        """Drop the undeclared memory and the unsent responses of an account that is closing."""
+        """Drop the undeclared memory and the transfers of an account that is closing."""
         self._undeclared_bytes -= self._undeclared.pop(account, 0)
-        account.note_unsent(0)
+        self.awaited_since.pop(account, None)
 
-    def heaviest_stalled(self) -> Account | None:
-        """Return the heaviest of the connections that hold much and whose clients have stopped reading."""
-        before = time.monotonic() - _RECENT_S
-        stalled = [one for one, since in self.unread_since.items() if since < before and one.held_bytes >= _SMALL_BYTES]
-        return max(stalled, key=lambda account: account.held_bytes, default=None)
+    def wait_for_memory(self, wait: _Wait) -> "asyncio.Future[None]":
+        """Return a future that completes once the wait seems to be over."""
+        loop = asyncio.get_running_loop()
+        if not self._waits:
+            loop.call_later(SLICE_S, self._poll_waits, time.monotonic())
+        self._waits[woken := loop.create_future()] = wait
+        return woken
 
-    def cut_off_until_within_limit(self, group: Group) -> None:
-        """Close connections of the node, the stalled ones first, or the heaviest of an anonymous pool."""
-        while group.held_bytes > group.memory_max:
-            stalled = self.heaviest_stalled() if group is self.root else None
-            self.cut_off(stalled or group.heaviest(), group)
+    def _poll_waits(self, moved_at: float) -> None:
+        """Wake those who have room, the lightest first. It polls because no event tells when the process shrinks."""
+        started_at = self.clock()
+        self.measure_memory()
+        is_full = self.root.held_bytes > self.root.memory_max
+        draining_bytes = sum(one.held_bytes for one in self.awaited_since if one.unsent_bytes)
+        self.response_margin = 2 * _MARGIN if is_full and draining_bytes < self.root.memory_max * _MARGIN else 0.0
+        ready = [(woken, wait.account) for woken, wait in self._waits.items() if not woken.done() and wait.is_over()]
+        for woken, account in sorted(ready, key=lambda one: (one[1].caller.held_bytes, one[1].held_bytes)):
+            woken.set_result(None)
+            if self._waits[woken].blocks_input and account in self.awaited_since:
+                self.awaited_since[account] = time.monotonic()
+        self._waits = {woken: wait for woken, wait in self._waits.items() if not woken.done()}
+        blocked = {wait.account for wait in self._waits.values() if wait.blocks_input}
+        if not blocked or (ready and not is_full):
+            moved_at = time.monotonic()
+        if self._waits:  # however many they are, polling takes a small part of the time
+            delay_s = max(SLICE_S, (self.clock() - started_at) * TURN_S / SLICE_S)
+            asyncio.get_running_loop().call_later(delay_s, self._poll_waits, moved_at)
+            if is_full or blocked:
+                self._close_stalled(blocked, moved_at)
 
-    def cut_off(self, account: Account, group: Group) -> None:
-        """Close a connection because `group` is short of memory."""
+    def _close_stalled(self, blocked: set[Account], moved_at: float) -> None:
+        """Close the heaviest connection that holds more than its share and makes no progress, if there is one.
+
+        Either its client has stopped, or the `blocked` connections hold the memory that they all have been waiting for
+        since `moved_at`. Patience runs out at twice the limit, in case something grows without waiting.
+        """
+        now, patience_s = time.monotonic(), _RECENT_S * min(1, 2 - self.root.held_bytes / self.memory_max)
+        stalled = {one for one, since in self.awaited_since.items() if now - since > patience_s} - blocked
+        if now - moved_at > 2 * patience_s and sum(one.held_bytes for one in blocked) > self.root.memory_max / 2:
+            stalled |= blocked
+        if heavy := [one for one in stalled if not one.is_modest() and not one.waiting]:
+            self._cut_off(max(heavy, key=lambda account: account.held_bytes), self.root)
+
+    def trim_pool(self, pool: Group) -> None:
+        """Close the heaviest connections of an anonymous pool that is over its limit."""
+        while pool.held_bytes > pool.memory_max:
+            self._cut_off(pool.heaviest(), pool)
+
+    def _cut_off(self, account: Account, group: Group) -> None:
         caller = account.caller
         who = "anonymous callers hold" if account.is_anonymous else f"{caller.kind} {caller.name} holds"
         reason = (

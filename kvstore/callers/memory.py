@@ -27,6 +27,7 @@ class MemoryGauge:
 
     Attributes:
         usable_bytes: The limit, less the headroom for the next step.
+        precision_bytes: What the baseline may rise in a second. A smaller change is not worth a measurement.
         missed_bytes: The growth beyond what was declared, at the last measurement.
         is_missing_much: Whether that exceeds the headroom, so that it is worth finding out who causes it.
     """
@@ -34,6 +35,7 @@ class MemoryGauge:
     def __init__(self, limit: int, process: ProcessMemory | None, clock: Callable[[], float]) -> None:
         self._headroom_bytes = min(_STEP_BYTES, limit // 2) if process else 0
         self.usable_bytes = limit - self._headroom_bytes
+        self.precision_bytes = limit / _BASELINE_RISE_S
         self.resident_bytes = self.missed_bytes = 0
         self.is_missing_much = False
         self._limit = limit
@@ -49,7 +51,7 @@ class MemoryGauge:
             return
         now, resident = self._clock(), self._process.resident_bytes()
         if not self._is_near_limit:
-            highest = self._baseline + self._limit * (now - self._measured_at) / _BASELINE_RISE_S
+            highest = self._baseline + self.precision_bytes * (now - self._measured_at)
             self._baseline = max(self._baseline, min(highest, resident - declared_bytes))
         if resident - self._baseline > self._limit / 2:
             self._process.release()

@@ -11,7 +11,7 @@ import heapq
 import itertools
 import math
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
@@ -33,14 +33,8 @@ class Ticket:
     account: "Account"
     caller: object
     units: int
-    entered_at: float = 0.0
-    unit_s_at_entry: float = 0.0
-
-
-@dataclass(slots=True)
-class _Share:
-    units: int = 0
-    waiting: list[tuple[float, int, Ticket, "asyncio.Future[Ticket]"]] = field(default_factory=list)  # a heap
+    entered_at: float
+    unit_s_at_entry: float
 
 
 class WriteWindow:
@@ -53,7 +47,8 @@ class WriteWindow:
         self._clock = clock
         self._latency_s = latency_s
         self._latency_min_s = math.inf
-        self._shares: dict[object, _Share] = {}  # of the callers that have writes in flight
+        self._shares: dict[object, int] = {}  # the units of each caller that has writes in flight
+        self._waiting: dict[object, list[tuple[float, int, Account, int, asyncio.Future[Ticket]]]] = {}  # heaps
         self._units = 0
         self._order = itertools.count()
         self._unit_s = 0.0  # the time of applying that a unit would owe if it had always been in flight
@@ -61,45 +56,41 @@ class WriteWindow:
     def try_enter(self, account: "Account", units: int) -> Ticket | None:
         """Admit writes, or return None if they must `wait`. A caller with nothing in flight is always admitted."""
         if account.is_exempt:
-            return Ticket(account, None, units)
-        if (share := self._shares.get(account.caller)) is None:
-            share = self._shares[account.caller] = _Share()
-        elif share.waiting or self._is_full(share):
+            return Ticket(account, None, units, 0.0, 0.0)
+        if (caller := account.caller) in self._shares and (self._waiting.get(caller) or self._is_full(caller)):
             return None
-        self._admit(share, ticket := Ticket(account, account.caller, units))
-        return ticket
+        return self._admit(account, caller, units)
 
     async def wait(self, account: "Account", units: int) -> Ticket:
         """Wait for admission after `try_enter` has failed. Of one caller's connections, the least served goes first."""
-        ticket, admitted = Ticket(account, account.caller, units), asyncio.get_running_loop().create_future()
-        heapq.heappush(self._shares[account.caller].waiting, (account.tag, next(self._order), ticket, admitted))
-        started_at = self._clock()
+        admitted: asyncio.Future[Ticket] = asyncio.get_running_loop().create_future()
+        waiting, started_at = self._waiting.setdefault(account.caller, []), self._clock()
+        heapq.heappush(waiting, (account.tag, next(self._order), account, units, admitted))
         try:
-            await admitted
+            ticket = await admitted
         except asyncio.CancelledError:
             if not admitted.cancelled():
-                self.leave(ticket, is_applied=False)
+                self.leave(admitted.result(), is_applied=False)
             raise
         account.caller.note_wait(started_at, self._clock())
         return ticket
 
     def leave(self, ticket: Ticket, *, is_applied: bool) -> None:
         """Charge the writes their part of the time of applying, and admit those that were waiting for their place."""
-        if ticket.caller is None:
+        if (caller := ticket.caller) is None:
             return
-        share = self._shares[ticket.caller]
         if is_applied:
             self._latency_min_s = min(self._latency_min_s, self._clock() - ticket.entered_at)
         ticket.account.charge(ticket.units * (self._unit_s - ticket.unit_s_at_entry))
-        share.units -= ticket.units
+        self._shares[caller] -= ticket.units
         self._units -= ticket.units
-        while share.waiting and not self._is_full(share):
-            _, _, waiting, admitted = heapq.heappop(share.waiting)
+        while (waiting := self._waiting.get(caller)) and not self._is_full(caller):
+            _, _, account, units, admitted = heapq.heappop(waiting)
             if not admitted.done():
-                self._admit(share, waiting)
-                admitted.set_result(waiting)
-        if not share.units:
-            del self._shares[ticket.caller]
+                admitted.set_result(self._admit(account, caller, units))
+        if not self._shares[caller]:
+            del self._shares[caller]
+            self._waiting.pop(caller, None)
 
     def charge(self, apply_s: float) -> None:
         """Divide time that the node spent on applying among the writes in flight."""
@@ -110,11 +101,11 @@ class WriteWindow:
         """Measure the latency of a write anew, because the leader or the members have changed."""
         self._latency_min_s = math.inf
 
-    def _is_full(self, share: _Share) -> bool:
+    def _is_full(self, caller: object) -> bool:
         scale = max(1.0, self._latency_min_s / self._latency_s) if self._latency_min_s < math.inf else 1.0
-        return share.units >= WINDOW_UNITS * scale / len(self._shares)
+        return self._shares[caller] >= WINDOW_UNITS * scale / len(self._shares)
 
-    def _admit(self, share: _Share, ticket: Ticket) -> None:
-        ticket.entered_at, ticket.unit_s_at_entry = self._clock(), self._unit_s
-        share.units += ticket.units
-        self._units += ticket.units
+    def _admit(self, account: "Account", caller: object, units: int) -> Ticket:
+        self._shares[caller] = self._shares.get(caller, 0) + units
+        self._units += units
+        return Ticket(account, caller, units, self._clock(), self._unit_s)

@@ -26,7 +26,7 @@ from kvstore.net.http2 import CallRejected, Compressed
 from kvstore.net.tls import client_common_name
 from kvstore.net.unix import host_and_port
 from kvstore.state.errors import RequestTooLarge, StateCorrupt, TooManyOperations
-from kvstore.state.limits import REQUEST_BYTES_MAX, TXN_TOTAL_OPERATIONS_MAX
+from kvstore.state.limits import REQUEST_BYTES_MAX, SMALL_COMMAND_BYTES, TXN_TOTAL_OPERATIONS_MAX
 
 logger = logging.getLogger(__name__)
 
@@ -99,8 +99,8 @@ class Dispatcher:
         """Raise `ApiError` unless the call is authenticated, and wait until its connection has room for it."""
         if method.authenticator is not None:
             await method.authenticator.authenticate(method, context)
-        if not context.account.has_room():
-            await context.account.wait_for_room()
+        if context.account.unsent_bytes:
+            await context.account.wait_until(context.account.can_buffer_response)
 
     def parse(self, method: Method, data: bytes, encoding: str, account: Account) -> tuple[Message, int, int]:
         """Inflate and parse a request of an admitted call, or raise `ApiError`.
@@ -185,6 +185,19 @@ class Dispatcher:
             return Quarantined()  # tells the client that this node has stopped serving
         logger.error("request handler failed", extra={"path": path}, exc_info=error)
         return ApiError(Code.INTERNAL, "kvstore: internal error; the server's log has the details")
+
+
+def must_wait_to_parse(method: Method, data: bytes, encoding: str, account: Account) -> bool:
+    """Return whether the node is full, and the request could take much memory once it is parsed."""
+    if account.can_parse():
+        return False
+    if type(data) is Compressed:
+        try:
+            data = data.inflate(encoding, bytes_max=ANONYMOUS_MESSAGE_BYTES_MAX)
+        except CallRejected:
+            return True
+    size = len(data) * (REQUEST_COPIES if is_flat(method.request_class.DESCRIPTOR) else _PARSED_PER_BYTE_MAX)
+    return size > SMALL_COMMAND_BYTES and not account.is_modest(size)
 
 
 def check_anonymous_size(account: Account, size: int) -> None:

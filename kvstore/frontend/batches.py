@@ -15,7 +15,7 @@ from kvstore.callers import Account
 from kvstore.frontend.admission import Dispatcher
 
 FLUSH_THRESHOLD_BYTES: Final = 64 << 10
-"""A larger response is flushed at once, to bring its account up to date. A larger request may wait for memory."""
+"""A larger response is flushed at once, to bring its account up to date."""
 
 
 class Connection(Protocol):

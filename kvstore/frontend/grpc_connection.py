@@ -29,6 +29,7 @@ from kvstore.frontend.admission import (
     identify_caller,
     is_flat,
     malformed,
+    must_wait_to_parse,
 )
 from kvstore.frontend.batches import FLUSH_THRESHOLD_BYTES, SharedBatch, serve_batch
 from kvstore.net import Http2Socket, StreamWriter
@@ -137,6 +138,11 @@ class _StreamCall(StreamWriter):
         if not self._is_closed:
             self._requests.set(self.parsed_bytes + _MESSAGE_OVERHEAD_BYTES * len(self._messages))
 
+    def _release_request(self) -> None:
+        if self.method is not None and self.method.request_class is ClientBatch:
+            self.parsed_bytes = 0  # unlike other handlers, that of a session drops a request before it waits
+            self._count_requests()
+
     def __aiter__(self) -> AsyncIterator[Message]:
         return self
 
@@ -144,20 +150,21 @@ class _StreamCall(StreamWriter):
         while not self._messages:
             if self._half_closed:
                 raise StopAsyncIteration
-            if self.parsed_bytes > FLUSH_THRESHOLD_BYTES and self.method and self.method.request_class is ClientBatch:
-                self.parsed_bytes = 0  # unlike other handlers, that of a session drops a request before it waits
-                self._count_requests()
+            if self.parsed_bytes > FLUSH_THRESHOLD_BYTES:
+                self._release_request()
             self._waiter = asyncio.get_running_loop().create_future()
             await self._waiter
         if self._account.is_slice_over():
             await asyncio.sleep(0)
-        if len(self._messages[0]) > FLUSH_THRESHOLD_BYTES:
-            await self._account.wait_for_memory()
+        assert self.method is not None, f"{self.headers.path} has no handler"
+        account, encoding = self._account, self.headers.encoding
+        if account.scheduler.is_short and must_wait_to_parse(self.method, self._messages[0], encoding, account):
+            self._release_request()
+            await account.wait_until(account.can_parse, blocks_input=True)
         message = self._messages.popleft()
         self._calls.consume(self._stream_id, len(message))
         self._flush_soon()  # the client may be waiting for a window update
-        assert self.method is not None, f"{self.headers.path} has no handler"
-        request, size, object_bytes = self._dispatcher.parse(self.method, message, self.headers.encoding, self._account)
+        request, size, object_bytes = self._dispatcher.parse(self.method, message, encoding, account)
         self.parsed_bytes = REQUEST_COPIES * size + object_bytes
         self._count_requests()
         return request
@@ -291,19 +298,24 @@ class GrpcConnection(Http2Socket[_StreamCall]):
                     self._start_group(group)
         if self._connection.has_output:
             self._flush_soon()
-        if self._calls.buffered_bytes > FLUSH_THRESHOLD_BYTES:
-            self._scheduled.admit_upload()
-            self._refuse_newest_uploads()
         self._count_buffers()
+        if self._calls.missing_bytes or self.account.reserved_bytes:
+            self._expect_uploads()
 
-    def _refuse_newest_uploads(self) -> None:
-        """Refuse calls whose interleaved requests are filling the node, so that the older ones can finish."""
-        account = self.account
-        uploads = self._calls.awaiting_first_message() if account.pressure > 2 and not account.is_anonymous else []
-        while len(uploads) > 1 and account.pressure > 2 and not account.has_room():
-            if self._calls.streams[stream_id := uploads.pop()].reader is not None:
+    def _expect_uploads(self) -> None:
+        """Reserve the rest of the incomplete requests. Refuse the newest if they are too many to ever arrive together.
+
+        Waiting cannot help then: the client interleaves them, so that the rest of one is behind parts of the others.
+        """
+        uploads = self._calls.missing_bytes
+        size = sum(uploads.values())
+        for stream_id in list(uploads)[:0:-1]:
+            if self.account.is_anonymous or self._scheduled.can_expect(size):
+                break
+            if self._calls.streams[stream_id].awaits_first_message:
+                size -= uploads[stream_id]
                 self.send_error(stream_id, TooManyRequests())
-                self._count_buffers()
+        self._scheduled.expect(size)
 
     def _identify_by_newest_call(self) -> None:
         """Log in as soon as a call's headers allow it: its first message may be large, or may come much later."""
@@ -374,7 +386,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
             or size > min(ANONYMOUS_MESSAGE_BYTES_MAX, dispatcher.request_bytes_max)
             or stream_id not in self._calls.streams
             or account.is_anonymous
-            or not account.has_room()
+            or (account.scheduler.is_short and not account.has_room())
         ):
             return False
         try:
@@ -398,9 +410,9 @@ class GrpcConnection(Http2Socket[_StreamCall]):
             return  # cancelled in the same socket read, before there was a task to cancel
         key = first_id if len(group.calls) == 1 else object()  # cancellation finds a lone call by its stream id
         size = sum([len(message) for _, message in group.calls])
-        self._tasks.add(key, self.account.spawn(self._run_group(key, group, size), held_bytes=size))
+        self._tasks.add(key, self.account.spawn(self._run_group(key, group), held_bytes=size))
 
-    async def _run_group(self, key: object, group: _CallGroup, size: int) -> None:
+    async def _run_group(self, key: object, group: _CallGroup) -> None:
         """Admit and parse the calls. Run them in this task if they form one batch, and otherwise start more tasks."""
         method, headers, calls = group
         context, held_bytes = self._context(headers), 0
@@ -410,15 +422,12 @@ class GrpcConnection(Http2Socket[_StreamCall]):
             except Exception as error:
                 self._reject([stream_id for stream_id, _ in calls], error, method, context)
                 return
-            if size > FLUSH_THRESHOLD_BYTES:
-                await self.account.wait_for_memory()
             self._admitted_metadata = headers.metadata
             last_id, is_first = calls[-1][0], True
             for batch in self._parse(group, context):
-                if batch is None:
+                if not isinstance(batch, _Batch):
                     await asyncio.sleep(0)
-                    if not self.account.has_room():
-                        await self.account.wait_for_room()
+                    await self.account.wait_until(batch, blocks_input=batch == self.account.can_parse)
                     continue
                 if is_first and batch.stream_ids[-1] == last_id and (len(calls) == 1 or len(batch.requests) > 1):
                     if batch.size > _CALL_BYTES or len(calls) > 1:  # the charge for a task covers one small call
@@ -434,8 +443,8 @@ class GrpcConnection(Http2Socket[_StreamCall]):
                 self.account.hold(-held_bytes)
             self._tasks.remove(key)
 
-    def _parse(self, group: _CallGroup, context: Context) -> Iterator[_Batch | None]:
-        """Yield the calls in batches, and None where the slice is over."""
+    def _parse(self, group: _CallGroup, context: Context) -> Iterator[_Batch | Callable[[], bool]]:
+        """Yield the calls in batches, and a condition to wait for where the slice is over or the node is full."""
         method, headers, calls = group
         dispatcher, request_bytes_max = self._dispatcher, self._dispatcher.request_bytes_max
         accepts = method.batch_handler.accepts if method.batch_handler else None
@@ -445,13 +454,17 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         open_calls, request_class = self._calls.streams, method.request_class
         # Small requests with only scalars are the usual ones. They are parsed here, without a look at the clock.
         cheap_bytes = ANONYMOUS_MESSAGE_BYTES_MAX if is_flat(request_class.DESCRIPTOR) else -1
-        may_be_over = False
+        account, may_be_over = self.account, False
         for stream_id, message in calls:
-            if may_be_over and self.account.is_slice_over():
+            is_full = account.scheduler.is_short and must_wait_to_parse(method, message, headers.encoding, account)
+            if is_full or (may_be_over and account.is_slice_over()):
                 if requests:
                     yield _Batch(stream_ids, requests, batch_bytes, batch_object_bytes)
                     stream_ids, requests, batch_bytes, batch_object_bytes = [], [], 0, 0
-                yield None
+                if not is_full:
+                    yield account.can_buffer_response
+                if must_wait_to_parse(method, message, headers.encoding, account):
+                    yield account.can_parse
             if stream_id not in open_calls:
                 continue  # cancelled before there was a task to cancel
             size, object_bytes = len(message), 0

@@ -135,7 +135,8 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
             unsent_bytes = self._transport.get_write_buffer_size() if self._is_write_buffer_full else 0
             size = self._connection.held_bytes + unsent_bytes
             if size > _UNCOUNTED_BYTES or account.unsent_bytes:
-                account.note_unsent(unsent_bytes + self._connection.unsent_response_bytes)
+                unsent_bytes += self._connection.unsent_response_bytes
+                account.note_transfers(unsent_bytes=unsent_bytes, reserved_bytes=account.reserved_bytes)
             self._buffers.set(size if size > _UNCOUNTED_BYTES else 0)
 
     def pause_writing(self) -> None:

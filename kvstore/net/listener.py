@@ -23,8 +23,9 @@ from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
 from typing import Any, Final, NamedTuple, Protocol, cast
+from weakref import WeakValueDictionary
 
-from kvstore.callers import Account, Scheduler
+from kvstore.callers import Account, Group, Scheduler
 from kvstore.net import unix
 from kvstore.net.scheduled import ScheduledTransport
 from kvstore.net.tls import CertificateCheck, TlsCredentials, TlsError, TlsTransport
@@ -35,6 +36,7 @@ logger = logging.getLogger(__name__)
 _BACKLOG: Final = 4096  # Linux's default maximum
 _TLS_HANDSHAKE_TIMEOUT_S: Final = 60.0
 """Long, because a client that opens thousands at once is slow. One whose place is needed is evicted sooner."""
+_STARTING_MAX: Final = 16  # connections of one host that compete to begin a handshake; more would only delay each other
 _TLS_FIRST_BYTE: Final = b"\x16"  # the type of a handshake record
 CONNECTION_BYTES: Final = 24 << 10
 """Approximate memory of an idle connection."""
@@ -172,7 +174,7 @@ class Listener:
             connection has ended.
         scheduler: Charges the connections.
         name: Names the port's anonymous pool.
-        limit: Maximum number of connections.
+        limit: Maximum number of connections. It is lowered to as many idle ones as the memory limit allows.
         tcp_timeout_s: Seconds without a TCP acknowledgement after which the kernel drops a connection.
         check_certificate: Returns why a verified client certificate must still be rejected, or None to accept it.
     """
@@ -198,6 +200,7 @@ class Listener:
         self._establishing: dict[_Connection, asyncio.Task[None]] = {}
         self._connections: OrderedDict[_Connection, None] = OrderedDict()
         self._by_account: dict[Account, _Connection] = {}
+        self._starting: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()  # by host
 
     @property
     def connections(self) -> int:
@@ -223,6 +226,8 @@ class Listener:
             listening.close()
             raise
         self._sockets[listening] = tls
+        idle_bytes = CONNECTION_BYTES + (0 if tls is None else _TLS_BYTES)
+        self._limit = min(self._limit, self._scheduler.memory_max // idle_bytes)
         return unix.host_and_port(listening.getsockname())[1]
 
     def start(self, spawn: Spawn = asyncio.create_task) -> None:
@@ -314,7 +319,8 @@ class Listener:
 
     def _connection_of_hoarder(self, *, for_host: str) -> dict[_Connection, float]:
         """Return a busy connection of the caller that has most of them, unless the new one is clearly its own too."""
-        caller = self._scheduler.most_connected()
+        callers = [child for child in self._scheduler.root.children.values() if isinstance(child, Group)]
+        caller = max(callers, key=lambda group: group.connections)
         if 2 * caller.connections <= self._limit or (caller.kind != "user" and caller.name == for_host):
             return {}
         victim = self._by_account.get(caller.heaviest())
@@ -353,7 +359,7 @@ class Listener:
             async with asyncio.timeout(_TLS_HANDSHAKE_TIMEOUT_S):
                 await tls_transport.wait_for_client()
             connection.grace_from = math.inf  # no deadline runs while it is the node that is late
-            await connection.account.wait_to_start()
+            await self._wait_to_start(connection.account)
             connection.grace_from = asyncio.get_running_loop().time()
             async with asyncio.timeout(_TLS_HANDSHAKE_TIMEOUT_S):
                 await tls_transport.handshake(
@@ -367,6 +373,18 @@ class Listener:
             raise
         finally:
             connection.handshake = None
+
+    async def _wait_to_start(self, account: Account) -> None:
+        """Wait for a slice in which to begin a handshake. In a crowd, the connections that have begun go first.
+
+        Otherwise thousands would each take their costly first step before any took its second, and then time out.
+        """
+        starting = self._starting.setdefault(account.host, asyncio.Semaphore(_STARTING_MAX))
+        is_crowded = starting.locked()
+        async with starting:
+            if is_crowded:
+                account.move_to_back()
+            await asyncio.sleep(0)
 
     def _evict(self, connection: _Connection, reason: str) -> None:
         self._release(connection)

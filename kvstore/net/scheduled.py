@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import threading
 from collections import deque
 from collections.abc import Callable
 from functools import partial
@@ -11,15 +12,27 @@ from kvstore.callers import Account
 
 logger = logging.getLogger(__name__)
 
-_ANONYMOUS_PIECE_BYTES: Final = 16 << 10  # TLS does not look at the clock, and tiny records are slow to decrypt
-_UPLOAD_PRESSURE_MAX: Final = 1 / 8  # half of the memory; every connection gets one more read before it is stopped
+_READ_BYTES_MAX: Final = 256 << 10
+_READ_BYTES_MIN: Final = 16 << 10
+_LARGE_UPLOAD_BYTES: Final = 64 << 10
+_UPLOAD_COPIES: Final = 2  # the second leaves room for parsing it
 
 
-class ScheduledTransport(asyncio.Transport, asyncio.Protocol):
+class _ReadBuffer(threading.local):
+    """Shared by the sockets of an event loop, each of which copies its input out before the next is read."""
+
+    def __init__(self) -> None:
+        self.view = memoryview(bytearray(_READ_BYTES_MAX))
+
+
+_read_buffer: Final = _ReadBuffer()
+
+
+class ScheduledTransport(asyncio.Transport, asyncio.BufferedProtocol):
     """The protocol of a socket, and the transport of TLS or of the application.
 
-    While input waits for its turn, the socket is not read, so TCP slows the sender down. The layers above find this
-    object with `scheduled_transport`.
+    While input waits for its turn or for memory, the socket is not read, so TCP slows the sender down. The layers above
+    find this object with `scheduled_transport`.
     """
 
     _socket: asyncio.Transport
@@ -40,25 +53,48 @@ class ScheduledTransport(asyncio.Transport, asyncio.Protocol):
                 self._stop_reading()
                 asyncio.get_running_loop().call_soon(self.account.run, self._run_step)
 
-    def admit_upload(self) -> None:
-        """Stop reading until there is memory for the rest of a large request. Each request waits at most once."""
+    def expect(self, missing_bytes: int) -> None:
+        """Reserve memory for the rest of the requests that are arriving, or stop reading until there is enough.
 
-        async def wait() -> None:
-            await self.account.wait_for_memory(_UPLOAD_PRESSURE_MAX)
-            self.account.is_upload_admitted, self._memory_wait = True, None
-            if not self._is_paused:
-                self.resume_reading()
+        Otherwise the node could fill up with parts of requests, none of which can be served.
+        """
+        account, size = self.account, _UPLOAD_COPIES * missing_bytes
+        if size <= account.reserved_bytes:
+            self._reserve(size)
+        elif missing_bytes > _LARGE_UPLOAD_BYTES and not (account.is_anonymous or account.is_closed):
+            if account.fits(size - account.reserved_bytes):
+                self._reserve(size)
+            else:
+                self._reserve(0)  # or connections could wait for each other's reservations
+                self._wait_for_memory(lambda: account.fits(min(size, self._awaitable_bytes)), reserve_bytes=size)
 
-        if self.account.pressure > _UPLOAD_PRESSURE_MAX and not (
-            self.account.is_upload_admitted or self._memory_wait or self.is_closing()
-        ):
-            self._socket.pause_reading()
-            self._memory_wait = self.account.spawn(wait())
+    def can_expect(self, missing_bytes: int) -> bool:
+        """Return whether there is memory for that much, or it is worth waiting for."""
+        size, reserved_bytes = _UPLOAD_COPIES * missing_bytes, self.account.reserved_bytes
+        return size <= max(reserved_bytes, self._awaitable_bytes) or self.account.fits(size - reserved_bytes)
+
+    @property
+    def _awaitable_bytes(self) -> int:
+        return int(self.account.scheduler.root.memory_max) // 2
 
     @property
     def is_waiting_for_memory(self) -> bool:
-        """Whether `admit_upload` has stopped the reading."""
+        """Whether the socket is not read because the node is full."""
         return self._memory_wait is not None
+
+    def _reserve(self, size: int) -> None:
+        self.account.note_transfers(unsent_bytes=self.account.unsent_bytes, reserved_bytes=size)
+
+    def _wait_for_memory(self, condition: Callable[[], bool], *, reserve_bytes: int) -> None:
+        async def wait() -> None:
+            await self.account.wait_until(condition, blocks_input=True)
+            self._memory_wait = None
+            self._reserve(reserve_bytes)
+            self._continue()
+
+        if self._memory_wait is None and not self.is_closing():
+            self._socket.pause_reading()
+            self._memory_wait = asyncio.create_task(wait())
 
     def _stop_reading(self) -> None:
         self._is_waiting = True
@@ -66,20 +102,34 @@ class ScheduledTransport(asyncio.Transport, asyncio.Protocol):
 
     def _run_step(self) -> None:
         try:
-            if self._steps and not self.is_closing():
+            if self._steps and self._memory_wait is None and not self.is_closing():
                 step, size = self._steps.popleft()
                 self.account.hold(-size)
-                step()
+                self._take_input(step)
         except Exception:
             logger.exception("cannot process a connection's input", extra={"remote": self.account.host})
             self.abort()
-        if self.is_closing():
+        self._continue()
+
+    def _take_input(self, step: Callable[[], object]) -> None:
+        """Call `step`. If the node is full, take no more input until the connection has freed what this has added."""
+        account = self.account
+        before = account.held_bytes - account.unsent_bytes
+
+        def may_continue() -> bool:
+            return account.held_bytes - account.unsent_bytes <= before or account.can_take_input()
+
+        step()
+        if not account.is_closed and not may_continue():
+            self._wait_for_memory(may_continue, reserve_bytes=account.reserved_bytes)
+
+    def _continue(self) -> None:
+        if self._memory_wait is not None or self.is_closing():
             return
+        self._is_waiting = bool(self._steps)
         if self._steps:
             asyncio.get_running_loop().call_soon(self.account.run, self._run_step)
-            return
-        self._is_waiting = False
-        if not self._is_paused and self._memory_wait is None:
+        elif not self._is_paused:
             self._socket.resume_reading()
 
     # The socket's protocol
@@ -91,20 +141,33 @@ class ScheduledTransport(asyncio.Transport, asyncio.Protocol):
         self.write, self.is_closing = self._socket.write, self._socket.is_closing  # type: ignore[method-assign]
         self._protocol.connection_made(self)
 
-    def data_received(self, data: bytes) -> None:
-        """Hand `data` on now if it is the caller's turn, and otherwise later."""
-        account, size = self.account, len(data)
-        piece_bytes = _ANONYMOUS_PIECE_BYTES if size > _ANONYMOUS_PIECE_BYTES and account.is_anonymous else size
-        if not self._is_waiting and piece_bytes == size and account.try_run(self._protocol.data_received, data):
-            return
-        for start in range(0, size, piece_bytes):
-            piece = data[start : start + piece_bytes]
-            self._steps.append((partial(self._deliver, piece), len(piece)))
-        was_waiting = self._is_waiting
-        self._stop_reading()
-        account.hold(size)
-        if not was_waiting:
-            account.run(self._run_step)
+    def get_buffer(self, _size_hint: int) -> memoryview:
+        """Return the space for one read, which is small if the node could not hold one of each connection."""
+        account = self.account
+        if account.is_anonymous:  # TLS does not look at the clock, and tiny records are slow to decrypt
+            return _read_buffer.view[:_READ_BYTES_MIN]
+        if account.scheduler.is_short and not account.is_exempt:
+            root = account.scheduler.root
+            free_bytes = int(root.memory_max - root.held_bytes) // (root.connections + 1)
+            return _read_buffer.view[: max(_READ_BYTES_MIN, free_bytes, account.reserved_bytes // _UPLOAD_COPIES)]
+        return _read_buffer.view
+
+    def buffer_updated(self, size: int) -> None:
+        """Hand the input on now if it is the caller's turn, and otherwise later."""
+        account, scheduler, data = self.account, self.account.scheduler, bytes(_read_buffer.view[:size])
+        if self._is_waiting or (scheduler.is_contended and account.must_wait()):
+            self._steps.append((partial(self._deliver, data), size))
+            was_waiting = self._is_waiting
+            self._stop_reading()
+            account.hold(size)
+            if not was_waiting:
+                account.run(self._run_step)
+        elif account.is_exempt:
+            self._protocol.data_received(data)
+        elif scheduler.is_short:
+            scheduler.run_slice(account, self._take_input, partial(self._deliver, data))
+        else:
+            scheduler.run_slice(account, self._protocol.data_received, data)
 
     def _deliver(self, data: bytes) -> None:
         self._protocol.data_received(data)  # the protocol may have been replaced since `data` arrived

@@ -323,7 +323,7 @@ class ServerConfig:
     )
     client_memory_max_bytes: int = setting(
         MEMORY_BYTES_MAX,
-        "Memory that all clients together may make this node hold. At the limit, the heaviest is disconnected.",
+        "Memory that all clients together may make this node hold. At the limit, they are slowed down.",
         name="max_client_memory_bytes",
         type=click.IntRange(min=16 << 20),
         shared=True,

@@ -50,6 +50,7 @@ async def test_large_reads_queue_under_a_low_memory_limit():
     def read():
         for _ in range(4):
             yield MB // BYTES_PER_WORK_UNIT
+            assert account.held_bytes < 14 * MB
 
     await asyncio.gather(*[account.spawn(pacer.run(read, account)) for _ in range(20)])
 

@@ -1,4 +1,4 @@
-"""One limit covers what all callers hold, and a stalled connection, or else the heaviest, pays for exceeding it."""
+"""One limit covers what all callers hold. At the limit they wait, and only one that makes no progress is closed."""
 
 import asyncio
 
@@ -11,28 +11,53 @@ from tests.callers.helpers import Node
 MB = 1 << 20
 
 
-def test_heaviest_caller_loses_its_heaviest_connection_whoever_exceeds_the_limit():
-    node = Node(memory_max=100 * MB)
-    small, large = [node.connect("greedy") for _ in range(10)], node.connect("greedy")
-    for account in small:
-        account.hold(5 * MB)
-    large.hold(11 * MB)
-    node.connect("modest").hold(40 * MB)  # the largest connection, but not the heaviest caller
-    assert list(node.cut_off) == [large]
-    assert f"user greedy holds {61 * MB} bytes" in node.cut_off[large]
-    assert (node.scheduler.held_bytes, node.usage("greedy").cut_offs) == (90 * MB, 1)
+def with_responses(account: Account, size: int) -> Account:
+    account.hold(size - account.unsent_bytes)
+    account.note_transfers(unsent_bytes=size, reserved_bytes=0)
+    return account
 
 
-async def test_stalled_connection_is_closed_before_a_heavier_one_that_reads():
+async def test_connection_that_reads_however_slowly_is_not_closed_and_delays_no_other_caller():
     node = Node(memory_max=100 * MB)
-    reading, stalled = node.connect("user"), node.connect("user")
-    for account, size in ((reading, 70 * MB), (stalled, 20 * MB)):
-        account.hold(size)
-        account.note_unsent(size)
+    other, neighbour = node.connect("other"), node.connect("user")
+    slow = with_responses(node.connect("user"), 110 * MB)
+    waiting = asyncio.create_task(neighbour.wait_until(neighbour.has_room))
+    while not waiting.done():
+        assert other.has_room()
+        assert neighbour.can_take_input()
+        with_responses(slow, slow.unsent_bytes - MB)
+        await asyncio.sleep(2)
+    assert (slow.held_bytes, node.cut_off) == (100 * MB, {})
+
+
+async def test_stalled_connections_are_closed_only_as_far_as_somebody_needs_their_memory():
+    node = Node(memory_max=100 * MB)
+    reading, _, stalled, new = (with_responses(node.connect("user"), size * MB) for size in (70, 15, 20, 0))
     await asyncio.sleep(60)
-    reading.note_unsent(69 * MB)
-    reading.hold(15 * MB)
+    assert not node.cut_off
+    with_responses(reading, 69 * MB)
+    await new.wait_until(new.has_room)
     assert list(node.cut_off) == [stalled]
+    assert f"user user holds {104 * MB} bytes" in node.cut_off[stalled]
+
+
+async def test_connections_that_wait_for_each_others_memory_lose_the_heaviest():
+    node = Node(memory_max=100 * MB)
+    accounts = [node.connect("user") for _ in range(3)]
+    for account, size in zip(accounts, (35, 45, 30), strict=True):
+        account.hold(size * MB)
+    waits = asyncio.gather(*(account.wait_until(account.can_take_input, blocks_input=True) for account in accounts))
+    await asyncio.sleep(8)  # by when a request that waits for a quorum has timed out
+    assert not node.cut_off
+    await waits
+    assert list(node.cut_off) == [accounts[1]]
+
+
+async def test_responses_that_did_not_wait_are_not_kept_beyond_twice_the_limit():
+    node = Node(memory_max=100 * MB)
+    greedy, other = with_responses(node.connect("greedy"), 201 * MB), node.connect("other")
+    await asyncio.wait_for(other.wait_until(other.has_room), 1)
+    assert list(node.cut_off) == [greedy]
 
 
 def test_anonymous_callers_displace_only_each_other_and_the_oldest_first():
@@ -51,19 +76,19 @@ def test_anonymous_callers_displace_only_each_other_and_the_oldest_first():
 def test_logging_in_takes_the_memory_out_of_the_pool():
     node = Node(memory_max=70 * MB)
     account = node.connect()
-    account.hold(MB)
+    with_responses(account, 5 * MB)
     assert not account.has_room()
     account.log_in("alice")
-    account.hold(30 * MB)
+    account.hold(26 * MB)
     assert account.has_room()
     assert (node.usage("client port").held_bytes, node.usage("alice").held_bytes) == (0, 31 * MB)
 
 
-def test_connection_that_holds_more_than_is_free_is_held_back_and_its_neighbours_are_not():
+def test_connection_with_unread_responses_is_held_back_at_half_of_the_limit_and_its_neighbours_are_not():
     node = Node(memory_max=100 * MB)
     greedy, neighbour = node.connect(""), node.connect("")
     while greedy.has_room():
-        greedy.hold(MB)
+        with_responses(greedy, greedy.unsent_bytes + MB)
     assert greedy.held_bytes == 51 * MB
     neighbour.hold(20 * MB)
     assert neighbour.has_room()
@@ -71,7 +96,7 @@ def test_connection_that_holds_more_than_is_free_is_held_back_and_its_neighbours
 
 
 @given(st.lists(st.tuples(st.integers(0, 5), st.sampled_from(["a", "b", "", "out", "close"]) | st.integers(0, 500))))
-def test_limit_is_kept_and_totals_add_up(steps):
+def test_limit_of_the_pool_is_kept_and_totals_add_up(steps):
     node = Node(memory_max=700)
     accounts = [node.connect(host=f"host {number % 2}") for number in range(6)]
     for index, step in steps:
@@ -85,7 +110,7 @@ def test_limit_is_kept_and_totals_add_up(steps):
         else:
             account.log_in(step)
         held_bytes = sum(account.held_bytes for account in accounts)
-        assert held_bytes == node.scheduler.held_bytes == sum(c.held_bytes for c in node.scheduler.callers()) <= 700
+        assert held_bytes == node.scheduler.held_bytes == sum(c.held_bytes for c in node.scheduler.callers())
         assert node.usage("client port").held_bytes <= 100
 
 
@@ -103,27 +128,25 @@ class Process:
         self.free = 0
 
     def fill(self) -> int:
-        """Let a caller take memory until it is cut off, and return the peak of the process."""
+        """Let a caller take memory until it has to wait, and return the peak of the process."""
         account, peak = self.node.connect("greedy"), 0
-        while account not in self.node.cut_off:
+        while account.has_room():
             peak = max(peak, self.resident_bytes())
             account.hold(MB)
+        account.close()
         return peak
 
 
 def test_memory_that_the_accounts_miss_counts_against_the_limit():
     process = Process(copies=3)
-    modest = process.node.connect("modest")
-    modest.hold(MB)
     assert 790 * MB < process.fill() < 810 * MB
-    assert modest not in process.node.cut_off
 
 
-def test_free_memory_is_released_before_anybody_is_cut_off():
+def test_free_memory_is_released_before_anybody_waits():
     process = Process()
     process.free = 600 * MB
-    process.node.connect("user").hold(600 * MB)
-    assert (process.free, process.node.cut_off) == (0, {})
+    (account := process.node.connect("user")).hold(600 * MB)
+    assert (process.free, account.has_room()) == (0, True)
 
 
 def test_growth_of_the_node_itself_leaves_callers_a_quarter_and_is_soon_forgotten():
@@ -159,11 +182,12 @@ def test_growth_that_nobody_declared_goes_to_the_connection_in_whose_slice_it_ha
     leaky, modest = node.connect("leaky"), node.connect("modest")
     modest.hold(150 * MB)
     process.own += 150 * MB
-    while not node.cut_off:
+    while leaky.fits():
         assert process.resident_bytes() < (100 + 748) * MB
         leak(process, leaky, MB)
         leak(process, modest, 0)
-    assert list(node.cut_off) == [leaky]
+    assert leaky.held_bytes > 450 * MB
+    leaky.close()
     assert node.scheduler.held_bytes == 150 * MB
 
 

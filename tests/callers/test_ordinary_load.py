@@ -6,13 +6,14 @@ import ssl
 import tracemalloc
 from base64 import b64encode
 from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
 
 import pytest
 from kvproto.etcd.rpc_pb2 import PutResponse, RangeResponse, WatchRequest, WatchResponse
 from kvproto.status import Code
 
 from benchmarks import BenchmarkError
-from benchmarks.isolation.inputs import message, post
+from benchmarks.isolation.inputs import HANDSHAKE, calls, header_block, message, post
 from benchmarks.load.channel import Channel
 from kvstore.callers import Account, Scheduler
 from kvstore.net import listener
@@ -103,6 +104,42 @@ async def test_calls_that_share_a_batch_keep_their_own_permissions_and_address(t
     assert sorted(record["address"] for record in read_audit_log(tmp_path / "audit.log")) == sorted(addresses[::2])
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("sync_s", "slice_s", "connections", "latency_max_s"),
+    [pytest.param(0.1, 0.0001, 1, 0.5, id="light load"), pytest.param(0.02, 0.002, 40, 0.5, id="busy processor")],
+)
+async def test_clients_of_a_leader_with_a_slow_disk_are_served(
+    virtual_cluster, monkeypatch, *, sync_s, slice_s, connections, latency_max_s
+):
+    """The followers' clients keep the leader syncing. Its syncs, and the slices of its own clients, block the loop."""
+    cluster, loop, leader = virtual_cluster, asyncio.get_running_loop(), virtual_cluster.leader
+    log, scheduler, latencies = cluster.node(leader)._log, cluster.server(leader)._scheduler, []
+    append, run_slice, offset_s = log.append, scheduler.run_slice, scheduler.clock() - loop.time()
+
+    def slowly(seconds: float, work, *arguments):
+        loop.block(seconds)
+        return work(*arguments)
+
+    async def put_and_get(node_id: int) -> None:
+        _, channel = await open_channel(stack, int(cluster.endpoint(node_id).rpartition(":")[2]))
+        await channel.call("KV/Range", get(b"a"))
+        while len(latencies) < 10 * connections:
+            for method, request in (("KV/Put", put(b"a")), ("KV/Range", get(b"a")))[: 1 + (node_id == leader)]:
+                started_at = loop.time()
+                await channel.call(method, request)
+                latencies.extend([loop.time() - started_at] * (node_id == leader))
+
+    monkeypatch.setattr(log, "append", partial(slowly, sync_s, append))
+    monkeypatch.setattr(scheduler, "run_slice", lambda account, *work: run_slice(account, slowly, slice_s, *work))
+    monkeypatch.setattr(scheduler, "clock", lambda: loop.time() + offset_s)
+    async with AsyncExitStack() as stack:
+        await asyncio.gather(*map(put_and_get, [leader] * connections + cluster.followers * 2))
+    print("RES", max(latencies), sorted(latencies)[len(latencies)//2], [c.waited_s for c in scheduler.callers()])
+    assert sync_s < max(latencies) < latency_max_s
+    assert cluster.leader == leader
+
+
 async def test_paused_program_with_large_reads_delays_only_itself():
     scheduler = Scheduler(memory_max=32 * MB)
     async with serve(scheduler=scheduler) as server, AsyncExitStack() as stack:
@@ -129,6 +166,14 @@ async def test_paused_program_with_large_reads_delays_only_itself():
 LARGE = bytes(MB)
 
 
+class PeakScheduler(Scheduler):
+    peak_bytes = 0
+
+    def measure_memory(self) -> None:
+        self.peak_bytes = max(self.peak_bytes, self.held_bytes)
+        super().measure_memory()
+
+
 async def read_late(socket: asyncio.Transport, response: "asyncio.Future[bytes]") -> None:
     socket.pause_reading()
     await asyncio.sleep(1)
@@ -138,6 +183,16 @@ async def read_late(socket: asyncio.Transport, response: "asyncio.Future[bytes]"
 
 async def upload(server: Server, stack: AsyncExitStack) -> None:
     await (await open_channel(stack, server.port))[1].call("KV/Put", put(b"a", LARGE))
+
+
+async def swap(server: Server, stack: AsyncExitStack) -> None:
+    """The requests fill the node before any of their responses has room."""
+    await (await open_channel(stack, server.port))[1].call("KV/Put", put(b"large", LARGE, prev_kv=True))
+
+
+async def pipeline(server: Server, stack: AsyncExitStack) -> None:
+    _, channel = await open_channel(stack, server.port)
+    await asyncio.gather(*(channel.call("KV/Put", put(b"a", bytes(50_000))) for _ in range(20)))
 
 
 async def upload_json(server: Server, stack: AsyncExitStack) -> None:
@@ -167,6 +222,8 @@ def download(method: str, request):
     "client",
     [
         pytest.param(upload, id="put"),
+        pytest.param(swap, id="put that returns as much"),
+        pytest.param(pipeline, id="many puts"),
         pytest.param(upload_json, id="json put"),
         pytest.param(download("KV/Range", get(b"large")), id="get"),
         pytest.param(download("KV/Range", get(b"large", serializable=True)), id="serializable get"),
@@ -178,12 +235,13 @@ def download(method: str, request):
     ],
 )
 async def test_clients_that_need_more_memory_than_there_is_take_turns(client):
-    scheduler = unhurried(memory_max=64 * MB)
+    scheduler = PeakScheduler(clock=lambda: 0.0, memory_max=24 * MB)
     async with serve(scheduler=scheduler) as server, AsyncExitStack() as stack, asyncio.timeout(WAIT_S):
         server.replica.apply(entry(put(b"large", LARGE)))
         server.replica.lose_quorum()
         asyncio.get_running_loop().call_later(0.1, server.replica.regain_quorum)
-        await asyncio.gather(*(client(server, stack) for _ in range(80)))
+        await asyncio.gather(*(client(server, stack) for _ in range(50)))
+        assert 0.9 < scheduler.peak_bytes / scheduler.memory_max < 1.5
         assert not any(caller.cut_offs for caller in scheduler.callers())
 
 
@@ -217,34 +275,60 @@ async def test_idle_streams_keep_neither_their_last_request_nor_their_last_respo
         await until(lambda: cluster.server(1)._scheduler.held_bytes < 4 * MB)
 
 
-async def test_connection_may_fill_most_of_the_node_with_watches_and_still_write():
+async def test_watches_may_fill_the_node_and_further_ones_wait_while_everything_else_goes_on():
     scheduler, created = unhurried(memory_max=4 * MB), []
+    watch = WatchRequest(create_request={"key": b"w"})
     async with serve(scheduler=scheduler) as server, AsyncExitStack() as stack:
-        _, channel = await open_channel(stack, server.port)
-        channel.call("Watch/Watch", *[WatchRequest(create_request={"key": b"w"})] * 2000, on_message=created.append)
-        await until(lambda: len(created) == 2000)
+        server.replica.apply(entry(put(b"large", bytes(100_000))))
+        first, second, third = [(await open_channel(stack, server.port))[1] for _ in range(3)]
+        first.call("Watch/Watch", *[watch] * 500, on_message=created.append)
+        await until(lambda: len(created) == 500)
+        second.call("Watch/Watch", *[watch] * 2500, on_message=created.append)
+        await asyncio.sleep(12)
+        assert 1 <= scheduler.held_bytes / scheduler.memory_max < 1.01
+        count = len(created)
+        assert count < 3000
+
+        await second.call("KV/Put", put(b"a"))
+        await second.call("KV/Range", get(b"large"))
+        third.call("Watch/Watch", watch, on_message=created.append)
+        await until(lambda: len(created) > count)
+        first.close()
+        await until(lambda: len(created) == 3001)
         assert not any(WatchResponse.FromString(response).canceled for response in created)
-        assert scheduler.held_bytes > 0.7 * scheduler.memory_max
-        await channel.call("KV/Put", put(b"a"))
 
 
-async def test_paused_programs_are_closed_once_others_need_their_memory():
-    scheduler = unhurried(memory_max=32 * MB)
+@pytest.mark.slow
+@pytest.mark.parametrize(("memory_max", "wait_s", "closed"), [(32 * MB, 0.1, 0), (6 * MB, 5.1, 30)])
+async def test_paused_programs_delay_a_large_read_only_if_one_response_each_fills_the_node(memory_max, wait_s, closed):
+    """The first case is the default limit with responses of 4 MB, scaled down."""
+    scheduler, request = unhurried(memory_max=memory_max), get(b"l", b"m")
+    reads = calls(6, header_block("KV/Range"), message(request.SerializeToString()))
     async with serve(scheduler=scheduler) as server, AsyncExitStack() as stack:
-        server.replica.apply_all([entry(put(b"large%d" % n, bytes(MB // 2))) for n in range(2)])
-        request = message(get(b"l", b"m").SerializeToString())
+        server.replica.apply_all([entry(put(b"large%d" % n, bytes(MB // 8))) for n in range(2)])
         _, other = await open_channel(stack, server.port)
-        for _ in range(14):
+        for _ in range(40):
             _, paused = await stack.enter_async_context(connect(server))
-            paused.write(HTTP2_HANDSHAKE)
-            paused.writelines(
-                headers_frame("KV/Range", stream_id=n) + frame(DATA, END_STREAM, n, request) for n in (1, 3)
+            paused.write(HTTP2_HANDSHAKE + reads.removeprefix(HANDSHAKE))  # which never opens its window
+            await asyncio.sleep(0.01)
+        assert scheduler.held_bytes > memory_max / 2
+        await asyncio.wait_for(other.call("KV/Put", put(b"small")), 0.1)
+        await asyncio.wait_for(other.call("KV/Range", request), wait_s)
+        assert bool(closed) <= sum(caller.cut_offs for caller in scheduler.callers()) <= closed
+
+
+@pytest.mark.slow
+async def test_sessions_that_need_more_memory_than_there_is_take_turns(tmp_path):
+    async with VirtualCluster(tmp_path, nodes=1, max_client_memory_bytes=16 * MB) as cluster:
+
+        async def work(client) -> None:
+            await asyncio.gather(*(client.put("a", bytes(MB // 4)) for _ in range(4)))
+            await asyncio.gather(
+                *(call for _ in range(4) for call in (client.get("a"), client.put("b", bytes(99_000))))
             )
-        await until(lambda: scheduler.held_bytes > 25 * MB)
-        await other.call("KV/Put", put(b"small"))
-        await asyncio.sleep(10)
-        await asyncio.gather(*(other.call("KV/Put", put(b"a", bytes(MB // 4))) for _ in range(10)))
-        assert 1 <= sum(caller.cut_offs for caller in scheduler.callers()) < 7
+
+        await asyncio.gather(*(work(cluster.client()) for _ in range(30)))
+        assert not any(caller.cut_offs for caller in cluster.server(1)._scheduler.callers())
 
 
 @asynccontextmanager
@@ -299,11 +383,11 @@ async def test_slow_node_finishes_handshakes_before_it_begins_all_others(tmp_pat
 async def test_connection_is_not_displaced_while_its_handshake_waits_for_the_node(tmp_path, monkeypatch):
     queued, may_start = [], asyncio.Event()
 
-    async def wait_to_start(account: Account) -> None:
+    async def wait_to_start(_listener, account: Account) -> None:
         queued.append(account)
         await may_start.wait()
 
-    monkeypatch.setattr(Account, "wait_to_start", wait_to_start)
+    monkeypatch.setattr(listener.Listener, "_wait_to_start", wait_to_start)
     monkeypatch.setattr(listener, "_LOGIN_GRACE_S", 600)
     async with tls_crowd(tmp_path, unhurried(memory_max=2 * MB), 20):
         await until(lambda: len(queued) == 13)  # which fill the pool

@@ -62,11 +62,11 @@ async def test_events_wait_while_their_connection_does_not_read():
 async def test_interleaved_requests_that_cannot_all_fit_are_refused_newest_first():
     scheduler, ids = Scheduler(memory_max=24 << 20, clock=lambda: 0.0), range(1, 400, 2)
     body = grpc_message(put(b"a", bytes(150_000)).SerializeToString())
-    pieces = [frame(DATA, 0, n, body[start : start + 16_000]) for start in range(0, len(body), 16_000) for n in ids]
+    starts = range(0, len(body), 16_000)
+    pieces = [frame(DATA, END_STREAM * (at == starts[-1]), n, body[at : at + 16_000]) for at in starts for n in ids]
     async with serve(scheduler=scheduler) as server, connect(server) as (reader, writer):
         writer.write(HTTP2_HANDSHAKE + b"".join([*(headers_frame("KV/Put", stream_id=n) for n in ids), *pieces]))
         await reader.readuntil(b"too many requests")
-        writer.write(frame(DATA, END_STREAM, 1))
         await until(lambda: server.replica.proposed)
         assert not any(caller.cut_offs for caller in scheduler.callers())
 

@@ -91,7 +91,9 @@ async def test_all_input_that_is_ready_runs_in_one_pass_of_the_loop():
 
     for _ in range(100):
         node.now += 0.03  # replicating the previous requests
-        assert all(account.try_run(receive) for account in accounts)
+        for account in accounts:
+            account.run(receive)
+        assert not any(account.waiting for account in accounts)
 
 
 @pytest.mark.parametrize("sync_s", [0.02, 0.1])
@@ -220,8 +222,9 @@ async def test_peer_neither_waits_nor_is_charged():
     async with flooding(node, [node.connect("flood")]):
         while not node.scheduler.is_contended:  # noqa: ASYNC110 - the flood uses up a turn
             await asyncio.sleep(0)
-        assert peer.try_run(peer.hold, 1 << 40)
-        assert not node.connect("user").try_run(lambda: None)
+        peer.run(lambda: peer.hold(1 << 40))
+        (user := node.connect("user")).run(lambda: None)
+        assert (len(peer.waiting), len(user.waiting)) == (0, 1)
     assert node.usage("peer port").used_s == node.usage("peer port").held_bytes == 0
 
 

@@ -126,19 +126,17 @@ async def test_reads_wait_while_responses_are_unread(call, frame_bytes_max):
             await reader.readexactly(60 * 1_000_000)  # which takes more of them
 
 
-async def test_connection_that_buffers_most_is_told_why_it_is_closed():
+async def test_stalled_upload_is_told_why_it_is_closed_once_another_needs_its_memory():
     # The gRPC length prefix announces 2 MB, which never arrive in full.
     start = headers_frame("KV/Put") + frame(DATA, 0, 1, b"\0" + (2_000_000).to_bytes(4, "big"))
-    chunk, scheduler = frame(DATA, 0, 1, bytes(10_000)), Scheduler(memory_max=2_500_000)
+    chunk, scheduler = frame(DATA, 0, 1, bytes(10_000)), Scheduler(memory_max=4_000_000)
     async with serve(scheduler=scheduler) as server:
         await assert_serving(server)
-        async with connect(server) as (_, modest), connect(server) as (reader, greedy):
-            modest.write(HTTP2_HANDSHAKE + start + chunk * 70)
-            await until(lambda: scheduler.held_bytes > 700_000)
-            greedy.write(HTTP2_HANDSHAKE + start + chunk * 190)
+        async with connect(server) as (reader, stalled):
+            stalled.write(HTTP2_HANDSHAKE + start + chunk * 70)
+            await until(lambda: scheduler.held_bytes > 2_000_000)
+            await server.call("KV/Put", put(b"large", bytes(1_000_000)))
             assert b"connection closed to free memory: host 127.0.0.1 holds" in await reader.read()
-            await until(lambda: 700_000 < scheduler.held_bytes < 800_000)
-            await server.call("KV/Put", put(b"large", bytes(100_000)))
         await until(lambda: scheduler.held_bytes < 30_000)  # `server.channel`
 
 

@@ -76,6 +76,10 @@ class VirtualLoop(_LoopWithClock):
     def wall_time(self) -> float:
         return self._now + self._wall_offset_s
 
+    def block(self, seconds: float) -> None:
+        """Advance the clock as a blocking call would."""
+        self._now += seconds
+
     def run_in_executor(self, executor: Any, func: Callable[..., T], *args: Any) -> "asyncio.Future[T]":  # type: ignore[override]
         job = super().run_in_executor(executor, func, *args)
         self._jobs.add(job)

@@ -56,7 +56,9 @@ class SessionReads:
         leader_monitor: NoLeaderMonitor,
         metrics: RequestMetrics,
     ) -> None:
-        self._context = replace(context, can_buffer_response=lambda: not buffer.is_full_for_reads)
+        self._context = replace(
+            context, can_buffer_response=lambda: not buffer.is_full_for_reads and context.account.can_buffer_response()
+        )
         self._backend = backend
         self._service = service
         self._buffer = buffer
@@ -141,9 +143,10 @@ class SessionReads:
         while keys:
             if account.is_slice_over():
                 await asyncio.sleep(0)
-            if account.pressure > 1 and self._backend.store.value_bytes(keys[:1]) > SMALL_COMMAND_BYTES:
-                await account.wait_for_memory()
             await buffer.wait_for_read_capacity()
+            if is_short := account.scheduler.is_short:
+                await self._service.wait_to_get(keys[0], account)
+            size_max = SMALL_COMMAND_BYTES if is_short else UNSENT_READ_BYTES_MAX
             results = buffer.batch.get_results
             served = failed = size = 0
             for result in self._service.get_all(keys, self._context.credential):
@@ -160,7 +163,7 @@ class SessionReads:
                     results.leases.append(lease)
                     size += len(value) + _GET_OVERHEAD_BYTES
                 served += 1
-                if size > UNSENT_READ_BYTES_MAX or (not served % _GETS_PER_CHECK and account.is_slice_over()):
+                if size > size_max or (not served % _GETS_PER_CHECK and account.is_slice_over()):
                     break
             del read_ids[:served], keys[:served]
             buffer.read_response_bytes += size

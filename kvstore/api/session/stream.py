@@ -197,6 +197,8 @@ class SessionStream:
     async def _submit(self, entries: list[Entry], units: int, acknowledged_below: int) -> None:
         account = self._context.account
         self._count_writes()
+        if account.unsent_bytes:  # once a write is in the log, its response is built whether or not there is room
+            await account.wait_until(account.can_buffer_response)
         if not self._leader_monitor.is_leaderless:
             ticket = self._window.try_enter(account, units) or await self._window.wait(account, units)
             if entries[-1].sequence in self._pending:

@@ -42,7 +42,6 @@ from typing import Final
 from kvproto.etcd.rpc_pb2 import ResponseHeader, WatchCreateRequest, WatchResponse
 
 from kvstore.api.backend import StateBackend
-from kvstore.api.errors import TooManyRequests
 from kvstore.api.watch.events import HistoryCache, PartialRevision, Selection, WatchLimits, encode_event
 from kvstore.api.watch.intervals import IntervalTree, is_one_key
 from kvstore.callers import UNMETERED, Account
@@ -188,7 +187,6 @@ class WatchStream:
         self._control_responses: list[bytes] = []
         self._scheduled_watches: deque[Watch] = deque()  # watches that may have something to send
         self._is_ready = False  # the client can accept a delivery
-        self._has_waited = False  # for room for that delivery
         self._is_queued = False  # this stream is in the hub's queue of streams to serve
         self._unsynced: Watch | None = None  # the watch that last held up a progress response
 
@@ -220,8 +218,6 @@ class WatchStream:
             self.reject_create(_DUPLICATE_ID)
         elif len(request.filters) > _FILTERS_MAX:
             self.reject_create(f"kvstore: the watch has {len(request.filters)} filters; name each filter only once")
-        elif not self.account.has_room() and self.account.pressure > 2:  # waiting would block its cancellations
-            self.reject_create(TooManyRequests().message)
         else:
             watch_id = request.watch_id or self._allocate_id()
             self._send_control(WatchResponse(watch_id=watch_id, created=True))
@@ -272,9 +268,9 @@ class WatchStream:
         """Send a progress response once all watches of this stream have reached the store's current revision."""
         self._hub.request_progress(self)
 
-    def allow_next_delivery(self, *, has_waited: bool = False) -> None:
+    def allow_next_delivery(self) -> None:
         """Signal that the client can accept another delivery."""
-        self._is_ready, self._has_waited = True, has_waited
+        self._is_ready = True
         self._enqueue_if_ready()
 
     def close(self) -> None:
@@ -314,7 +310,7 @@ class WatchStream:
             may_be_large = (
                 watch.feed.newest_bytes > SMALL_COMMAND_BYTES or watch.next_revision < watch.feed.start_revision
             )
-            if must_wait := may_be_large and not self._has_waited and not self._has_room():
+            if must_wait := may_be_large and not self.account.has_room():
                 scheduled.appendleft(watch)
                 break
             shared = hub.shared_responses.get((watch.feed, watch.next_revision))
@@ -335,9 +331,6 @@ class WatchStream:
             self._deliver(responses)
         else:
             self._enqueue_if_ready()
-
-    def _has_room(self) -> bool:
-        return self.account.pressure <= 1 and self.account.can_buffer_response()
 
     def try_send_progress(self) -> bool:
         """Queue a progress response if every watch has received all its events, and return whether it was queued."""

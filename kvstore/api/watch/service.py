@@ -152,10 +152,11 @@ class _WatchCall:
 
     async def read(self, requests: AsyncIterator[WatchRequest], stopping: "asyncio.Future[None] | None") -> None:
         """Process requests until the client half-closes or the server stops."""
-        stream = self.stream
+        stream, account = self.stream, self.context.account
         async for request in requests:
             match request.WhichOneof("request_union"):
                 case "create_request":
+                    await account.wait_until(lambda: account.fits() or account.is_modest())
                     if await self._service.may_watch(request.create_request, self.context):
                         stream.create(request.create_request)
                     else:
@@ -188,17 +189,15 @@ class _WatchCall:
     async def next_responses(self) -> list[bytes] | None:
         """Wait for the next responses. Return None at the end of the stream, or raise the error that ended it."""
         self._delivered.set(0)
-        has_waited = False
         while self._error is None:
             if self._is_finished:
                 return None
             self._waiter = asyncio.get_running_loop().create_future()
-            self.stream.allow_next_delivery(has_waited=has_waited)
+            self.stream.allow_next_delivery()
             self._service.wake()
             if (responses := await self._waiter) != []:
                 return responses
-            await self.context.account.wait_for_room()
-            has_waited = self.context.account.pressure > 1  # otherwise all streams get here, and the hub checks each
+            await self.context.account.wait_until(self.context.account.has_room)
         raise self._error
 
     async def close(self) -> None:

@@ -22,8 +22,7 @@ from kvproto.status import Code
 from kvstore.api import ApiError, Context, Method
 from kvstore.api.pacing import run_in_slices
 from kvstore.callers import UNMETERED, Holding
-from kvstore.frontend.admission import Dispatcher, check_anonymous_size, identify_caller
-from kvstore.frontend.batches import FLUSH_THRESHOLD_BYTES
+from kvstore.frontend.admission import Dispatcher, check_anonymous_size, identify_caller, must_wait_to_parse
 from kvstore.frontend.gateway.console import console_responses
 from kvstore.frontend.gateway.json_codec import (
     decode_in_steps,
@@ -209,8 +208,6 @@ class HttpConnection(asyncio.Protocol):
             self._pipelined_bytes += len(data)
             if self._pipelined_bytes > HEAD_BYTES_MAX:
                 self._transport.pause_reading()
-        elif self._received_bytes > FLUSH_THRESHOLD_BYTES:
-            self._scheduled.admit_upload()
         if self._transport.is_closing():
             return
         if self._is_between_requests:  # one deadline covers the head and the body, from the first byte
@@ -248,7 +245,7 @@ class HttpConnection(asyncio.Protocol):
     def _count_buffers(self) -> None:
         unsent_bytes = 0 if self._can_write.is_set() else self._transport.get_write_buffer_size()
         if unsent_bytes != self._account.unsent_bytes and not self._account.is_closed:
-            self._account.note_unsent(unsent_bytes)
+            self._account.note_transfers(unsent_bytes=unsent_bytes, reserved_bytes=self._account.reserved_bytes)
         self._buffers.set(self._received_bytes + unsent_bytes)
 
     @property
@@ -257,7 +254,13 @@ class HttpConnection(asyncio.Protocol):
 
     def _set_timeout(self, seconds: float) -> None:
         self._timer.cancel()
-        self._timer = self._loop.call_later(seconds, self.abort)
+        self._timer = self._loop.call_later(seconds, self._time_out)
+
+    def _time_out(self) -> None:
+        if self._scheduled.is_waiting_for_memory:  # it is the node that is late
+            self._set_timeout(self._request_timeout_s)
+        else:
+            self.abort()
 
     def _parse_request(self) -> None:
         """Process parser events until a request is complete or more input is needed."""
@@ -284,6 +287,7 @@ class HttpConnection(asyncio.Protocol):
                         self._scheduled.defer(self._parse_request)
                         return
                 case h11.EndOfMessage():
+                    self._scheduled.expect(0)
                     self._timer.cancel()
                     assert self._request is not None, "end of message without a request"
                     # A health check needs several steps. On a new connection, which has paid for it, they do not wait.
@@ -297,6 +301,9 @@ class HttpConnection(asyncio.Protocol):
                     self._close_transport()
                     return
                 case _:  # h11.NEED_DATA or h11.PAUSED
+                    if self._request is not None:
+                        size = int(dict(self._request.headers).get(b"content-length", self._body_bytes_max))
+                        self._scheduled.expect(min(size, self._body_bytes_max) - len(self._body))
                     if self._http.they_are_waiting_for_100_continue:
                         self._send(h11.InformationalResponse(status_code=100, headers=[]))
                     return
@@ -377,8 +384,8 @@ class HttpConnection(asyncio.Protocol):
     async def _decode(self, method: Method, body: bytes, context: Context, holding: Holding) -> list[Message]:
         await self._dispatcher.admit(method, context)
         check_anonymous_size(self._account, len(body))
-        if len(body) > FLUSH_THRESHOLD_BYTES:
-            await self._account.wait_for_memory()
+        if must_wait_to_parse(method, body, "", self._account):
+            await self._account.wait_until(self._account.can_parse, blocks_input=True)
         return await run_in_slices(decode_in_steps(body, method, holding), self._account)
 
     async def _handle_unary(self, method: Method, body: bytes, context: Context) -> None:

@@ -57,6 +57,7 @@ class Calls:
         last_stream_id: The highest stream id that the client has used.
         events: Events that `ServerConnection.receive` has yet to return.
         buffered_bytes: The size of the calls' headers, and of their incomplete or unconsumed messages.
+        missing_bytes: For each call with an incomplete message, oldest first, the size of the rest.
         initial_receive_window: A new stream's receive window in bytes, large enough for any permitted message.
     """
 
@@ -67,6 +68,7 @@ class Calls:
         self.initial_receive_window = message_bytes_max + _WINDOW_HEADROOM_BYTES
         self._sender = sender
         self.buffered_bytes = 0
+        self.missing_bytes: dict[int, int] = {}
         self._message_bytes_max = message_bytes_max
         self._closed_locally: dict[int, None] = {}
         """Streams that the server closed first. Frames still in flight for them are ignored."""
@@ -173,6 +175,10 @@ class Calls:
         if stream.receive_window < 0:
             raise Http2StreamError(ErrorCode.FLOW_CONTROL_ERROR, "DATA exceeds the stream window")
         messages = stream.reader.feed(strip_padding(flags, payload))
+        if stream.reader.missing_bytes:
+            self.missing_bytes[stream_id] = stream.reader.missing_bytes
+        else:
+            self.missing_bytes.pop(stream_id, None)
         if (
             flags & END_STREAM
             and stream.awaits_first_message
@@ -180,6 +186,7 @@ class Calls:
             and not stream.reader.incomplete_bytes
         ):
             stream.awaits_first_message, stream.half_closed = False, True
+            self._count_buffers(stream)  # the application counts the message from here on
             self.events.append(UnaryCallReceived(stream_id, stream.headers, messages[0]))
             return
         stream.messages_received += len(messages)
@@ -295,6 +302,8 @@ class Calls:
 
     def _remove(self, stream_id: int, stream: Stream) -> None:
         del self.streams[stream_id]
+        if self.missing_bytes:
+            self.missing_bytes.pop(stream_id, None)
         self.buffered_bytes -= stream.charged_bytes
         if stream.send_queue:
             self._sender.discard_send_queue(stream_id, stream)

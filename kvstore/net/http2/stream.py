@@ -61,19 +61,19 @@ class Compressed(bytes):
 class MessageReader:
     """Reassembles the messages of one call. A message's pieces are joined at the end, to avoid repeated copying."""
 
-    __slots__ = ("_bytes_max", "_is_compressed", "_missing", "_pieces", "_prefix", "_size")
+    __slots__ = ("_bytes_max", "_is_compressed", "_pieces", "_prefix", "_size", "missing_bytes")
 
     def __init__(self, *, bytes_max: int) -> None:
         self._bytes_max = bytes_max
         self._prefix = b""  # an incomplete length prefix
         self._pieces: list[bytes] = []  # of the incomplete message, which the next fields describe
-        self._size = self._missing = 0
+        self._size = self.missing_bytes = 0
         self._is_compressed = False
 
     @property
     def incomplete_bytes(self) -> int:
         """The bytes received so far of an incomplete message."""
-        return MESSAGE_PREFIX_BYTES + self._size - self._missing if self._pieces else len(self._prefix)
+        return MESSAGE_PREFIX_BYTES + self._size - self.missing_bytes if self._pieces else len(self._prefix)
 
     @property
     def held_bytes(self) -> int:
@@ -92,10 +92,10 @@ class MessageReader:
         messages: list[bytes] = []
         offset = 0
         if self._pieces:
-            piece = data[: self._missing]
+            piece = data[: self.missing_bytes]
             self._pieces.append(piece)
-            self._missing -= len(piece)
-            if self._missing:
+            self.missing_bytes -= len(piece)
+            if self.missing_bytes:
                 if len(self._pieces) >= _PIECES_MAX:
                     self._pieces = [b"".join(self._pieces)]
                 return messages
@@ -117,7 +117,7 @@ class MessageReader:
             offset = begin + size
             if offset > len(data):
                 self._pieces.append(data[begin:])
-                self._is_compressed, self._size, self._missing = is_compressed, size, offset - len(data)
+                self._is_compressed, self._size, self.missing_bytes = is_compressed, size, offset - len(data)
                 return messages
             messages.append(Compressed(data[begin:offset]) if is_compressed else data[begin:offset])
         self._prefix = data[offset:]

@@ -101,28 +101,6 @@ def test_busy_hub_coalesces_events():
     assert sum(responses) < 30  # one response per event would make 100
 
 
-def test_watches_are_refused_only_once_the_node_is_nearly_full():
-    harness, scheduler = HubHarness(), Scheduler(memory_max=4 << 20)
-    first, second = harness.client(), harness.client()
-    for client in (second, first):
-        client.stream.account = scheduler.open(scheduler.pool("test"), "host")
-        client.stream.account.log_in("alice")
-    for client, count in ((first, 100), (second, 3000)):
-        for _ in range(count):
-            client.watch(b"a")
-    harness.run_until_idle()
-
-    assert scheduler.held_bytes > 0.9 * scheduler.memory_max
-    rejection = second.take_responses()[-1]
-    assert (rejection.watch_id, rejection.created, rejection.canceled) == (-1, True, True)
-    assert rejection.cancel_reason == "etcdserver: too many requests"
-
-    first.stream.close()
-    second.watch(b"a")
-    harness.run_until_idle()
-    assert not second.take_responses()[-1].canceled
-
-
 def test_large_revision_is_fragmented_on_request():
     harness = HubHarness(fragment_bytes_max=1000)
     client = harness.client()

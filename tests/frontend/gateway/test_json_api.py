@@ -200,7 +200,7 @@ async def test_unread_response_blocks_pipelined_requests():
         writer.transport.abort()
 
 
-async def test_incomplete_requests_evict_largest_connection():
+async def test_stalled_upload_is_closed_once_another_needs_its_memory():
     head = b"POST /v3/kv/put HTTP/1.1\r\nHost: a\r\nContent-Length: 3999999\r\n\r\n"
     scheduler = Scheduler(memory_max=4_000_000)
     async with serve(scheduler=scheduler) as server:

@@ -661,6 +661,8 @@ class Scheduler:
             if self._waits[woken].blocks_input and account in self.awaited_since:
                 self.awaited_since[account] = time.monotonic()
         self._waits = {woken: wait for woken, wait in self._waits.items() if not woken.done()}
+        for wait in self._waits.values():
+            wait.account.caller.slowed_at = started_at
         blocked = {wait.account for wait in self._waits.values() if wait.blocks_input}
         if not blocked or (ready and not is_full):
             moved_at = time.monotonic()

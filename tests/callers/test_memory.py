@@ -28,6 +28,7 @@ async def test_connection_that_reads_however_slowly_is_not_closed_and_delays_no_
         with_responses(slow, slow.unsent_bytes - MB)
         await asyncio.sleep(2)
     assert (slow.held_bytes, node.cut_off) == (100 * MB, {})
+    assert (node.usage("user").is_slowed, node.usage("other").is_slowed) == (True, False)
 
 
 async def test_stalled_connections_are_closed_only_as_far_as_somebody_needs_their_memory():

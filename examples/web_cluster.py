@@ -2,13 +2,13 @@
 
     python examples/web_cluster.py --id 1    # and --id 2 and --id 3, each in its own terminal
     curl -X POST localhost:8001/orders/17    # 202; copy N serves on port 8000 + N
-    curl localhost:8002                      # {"waiting": 0, "shipped": 1}
+    curl localhost:8002                      # {"waiting": 0, "shipped": 1, "reports": 9}
 
 Kill any copy at any time, and start it again. No accepted order is lost, and each is counted exactly once.
 
-An order can still reach a worker twice: its worker may die after counting it but before finishing the job, and a caller
-that gets no answer must send it again, although it may have been queued. `kv.incr` would count both, since it applies
-each call once, not each order. So the caller names the order, and one transaction records that name and counts it.
+A caller that gets no answer sends its order again, so one transaction records the order's name and queues it. A job can
+reach a second worker if the first dies, so one transaction finishes and counts it. Every copy also sets the same
+schedule, and together they make one report per period.
 """
 
 import argparse
@@ -21,12 +21,12 @@ from socketserver import ThreadingMixIn
 from wsgiref.simple_server import WSGIServer, make_server
 from wsgiref.types import StartResponse, WSGIEnvironment
 
-from kvclient import TEXT, Client, ClientClosed, Compare, KvError, Put
+from kvclient import TEXT, Client, ClientClosed, Compare, Increment, KvError, Put
 
 import kvstore
 
-COUNTER = "shipped-count"
-RECEIPTS = "shipped/"  # one key per order; a real shop would delete those too old to be sent again
+ACCEPTED = "accepted/"  # one key per order; a real shop would delete those too old to be sent again
+REPORT_EVERY_S = 1
 
 
 class Shop:
@@ -34,17 +34,17 @@ class Shop:
 
     def __init__(self, kv: Client[str]) -> None:
         self.kv = kv
-        # A dead worker's order returns after the ttl. That uses up an attempt, though the order is not to blame.
-        self.orders = kv.queue("orders", ttl=3, attempts=100)
+        self.jobs = kv.queue("jobs", ttl=3, values="json")  # a dead worker's job returns after the ttl
 
     def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> list[bytes]:
         body: dict[str, object]
         try:
             match environ["REQUEST_METHOD"], environ["PATH_INFO"].split("/")[1:]:
                 case "POST", ["orders", order] if order:
-                    status, body = "202 Accepted", {"job": self.orders.put(order)}
+                    status, body = "202 Accepted", {"new": self.accept(order)}
                 case "GET", [""]:
-                    status, body = "200 OK", {"waiting": self.orders.size(), "shipped": self.read_counter()[0]}
+                    status, body = "200 OK", {"waiting": len(self.jobs)}
+                    body |= {name: self.count(name) for name in ("shipped", "reports")}
                 case _:
                     status, body = "404 Not Found", {"error": "use POST /orders/NAME or GET /"}
         except KvError as error:  # including UnknownOutcome
@@ -52,32 +52,32 @@ class Shop:
         start_response(status, [("Content-Type", "application/json")])
         return [json.dumps(body).encode() + b"\n"]
 
+    def accept(self, order: str) -> bool:
+        """Queue an order, and return whether it is new."""
+        txn = self.kv.txn().when(Compare.absent(ACCEPTED + order))
+        return txn.then(Put(ACCEPTED + order, "waiting"), self.jobs.enqueue({"order": order})).commit().succeeded
+
+    def count(self, name: str) -> int:
+        """Read a counter."""
+        return int(counter.value) if (counter := self.kv.get(name)) else 0
+
     def work(self) -> None:
-        """Ship orders until the store is closed."""
+        """Run jobs until the store is closed."""
         while True:
             try:
-                with self.orders.get() as job:
-                    time.sleep(0.05)  # stands for the real work, which must be safe to repeat
-                    self.count_once(job.value)
+                self.jobs.schedule("report", {}, every=REPORT_EVERY_S)
+                while True:
+                    with self.jobs.get() as job:
+                        time.sleep(0.05)  # stands for the real work, which must be safe to repeat
+                        if order := job.value.get("order"):
+                            job.finish(Put(ACCEPTED + order, "shipped"), Increment("shipped"))
+                        else:
+                            job.finish(Increment("reports"))
             except ClientClosed:
                 return
             except KvError as error:  # an unfinished job returns to the queue
                 logging.warning("the worker will try again: %s", error)
                 time.sleep(0.1)
-
-    def count_once(self, order: str) -> None:
-        """Add one to the counter, unless the order has been counted."""
-        receipt = RECEIPTS + order
-        while self.kv.get(receipt) is None:
-            count, revision = self.read_counter()
-            txn = self.kv.txn().when(Compare.absent(receipt), Compare.mod(COUNTER) == revision)
-            if txn.then(Put(receipt, ""), Put(COUNTER, str(count + 1))).commit():
-                return
-
-    def read_counter(self) -> tuple[int, int]:
-        """Return the count and the revision of its last change."""
-        counter = self.kv.get(COUNTER)
-        return (0, 0) if counter is None else (int(counter.value), counter.mod_revision)
 
 
 class ThreadingServer(ThreadingMixIn, WSGIServer):

@@ -4,7 +4,7 @@ import subprocess
 import tempfile
 import time
 from collections.abc import Callable, Iterator
-from functools import partial
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -65,6 +65,22 @@ def _lock_and_unlock(client: Any) -> None:
         pass
 
 
+@lru_cache(maxsize=1)
+def _queue_of(store: Any) -> Any:
+    return store.queue("jobs")
+
+
+def _run_job(store: Any) -> None:
+    _queue_of(store).put(_VALUE)
+    _queue_of(store).get().finish()
+
+
+def _run_redis_job(redis: Any) -> None:
+    """Use the reliable queue of Redis's manual, in which a job is on a second list while it runs."""
+    redis.rpush("jobs", _VALUE)
+    redis.lrem("taken", 1, redis.blmove("jobs", "taken", 0))
+
+
 SUITE: Final = Suite(
     "embedded",
     "Compare the calls of an embedded store with those of a local Redis.",
@@ -85,6 +101,9 @@ SUITE: Final = Suite(
         ),
         "embedded-lock": _compare(
             "Lock and unlock", ours=_lock_and_unlock, theirs=_lock_and_unlock, target_ratio_max=4
+        ),
+        "embedded-job": _compare(
+            "Put, take and finish a job", ours=_run_job, theirs=_run_redis_job, target_ratio_max=4
         ),
     },
 )

@@ -33,6 +33,7 @@ from kvclient.errors import (
     FailedPrecondition,
     FutureRevision,
     InvalidArgument,
+    JobLost,
     KvError,
     LeaseLost,
     NoLeader,
@@ -74,12 +75,13 @@ from kvclient.results import (
     RangeResult,
     TxnResult,
 )
+from kvclient.schedules import Schedule
 from kvclient.semaphore import AsyncReadWriteLock, AsyncSemaphore, ReadWriteLock, Semaphore
 from kvclient.sync_client import Client, Namespace, Transaction
 from kvclient.transaction import Compare, Comparison, Delete, Get, Increment, Put
 from kvclient.values import BYTES, JSON, TEXT, Codec, UndecodableValue
 from kvclient.watch import AsyncWatch, Watch
-from kvclient.work_queue import AsyncJob, AsyncQueue, Job, Queue
+from kvclient.work_queue import AsyncJob, AsyncQueue, FailedJob, Job, Queue, QueueStats
 
 __all__ = [
     "BYTES",
@@ -128,6 +130,7 @@ __all__ = [
     "EndpointHash",
     "EndpointStatus",
     "Event",
+    "FailedJob",
     "FailedPrecondition",
     "FutureRevision",
     "Get",
@@ -136,6 +139,7 @@ __all__ = [
     "Increment",
     "InvalidArgument",
     "Job",
+    "JobLost",
     "KeyValue",
     "KvError",
     "Leadership",
@@ -160,6 +164,7 @@ __all__ = [
     "PutResult",
     "Queue",
     "QueueEmpty",
+    "QueueStats",
     "RangeOptions",
     "RangeResult",
     "ReadWriteLock",
@@ -169,6 +174,7 @@ __all__ = [
     "Rollback",
     "RollbackConflict",
     "RollbackTooLarge",
+    "Schedule",
     "Semaphore",
     "ServerFailed",
     "TlsError",

@@ -11,6 +11,7 @@ from typing import Any, Final, Generic, TypedDict, TypeVar, Unpack, assert_never
 
 from google.protobuf.message import DecodeError, Message
 from kvproto.etcd import rpc_pb2 as rpc
+from kvproto.queue_pb2 import QueueRequest, QueueStatsResponse, QueueWaitResponse
 
 from kvclient.arguments import Duration, to_lease_id, to_ttl_s
 from kvclient.keys import KeyRange, Text, single_key, to_bytes
@@ -25,7 +26,17 @@ from kvclient.results import (
     RangeResult,
     TxnResult,
 )
-from kvclient.transaction import Compare, Comparison, Delete, Get, Increment, Operation, Put, TransactionBuilder
+from kvclient.transaction import (
+    Compare,
+    Comparison,
+    Delete,
+    Get,
+    Increment,
+    Operation,
+    Put,
+    QueueOperation,
+    TransactionBuilder,
+)
 from kvclient.values import (
     Codec,
     encode_value,
@@ -244,11 +255,29 @@ def compare_and_swap(key: Text, expected: Text | None, new: Text, ttl: Duration 
     return transaction(TransactionBuilder().when(comparison).then(Put(key, new, ttl=ttl)))
 
 
+def queue_step(step: rpc.QueueOp) -> Call[rpc.TxnResponse]:
+    request = rpc.TxnRequest()
+    request.success.add().request_queue.CopyFrom(step)
+    return Call("/etcdserverpb.KV/Txn", request, rpc.TxnResponse, lambda response: response, is_read=False)
+
+
+def queue_stats(name: bytes) -> Call[QueueStatsResponse]:
+    method = "/kvstore.queue.v1.Queue/QueueStats"
+    return Call(method, QueueRequest(name=name), QueueStatsResponse, lambda response: response, is_read=True)
+
+
+def queue_wait(name: bytes, wait_s: float) -> Call[None]:
+    request = QueueRequest(name=name, wait_ms=int(wait_s * 1000) + 1)
+    return Call("/kvstore.queue.v1.Queue/QueueWait", request, QueueWaitResponse, lambda _: None, is_read=True)
+
+
 # Namespaces: key prefixes that are added to requests and removed from results
 
 
 def _add_namespace(items: list[_Keyed], namespace: bytes) -> list[_Keyed]:
-    return [replace(item, key=namespace + to_bytes(item.key)) for item in items] if namespace else items
+    if not namespace:
+        return items
+    return [it if isinstance(it, QueueOperation) else replace(it, key=namespace + to_bytes(it.key)) for it in items]
 
 
 def strip_namespace(kv: KeyValue, namespace: bytes) -> KeyValue:
@@ -296,6 +325,8 @@ def _encode_operation(codec: Codec[Any], ttl_leases: Mapping[int, int], operatio
         case Delete(key_range=key_range):
             request = rpc.DeleteRangeRequest(key=key_range.key, range_end=key_range.range_end)
             return rpc.RequestOp(request_delete_range=request)
+        case QueueOperation(step):
+            return rpc.RequestOp(request_queue=step)
         case Increment(key, by):
             return rpc.RequestOp(request_increment=rpc.IncrementOp(key=to_bytes(key), delta=by))
         case _:
@@ -315,6 +346,8 @@ def _parse_operation(response: rpc.ResponseOp, namespace: bytes) -> OperationRes
             return _parse_range(response.response_range, namespace)
         case "response_delete_range":
             return _parse_delete(response.response_delete_range)
+        case "response_queue":
+            return response.response_queue.job_id
         case "response_increment":
             return response.response_increment.value
         case kind:

@@ -13,7 +13,7 @@ from collections.abc import Coroutine
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import Any, TypeVar, cast
+from typing import Any, Protocol, TypeVar, cast
 
 from kvproto.etcd.rpc_pb2 import LeaseRevokeResponse, TxnRequest, TxnResponse
 
@@ -29,9 +29,23 @@ from kvclient._session.pipeline import Pipeline, StreamUnsupported
 from kvclient._update import Contention
 from kvclient.arguments import Duration
 from kvclient.errors import ClientClosed, Code, FailedPrecondition, KvError
+from kvclient.keys import prefix_range
 from kvclient.results import EndpointStatus
 
 T = TypeVar("T")
+
+
+class Dispatcher(Protocol):
+    """Takes a client's work to its event loop: a `ConnectionManager`, or for `Client` a `BlockingDispatcher`."""
+
+    async def run_pipelined(self, call: PendingCall, timeout_s: Duration | None) -> Any:
+        """Execute a key-value call, on the session stream if possible."""
+
+    async def run_on_loop(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        """Execute a coroutine that uses the connections."""
+
+    def current_caller(self) -> object:
+        """Identify the task or thread that is making a call."""
 
 
 class ConnectionManager:
@@ -48,6 +62,7 @@ class ConnectionManager:
         self._tasks: set[asyncio.Task[None]] = set()
         self._closed = False
         self.contended_keys: dict[bytes, Contention] = {}
+        self.schedulers: dict[bytes, asyncio.Task[None]] = {}  # by the name of their queue
         objects_to_reset_after_fork.add(self)
 
     def reset_after_fork(self) -> object:
@@ -220,6 +235,14 @@ class ConnectionManager:
                     await self.run_unary(_calls.revoke_call(lease_id), remaining_s(deadline, monotonic()))
         return result
 
+    async def read_prefix(self, prefix: bytes, revision: int = 0) -> dict[bytes, bytes]:
+        """Read the values under a prefix in pages, and return them by the rest of their keys."""
+        scan, values = _calls.Scan(prefix_range(prefix), revision=revision, keys_only=False), {}
+        while scan.next_page_call is not None:
+            for kv in scan.consume_page(await self.run(scan.next_page_call, None)):
+                values[kv.key.removeprefix(prefix)] = kv.value
+        return values
+
     async def fetch_statuses(self, timeout_s: float) -> tuple[EndpointStatus, ...]:
 
         async def fetch_status(endpoint: str) -> EndpointStatus:
@@ -228,12 +251,18 @@ class ConnectionManager:
 
         return tuple(await asyncio.gather(*map(fetch_status, self.context.endpoints)))
 
-    async def call_endpoint(self, call: Call[T], endpoint: str, timeout_s: float) -> T | Failure:
-        """Send `call` to one specific endpoint. If the auth token is stale, log in again and retry once."""
+    async def call_endpoint(
+        self, call: Call[T], endpoint: str, timeout_s: float, *, is_long_poll: bool = False
+    ) -> T | Failure:
+        """Send `call` to one specific endpoint. If the auth token is stale, log in again and retry once.
+
+        A long poll does not use its time to wait for a server that cannot be reached or has gone silent.
+        """
+        send = partial(self._send, call, can_fail_over=is_long_poll, is_safe_to_retry=is_long_poll)
         deadline = monotonic() + timeout_s
-        response = await self._send(call, Attempt(endpoint, timeout_s=timeout_s))
+        response = await send(Attempt(endpoint, timeout_s=timeout_s))
         if isinstance(response, Failure) and is_stale_token(response):
-            response = await self._send(call, Attempt(endpoint, timeout_s=remaining_s(deadline, monotonic())))
+            response = await send(Attempt(endpoint, timeout_s=remaining_s(deadline, monotonic())))
         return _decode(call, response, endpoint)
 
     async def _send(

@@ -6,16 +6,16 @@ The blocking client runs these methods without an event loop, so they may await 
 # ruff: noqa: SLF001  # a transaction is part of its client
 
 import inspect
-from collections.abc import AsyncIterator, Coroutine, Iterable
+from collections.abc import AsyncIterator, Iterable
 from contextlib import suppress
 from functools import partial
 from os import PathLike
-from typing import Any, Generic, Literal, Protocol, Self, TypeVar, Unpack, cast, overload
+from typing import Any, Generic, Literal, Self, TypeVar, Unpack, cast, overload
 
 from kvclient import _calls, _counter
 from kvclient._calls import Call, MultiGet, RangeOptions, Scan, grant_call, revoke_call
 from kvclient._clock import monotonic
-from kvclient._connection import ConnectionManager
+from kvclient._connection import ConnectionManager, Dispatcher
 from kvclient._context import DEFAULT_TIMEOUT_S, ClientContext, remaining_s
 from kvclient._credentials import Credentials
 from kvclient._endpoints import DEFAULT_ENDPOINT
@@ -59,25 +59,12 @@ from kvclient.values import (
     holds_value,
 )
 from kvclient.watch import AsyncWatch, WatchCursor
-from kvclient.work_queue import DEFAULT_ATTEMPTS, AsyncQueue
+from kvclient.work_queue import DEFAULT_ATTEMPTS, DEFAULT_BACKOFF_S, AsyncQueue
 
 __all__ = ["AsyncClient", "AsyncNamespace", "AsyncTransaction"]
 
 T = TypeVar("T")
 W = TypeVar("W")
-
-
-class Dispatcher(Protocol):
-    """Takes a client's work to its event loop: a `ConnectionManager`, or for `Client` a `BlockingDispatcher`."""
-
-    async def run_pipelined(self, call: PendingCall, timeout_s: Duration | None) -> Any:
-        """Execute a key-value call, on the session stream if possible."""
-
-    async def run_on_loop(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """Execute a coroutine that uses the connections."""
-
-    def current_caller(self) -> object:
-        """Identify the task or thread that is making a call."""
 
 
 class AsyncClient(Generic[V]):
@@ -703,22 +690,37 @@ class AsyncClient(Generic[V]):
             values=self._values,
         )
 
-    def queue(self, name: Text, ttl: Duration = DEFAULT_TTL_S, *, attempts: int = DEFAULT_ATTEMPTS) -> AsyncQueue[V]:
-        """Create a handle for a work queue.
+    def queue(
+        self,
+        name: Text,
+        ttl: Duration = DEFAULT_TTL_S,
+        *,
+        values: Codec[Any] | str | None = None,
+        attempts: int = DEFAULT_ATTEMPTS,
+        backoff: Duration = DEFAULT_BACKOFF_S,
+        time_limit: Duration | None = None,
+    ) -> AsyncQueue[Any]:
+        """Create a handle for a job queue. Against etcd, using it raises `Unsupported`.
 
         Args:
             name: The non-empty name. Keys under `name/` are reserved for the queue.
-            ttl: Seconds until the job of a worker that has died returns to the queue.
-            attempts: How often a job is given to a worker before it is set aside as failed.
+            ttl: Seconds until the job of a worker that has died returns to the queue, at least 1.
+            values: The format of jobs: a `Codec`, `"bytes"`, `"text"` or `"json"`; by default this client's.
+            attempts: How often a job is tried before it is set aside as failed.
+            backoff: Seconds from a job's first failure to its next attempt. The wait doubles, up to an hour.
+            time_limit: Seconds after which a job returns to the queue although its worker is alive.
         """
+        codec = check_codec(values or self._values)
         return AsyncQueue(
             self._connections,
+            self._dispatcher,
             name,
-            ttl_s=to_lease_ttl_s(ttl),
+            self.txn,
+            values=codec,
+            ttl=ttl,
             attempts=attempts,
-            timeout_s=self._context.timeout_s,
-            namespace=self.prefix,
-            values=self._values,
+            backoff=backoff,
+            time_limit=time_limit,
         )
 
     # Cluster

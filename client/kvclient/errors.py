@@ -21,6 +21,7 @@ __all__ = [
     "FailedPrecondition",
     "FutureRevision",
     "InvalidArgument",
+    "JobLost",
     "KvError",
     "LeaseLost",
     "NoLeader",
@@ -199,6 +200,10 @@ class ClusterChangedUnknownOutcome(ClusterChanged, UnknownOutcome):
 
 class NotAcquired(KvError):
     """A `with` block did not get its lock, permit or leadership within `timeout`. `acquire` returns False instead."""
+
+
+class JobLost(RequestRejected):
+    """A job has gone to another worker, after its TTL or time limit, or was removed."""
 
 
 class QueueEmpty(KvError):

@@ -9,6 +9,8 @@
 from dataclasses import dataclass
 from typing import Any, Generic, Literal, Self, TypeVar, cast
 
+from kvproto.etcd.rpc_pb2 import QueueOp
+
 from kvclient.arguments import Duration, LeaseRef, to_lease_id, to_ttl_s
 from kvclient.keys import KeyRange, Text, prefix_range, single_key, to_bytes
 from kvclient.results import V
@@ -17,7 +19,17 @@ from kvclient.values import (
     check_codec,
 )
 
-__all__ = ["Compare", "Comparison", "Delete", "Get", "Increment", "Operation", "Put", "TransactionBuilder"]
+__all__ = [
+    "Compare",
+    "Comparison",
+    "Delete",
+    "Get",
+    "Increment",
+    "Operation",
+    "Put",
+    "QueueOperation",
+    "TransactionBuilder",
+]
 
 Target = Literal["VALUE", "VERSION", "CREATE", "MOD", "LEASE"]
 Relation = Literal["EQUAL", "NOT_EQUAL", "GREATER", "LESS"]
@@ -155,7 +167,14 @@ class Increment:
     by: int = 1
 
 
-Operation = Put[V] | Get | Delete | Increment
+@dataclass(frozen=True, slots=True)
+class QueueOperation:
+    """A step of a job queue, as returned by `Queue.enqueue`. It keeps the namespace and value format of its queue."""
+
+    request: QueueOp
+
+
+Operation = Put[V] | Get | Delete | Increment | QueueOperation
 
 
 class TransactionBuilder(Generic[V]):
@@ -213,6 +232,6 @@ class TransactionBuilder(Generic[V]):
 
 def _validate_operations(operations: tuple[Operation[V], ...]) -> tuple[Operation[V], ...]:
     for operation in operations:
-        if not isinstance(operation, Put | Get | Delete | Increment):
-            raise TypeError(f"a transaction accepts only Put, Get, Delete and Increment, not {operation!r}")
+        if not isinstance(operation, Put | Get | Delete | Increment | QueueOperation):
+            raise TypeError(f"a transaction accepts only Put, Get, Delete, Increment and enqueue(), not {operation!r}")
     return operations

@@ -54,9 +54,13 @@ TEXT: Final[Codec[str]] = Codec(_encode_text, bytes.decode)
 JSON: Final[Codec[Any]] = Codec(_encode_json, json.loads)
 """Values are anything that `json` can serialize, stored compactly and with sorted keys."""
 
+_BY_NAME: Final[dict[str, Codec[Any]]] = {"bytes": BYTES, "text": TEXT, "json": JSON}
 
-def check_codec(values: Codec[V] | None) -> Codec[V]:
+
+def check_codec(values: Codec[V] | str | None) -> Codec[V]:
     """Return the codec for the `values` option, or raise TypeError."""
+    if isinstance(values, str):
+        values = _BY_NAME.get(values, values)
     if not isinstance(values, Codec | None):
         raise TypeError(f"values must be kvclient.TEXT, kvclient.JSON or another Codec, not {values!r}")
     return values or cast("Codec[V]", BYTES)

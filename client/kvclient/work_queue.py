@@ -1,400 +1,414 @@
-"""Work queues, in which each job goes to one worker at a time until one finishes it.
+"""Job queues. The state machine executes their steps, and `kvstore/state/queues.py` describes their keys.
 
-The keys of the queue NAME, where ID is a job's number, padded so that it sorts:
-
-    NAME/sequence     a put to this key yields a revision, which becomes the next job's number
-    NAME/jobs/ID      the value of a job that is waiting or being worked on
-    NAME/claims/ID    exists while a worker has the job, and is attached to that worker's lease
-    NAME/attempts/ID  its version counts the claims
-    NAME/failed/ID    the value of a job that was set aside
-
-A job stays in its place until it is finished, so a worker's death needs no repair: the claim expires with the lease.
-Taking a job reads only the claims and the first few jobs, however many are waiting.
+A worker takes a job with a random *token*, which all later steps present. Like those of `AsyncClient`, the public
+coroutines here run on the caller's thread if the client is a blocking one, so they wait only through its dispatcher.
 """
 
 import asyncio
-import copy
 import math
-from collections.abc import Generator, Sequence
+import os
+import re
+import secrets
+from collections.abc import Awaitable, Callable, Generator
 from contextlib import suppress
-from typing import Any, Final, Generic, NamedTuple, Self, TypeVar
+from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime
+from functools import partial
+from traceback import format_exception_only
+from typing import Any, Final, Generic, Self, TypeVar
 
-from kvproto.etcd import rpc_pb2 as rpc
+from kvproto.etcd.rpc_pb2 import QueueOp, QueueResult
 
-from kvclient import _calls
-from kvclient._blocking import Blocking, blocking
-from kvclient._calls import Call, Scan
-from kvclient._connection import ConnectionManager
-from kvclient.arguments import Duration, to_wait_s
-from kvclient.concurrency import reserved_range, wait_for_event
-from kvclient.errors import (
-    ClientClosed,
-    Code,
-    DeadlineExceeded,
-    FailedPrecondition,
-    KvError,
-    LeaseLost,
-    NotFound,
-    QueueEmpty,
-    Unavailable,
-    UnknownOutcome,
-)
-from kvclient.keys import Text, prefix_range, to_printable
-from kvclient.lease import RETRY_INTERVAL_S, AsyncLeaseHolder, LeaseHolder, clock
-from kvclient.results import Event, V
-from kvclient.values import Codec, decode_value, encode_value
-from kvclient.watch import AsyncWatch, WatchCursor
+from kvclient import _calls, errors
+from kvclient._blocking import Blocking, documented_by, inline, run_inline
+from kvclient._connection import ConnectionManager, Dispatcher
+from kvclient._retry import Failure
+from kvclient._session.pending import PendingCall
+from kvclient.arguments import Duration, to_lease_ttl_s, to_seconds, to_wait_s
+from kvclient.concurrency import reserved_range
+from kvclient.keys import Text, single_key, to_bytes, to_printable
+from kvclient.lease import INTERRUPTED_WAIT_S, RETRY_INTERVAL_S, clock
+from kvclient.results import TxnResult, V
+from kvclient.schedules import Schedule, Scheduler
+from kvclient.transaction import Operation, QueueOperation, TransactionBuilder
+from kvclient.values import Codec, decode_txn, decode_value, encode_value
 
-__all__ = ["AsyncJob", "AsyncQueue", "Job", "Queue"]
+__all__ = ["AsyncJob", "AsyncQueue", "FailedJob", "Job", "Queue", "QueueStats"]
 
 T = TypeVar("T")
 
 DEFAULT_ATTEMPTS: Final = 5
-_ID_DIGITS: Final = 19
-_SPARE_JOBS: Final = 5  # that a claim tries in order, in case another client has just taken the one it was meant for
+DEFAULT_BACKOFF_S: Final = 10.0
+_BACKOFF_MAX_MS: Final = 3_600_000
+_DURATION_MAX_S: Final = 100 * 365 * 86_400
+_LONG_CALL_S: Final = 60.0  # the limit of one wait for a job, and of the retries of `finish`
+_ERROR_BYTES_MAX: Final = 1024
+_SCHEDULE_BYTES_MAX: Final = 1 << 20  # leaves room for the rest of the transaction that adds the job
+_ENTRY: Final = re.compile(rb"attempts=(\d{1,9}) [^\n]*\n(.*)", re.DOTALL)
+# `ResourceExhausted` means that too many large jobs were taken at once.
+_TRANSIENT: Final = (errors.Unavailable, errors.DeadlineExceeded, errors.UnknownOutcome, errors.ResourceExhausted)
 
 
-def _txn(request: rpc.TxnRequest) -> Call[rpc.TxnResponse]:
-    return Call("/etcdserverpb.KV/Txn", request, rpc.TxnResponse, lambda response: response, is_read=False)
+def _to_ms(name: str, duration: Duration, *, least_s: float = 0) -> int:
+    if not least_s <= (seconds := to_seconds(duration)) <= _DURATION_MAX_S:
+        raise ValueError(f"{name} must be between {least_s} seconds and 100 years, not {duration!r}")
+    return math.ceil(seconds * 1000)
 
 
-def _get(key: bytes) -> rpc.RequestOp:
-    return rpc.RequestOp(request_range=rpc.RangeRequest(key=key))
+@dataclass(frozen=True, slots=True)
+class QueueStats:
+    """The number of jobs in each state, and for how long the first `waiting` one has been due."""
+
+    waiting: int
+    delayed: int
+    taken: int
+    failed: int
+    oldest_age_s: float
 
 
-def _put(key: bytes, value: bytes = b"", lease: int = 0) -> rpc.RequestOp:
-    return rpc.RequestOp(request_put=rpc.PutRequest(key=key, value=value, lease=lease))
+@dataclass(frozen=True, slots=True)
+class FailedJob(Generic[V]):
+    """A job that was set aside after its `attempts`, with the last `error`."""
 
+    attempts: int
+    error: str
+    _stored: tuple[Codec[V], bytes, bytes] = field(repr=False)
 
-def _delete(key: bytes) -> rpc.RequestOp:
-    return rpc.RequestOp(request_delete_range=rpc.DeleteRangeRequest(key=key))
-
-
-def _exists(key: bytes, *, exists: bool = True) -> rpc.Compare:
-    return rpc.Compare(key=key, target="VERSION", result="GREATER" if exists else "EQUAL", version=0)
-
-
-class _Offer(NamedTuple):
-    """What a worker's request for a job has found. A claim is the job's id, value and attempt number."""
-
-    claim: tuple[int, bytes, int] | None
-    has_jobs: bool
-    revision: int
+    @property
+    def value(self) -> V:
+        """The value that was put. It is decoded only now, since the job may have failed because it cannot be."""
+        return decode_value(*self._stored)
 
 
 class AsyncQueue(Generic[V]):
-    """The asyncio version of `Queue`, returned by `AsyncClient.queue`."""
+    """The asyncio version of `Queue`, returned by `AsyncClient.queue`. Use `size` instead of `len`."""
 
     def __init__(
         self,
         connections: ConnectionManager,
+        dispatcher: Dispatcher,
         name: Text,
+        new_txn: Callable[[], TransactionBuilder[Any]],
         *,
-        ttl_s: Duration,
-        attempts: int,
-        timeout_s: float,
-        namespace: bytes,
         values: Codec[V],
+        ttl: Duration,
+        attempts: int,
+        backoff: Duration,
+        time_limit: Duration | None,
     ) -> None:
-        if attempts < 1:
-            raise ValueError(f"attempts must be at least 1, not {attempts}")
+        if not isinstance(attempts, int) or not 1 <= attempts < 10**9:
+            raise ValueError(f"attempts must be an integer of at least 1 and below a billion, not {attempts!r}")
+        self._new_txn = new_txn
+        self._dispatcher = dispatcher
         self._connections = connections
-        self._range = reserved_range(name, namespace)
-        self._ttl_s = ttl_s
-        self._attempts = attempts
-        self._timeout_s = timeout_s
+        self._on_loop = dispatcher.run_on_loop
+        self._name = reserved_range(name, new_txn().namespace).key[:-1]
+        self._scheduler = Scheduler(connections, self._name)
+        self._request = partial(QueueOp, name=self._name, attempts_max=attempts)
         self._values = values
-        self._claim_count = 0  # as last seen
-        self._had_jobs = False  # if so, a worker gets its lease before it looks
-        self._requests: list[tuple[int, asyncio.Future[_Offer]]] = []  # with each worker's lease id, or 0
-        self._dispatcher: asyncio.Task[None] | None = None
+        self._ttl_s = _to_ms("ttl", to_lease_ttl_s(ttl)) / 1000
+        self._backoff_ms = _to_ms("backoff", backoff)
+        self._limit_s = math.inf if time_limit is None else _to_ms("time_limit", time_limit, least_s=0.001) / 1000
+        self._has_reached_cluster = False
+        self._seems_empty = False  # if so, a worker waits first, which saves a write and respects earlier workers
+        self._held: set[AsyncJob[V]] = set()
+        self._renewer: asyncio.Task[None] | None = None
 
-    async def put(self, value: V | str) -> int:
+    def enqueue(self, value: V | str, *, delay: Duration = 0, unique: Text | None = None) -> QueueOperation:
+        """Build the operation with which a transaction or `Job.finish` does the same as `put`. It produces the id."""
+        if unique is not None and not to_bytes(unique):
+            raise ValueError("unique must be a non-empty key, or None")
+        raw, key = encode_value(self._values, value), to_bytes(unique or b"")
+        return QueueOperation(self._request(value=raw, duration_ms=_to_ms("delay", delay), unique=key))
+
+    async def put(self, value: V | str, *, delay: Duration = 0, unique: Text | None = None) -> int:
         """Add a job and return its id. Ids increase, but not by one.
 
         Args:
-            value: The job, in the client's `values` format.
+            delay: Seconds until the job is due.
+            unique: If a waiting or delayed job has this key of up to 1,024 bytes, add nothing and return its id.
 
         Raises:
             UnknownOutcome: If the job may or may not have been added.
         """
-        raw = encode_value(self._values, value)
-        while True:
-            job_id = (await self._run(_calls.put(self._range.key + b"sequence", b""))).revision
-            key = self._key(b"jobs", job_id)
-            # The id can be taken only if the keys were imported from a cluster with higher revisions.
-            request = rpc.TxnRequest(compare=[_exists(key, exists=False)], success=[_put(key, raw)])
-            if (await self._run(_txn(request))).succeeded:
-                return job_id
+        result = await self._step(self.enqueue(value, delay=delay, unique=unique).request)
+        self._seems_empty = False
+        return result.job_id
 
     def get(self, *, timeout: Duration | None = None) -> "AsyncJob[V]":
         """Create a job, which is taken from the queue when awaited or entered with `async with`. See `Queue.get`."""
         return AsyncJob(self, wait_s=to_wait_s(timeout))
 
-    async def size(self) -> int:
-        """Return the number of jobs that are waiting or being worked on."""
-        return (await self._run(_calls.range_(prefix_range(self._range.key + b"jobs/"), count_only=True))).count
+    async def stats(self) -> QueueStats:
+        """Count the jobs. One that awaits its next attempt is delayed, and one whose worker has died is waiting."""
+        found = await self._on_loop(self._connections.run_unary(_calls.queue_stats(self._name), None))
+        return QueueStats(found.waiting, found.delayed, found.taken, found.failed, found.oldest_age_ms / 1000)
 
-    async def failed(self) -> dict[int, V]:
-        """Return the values of the jobs that have used up their attempts, by id."""
-        scan, jobs = Scan(prefix_range(self._range.key + b"failed/"), revision=0, keys_only=False), {}
-        while scan.next_page_call is not None:
-            for kv in scan.consume_page(await self._run(scan.next_page_call)):
-                jobs[self._id_of(kv.key)] = decode_value(self._values, kv.key, kv.value)
+    async def size(self) -> int:
+        """Return the number of jobs that are waiting, delayed or taken."""
+        stats = await self.stats()
+        return stats.waiting + stats.delayed + stats.taken
+
+    async def failed(self) -> dict[int, FailedJob[V]]:
+        """Return the jobs that have used up their attempts, by id."""
+        prefix, jobs = self._name + b"/", {}
+        revision = (await self._run(_calls.range_(single_key(prefix)))).revision
+        for number, text in (await self._on_loop(self._connections.read_prefix(prefix + b"failed/", revision))).items():
+            if len(number) == 19 and number.isdigit():
+                kv = await self._run(
+                    _calls.get(key := prefix + b"values/" + number, revision=revision, serializable=False)
+                )
+                attempts, error = entry.groups() if (entry := _ENTRY.match(text)) else (b"0", b"")
+                stored = self._values, key, kv.value if kv else text  # as it was stored before cluster version 8
+                jobs[int(number)] = FailedJob(int(attempts), error.decode(errors="replace"), stored)
         return jobs
 
     async def retry(self, job_id: int) -> bool:
-        """Return a failed job to its place in the queue with new attempts. Return False if there is no such job."""
-        key = self._key(b"failed", job_id)
-        if (kv := await self._run(_calls.get(key, revision=0, serializable=False))) is None:
-            return False
-        is_unchanged = rpc.Compare(key=key, target="MOD", result="EQUAL", mod_revision=kv.mod_revision)
-        move = [_delete(key), _put(self._key(b"jobs", job_id), kv.value)]
-        return (await self._run(_txn(rpc.TxnRequest(compare=[is_unchanged], success=move)))).succeeded
+        """Make a failed job due now, with new attempts. Return False if there is no such job."""
+        return bool((await self._step(self._request(action="RETRY", job_id=job_id))).job_id)
 
     async def discard(self, job_id: int) -> bool:
         """Delete a failed job. Return False if there is no such job."""
-        request = rpc.TxnRequest(success=[_delete(self._key(b"failed", job_id))])
-        return (await self._run(_txn(request))).responses[0].response_delete_range.deleted > 0
+        return bool((await self._step(self._request(action="DISCARD", job_id=job_id))).job_id)
 
-    def _key(self, part: bytes, job_id: int) -> bytes:
-        return b"%b%b/%0*d" % (self._range.key, part, _ID_DIGITS, job_id)
+    async def schedule(
+        self,
+        name: str,
+        value: V | str,
+        *,
+        every: Duration | None = None,
+        cron: str | None = None,
+        timezone: str = "UTC",
+    ) -> None:
+        """Create or change a schedule, which adds one job per period. Repeating the call keeps the next due time.
 
-    def _id_of(self, key: bytes) -> int:
-        number = key.removeprefix(self._range.key).partition(b"/")[2]
-        if len(number) == _ID_DIGITS and number.isdigit():
-            return int(number)
-        message = (
-            f"the key {to_printable(key)} is not a job, but all keys under {to_printable(self._range.key)} are "
-            "reserved for this queue; choose a name that is not a prefix of other keys"
-        )
-        endpoint = self._connections.context.endpoints[0]
-        raise FailedPrecondition(code=Code.FAILED_PRECONDITION, message=message, endpoint=endpoint)
+        Jobs are added while any client is open that has called `schedule` or `get` on this queue. The periods that pass
+        without one give a single job.
 
-    async def _run(self, call: Call[T]) -> T:
-        return await self._connections.run(call, self._timeout_s)
-
-    async def _request_job(self, lease_id: int) -> _Offer:
-        """Look for a job, and claim it unless `lease_id` is 0."""
-        dispatcher = self._dispatcher
-        if dispatcher is None or dispatcher.done() or not self._connections.is_running(dispatcher):
-            self._requests = []  # a forked child inherits those of its parent
-            self._dispatcher = self._connections.spawn(self._dispatch())
-        offer: asyncio.Future[_Offer] = asyncio.get_running_loop().create_future()
-        self._requests.append((lease_id, offer))
-        assert self._dispatcher is not None
-        try:
-            await asyncio.wait((offer, self._dispatcher), return_when=asyncio.FIRST_COMPLETED)
-            if not offer.done():
-                raise ClientClosed
-            return offer.result()
-        finally:
-            offer.cancel()
-
-    async def _dispatch(self) -> None:
-        """Serve the workers that share this object in rounds. On their own, they would all go for the same job."""
-        while requests := [(lease_id, offer) for lease_id, offer in self._requests if not offer.done()]:
-            self._requests = []
-            results: Sequence[_Offer | BaseException]
-            try:
-                job_ids, revision = await self._find_unclaimed(len(requests) + _SPARE_JOBS)
-            except Exception as error:  # each worker raises it
-                results = [copy.copy(error) for _ in requests]
-            else:
-                self._had_jobs = bool(job_ids)
-                claimants = [offer for lease_id, offer in requests if lease_id and not offer.done()]
-                spare = job_ids[len(claimants) :][:_SPARE_JOBS]
-                choices = {offer: [job_id, *spare] for offer, job_id in zip(claimants, job_ids, strict=False)}
-                claims = await asyncio.gather(
-                    *(self._claim(choices.get(offer, []), lease_id) for lease_id, offer in requests),
-                    return_exceptions=True,
-                )
-                results = [c if isinstance(c, BaseException) else _Offer(c, bool(job_ids), revision) for c in claims]
-            for (_, offer), result in zip(requests, results, strict=True):
-                if offer.done():
-                    continue
-                if isinstance(result, BaseException):
-                    offer.set_exception(result)
-                else:
-                    offer.set_result(result)
-
-    async def _find_unclaimed(self, count: int) -> tuple[list[int], int]:
-        """Return the ids of about `count` first jobs that no worker has, and a revision from before the reads.
-
-        The two reads are not one transaction, in which a range would cost as much as all its keys, despite a limit.
+        Args:
+            value: The value of each job, up to 1 MiB.
+            every: The period in seconds, at least 0.1. The first job is due after one period.
+            cron: Instead of `every`, an expression for Debian's cron, such as `"0 3 * * *"`.
+            timezone: The IANA time zone of `cron`.
         """
-        claims, jobs = (prefix_range(self._range.key + part) for part in (b"claims/", b"jobs/"))
-        while True:
-            claimed, first = await asyncio.gather(
-                self._run(_calls.range_(claims, keys_only=True)),
-                self._run(_calls.range_(jobs, keys_only=True, limit=self._claim_count + 2 * count)),
+        if not name or (every is None) == (cron is None):
+            raise ValueError("a schedule needs a name, and either every or cron")
+        if len(raw := encode_value(self._values, value)) > _SCHEDULE_BYTES_MAX:
+            raise ValueError(f"the value of a schedule may have {_SCHEDULE_BYTES_MAX} bytes, not {len(raw)}")
+        every_s = None if every is None else _to_ms("every", every, least_s=0.1) / 1000
+        rule = {"every_s": every_s, "cron": cron, "timezone": timezone}
+        await self._on_loop(self._scheduler.set(to_bytes(name), rule, raw))
+
+    async def unschedule(self, name: str) -> bool:
+        """Remove a schedule, but not the jobs that it has added. Return False if there is no such schedule."""
+        return await self._on_loop(self._scheduler.set(to_bytes(name), None))
+
+    async def schedules(self) -> dict[str, Schedule[V]]:
+        """Return the schedules by name, the next one first."""
+        return {
+            name.decode(errors="surrogateescape"): Schedule(
+                decode_value(self._values, name, raw), datetime.fromtimestamp(due_ms / 1000, UTC), **rule
             )
-            self._claim_count = claimed.count
-            unclaimed = sorted({self._id_of(kv.key) for kv in first} - {self._id_of(kv.key) for kv in claimed})
-            if unclaimed or not first.more:
-                return unclaimed, min(claimed.revision, first.revision)
+            for name, due_ms, rule, raw in await self._on_loop(self._scheduler.read())
+        }
 
-    async def _claim(self, job_ids: Sequence[int], lease_id: int) -> tuple[int, bytes, int] | None:
-        """Claim the first of `job_ids` that is still free, if any, and return its id, value and attempt number."""
-        request = None
-        for job_id in reversed(job_ids):
-            job, claim, attempts = (self._key(part, job_id) for part in (b"jobs", b"claims", b"attempts"))
-            request = rpc.TxnRequest(
-                compare=[_exists(claim, exists=False), _exists(job)],
-                success=[_put(claim, lease=lease_id), _put(attempts), _get(job), _get(attempts)],
-                failure=[] if request is None else [rpc.RequestOp(request_txn=request)],
-            )
-        if request is None:
-            return None
-        response = await self._run(_txn(request))
-        while not response.succeeded:
-            if not response.responses:
-                return None
-            response = response.responses[0].response_txn
-        job_kv, attempts_kv = (each.response_range.kvs[0] for each in response.responses[2:])
-        return self._id_of(job_kv.key), job_kv.value, attempts_kv.version
+    def _run(self, call: _calls.Call[T], timeout_s: float | None = None) -> Awaitable[T]:
+        return self._dispatcher.run_pipelined(PendingCall.from_call(call), timeout_s)
 
-    async def _remove(self, job_id: int, lease_id: int, *, failed_value: bytes | None = None) -> bool:
-        """Remove a claimed job, or with `failed_value` set it aside. Return False if the claim was lost."""
-        job, claim, attempts = (self._key(part, job_id) for part in (b"jobs", b"claims", b"attempts"))
-        # The claim stays until its lease ends, so a retry finds that the first attempt was applied.
-        changes = [_delete(job), _delete(attempts)]
-        if failed_value is not None:
-            changes.append(_put(self._key(b"failed", job_id), failed_value))
-        is_ours = rpc.Compare(key=claim, target="LEASE", result="EQUAL", lease=lease_id)
-        call = _txn(rpc.TxnRequest(compare=[is_ours], success=changes))
-        return (await self._connections.run_unary(call, self._timeout_s, is_idempotent=True)).succeeded
+    async def _step(self, request: QueueOp) -> QueueResult:
+        response = await self._run(_calls.queue_step(request))
+        self._has_reached_cluster = True
+        return response.responses[0].response_queue
 
-    async def _wait_for_job(self, *, since: int, deadline: float) -> None:
-        def may_free_a_job(event: Event) -> bool:
-            return event.key.startswith(self._range.key + (b"claims/" if event.kv is None else b"jobs/"))
+    async def _wait(self, wait_s: float) -> None:
+        """Wait in line at the node that this client prefers, which is normally the leader."""
+        context, call = self._connections.context, _calls.queue_wait(self._name, wait_s)
+        endpoint = context.endpoints[context.preferred_endpoint_index % len(context.endpoints)]
+        outcome = await self._connections.call_endpoint(call, endpoint, wait_s + context.timeout_s, is_long_poll=True)
+        if isinstance(outcome, Failure):
+            with suppress(errors.KvError):  # a call that fails over, so that the next wait finds a working node
+                await self._connections.run_unary(_calls.queue_stats(self._name), min(wait_s, context.timeout_s))
+            await asyncio.sleep(RETRY_INTERVAL_S)
 
-        cursor = WatchCursor(self._range, start_revision=since + 1, prev_kv=False)
-        await wait_for_event(AsyncWatch(self._connections, cursor, timeout_s=self._timeout_s), may_free_a_job, deadline)
+    async def _start_renewing(self) -> None:
+        if not self._connections.is_running(self._renewer):
+            self._renewer = self._connections.spawn(self._renew_held_jobs())
+
+    async def _renew_held_jobs(self) -> None:
+        with suppress(asyncio.CancelledError):  # otherwise the task keeps a traceback that holds connections
+            self._renewer = None  # before each check, because another thread may add a job right after it
+            while self._held:
+                self._renewer, before = asyncio.current_task(), self._held.copy()
+                await asyncio.sleep(self._ttl_s / 4)
+                await asyncio.gather(*(job._renew() for job in before & self._held))
+                self._renewer = None
 
 
-class AsyncJob(AsyncLeaseHolder, Generic[V]):
-    """The asyncio version of `Job`. If its lease is lost, `async with` is cancelled and raises `LeaseLost`."""
+class AsyncJob(Generic[V]):
+    """The asyncio version of `Job`. Cancelling its `async with` block releases it."""
 
     def __init__(self, queue: AsyncQueue[V], *, wait_s: float | None) -> None:
-        super().__init__(queue._connections, ttl_s=queue._ttl_s, timeout_s=queue._timeout_s)
         self._queue = queue
-        self._wait_s = wait_s
-        self._claim: tuple[int, bytes, int] | None = None
-        self._is_over = False
+        self._wait_s = math.inf if wait_s is None else wait_s
+        self._request = partial(queue._request, token=secrets.randbits(63) + 1)
+        self._taken: QueueResult | None = None
+        self._pid = os.getpid()
+        self._limit_at = math.inf
+        self._may_hold = False  # whether the cluster may have a job under this token
+        self._finish_error: BaseException | None = None
 
     @property
     def job_id(self) -> int:
         """The number that `Queue.put` returned."""
-        return self._require_claim()[0]
+        return self._require_taken().job_id
 
     @property
     def value(self) -> V:
         """The value that was put."""
-        return decode_value(self._queue._values, self._queue._key(b"jobs", self.job_id), self._require_claim()[1])
+        key = b"%b/values/%019d" % (self._queue._name, self.job_id)
+        return decode_value(self._queue._values, key, self._require_taken().value)
 
     @property
     def attempt(self) -> int:
-        """How often the job has been given to a worker, including this time."""
-        return self._require_claim()[2]
+        """The number of this attempt, from 1."""
+        return self._require_taken().attempt
+
+    @property
+    def is_held(self) -> bool:
+        """False once the attempt has ended or passed its time limit, or another worker is known to have the job."""
+        return self in self._queue._held and clock() < self._limit_at and self._pid == os.getpid()
 
     def __await__(self) -> Generator[Any, None, Self]:
-        yield from self.acquire().__await__()
+        return self.__aenter__().__await__()
+
+    async def __aenter__(self) -> Self:
+        try:
+            if self._taken is None:
+                await self._take()
+        except BaseException:
+            await self._abandon(None)
+            raise
         return self
 
-    async def __aexit__(self, exc_type: type[BaseException] | None, *exc_info: object) -> None:
-        keep_alive = self._require_keep_alive()
-        was_cancelled = await keep_alive.exit_scope(exc_type)
-        await self._end_block(exc_type)
-        if was_cancelled:
-            raise keep_alive.lease_lost_error() from None
+    async def __aexit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
+        # If the block has caught an error of `finish`, finishing now would drop the writes.
+        if (error := error or self._finish_error) is not None:
+            await self._abandon(error)
+        elif self._may_hold and self._pid == os.getpid():
+            await self._end("FINISH", timeout_s=_LONG_CALL_S)
 
-    async def acquire(self) -> bool:
-        """Take the job from the queue, unless that has been done. See `Queue.get` for errors."""
-        try:
-            if self._claim is None:
-                self._claim = await self._take()
-        except BaseException as error:
-            if self._keep_alive is not None:
-                self._keep_alive.limit_revocation_wait(type(error))
-                await self._keep_alive.stop(self._timeout_s)
-            raise
-        return True
+    async def finish(self, *operations: Operation[Any]) -> TxnResult[Any]:
+        """Remove the job and run `operations` in one transaction, so that they take effect once per job.
 
-    async def finish(self) -> None:
-        """Remove the job from the queue.
+        The operations use the namespace and value format of the client. The call outlasts an outage of a minute.
 
         Raises:
-            LeaseLost: If the job's lease has ended. The job then runs again.
-            UnknownOutcome: If the job may or may not have been removed.
+            JobLost: If another worker has taken the job. Nothing was written.
+            UnknownOutcome: If the transaction may or may not have been applied. If not, the job runs again.
         """
-        job_id, keep_alive = self.job_id, self._require_keep_alive()
-        if self._is_over:
-            raise RuntimeError(f"job {job_id} has already been finished or released")
-        self._is_over = True
         try:
-            if not await self._queue._remove(job_id, keep_alive.lease_id):
-                message = f"job {job_id} was not finished: its lease ended, so another worker gets it"
-                raise LeaseLost(code=Code.NOT_FOUND, message=message, endpoint=self._connections.context.endpoints[0])
-        finally:
-            await keep_alive.stop(self._timeout_s)
+            return await self._end("FINISH", *operations, timeout_s=_LONG_CALL_S)
+        except BaseException as error:
+            self._finish_error = error
+            raise
 
-    async def _release(self) -> None:
+    async def fail(self, error: str) -> None:
+        """Record `error`, and delay the job or, after its last attempt, set it aside. May raise `JobLost`."""
+        first_ms = self._queue._backoff_ms
+        wait_ms = max(first_ms, min(first_ms << min(self.attempt - 1, 32), _BACKOFF_MAX_MS))
+        await self._end("FAIL", value=str(error).encode(errors="replace")[:_ERROR_BYTES_MAX], duration_ms=wait_ms)
+
+    async def release(self) -> None:
+        """Return the job to its place without using up an attempt. May raise `JobLost`."""
+        await self._end("RELEASE")
+
+    async def _end(
+        self, action: str, *operations: Operation[Any], timeout_s: float | None = None, **fields: Any
+    ) -> TxnResult[Any]:
+        if not self._may_hold:
+            raise RuntimeError(f"this attempt at job {self.job_id} has already ended")
+        queue, step = self._queue, self._request(action=action, job_id=self.job_id if self._taken else 0, **fields)
         try:
-            if self._claim is not None and not self._is_over:
-                self._is_over = True
-                job_id, value, attempt = self._claim
-                if attempt >= self._queue._attempts:
-                    with suppress(KvError):  # the next worker sets it aside
-                        await self._queue._remove(job_id, self.lease_id, failed_value=value)
+            if operations:
+                txn = queue._new_txn().then(QueueOperation(step), *operations)
+                result = await queue._run(_calls.transaction(txn), timeout_s)
+                result = decode_txn(txn.codec, replace(result, results=result.results[1:]))
+            else:  # much cheaper
+                response = await queue._run(_calls.queue_step(step), timeout_s)
+                result = TxnResult(succeeded=True, results=(), revision=response.header.revision)
         finally:
-            await super()._release()
+            queue._held.discard(self)
+        self._may_hold = False
+        return result
 
-    async def _end_block(self, exc_type: type[BaseException] | None) -> None:
-        self._require_keep_alive().limit_revocation_wait(exc_type)
-        if exc_type is None and not self._is_over:
-            await self.finish()
-        else:
-            await self._release()
+    async def _abandon(self, error: BaseException | None) -> None:
+        """Fail the job after an error, and release it after an interrupt. At worst it returns after the TTL."""
+        if self._may_hold and self._pid == os.getpid():
+            with suppress(errors.KvError):
+                if isinstance(error, Exception):
+                    await self.fail("".join(format_exception_only(error)).strip())
+                else:
+                    await self._end("RELEASE", timeout_s=INTERRUPTED_WAIT_S)
 
-    async def _take(self) -> tuple[int, bytes, int]:
-        queue, has_reached_cluster = self._queue, False
-        deadline = math.inf if self._wait_s is None else clock() + self._wait_s
+    async def _take(self) -> None:
+        queue, deadline = self._queue, clock() + self._wait_s
+        should_wait = queue._seems_empty
+        while True:
+            if should_wait and (left_s := deadline - clock()) > 0:
+                await queue._on_loop(queue._wait(min(left_s, _LONG_CALL_S)))
+            result = await self._ask(deadline)
+            if result.next_timer_ms:
+                needs_timer = not result.job_id and result.next_timer_ms <= result.now_ms
+                if needs_timer or not queue._scheduler.is_running:
+                    await queue._on_loop(queue._scheduler.start())
+                if needs_timer:
+                    result = await self._ask(deadline)
+            if result.job_id:
+                return
+            if (should_wait := not result.has_more) and clock() >= deadline:
+                message = f"{to_printable(queue._name)}: no job within {self._wait_s} s"
+                endpoint = queue._connections.context.endpoints[0]
+                raise errors.QueueEmpty(code=errors.Code.DEADLINE_EXCEEDED, message=message, endpoint=endpoint)
+
+    async def _ask(self, deadline: float) -> QueueResult:
+        """Take a job if one is due. Asking again is safe, because one token gets at most one job."""
+        queue, self._may_hold = self._queue, True
+        request = self._request(action="TAKE", duration_ms=math.ceil(1000 * min(queue._ttl_s, queue._limit_s)))
         while True:
             try:
-                if queue._had_jobs and not self.is_held:
-                    await self._start_lease(self._timeout_s)
-                lease_id = self.lease_id if self.is_held else 0
-                claim, has_jobs, revision = await queue._request_job(lease_id)
-                has_reached_cluster = True
-                if claim is not None:
-                    job_id, value, attempt = claim
-                    if attempt <= queue._attempts:
-                        return claim
-                    await queue._remove(job_id, self.lease_id, failed_value=value)  # its last worker died
-                    await super()._release()
-                elif has_jobs and not lease_id:
-                    await self._start_lease(self._timeout_s)
-                elif not has_jobs:
-                    if clock() >= deadline:
-                        message = f"{to_printable(queue._range.key)}: no job within {self._wait_s} s"
-                        endpoint = self._connections.context.endpoints[0]
-                        raise QueueEmpty(code=Code.DEADLINE_EXCEEDED, message=message, endpoint=endpoint)
-                    await queue._wait_for_job(since=revision, deadline=deadline)
-            except (Unavailable, DeadlineExceeded, UnknownOutcome, NotFound):  # NotFound: the lease has expired
-                if not has_reached_cluster or clock() >= deadline:
+                result = await queue._step(request)
+                break
+            except _TRANSIENT:
+                if not queue._has_reached_cluster or clock() >= deadline:
                     raise
-                await super()._release()  # ends a claim whose response was lost
-                await asyncio.sleep(RETRY_INTERVAL_S)
+                await queue._on_loop(asyncio.sleep(RETRY_INTERVAL_S))
+        queue._seems_empty, self._may_hold = not result.has_more, bool(result.job_id)
+        if result.job_id:
+            self._taken, self._limit_at = result, clock() + queue._limit_s
+            queue._held.add(self)
+            if not queue._connections.is_running(queue._renewer):
+                await queue._on_loop(queue._start_renewing())
+        return result
 
-    def _require_claim(self) -> tuple[int, bytes, int]:
-        if self._claim is None:
+    async def _renew(self) -> None:
+        queue = self._queue
+        with suppress(errors.KvError):  # the next renewal may get through
+            duration_ms = math.ceil(1000 * min(queue._ttl_s, self._limit_at - clock()))
+            if self.is_held:
+                with suppress(errors.JobLost):
+                    request = self._request(action="RENEW", duration_ms=duration_ms)
+                    await queue._connections.run(_calls.queue_step(request), queue._ttl_s)
+                    return
+            queue._held.discard(self)
+
+    def _require_taken(self) -> QueueResult:
+        if self._taken is None:
             raise RuntimeError("the job has not been taken yet; use async with or await")
-        return self._claim
+        return self._taken
 
 
 class Queue(Blocking[AsyncQueue[V]]):
-    """A first-in, first-out work queue, returned by `Client.queue`. Threads should share one object.
+    """A job queue, returned by `Client.queue`. Threads may share one object. `len(queue)` is its `size`.
 
         jobs = client.queue("thumbnails")
         jobs.put("cat.jpg")
@@ -404,10 +418,17 @@ class Queue(Blocking[AsyncQueue[V]]):
     A job is never lost, but it runs again if its worker dies or is cut off before finishing it.
     """
 
-    put = blocking(AsyncQueue.put)
+    def __len__(self) -> int:
+        return self.size()
+
+    @documented_by(AsyncQueue.enqueue)
+    def enqueue(self, value: V | str, *, delay: Duration = 0, unique: Text | None = None) -> QueueOperation:
+        return self._inner.enqueue(value, delay=delay, unique=unique)
+
+    put = inline(AsyncQueue.put)
 
     def get(self, *, timeout: Duration | None = None) -> "Job[V]":
-        """Take the oldest job that no worker has. Once it has reached the cluster, the call outlasts outages.
+        """Take the job that has been due longest. Once this queue has reached the cluster, the call outlasts outages.
 
         Args:
             timeout: How long to wait for a job: 0 not at all, and None without limit.
@@ -415,28 +436,23 @@ class Queue(Blocking[AsyncQueue[V]]):
         Raises:
             QueueEmpty: If there is no job within `timeout`.
         """
-        job = Job[V](self._inner.get(timeout=timeout), self._run)
-        try:
-            job.acquire()
-        except BaseException:  # after Ctrl-C, the job may have been taken nevertheless
-            job.release()
-            raise
-        return job
+        return Job(run_inline(self._inner.get(timeout=timeout).__aenter__), self._run)
 
-    size = blocking(AsyncQueue.size)
-    failed = blocking(AsyncQueue.failed)
-    retry = blocking(AsyncQueue.retry)
-    discard = blocking(AsyncQueue.discard)
+    stats = inline(AsyncQueue.stats)
+    size = inline(AsyncQueue.size)
+    failed = inline(AsyncQueue.failed)
+    retry = inline(AsyncQueue.retry)
+    discard = inline(AsyncQueue.discard)
+    schedule = inline(AsyncQueue.schedule)
+    unschedule = inline(AsyncQueue.unschedule)
+    schedules = inline(AsyncQueue.schedules)
 
 
-class Job(LeaseHolder, Generic[V]):
-    """A job that this worker has taken, returned by `Queue.get`. Its lease is renewed for as long as the work takes.
+class Job(Blocking[AsyncJob[V]]):
+    """A job that this worker has taken, returned by `Queue.get`. The client keeps it for as long as the work takes.
 
-    Ending its `with` block calls `finish`, or after an exception `release`. That returns the job to its place in the
-    queue, or sets it aside if this was its last attempt.
+    Ending its `with` block calls `finish`, after an exception `fail`, and after Ctrl-C or `SystemExit` `release`.
     """
-
-    _inner: AsyncJob[V]
 
     @property
     def job_id(self) -> int:
@@ -450,11 +466,20 @@ class Job(LeaseHolder, Generic[V]):
 
     @property
     def attempt(self) -> int:
-        """How often the job has been given to a worker, including this time."""
+        """The number of this attempt, from 1."""
         return self._inner.attempt
 
-    finish = blocking(AsyncJob.finish)
+    @property
+    @documented_by(AsyncJob.is_held)
+    def is_held(self) -> bool:
+        return self._inner.is_held
 
-    def __exit__(self, exc_type: type[BaseException] | None, *exc_info: object) -> None:
-        with suppress(*((ClientClosed,) if exc_type else ())):
-            self._run(self._inner._end_block(exc_type))
+    finish = inline(AsyncJob.finish)
+    fail = inline(AsyncJob.fail)
+    release = inline(AsyncJob.release)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exc_info: Any) -> None:
+        run_inline(partial(self._inner.__aexit__, *exc_info))

@@ -70,7 +70,7 @@ _LEASE_RENEWAL_INTERVAL_S: Final = 20.0
 _DEQUEUE_RETRY_S: Final = 0.1
 
 
-async def _watch_events(
+async def watch_events(
     watches: WatchService, creates: Sequence[WatchCreateRequest], context: Context
 ) -> AsyncGenerator[WatchResponse]:
     """Create watches and yield their event responses, until a compaction or a lost permission cancels one of them."""
@@ -239,7 +239,7 @@ class WaitQueues(Service):
             WatchCreateRequest(key=key, start_revision=after + 1, filters=[WatchCreateRequest.NOPUT])
             for key in (predecessor, own)
         ]
-        deletions = _watch_events(self._watches, creates, context)
+        deletions = watch_events(self._watches, creates, context)
         with suppress(TimeoutError):
             async with aclosing(deletions), asyncio.timeout(None) as interrupt:
                 self._blocked[interrupt] = context.credential, own
@@ -390,7 +390,7 @@ class ElectionService:
             yield LeaderResponse(header=initial.header, kv=leader)
         create = WatchCreateRequest(start_revision=initial.header.revision + 1)
         create.key, create.range_end = _queue_range(name).key, _queue_range(name).range_end
-        async with aclosing(_watch_events(self._watches, [create], context)) as responses:
+        async with aclosing(watch_events(self._watches, [create], context)) as responses:
             async for response in responses:
                 for revision, changes in groupby(response.events, key=lambda event: event.kv.mod_revision):
                     for event in changes:

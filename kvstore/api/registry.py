@@ -8,7 +8,7 @@ from inspect import isasyncgenfunction
 from typing import Any
 
 from google.protobuf.message import Message
-from kvproto import history_pb2
+from kvproto import history_pb2, queue_pb2
 from kvproto.callers_pb2 import CallerListRequest, CallerListResponse
 from kvproto.etcd import election_pb2, lock_pb2, rpc_pb2
 from kvproto.log_pb2 import LogReadRequest, LogReadResponse
@@ -28,6 +28,7 @@ from kvstore.api.lease import LeaseService
 from kvstore.api.maintenance import MaintenanceService
 from kvstore.api.method import BatchHandler, Method, Policy
 from kvstore.api.metrics import RequestMetrics
+from kvstore.api.queues import QueueService
 from kvstore.api.session import SessionService
 from kvstore.api.watch import PROGRESS_INTERVAL_S, WatchService
 
@@ -35,6 +36,8 @@ SESSION_PATH = "/kvstore.session.v1.Session/Stream"
 LOG_READ_PATH = "/kvstore.log.v1.Log/LogRead"
 STAMP_LIST_PATH = "/kvstore.history.v1.History/StampList"
 REVISION_AT_PATH = "/kvstore.history.v1.History/RevisionAt"
+QUEUE_STATS_PATH = "/kvstore.queue.v1.Queue/QueueStats"
+QUEUE_WAIT_PATH = "/kvstore.queue.v1.Queue/QueueWait"
 USAGE_PATH = "/kvstore.history.v1.History/Usage"
 
 ETCD_PACKAGES = {"etcdserverpb": rpc_pb2, "v3lockpb": lock_pb2, "v3electionpb": election_pb2}
@@ -49,6 +52,8 @@ _IRREGULAR_MESSAGES: dict[str, tuple[type[Message], type[Message]]] = {
     STAMP_LIST_PATH: (history_pb2.StampListRequest, history_pb2.StampListResponse),
     REVISION_AT_PATH: (history_pb2.RevisionAtRequest, history_pb2.RevisionAtResponse),
     USAGE_PATH: (history_pb2.UsageRequest, history_pb2.UsageResponse),
+    QUEUE_STATS_PATH: (queue_pb2.QueueRequest, queue_pb2.QueueStatsResponse),
+    QUEUE_WAIT_PATH: (queue_pb2.QueueRequest, queue_pb2.QueueWaitResponse),
     SESSION_PATH: (ClientBatch, ServerBatch),
 }
 """The request and response classes that are not named after their method."""
@@ -91,6 +96,7 @@ def all_methods(
     queues = WaitQueues(backend, kv, leases, watches)  # where clients wait their turn for a lock or an election
     locks = LockService(kv, queues)
     elections = ElectionService(kv, queues, watches)
+    jobs = QueueService(backend, watches)
     methods = (
         _method("/etcdserverpb.KV/Range", Policy.USER, kv.range_in_parts, gets),  # encodes a large response in parts
         _method("/etcdserverpb.KV/Put", Policy.USER, kv.put, writes),
@@ -147,6 +153,8 @@ def all_methods(
         _method(STAMP_LIST_PATH, Policy.USER, history.stamp_list),
         _method(REVISION_AT_PATH, Policy.USER, history.revision_at),
         _method(USAGE_PATH, Policy.ROOT, history.usage),
+        _method(QUEUE_STATS_PATH, Policy.USER, jobs.stats),
+        _method(QUEUE_WAIT_PATH, Policy.USER, jobs.wait),
         _method(SESSION_PATH, Policy.USER, sessions.stream),
     )
     protect = AuthInterceptor(backend, tokens, audit or AuditLog()).protect

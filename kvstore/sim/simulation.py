@@ -22,6 +22,7 @@ from kvstore.sim.linearizability.model import prefix_end
 from kvstore.sim.nemesis import Nemesis
 from kvstore.sim.simulation_config import SimulationConfig
 from kvstore.sim.workloads.clients import KEY_PREFIX, Client, Worker, write_until_success
+from kvstore.sim.workloads.jobs import use_queue
 from kvstore.sim.workloads.locks import LEASE_TTL_S, LeaseHolder
 from kvstore.sim.workloads.watchers import Watcher
 from kvstore.sim.world import World
@@ -200,6 +201,9 @@ class Simulation:
             )
             self._workers += holder.clients
             holder.run()
+        for number in range(1, self.config.job_workers + 1):
+            self._workers.append(client := self.world.add_client(f"jobs{number}"))
+            client.run(use_queue(client, timeout_s=timeout_s))
         self._start_watcher("watcher1", KEY_PREFIX, range_end=prefix_end(KEY_PREFIX))
         self._start_watcher("watcher2", KEY_PREFIX + b"0", range_end=b"")
 

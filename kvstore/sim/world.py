@@ -35,6 +35,7 @@ from kvstore.sim.engine.scheduler import Scheduler, seeded_rng, vary_clock_rate
 from kvstore.sim.engine.state_file import StateFile
 from kvstore.sim.linearizability.history import Recorder
 from kvstore.sim.workloads.clients import Client, ClientLink, SerializableRead
+from kvstore.sim.workloads.jobs import check_queue
 from kvstore.sim.workloads.watchers import Watcher
 from kvstore.state.leases import TICK_MS, lifetime_ms
 from kvstore.state.limits import StateLimits
@@ -408,6 +409,7 @@ class World:
             checker.check_history(self.recorder.history())
             checker.check_serializable(self.serializable_reads)
             checker.check_watchers(self.watchers)
+            check_queue(checker.queue_steps(), self.invariant_tracker)
             checker.check_lock(self.lock_checker)
             for machine in self.machines.values():
                 if machine.is_up:

@@ -9,7 +9,17 @@ import sqlite3
 from collections.abc import Iterable, Sequence
 
 from kvproto.command_pb2 import CommandBatch, Entry
-from kvproto.etcd.rpc_pb2 import CORRUPT, NONE, NOSPACE, AlarmMember, AlarmRequest, PutRequest, RequestOp, TxnRequest
+from kvproto.etcd.rpc_pb2 import (
+    CORRUPT,
+    NONE,
+    NOSPACE,
+    AlarmMember,
+    AlarmRequest,
+    PutRequest,
+    QueueOp,
+    RequestOp,
+    TxnRequest,
+)
 
 from kvstore.state.database.tables import ALARMS
 from kvstore.state.errors import CorruptCluster, MemberNotFound, NoSpace
@@ -25,6 +35,7 @@ _DELETE_ALARM = "DELETE FROM alarms WHERE member_id = ? AND alarm = ?"
 # The stored type of a NOSPACE alarm for lack of disk space. Unlike one for a quota, it ends without an operator.
 _DISK_NOSPACE = 100
 _ROW_OVERHEAD_BYTES = 160  # the approximate size of a row apart from its key and value
+_FINISH_BYTES_MAX = 4096  # what finishing a job may write beyond the quota; otherwise a backlog could never drain
 _BLOCKED_BY_CORRUPT = ("put", "increment", "lease_grant", "delete_range", "txn", "lease_revoke", "compaction")
 
 
@@ -189,7 +200,13 @@ def _txn_bytes(txn: TxnRequest, index: KeyIndex) -> int:
     return max(_branch_bytes(txn.success, index), _branch_bytes(txn.failure, index))
 
 
-def _branch_bytes(operations: Iterable[RequestOp], index: KeyIndex) -> int:
+def finishes_job(operations: Sequence[RequestOp]) -> bool:
+    """Return whether a branch of a transaction finishes a job and adds none, so that a queue gets shorter."""
+    steps = [each for each in operations if each.WhichOneof("request") in ("request_queue", "request_txn")]
+    return len(steps) == 1 and steps[0].request_queue.action == QueueOp.FINISH
+
+
+def _branch_bytes(operations: Sequence[RequestOp], index: KeyIndex) -> int:
     size_bytes = 0
     for operation in operations:
         if (kind := operation.WhichOneof("request")) == "request_put":
@@ -198,4 +215,4 @@ def _branch_bytes(operations: Iterable[RequestOp], index: KeyIndex) -> int:
             size_bytes += _txn_bytes(operation.request_txn, index)
         elif kind in EXTENSIONS:
             size_bytes += _puts_bytes(*EXTENSIONS[kind].added_rows(getattr(operation, kind)))
-    return size_bytes
+    return 0 if size_bytes <= _FINISH_BYTES_MAX and finishes_job(operations) else size_bytes

@@ -37,6 +37,11 @@ class Draft:
         self.budget.charge_access(len(value or b""))
         return value
 
+    def has(self, key: bytes) -> bool:
+        """Return whether a key exists."""
+        self.budget.charge_access(0)
+        return (self.writes[key] if key in self.writes else self.keyspace.live_header(key)) is not None
+
     def set(self, key: bytes, value: bytes | None, lease: int = 0) -> None:
         """Plan a put or, with None, a delete."""
         self.budget.charge_access(len(key))

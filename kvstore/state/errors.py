@@ -51,6 +51,31 @@ class CounterOverflow(RequestRejected):
     message = "kvstore: the increment would overflow 64 bits; nothing was changed"
 
 
+class InvalidQueueStep(RequestRejected):
+    """A queue operation lacks a field, or exceeds a limit."""
+
+    def __init__(self, problem: str) -> None:
+        self.message = f"kvstore: invalid queue request: {problem}"
+        super().__init__()
+
+
+class JobNotHeld(RequestRejected):
+    """The token of a queue operation holds no job."""
+
+    code = Code.ABORTED
+    message = "kvstore: the job has gone to another worker or was removed; nothing was changed"
+
+
+class NotAJob(RequestRejected):
+    """A malformed key is first in one of a queue's lists."""
+
+    code = Code.FAILED_PRECONDITION
+
+    def __init__(self, key: bytes) -> None:
+        self.message = f"kvstore: the key {key[:2048]!r} is not a job; delete it, or give the queue another name"
+        super().__init__()
+
+
 class ReadInterruptedBySnapshot(RequestRejected):
     """A snapshot replaced the database during a read."""
 

@@ -15,6 +15,7 @@ from google.protobuf.message import Message
 
 from kvstore.state.counters import plan_increment
 from kvstore.state.draft import Draft
+from kvstore.state.queues import QueueStep, rows_added_by_step
 
 
 class Extension(NamedTuple):
@@ -33,4 +34,5 @@ class Extension(NamedTuple):
 EXTENSIONS: Final = {
     "request_lease_grant": Extension("response_lease_grant", Draft.grant, lambda _: ([b""], [])),
     "request_increment": Extension("response_increment", plan_increment, lambda request: ([request.key], [])),
+    "request_queue": Extension("response_queue", lambda draft, step: QueueStep(draft, step).plan(), rows_added_by_step),
 }

@@ -93,6 +93,9 @@ class Permissions:
             return self.writable.covers(*keys) and (not request.prev_kv or self.readable.covers(*keys))
         if kind is Increment or kind is rpc.IncrementOp:  # the response reveals the value
             return self.writable.covers(request.key) and self.readable.covers(request.key)
+        if kind is rpc.QueueOp:
+            keys = request.name + b"/", request.name + b"0"  # "0" is the byte after "/"
+            return self.writable.covers(*keys) and (request.action == request.ENQUEUE or self.readable.covers(*keys))
         if kind is rpc.TxnRequest:
             return all(map(self.allows, flatten_txn(request)))
         return kind in (rpc.LeaseGrantRequest, rpc.LeaseRevokeRequest)

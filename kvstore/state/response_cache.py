@@ -77,8 +77,8 @@ def _operation_size(operation: ResponseOp) -> int:
             return logical_size(operation.response_delete_range) + ITEM_OVERHEAD_BYTES
         case "response_txn":
             return logical_size(operation.response_txn) + ITEM_OVERHEAD_BYTES
-        case _:
-            return ITEM_OVERHEAD_BYTES
+        case _:  # of the extensions, only a queue step returns a value
+            return len(operation.response_queue.value) + ITEM_OVERHEAD_BYTES
 
 
 def _pair_size(kv: KeyValue) -> int:

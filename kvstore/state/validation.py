@@ -10,11 +10,12 @@ from dataclasses import dataclass
 from math import inf
 from typing import Any, NamedTuple
 
-from kvproto.etcd.rpc_pb2 import Compare, DeleteRangeRequest, IncrementOp, PutRequest, RangeRequest, TxnRequest
+from kvproto.etcd.rpc_pb2 import Compare, DeleteRangeRequest, IncrementOp, PutRequest, QueueOp, RangeRequest, TxnRequest
 
 from kvstore.state.errors import (
     DuplicateKey,
     InvalidCompare,
+    InvalidQueueStep,
     InvalidSortOption,
     KeyNotFound,
     KeyNotProvided,
@@ -24,12 +25,16 @@ from kvstore.state.errors import (
     ValueProvided,
 )
 from kvstore.state.limits import (
+    QUEUE_DURATION_MAX_MS,
+    QUEUE_TEXT_BYTES_MAX,
     TXN_TOTAL_OPERATIONS_MAX,
     StateLimits,
 )
 
 _SORT_ORDERS = tuple(RangeRequest.SortOrder.values())
 _SORT_TARGETS = tuple(RangeRequest.SortTarget.values())
+_QUEUE_ACTIONS = tuple(QueueOp.Action.values())
+_ACTIONS_WITH_TOKEN = range(QueueOp.TAKE, QueueOp.RELEASE + 1)
 _COMPARE_RESULTS = tuple(Compare.CompareResult.values())
 _COMPARE_TARGETS = tuple(Compare.CompareTarget.values())
 
@@ -209,6 +214,21 @@ def _check_and_parse(
 def _check_extension(request: object) -> None:
     if type(request) is IncrementOp and not request.key:
         raise KeyNotProvided
+    if type(request) is QueueOp:
+        check_queue_name(request.name)
+        action = request.action
+        if action not in _QUEUE_ACTIONS or (action in _ACTIONS_WITH_TOKEN and not request.token):
+            raise InvalidQueueStep(f"action {action} is unknown or needs a token")
+        if len(request.unique) > QUEUE_TEXT_BYTES_MAX or (action and len(request.value) > QUEUE_TEXT_BYTES_MAX):
+            raise InvalidQueueStep(f"a unique key or an error may have at most {QUEUE_TEXT_BYTES_MAX} bytes")
+        if request.duration_ms > QUEUE_DURATION_MAX_MS:
+            raise InvalidQueueStep(f"{request.duration_ms} ms is more than the limit of {QUEUE_DURATION_MAX_MS}")
+
+
+def check_queue_name(name: bytes) -> None:
+    """Check the length of a name, which each step repeats in several keys."""
+    if not 0 < len(name) <= QUEUE_TEXT_BYTES_MAX:
+        raise InvalidQueueStep(f"the name must have 1 to {QUEUE_TEXT_BYTES_MAX} bytes, not {len(name)}")
 
 
 def check_planned_writes(operations: list[Operation], keys: list[bytes]) -> None:

@@ -225,7 +225,7 @@ def test_undecodable_value_names_its_key_and_spares_the_others(kv):
     with pytest.raises(UndecodableValue, match="committed at revision"):
         typed.txn().then(Put("good", 1), Get("bad")).commit()
     with pytest.raises(TypeError, match=r"kvclient\.JSON"):
-        kv.namespace("", values="json")
+        kv.namespace("", values="yaml")
 
 
 def test_version():
@@ -248,7 +248,7 @@ def takes_client(client: kvclient.Client) -> None:
     text.put("k", b"")  # type: ignore[arg-type]  # strict mode reports a needless ignore
     client.auth.add_user("name", passwd="")  # type: ignore[call-arg]
     assert_type(text.group("g").members(), dict[str, str])
-    assert_type(text.queue("q").get().wait_until_lost(timeout=1), bool)
+    assert_type(text.queue("q").get().is_held, bool)
     assert_type(client.election("e").campaign("me"), kvclient.Leadership)
 
 takes_client(kvstore.open("data"))
@@ -285,7 +285,7 @@ def test_ttl_of_zero_is_an_error_and_only_keys_may_have_none(kv):
 
 def take_job(queue, **options) -> None:
     if isinstance(queue, BlockingProxy):
-        shared_loop().run(queue._client.get(**options).acquire())
+        shared_loop().run(queue._client.get(**options).__aenter__())
     else:
         queue.get(**options)
 
@@ -300,10 +300,10 @@ def test_timeout_of_zero_does_not_wait_but_still_asks_the_server(kv):
     assert [mirror.wait_for(revision, timeout=0), mirror.wait_for(2**62, timeout=0)] == [True, False]
 
 
-@pytest.mark.parametrize("key", ["q/jobs/report", "q/jobs/17", "q/jobs/jobs/0000000000000000017"])
+@pytest.mark.parametrize("key", ["q/due/0", "q/due/000000000000000/17", "q/taken/0/0000000000000000017"])
 def test_data_among_the_jobs_of_a_queue_is_an_error(kv, key):
     kv.put(key, "")
-    with pytest.raises(FailedPrecondition, match=f"{key} is not a job"):
+    with pytest.raises(FailedPrecondition, match=f"{key}' is not a job"):
         take_job(kv.queue("q"), timeout=0)
 
 

@@ -8,6 +8,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from http.client import HTTPException
+from itertools import pairwise
 from pathlib import Path
 
 import psutil
@@ -15,7 +16,7 @@ import pytest
 from kvclient import TEXT, Client
 
 from examples import web_cluster
-from examples.web_cluster import COUNTER, RECEIPTS, Shop
+from examples.web_cluster import ACCEPTED, REPORT_EVERY_S, Shop
 from kvstore.net.ports import free_base_port
 from tests.http_client import fetch_status_and_body
 from tests.waiting import WAIT_S, block_until
@@ -102,17 +103,28 @@ def test_no_order_is_lost_or_counted_twice_when_copies_are_killed(tmp_path: Path
                 stop.set()
         for each in customers:
             each.result()
-        block_until(lambda: (copies[0].request("/") or {}).get("waiting") == 0)
         with Client(f"127.0.0.1:{base_port}", timeout=WAIT_S) as client:
-            assert {kv.key.decode().removeprefix(RECEIPTS) for kv in client.get(RECEIPTS, prefix=True)} == set(accepted)
+            block_until(lambda: client.get("reports"))
+            idle = []
+            # Look at one revision without jobs, since the schedule keeps adding them.
+            block_until(lambda: idle.append(client.get("jobs/values/", prefix=True)) or not idle[-1])
+            revision = idle[-1].revision
+            orders = {kv.key.decode(): (kv.value, kv.version) for kv in client.get(ACCEPTED, prefix=True)}
+            assert orders == {ACCEPTED + order: (b"shipped", 2) for order in accepted}
+            timers = [c for c in client.history("jobs/timers/", prefix=True) if c.kv and c.revision <= revision]
+            assert int(client.get("reports", revision=revision).value) == len(timers) - 1
+        for fired, following in pairwise(timers):
+            due_ms, next_ms = (int(timer.key.split(b"/")[2]) for timer in (fired, following))
+            assert next_ms > due_ms, "a period gave two jobs"
+            assert (next_ms - due_ms) % (1000 * REPORT_EVERY_S) == 0, "a restart moved the schedule"
+            assert next_ms / 1000 - following.time.timestamp() < 1.5 * REPORT_EVERY_S, "a future period was skipped"
         for copy in copies:
             block_until(lambda copy=copy: copy.request("/"))
-            assert copy.request("/") == {"waiting": 0, "shipped": len(accepted)}
+            assert copy.request("/")["shipped"] == len(accepted)
 
 
 @pytest.mark.kv_cluster(nodes=1)
-def test_workers_that_race_for_the_same_orders_count_each_once(kv_client: Client) -> None:
+def test_order_that_is_sent_to_several_copies_is_queued_once(kv_client: Client) -> None:
     shop = Shop(kv_client.namespace("", values=TEXT))
     with ThreadPoolExecutor(8) as pool:
-        list(pool.map(shop.count_once, [str(number // 4) for number in range(80)]))
-    assert kv_client.get(COUNTER).value == b"20"
+        assert sum(pool.map(shop.accept, [str(number // 4) for number in range(80)])) == len(shop.jobs) == 20

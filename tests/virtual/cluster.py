@@ -8,7 +8,7 @@
         await virtual_cluster.client().put("key", "value")
 
 The `virtual_cluster` fixture has three nodes with the production timeouts. For others, mark the test, as in
-`@pytest.mark.kv_cluster(nodes=1, secure=True, quota_bytes=4096)`, or write `async with VirtualCluster(tmp_path)`.
+`@pytest.mark.kv_cluster(nodes=1, quota_backend_bytes=4096)`, or write `async with VirtualCluster(tmp_path)`.
 Any fixture may return a `VirtualCluster`: it is started before the test and stopped after it.
 """
 

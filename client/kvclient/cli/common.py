@@ -6,6 +6,7 @@ import signal
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -22,6 +23,7 @@ from kvclient.history import Moment, parse_moment
 from kvclient.keys import to_printable
 from kvclient.lease import LeaseHolder
 from kvclient.sync_client import Client
+from kvclient.work_queue import Job
 
 BYTES = os.fsencode  # click type that recovers an argument's raw bytes
 INT64_MAX = 2**63 - 1
@@ -222,7 +224,7 @@ def run_command(
     environment: Mapping[str, bytes],
     *,
     stdin: bytes | None = None,
-    lock: LeaseHolder | None = None,
+    lock: LeaseHolder | Job[bytes] | None = None,
 ) -> int:
     """Run a child process. Send it SIGTERM if this process gets SIGTERM or loses `lock`.
 
@@ -256,7 +258,11 @@ def run_command(
     return child.returncode if child.returncode >= 0 else SIGNAL_EXIT_BASE - child.returncode
 
 
-def _terminate_when_lost(lock: LeaseHolder, child: "subprocess.Popen[bytes]") -> None:
-    lock.wait_until_lost()
+def _terminate_when_lost(lock: LeaseHolder | Job[bytes], child: "subprocess.Popen[bytes]") -> None:
+    if isinstance(lock, Job):
+        while lock.is_held:
+            time.sleep(0.1)
+    else:
+        lock.wait_until_lost()
     with suppress(ProcessLookupError):
         child.terminate()

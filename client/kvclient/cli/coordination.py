@@ -1,7 +1,10 @@
 """The `kv-client queue` and `group` commands."""
 
 import sys
-from typing import Final
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import asdict
+from typing import Any, Final
 
 import click
 
@@ -9,10 +12,18 @@ from kvclient.cli import render
 from kvclient.cli.common import BYTES, ExitCode, Settings, print_error, raise_on_sigterm, run_command
 from kvclient.cli.leases import TTL_OPTION, WAIT_OPTION, check_name
 from kvclient.errors import DeadlineExceeded, QueueEmpty
-from kvclient.work_queue import DEFAULT_ATTEMPTS
+from kvclient.work_queue import DEFAULT_ATTEMPTS, DEFAULT_BACKOFF_S
 
 NAME_ARGUMENT: Final = click.argument("name", type=BYTES, callback=check_name)
 COMMAND_ARGUMENT: Final = click.argument("command", type=BYTES, nargs=-1, metavar="[-- COMMAND...]")
+
+
+@contextmanager
+def _as_usage_error() -> Iterator[None]:
+    try:
+        yield
+    except ValueError as error:
+        raise click.UsageError(str(error)) from None
 
 
 @click.group(no_args_is_help=False)
@@ -29,8 +40,10 @@ def queue() -> None:
 @queue.command(name="put")
 @NAME_ARGUMENT
 @click.argument("value", type=BYTES)
+@click.option("--delay", type=float, default=0, metavar="SECONDS", help="Time until the job is due.")
+@click.option("--unique", type=BYTES, metavar="KEY", help="Add nothing if a waiting or delayed job has this key.")
 @click.pass_obj
-def put_job(settings: Settings, name: bytes, value: bytes) -> None:
+def put_job(settings: Settings, name: bytes, value: bytes, *, delay: float, unique: bytes | None) -> None:
     """Add VALUE to the queue NAME and print the job's id. If VALUE is "-", it is read from standard input.
 
     \b
@@ -38,7 +51,10 @@ def put_job(settings: Settings, name: bytes, value: bytes) -> None:
       kv-client queue put thumbnails cat.jpg
     """
     value = sys.stdin.buffer.read() if value == b"-" else value
-    render.print_number("id", settings.connect().queue(name).put(value), settings.output)
+    with _as_usage_error():
+        render.print_number(
+            "id", settings.connect().queue(name).put(value, delay=delay, unique=unique), settings.output
+        )
 
 
 @queue.command(name="get")
@@ -52,15 +68,17 @@ def put_job(settings: Settings, name: bytes, value: bytes) -> None:
     metavar="N",
     help="How often a job is tried before it is set aside.",
 )
+@click.option("--backoff", default=DEFAULT_BACKOFF_S, show_default=True, metavar="SECONDS", help="First retry delay.")
+@click.option("--time-limit", type=float, metavar="SECONDS", help="Stop COMMAND and fail the job after this time.")
 @TTL_OPTION
 @WAIT_OPTION
 @click.pass_context
 def get_job(
-    ctx: click.Context, name: bytes, command: tuple[bytes, ...], *, attempts: int, ttl: int, wait: float | None
+    ctx: click.Context, /, name: bytes, command: tuple[bytes, ...], *, wait: float | None, **options: Any
 ) -> None:
     """Take the oldest job from the queue NAME, and run COMMAND with its value on standard input.
 
-    The job is removed if COMMAND succeeds, and returns to the queue otherwise. COMMAND receives KV_JOB_ID and
+    The job is removed if COMMAND succeeds, and is tried again later otherwise. COMMAND receives KV_JOB_ID and
     KV_JOB_ATTEMPT. Without COMMAND, prints the value and removes the job.
 
     Exits with COMMAND's exit code, or with 1 if there is no job within --wait.
@@ -73,13 +91,13 @@ def get_job(
     settings: Settings = ctx.obj
     code = 0
     try:
-        with raise_on_sigterm(), settings.connect().queue(name, ttl, attempts=attempts).get(timeout=wait) as job:
+        with _as_usage_error(), raise_on_sigterm(), settings.connect().queue(name, **options).get(timeout=wait) as job:
             if not command:
                 render.print_job(job.job_id, job.value, settings.output)
                 return
             environment = {"KV_JOB_ID": b"%d" % job.job_id, "KV_JOB_ATTEMPT": b"%d" % job.attempt}
             if code := run_command(command, environment, stdin=job.value, lock=job):
-                job.release()
+                job.fail(f"exit code {code}")
     except QueueEmpty as error:
         print_error(error.message)
         code = ExitCode.NEGATIVE_RESULT
@@ -92,7 +110,7 @@ def get_job(
 @NAME_ARGUMENT
 @click.pass_obj
 def size(settings: Settings, name: bytes) -> None:
-    """Print the number of jobs that are waiting or being worked on.
+    """Print the number of jobs that are waiting, delayed or taken.
 
     \b
     Example:
@@ -105,18 +123,85 @@ def size(settings: Settings, name: bytes) -> None:
 @NAME_ARGUMENT
 @click.pass_obj
 def failed(settings: Settings, name: bytes) -> None:
-    """Print the id and value of each job that was set aside.
+    """Print the id, attempts, last error and value of each job that was set aside.
 
     \b
     Example:
       kv-client queue failed thumbnails
     """
-    render.print_by_id(settings.connect().queue(name).failed(), settings.output)
+    jobs = settings.connect().queue(name).failed().items()
+    records = [{"id": id_, "attempts": job.attempts, "error": job.error, "value": job.value} for id_, job in jobs]
+    render.print_records(records, settings.output)
 
 
 @queue.command()
 @NAME_ARGUMENT
-@click.argument("job_id", type=click.IntRange(min=0), metavar="ID")
+@click.pass_obj
+def stats(settings: Settings, name: bytes) -> None:
+    """Print the number of jobs in each state, and for how many seconds the oldest has been waiting.
+
+    \b
+    Example:
+      kv-client queue stats thumbnails
+    """
+    render.print_fields(asdict(settings.connect().queue(name).stats()), settings.output)
+
+
+@queue.command(name="schedule")
+@NAME_ARGUMENT
+@click.argument("schedule")
+@click.argument("value", type=BYTES)
+@click.option("--every", type=float, metavar="SECONDS", help="The period.")
+@click.option("--cron", metavar="EXPRESSION", help="The times, instead of --every.")
+@click.option("--timezone", default="UTC", show_default=True, metavar="ZONE", help="The time zone of --cron.")
+@click.pass_obj
+def set_schedule(settings: Settings, /, name: bytes, schedule: str, value: bytes, **rule: Any) -> None:
+    """Create or change SCHEDULE, by which the workers of the queue NAME get the job VALUE once per period.
+
+    \b
+    Example:
+      kv-client queue schedule mail nightly digest --cron "0 3 * * *"
+    """
+    with _as_usage_error():
+        settings.connect().queue(name).schedule(schedule, value, **rule)
+    render.print_ok(settings.output)
+
+
+@queue.command()
+@NAME_ARGUMENT
+@click.pass_obj
+def schedules(settings: Settings, name: bytes) -> None:
+    """Print the name, value, next due time, period, cron expression and time zone of each schedule.
+
+    \b
+    Example:
+      kv-client queue schedules mail
+    """
+    found = settings.connect().queue(name).schedules().items()
+    records = [{"name": key} | asdict(each) | {"next_due": each.next_due.isoformat()} for key, each in found]
+    render.print_records(records, settings.output)
+
+
+@queue.command()
+@NAME_ARGUMENT
+@click.argument("schedule")
+@click.pass_context
+def unschedule(ctx: click.Context, name: bytes, schedule: str) -> None:
+    """Remove SCHEDULE from the queue NAME. Exits with 1 if there is no such schedule.
+
+    \b
+    Example:
+      kv-client queue unschedule mail nightly
+    """
+    if not ctx.obj.connect().queue(name).unschedule(schedule):
+        print_error(f"no schedule has the name {schedule!r}")
+        ctx.exit(ExitCode.NEGATIVE_RESULT)
+    render.print_ok(ctx.obj.output)
+
+
+@queue.command()
+@NAME_ARGUMENT
+@click.argument("job_id", type=click.IntRange(0, 2**64 - 1), metavar="ID")
 @click.option("--discard", is_flag=True, help="Delete the job instead.")
 @click.pass_context
 def retry(ctx: click.Context, name: bytes, job_id: int, *, discard: bool) -> None:

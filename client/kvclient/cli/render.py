@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, assert_never
 import click
 
 from kvclient.auth import AuthStatus, Permission
-from kvclient.keys import prefix_range, to_printable
+from kvclient.keys import prefix_range, to_bytes, to_printable
 from kvclient.results import (
     Alarm,
     DeleteResult,
@@ -87,18 +87,30 @@ def print_number(field: str, value: int, output: str | None) -> None:
     _print_result(output, {field: value}, b"%d" % value)
 
 
+def print_fields(fields: dict[str, Any], output: str | None) -> None:
+    """Print a name and a number per line."""
+    _print_result(output, fields, "\n".join(f"{name}\t{number}" for name, number in fields.items()).encode())
+
+
 def print_job(job_id: int, value: bytes, output: str | None) -> None:
-    """Print a job's value, and in JSON also its id."""
-    _print_result(output, {"id": job_id, "value": _base64(value)}, value)
+    """Print a job's value, escaped for a terminal, and in JSON also its id."""
+    line = to_printable(value).encode() if sys.stdout.isatty() else value
+    _print_result(output, {"id": job_id, "value": _base64(value)}, line)
 
 
-def print_by_id(values: dict[int, bytes] | dict[str, bytes], output: str | None) -> None:
-    """Print jobs or group members, one id and value per line."""
+def print_by_id(values: dict[str, bytes], output: str | None) -> None:
+    """Print group members, one id and value per line."""
+    print_records([{"id": id_, "value": value} for id_, value in values.items()], output)
+
+
+def print_records(records: Sequence[dict[str, Any]], output: str | None) -> None:
+    """Print the escaped fields of one record per line. Each has bytes as its `value`."""
     if output == "json":
-        _print_json([{"id": id_, "value": _base64(value)} for id_, value in values.items()])
+        _print_json([record | {"value": _base64(record["value"])} for record in records])
         return
-    for id_, value in values.items():
-        click.echo(b"%b\t%b" % (str(id_).encode(), value))
+    for record in records:
+        cells = (cell if isinstance(cell, bytes) else "-" if cell is None else str(cell) for cell in record.values())
+        click.echo("\t".join(to_printable(to_bytes(cell)) for cell in cells))
 
 
 def print_delete(result: DeleteResult, output: str | None) -> None:

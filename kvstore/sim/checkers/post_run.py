@@ -7,7 +7,9 @@ A node opens a *node session* on behalf of clients that have no session of their
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from kvstore.paxos.types import Slot, Value
+from kvproto.etcd.rpc_pb2 import QueueOp
+
+from kvstore.paxos.types import Payload, Slot, Value
 from kvstore.sim.checkers.consensus import ConsensusChecker
 from kvstore.sim.checkers.invariants import InvariantTracker
 from kvstore.sim.checkers.leases import LockChecker
@@ -16,9 +18,11 @@ from kvstore.sim.linearizability.checker import check
 from kvstore.sim.linearizability.decided_log import Command, NoKeyChange
 from kvstore.sim.linearizability.history import History
 from kvstore.sim.linearizability.model import KeyValue, Model
-from kvstore.sim.workloads.actions import commands_of
+from kvstore.sim.workloads.actions import commands_of, expand_put_batches, queue_step_of
 from kvstore.sim.workloads.clients import SerializableRead
 from kvstore.sim.workloads.watchers import Watcher, WatchEvent
+from kvstore.state.apply import decode_batch
+from kvstore.state.results import CommandResult
 
 
 class PostRunChecker:
@@ -27,6 +31,7 @@ class PostRunChecker:
     def __init__(self, tracker: InvariantTracker, consensus: ConsensusChecker, state_checker: StateChecker) -> None:
         self._tracker = tracker
         self._state_checker = state_checker
+        self._decided = consensus.decided
         # All replicas have the same log, because `consensus` has compared the nodes' decisions for each slot.
         self._log = [
             (slot, self._commands_of(slot, value))
@@ -72,6 +77,14 @@ class PostRunChecker:
         # Each waiter's key is attached to a lease, so no waiter may remain once all leases have ended.
         if not self._state_checker.leases.active:
             lock.check_no_waiters(model)
+
+    def queue_steps(self) -> Iterator[tuple[QueueOp, CommandResult]]:
+        """Yield the decided steps of the queue workload with their results, without retries."""
+        for slot, _ in self._log:
+            if isinstance(value := self._decided[slot], Payload):
+                for index, entry in enumerate(expand_put_batches(decode_batch(value.data).entries)):
+                    if (step := queue_step_of(entry)) and not self._state_checker.is_duplicate(slot, index, entry):
+                        yield step, self._state_checker.results[slot][index]
 
     def _commands_of(self, slot: Slot, value: Value) -> tuple[Command, ...]:
         """Convert the requests decided in `slot` to commands for the reference model."""

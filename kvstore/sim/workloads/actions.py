@@ -17,6 +17,7 @@ from kvproto.etcd.rpc_pb2 import (
     DeleteRangeResponse,
     PutRequest,
     PutResponse,
+    QueueOp,
     RangeRequest,
     RangeResponse,
     RequestOp,
@@ -91,7 +92,7 @@ def response_of(result: Reply | None, *, prev_kv: bool = True) -> Response | Non
             return Response(result.header.revision, _key_values(before))
         case DeleteRangeResponse():
             return Response(result.header.revision, _key_values(result.prev_kvs), result.deleted)
-        case TxnResponse():
+        case TxnResponse() if not result.responses[0].HasField("response_queue"):
             return Response(result.header.revision, _previous_key_values(result), succeeded=result.succeeded)
         case _:
             return None
@@ -125,6 +126,8 @@ def commands_of(
             commands.append(Command(_action_of(entry), session, sequence, rejected=rejected))
         elif rejected or is_duplicate(index, entry):
             commands.append(Command(NoKeyChange(entry.SerializeToString(deterministic=True))))
+        elif queue_step_of(entry):  # checked by `check_queue`; here it only takes a revision
+            commands.append(Command(Put(b"steps", b""), from_client=False))
         else:
             action = _action_of(entry)
             # Simulated clients all compete for one lock, whose keys the lock service writes under this prefix.
@@ -132,6 +135,11 @@ def commands_of(
             is_about_lease = isinstance(action, EndLease) or grant_in(entry).ID
             commands.append(Command(action, from_client=not (is_lock_key or is_about_lease)))
     return tuple(commands)
+
+
+def queue_step_of(entry: Entry) -> QueueOp | None:
+    """Return the queue operation in a transaction, if it has one."""
+    return next((each.request_queue for each in entry.txn.success if each.HasField("request_queue")), None)
 
 
 def _action_of(entry: Entry) -> Action | EndLease | NoKeyChange:

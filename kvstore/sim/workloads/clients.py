@@ -300,6 +300,8 @@ def _request(attempt: Attempt) -> Entry | RangeRequest | LeaseKeepAliveRequest |
     match attempt.action:
         case OpenRetrySession() as open_session:
             return Entry(open_session=open_session)
+        case TxnRequest() as txn:
+            return Entry(txn=txn)
         case Range() as action:
             return range_request(action, serializable=attempt.serializable)
         case LeaseGrantRequest() as grant:

@@ -123,6 +123,10 @@ class KeyIndex:
         rest = Interval(keys.start, page[size - 1]) if descending else Interval(page[size], keys.end)
         return page[:size], rest
 
+    def first_keys(self, keys: Interval, size: int) -> list[bytes]:
+        """Return the first `size` live keys of an interval, however long they are."""
+        return _first(self._live, keys, size)
+
     @property
     def key_count(self) -> int:
         """The number of live keys."""

@@ -156,36 +156,40 @@ class DeleteRangeResponse(_message.Message):
     def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., deleted: _Optional[int] = ..., prev_kvs: _Optional[_Iterable[_Union[KeyValue, _Mapping]]] = ...) -> None: ...
 
 class RequestOp(_message.Message):
-    __slots__ = ("request_range", "request_put", "request_delete_range", "request_txn", "request_lease_grant", "request_increment")
+    __slots__ = ("request_range", "request_put", "request_delete_range", "request_txn", "request_lease_grant", "request_increment", "request_queue")
     REQUEST_RANGE_FIELD_NUMBER: _ClassVar[int]
     REQUEST_PUT_FIELD_NUMBER: _ClassVar[int]
     REQUEST_DELETE_RANGE_FIELD_NUMBER: _ClassVar[int]
     REQUEST_TXN_FIELD_NUMBER: _ClassVar[int]
     REQUEST_LEASE_GRANT_FIELD_NUMBER: _ClassVar[int]
     REQUEST_INCREMENT_FIELD_NUMBER: _ClassVar[int]
+    REQUEST_QUEUE_FIELD_NUMBER: _ClassVar[int]
     request_range: RangeRequest
     request_put: PutRequest
     request_delete_range: DeleteRangeRequest
     request_txn: TxnRequest
     request_lease_grant: LeaseGrantRequest
     request_increment: IncrementOp
-    def __init__(self, request_range: _Optional[_Union[RangeRequest, _Mapping]] = ..., request_put: _Optional[_Union[PutRequest, _Mapping]] = ..., request_delete_range: _Optional[_Union[DeleteRangeRequest, _Mapping]] = ..., request_txn: _Optional[_Union[TxnRequest, _Mapping]] = ..., request_lease_grant: _Optional[_Union[LeaseGrantRequest, _Mapping]] = ..., request_increment: _Optional[_Union[IncrementOp, _Mapping]] = ...) -> None: ...
+    request_queue: QueueOp
+    def __init__(self, request_range: _Optional[_Union[RangeRequest, _Mapping]] = ..., request_put: _Optional[_Union[PutRequest, _Mapping]] = ..., request_delete_range: _Optional[_Union[DeleteRangeRequest, _Mapping]] = ..., request_txn: _Optional[_Union[TxnRequest, _Mapping]] = ..., request_lease_grant: _Optional[_Union[LeaseGrantRequest, _Mapping]] = ..., request_increment: _Optional[_Union[IncrementOp, _Mapping]] = ..., request_queue: _Optional[_Union[QueueOp, _Mapping]] = ...) -> None: ...
 
 class ResponseOp(_message.Message):
-    __slots__ = ("response_range", "response_put", "response_delete_range", "response_txn", "response_lease_grant", "response_increment")
+    __slots__ = ("response_range", "response_put", "response_delete_range", "response_txn", "response_lease_grant", "response_increment", "response_queue")
     RESPONSE_RANGE_FIELD_NUMBER: _ClassVar[int]
     RESPONSE_PUT_FIELD_NUMBER: _ClassVar[int]
     RESPONSE_DELETE_RANGE_FIELD_NUMBER: _ClassVar[int]
     RESPONSE_TXN_FIELD_NUMBER: _ClassVar[int]
     RESPONSE_LEASE_GRANT_FIELD_NUMBER: _ClassVar[int]
     RESPONSE_INCREMENT_FIELD_NUMBER: _ClassVar[int]
+    RESPONSE_QUEUE_FIELD_NUMBER: _ClassVar[int]
     response_range: RangeResponse
     response_put: PutResponse
     response_delete_range: DeleteRangeResponse
     response_txn: TxnResponse
     response_lease_grant: LeaseGrantResponse
     response_increment: IncrementResult
-    def __init__(self, response_range: _Optional[_Union[RangeResponse, _Mapping]] = ..., response_put: _Optional[_Union[PutResponse, _Mapping]] = ..., response_delete_range: _Optional[_Union[DeleteRangeResponse, _Mapping]] = ..., response_txn: _Optional[_Union[TxnResponse, _Mapping]] = ..., response_lease_grant: _Optional[_Union[LeaseGrantResponse, _Mapping]] = ..., response_increment: _Optional[_Union[IncrementResult, _Mapping]] = ...) -> None: ...
+    response_queue: QueueResult
+    def __init__(self, response_range: _Optional[_Union[RangeResponse, _Mapping]] = ..., response_put: _Optional[_Union[PutResponse, _Mapping]] = ..., response_delete_range: _Optional[_Union[DeleteRangeResponse, _Mapping]] = ..., response_txn: _Optional[_Union[TxnResponse, _Mapping]] = ..., response_lease_grant: _Optional[_Union[LeaseGrantResponse, _Mapping]] = ..., response_increment: _Optional[_Union[IncrementResult, _Mapping]] = ..., response_queue: _Optional[_Union[QueueResult, _Mapping]] = ...) -> None: ...
 
 class IncrementOp(_message.Message):
     __slots__ = ("key", "delta")
@@ -200,6 +204,60 @@ class IncrementResult(_message.Message):
     VALUE_FIELD_NUMBER: _ClassVar[int]
     value: int
     def __init__(self, value: _Optional[int] = ...) -> None: ...
+
+class QueueOp(_message.Message):
+    __slots__ = ("action", "name", "value", "duration_ms", "unique", "token", "job_id", "attempts_max")
+    class Action(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+        __slots__ = ()
+        ENQUEUE: _ClassVar[QueueOp.Action]
+        TAKE: _ClassVar[QueueOp.Action]
+        RENEW: _ClassVar[QueueOp.Action]
+        FINISH: _ClassVar[QueueOp.Action]
+        FAIL: _ClassVar[QueueOp.Action]
+        RELEASE: _ClassVar[QueueOp.Action]
+        RETRY: _ClassVar[QueueOp.Action]
+        DISCARD: _ClassVar[QueueOp.Action]
+    ENQUEUE: QueueOp.Action
+    TAKE: QueueOp.Action
+    RENEW: QueueOp.Action
+    FINISH: QueueOp.Action
+    FAIL: QueueOp.Action
+    RELEASE: QueueOp.Action
+    RETRY: QueueOp.Action
+    DISCARD: QueueOp.Action
+    ACTION_FIELD_NUMBER: _ClassVar[int]
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    VALUE_FIELD_NUMBER: _ClassVar[int]
+    DURATION_MS_FIELD_NUMBER: _ClassVar[int]
+    UNIQUE_FIELD_NUMBER: _ClassVar[int]
+    TOKEN_FIELD_NUMBER: _ClassVar[int]
+    JOB_ID_FIELD_NUMBER: _ClassVar[int]
+    ATTEMPTS_MAX_FIELD_NUMBER: _ClassVar[int]
+    action: QueueOp.Action
+    name: bytes
+    value: bytes
+    duration_ms: int
+    unique: bytes
+    token: int
+    job_id: int
+    attempts_max: int
+    def __init__(self, action: _Optional[_Union[QueueOp.Action, str]] = ..., name: _Optional[bytes] = ..., value: _Optional[bytes] = ..., duration_ms: _Optional[int] = ..., unique: _Optional[bytes] = ..., token: _Optional[int] = ..., job_id: _Optional[int] = ..., attempts_max: _Optional[int] = ...) -> None: ...
+
+class QueueResult(_message.Message):
+    __slots__ = ("job_id", "now_ms", "value", "attempt", "has_more", "next_timer_ms")
+    JOB_ID_FIELD_NUMBER: _ClassVar[int]
+    NOW_MS_FIELD_NUMBER: _ClassVar[int]
+    VALUE_FIELD_NUMBER: _ClassVar[int]
+    ATTEMPT_FIELD_NUMBER: _ClassVar[int]
+    HAS_MORE_FIELD_NUMBER: _ClassVar[int]
+    NEXT_TIMER_MS_FIELD_NUMBER: _ClassVar[int]
+    job_id: int
+    now_ms: int
+    value: bytes
+    attempt: int
+    has_more: bool
+    next_timer_ms: int
+    def __init__(self, job_id: _Optional[int] = ..., now_ms: _Optional[int] = ..., value: _Optional[bytes] = ..., attempt: _Optional[int] = ..., has_more: bool = ..., next_timer_ms: _Optional[int] = ...) -> None: ...
 
 class Compare(_message.Message):
     __slots__ = ("result", "target", "key", "version", "create_revision", "mod_revision", "value", "lease", "range_end")

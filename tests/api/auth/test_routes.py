@@ -28,7 +28,7 @@ PRIVILEGED = {
     **{name: {"ID": 7} for name in ("LeaseRevoke", "LeaseKeepAlive")},
     "LeaseTimeToLive": {"ID": 7, "keys": True},
     **{name: {"name": b"secret", "lease": 7} for name in ("Lock", "Campaign")},
-    **{name: {"name": b"secret"} for name in ("Leader", "Observe")},
+    **{name: {"name": b"secret"} for name in ("Leader", "Observe", "QueueStats", "QueueWait")},
     **{name: {"leader": KEY} for name in ("Proclaim", "Resign")},
     "Alarm": {"action": "DEACTIVATE"},
     "UserAdd": {"name": "new", "options": {"no_password": True}},

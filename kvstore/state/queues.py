@@ -1,0 +1,216 @@
+"""Job queues, whose steps are operations of a transaction.
+
+A queue consists of ordinary keys under `NAME/`. Each job has a value and exactly one *entry*, which moves between three
+lists. Numbers are padded, so the next job is the first key of a list, however many others there are.
+
+    values/ID        the value; it is written once, so later steps add little to the database
+    due/TIME/ID      the entry of a job that may be taken from that Unix time on, in milliseconds
+    taken/TIME/ID    the entry of a job that a worker has; from that time on, another may take it
+    failed/ID        the entry of a job that has used up its attempts
+    holders/TOKEN    where the entry of the job that was taken with this token is
+    unique/KEY       the id of the job in `due` that has this key
+    last-id          the highest id, if ids have run ahead of the revision
+    timers/TIME/...  when a schedule is next due; clients maintain these (see `kvclient.schedules`)
+    jobs/ID          the value of a job from before cluster version 8, which gets an entry when it is taken
+
+Time decides only when a job may be taken. Who may finish it is decided by the token alone (Clock independence).
+Clients can write all of these keys, so nothing that is read from them is trusted (Total apply).
+"""
+
+import re
+from dataclasses import dataclass
+from typing import Final
+
+from kvproto.etcd.rpc_pb2 import QueueOp, QueueResult
+
+from kvstore.state.draft import Draft
+from kvstore.state.errors import DuplicateKey, JobNotHeld, NotAJob
+from kvstore.state.validation import Interval
+
+TIMED_LISTS: Final = (b"due", b"taken", b"timers")
+_TIME_MAX_MS: Final = 10**15 - 2
+_PLACE: Final = re.compile(rb"(?:(?:due|taken)/\d{15}|failed|jobs)/(?!0{19})(\d{19})")
+_ENTRY: Final = re.compile(rb"attempts=(\d{1,9}) due=(\d{1,15}) token=(\d{1,20}) unique=((?:[0-9a-f]{2}){0,1024})\n")
+_EXPIRED: Final = b"the worker died, was cut off or exceeded the time limit"
+_ENQUEUE, _TAKE, _RENEW, _FINISH, _FAIL, _RELEASE, _RETRY, _DISCARD = QueueOp.Action.values()
+
+
+def list_range(name: bytes, part: bytes, until_ms: int = _TIME_MAX_MS) -> Interval:
+    """Return the keys of one list of a queue, up to and including a time."""
+    return Interval(b"%b/%b/0" % (name, part), b"%b/%b/%015d" % (name, part, until_ms + 1))
+
+
+def time_of(name: bytes, key: bytes) -> int:
+    """Return the time in a key of one of the `TIMED_LISTS`, or the end of time if it is malformed."""
+    digits = key[len(name) :].split(b"/", 3)[2]
+    return int(digits) if len(digits) == 15 and digits.isdigit() else _TIME_MAX_MS
+
+
+@dataclass(slots=True)
+class _Job:
+    id: int
+    attempts: int = 0
+    due_ms: int = 0
+    token: int = 0
+    unique: bytes = b""
+    error: bytes = b""
+
+
+class QueueStep:
+    """Plans one validated `QueueOp`. A *place* is a key without the queue's prefix."""
+
+    def __init__(self, draft: Draft, request: QueueOp) -> None:
+        self._draft = draft
+        self._request = request
+        self._name = request.name
+        self._prefix = request.name + b"/"
+        self._until_ms = draft.now_ms + request.duration_ms
+        self._result = QueueResult(now_ms=draft.now_ms)
+
+    def plan(self) -> QueueResult:
+        """Write the step to the draft, or raise `RequestRejected`."""
+        request, action = self._request, self._request.action
+        if action == _ENQUEUE:
+            self._result.job_id = self._enqueue()
+        elif action == _TAKE:
+            self._take()
+        elif action in (_RETRY, _DISCARD):
+            if job := self._remove(b"failed/%019d" % request.job_id):
+                self._result.job_id = job.id
+                if action == _RETRY:
+                    self._insert(_Job(job.id, unique=job.unique), b"due", self._draft.now_ms)
+                else:
+                    self._draft.set(self._value_key(job.id), None)
+        elif (job := self._remove_held()) is None or request.job_id not in (0, job.id):
+            raise JobNotHeld
+        elif action == _FINISH:
+            self._draft.set(self._value_key(job.id), None)
+        elif action == _RENEW:
+            self._insert(job, b"taken", self._until_ms)
+        elif action == _FAIL:
+            job.token, job.error = 0, request.value
+            self._insert(job, b"due" if job.attempts < request.attempts_max else b"failed", self._until_ms)
+        else:
+            job.token, job.attempts = 0, max(0, job.attempts - 1)
+            self._insert(job, b"due", min(job.due_ms, self._draft.now_ms))
+        return self._result
+
+    def _enqueue(self) -> int:
+        draft, unique = self._draft, self._request.unique
+        if unique and (twin := self._number(b"unique/" + unique)) and draft.has(self._value_key(twin)):
+            return twin
+        job_id = max(draft.keyspace.revision, self._number(b"last-id")) + 1
+        while draft.has(self._value_key(job_id)):  # added by this transaction, or imported from another cluster
+            job_id += 1
+        if job_id > draft.keyspace.revision + 1:
+            draft.set(self._prefix + b"last-id", b"%d" % job_id)
+        draft.set(self._value_key(job_id), self._request.value)
+        if unique:
+            draft.set(self._prefix + b"unique/" + unique, b"%d" % job_id)
+        self._insert(_Job(job_id, unique=unique), b"due", self._until_ms)
+        return job_id
+
+    def _take(self) -> None:
+        draft, result = self._draft, self._result
+        for timer in self._first_keys(b"timers", _TIME_MAX_MS)[:1]:
+            result.next_timer_ms = time_of(self._name, timer)
+        job = self._remove_held() or self._remove_next()  # a worker that got no answer asks again with the same token
+        if job is None or (value := draft.get(self._value_key(job.id))) is None:  # deleting its value cancels a job
+            return
+        draft.budget.charge_returned_value(len(value))
+        self._insert(job, b"taken", self._until_ms)
+        result.job_id, result.value, result.attempt = job.id, value, job.attempts
+
+    def _remove_next(self) -> _Job | None:
+        """Start an attempt at the job that has been due longest. To bound the work, look at only one."""
+        draft = self._draft
+        keys = self._first_keys(b"due", draft.now_ms)
+        if expired := self._first_keys(b"taken", draft.now_ms):
+            keys = sorted(keys + expired, key=lambda key: time_of(self._name, key))
+        if draft.has(self._prefix + b"sequence"):  # only queues from before cluster version 8 have this key
+            keys[:0] = self._first_keys(b"jobs", _TIME_MAX_MS)
+        self._result.has_more = len(keys) > 1
+        if not keys:
+            self._result.has_more = any(map(self._correct_time, TIMED_LISTS))
+            return None
+        if keys[0] in draft.writes:
+            raise DuplicateKey
+        if (job := self._remove(keys[0].removeprefix(self._prefix))) is None:
+            raise NotAJob(keys[0])
+        if job.token:
+            job.error = _EXPIRED
+            if job.attempts >= self._request.attempts_max:
+                self._insert(job, b"failed", 0)  # with its token, since a slow worker may yet finish it
+                return None
+        job.token, job.attempts = self._request.token, job.attempts + 1
+        return job
+
+    def _correct_time(self, part: bytes) -> bool:
+        """Move back a key that was written while the cluster's clocks were ahead. Return whether there was one."""
+        draft, keyspace, keys = self._draft, self._draft.keyspace, list_range(self._name, part)
+        for key in keyspace.index.page(keys, 1)[0] + keyspace.index.page(keys, 1, descending=True)[0]:
+            header, time_ms = keyspace.live_header(key), time_of(self._name, key)
+            if header and time_ms < _TIME_MAX_MS and (lead_ms := keyspace.rows.stamp(header.row)[0] - draft.now_ms) > 0:
+                place, time_ms = key.removeprefix(self._prefix), max(1, time_ms - lead_ms)
+                if job := self._remove(place):
+                    self._insert(job, part, time_ms)
+                    return True
+                if part == b"timers":
+                    draft.set(key, None)
+                    draft.set(self._prefix + re.sub(rb"\d+", b"%015d" % time_ms, place, count=1), b"")
+                    return True
+        return False
+
+    def _remove_held(self) -> _Job | None:
+        place = self._draft.get(self._holder_key(self._request.token))
+        return self._remove(place) if place else None
+
+    def _remove(self, place: bytes) -> _Job | None:
+        """Delete an entry and the keys that point to it. Return its job, or None if there is no such entry."""
+        draft = self._draft
+        if not (match := _PLACE.fullmatch(place)) or (text := draft.get(self._prefix + place)) is None:
+            return None
+        draft.set(self._prefix + place, None)
+        job = _Job(int(match[1]), due_ms=draft.now_ms)
+        if entry := _ENTRY.match(text):
+            job.attempts, job.due_ms, job.token = map(int, entry.group(1, 2, 3))
+            job.unique, job.error = bytes.fromhex(entry[4].decode()), text[entry.end() :]
+        elif place.startswith((b"jobs", b"failed")) and not draft.has(self._value_key(job.id)):  # before version 8
+            draft.set(self._value_key(job.id), text)
+            draft.set(b"%battempts/%019d" % (self._prefix, job.id), None)
+        if job.token:
+            draft.set(self._holder_key(job.token), None)
+        if job.unique and self._number(b"unique/" + job.unique) == job.id:
+            draft.set(self._prefix + b"unique/" + job.unique, None)
+        return job
+
+    def _insert(self, job: _Job, part: bytes, time_ms: int) -> None:
+        """Write an entry and the keys that point to it."""
+        draft = self._draft
+        place = b"failed/%019d" % job.id if part == b"failed" else b"%b/%015d/%019d" % (part, time_ms, job.id)
+        if part == b"due":
+            job.due_ms = time_ms
+            if job.unique and not self._number(b"unique/" + job.unique):
+                draft.set(self._prefix + b"unique/" + job.unique, b"%d" % job.id)
+        fields = job.attempts, job.due_ms, job.token, job.unique.hex().encode(), job.error
+        draft.set(self._prefix + place, b"attempts=%d due=%d token=%d unique=%b\n%b" % fields)
+        if job.token:
+            draft.set(self._holder_key(job.token), place)
+
+    def _first_keys(self, part: bytes, until_ms: int) -> list[bytes]:
+        return self._draft.keyspace.index.first_keys(list_range(self._name, part, until_ms), 2)
+
+    def _number(self, place: bytes) -> int:
+        text = self._draft.get(self._prefix + place)
+        return int(text) if text and len(text) < 19 and text.isdigit() else 0
+
+    def _value_key(self, job_id: int) -> bytes:
+        return b"%bvalues/%019d" % (self._prefix, job_id)
+
+    def _holder_key(self, token: int) -> bytes:
+        return b"%bholders/%d" % (self._prefix, token)
+
+
+def rows_added_by_step(request: QueueOp) -> tuple[list[bytes], list[bytes]]:
+    """Estimate the keys and values that count against the quota. Only new jobs do, so that a full store can drain."""
+    return ([request.name + request.unique] * 3, [request.value]) if request.action == _ENQUEUE else ([], [])

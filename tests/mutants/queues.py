@@ -1,0 +1,40 @@
+"""Deliberate bugs in job queues."""
+
+from typing import Final
+
+from kvstore.replica.quota import _clear_values
+from kvstore.state.permissions import Permissions
+from kvstore.state.queues import QueueStep
+from tests.mutants.mutant import Edit, Mutant
+
+_STATE: Final = "tests/state/test_queues.py"
+_SIMULATED: Final = {
+    "hands out a job before it is due": Edit(QueueStep._remove_next, '"due", draft.now_ms', '"due", _TIME_MAX_MS'),
+    "hands out a job that a worker has": Edit(QueueStep._remove_next, '"taken", draft.now_ms', '"taken", _TIME_MAX_MS'),
+    "loses the job of a dead worker": Edit(QueueStep._remove_next, "keys + expired", "keys"),
+    "applies the writes of a worker that lost its job": Edit(QueueStep.plan, "raise JobNotHeld", "pass"),
+    "counts a released job as an attempt": Edit(QueueStep.plan, "job.attempts - 1", "job.attempts"),
+    "retries a failed job for ever": Edit(QueueStep.plan, "job.attempts < request.attempts_max", "True"),
+}
+
+MUTANTS: Final = (
+    *(
+        Mutant(description, edit, test="tests/sim/test_jobs.py::test_steps_of_competing_workers_match_the_model")
+        for description, edit in _SIMULATED.items()
+    ),
+    Mutant(
+        "gives a second job to a repeated take",
+        Edit(QueueStep._take, "self._remove_held() or ", ""),
+        test=f"{_STATE}::test_repeated_take_gets_the_same_job_after_a_restart_and_compaction",
+    ),
+    Mutant(
+        "lets a producer read jobs",
+        Edit(Permissions.allows, "request.action == request.ENQUEUE", "True"),
+        test=f"{_STATE}::test_only_adding_a_job_works_without_read_permission",
+    ),
+    Mutant(
+        "empties the writes that finish a job in a full store",
+        Edit(_clear_values, "not finishes_job(branch)", "True"),
+        test="tests/client/test_work_queue.py::test_backlog_that_reached_the_quota_drains",
+    ),
+)

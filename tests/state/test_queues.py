@@ -1,0 +1,140 @@
+"""The steps of job queues: limits, permissions, clocks and keys that clients have tampered with."""
+
+from cProfile import Profile
+from pstats import Stats
+from random import Random
+
+import pytest
+from kvproto.command_pb2 import CommandBatch
+from kvproto.etcd.rpc_pb2 import NOSPACE, AlarmRequest, Permission, QueueOp
+
+from kvstore.state.permissions import Permissions
+from kvstore.state.results import Rejection
+from tests.state.helpers import (
+    apply_batches,
+    collect_garbage,
+    compact,
+    crash_and_reopen,
+    delete,
+    get,
+    put,
+    run,
+    run_in_one_slot,
+    txn,
+    verify,
+)
+
+
+def op(action, **fields) -> QueueOp:
+    return QueueOp(action=action, **{"name": b"q", "token": 1, "attempts_max": 2} | fields)
+
+
+def step(store, action, *others, **fields):
+    result = run(store, txn(success=[op(action, **fields), *others]))
+    return result if isinstance(result, Rejection) else result.responses[0].response_queue
+
+
+def set_time(store, time_ms: int) -> None:
+    apply_batches(store, CommandBatch(origin={"time_ms": time_ms, "resets_time": True}))
+
+
+def keys(store) -> list[bytes]:
+    return [kv.key for kv in store.range(get(b"\0", b"\0")).kvs]
+
+
+def test_repeated_take_gets_the_same_job_after_a_restart_and_compaction(store):
+    first = step(store, "ENQUEUE", op("ENQUEUE"), value=b"a").job_id
+    step(store, "TAKE", duration_ms=10)
+    run(store, compact(store.revision))
+    collect_garbage(store)
+    again = step(crash_and_reopen(store), "TAKE", duration_ms=10)
+    assert (again.job_id, again.value, again.attempt) == (first, b"a", 1)
+
+
+def test_ids_are_not_reused_after_many_jobs_in_one_revision(store):
+    response = run(store, txn(success=[*[op("ENQUEUE", duration_ms=9)] * 9, op("ENQUEUE")]))
+    ids = [each.response_queue.job_id for each in response.responses]
+    assert step(store, "TAKE").job_id == ids[-1]
+    step(store, "FINISH")
+    ids.append(step(store, "ENQUEUE").job_id)
+    assert ids == sorted(set(ids))
+
+
+def test_slow_worker_may_finish_a_job_that_was_set_aside(store):
+    step(store, "ENQUEUE")
+    step(store, "TAKE")
+    assert not step(store, "TAKE", token=2, attempts_max=1).job_id
+    assert store.range(get(b"q/failed/", b"q/failed0")).count == 1
+    step(store, "FINISH", put(b"done"))
+    assert keys(store) == [b"done"]
+
+
+def test_jobs_and_timers_written_under_a_wrong_clock_keep_their_delays(store):
+    set_time(store, 10**13)
+    step(store, "ENQUEUE", value=b"taken")
+    step(store, "TAKE", duration_ms=20)
+    step(store, "ENQUEUE", op("ENQUEUE", value=b"later", duration_ms=10), value=b"now")
+    run(store, put(b"q/timers/%015d/7" % (10**13 + 30)))
+    for time_ms, value in ((1000, b"now"), (1010, b"later"), (1020, b"taken")):
+        set_time(store, time_ms)
+        results = [step(store, "TAKE", token=time_ms + n, duration_ms=99) for n in range(6)]
+        assert [result.value for result in results if result.job_id] == [value]
+    assert results[-1].next_timer_ms == 1030
+
+
+@pytest.mark.parametrize("kind", [Permission.READ, Permission.WRITE, Permission.READWRITE])
+def test_only_adding_a_job_works_without_read_permission(kind):
+    for action in QueueOp.Action.keys():  # noqa: SIM118 - not a dictionary
+        request = txn(success=[op(action)])
+        is_allowed = kind == Permission.READWRITE or (kind, action) == (Permission.WRITE, "ENQUEUE")
+        assert Permissions([(b"q/", b"q0", kind)]).allows(request) == is_allowed
+        assert not Permissions([(b"q/", b"q/v", kind)]).allows(request)
+
+
+@pytest.mark.parametrize("other", [put(b"k", bytes(5000)), op("ENQUEUE"), txn(success=[op("ENQUEUE")])])
+def test_finishing_is_no_way_around_the_quota(store, other):
+    step(store, "ENQUEUE")
+    run(store, AlarmRequest(action=AlarmRequest.ACTIVATE, alarm=NOSPACE))
+    assert step(store, "TAKE").job_id
+    assert "space exceeded" in step(store, "FINISH", other).message
+
+
+def test_values_that_takes_return_are_limited(store):
+    step(store, "ENQUEUE", value=bytes(1 << 20))
+    assert "too expensive" in step(store, "TAKE", *[op("TAKE")] * 17).message
+    assert "too expensive" in run_in_one_slot(store, *[txn(success=[op("TAKE")])] * 66)[-1].message
+    assert "too expensive" in step(store, "ENQUEUE", *[get(b"r/", b"r0")] * 17, name=b"r", value=bytes(1 << 20)).message
+
+
+def test_work_of_a_take_does_not_depend_on_the_other_jobs(store):
+    def count_calls() -> int:
+        step(store, "ENQUEUE")
+        with Profile() as profile:
+            assert step(store, "TAKE").job_id
+        step(store, "FINISH")
+        return Stats(profile).total_calls
+
+    alone = count_calls()
+    for token in range(2, 200):
+        step(store, "ENQUEUE", op("ENQUEUE", duration_ms=9))
+        step(store, "TAKE", *[op("FAIL", token=token, attempts_max=1)] * (token % 2), token=token, duration_ms=9)
+    assert count_calls() < alone + 50
+
+
+@pytest.mark.slow
+def test_no_step_crashes_or_leaves_its_prefix_whatever_the_keys_hold(store):
+    rng, taken = Random(1), 0
+    junk = [b"", b"0", b"\xff", b"9" * 18, b"9" * 5000, b"0/0", b"0" * 15, b"0" * 15 + b"/" + b"9" * 19, b"../x", b"1"]
+    junk += [b"attempts=999999999 due=999999999999999 token=99999999999999999999 unique=00\n", b"%019d" % 5]
+    parts = [b"due/", b"taken/", b"failed/", b"holders/", b"unique/", b"timers/", b"jobs/", b"last-id", b"sequence"]
+    for number in range(1200):
+        key = rng.choice([*keys(store), b"q/" + rng.choice(parts) + rng.choice([b"", rng.choice(junk)])])
+        run(store, rng.choice([put(key, rng.choice(junk)), delete(key)]) if number % 20 else delete(b"q/", b"q0"))
+        set_time(store, rng.choice([0, 5, 5, 2**63]))
+        fields = {"token": rng.choice([0, 1, 1, 2]), "job_id": rng.choice([0, 0, 5, 2**64 - 1])}
+        fields |= {"duration_ms": rng.choice([0, 0, 0, 7, 2**64 - 1]), "unique": rng.choice(junk)}
+        others = [op(rng.randrange(4))] * rng.randrange(2)
+        taken += bool(getattr(step(store, rng.choice([0, 1, rng.randrange(9)]), *others, **fields), "attempt", 0))
+        assert all(key.startswith(b"q/") for key in keys(store))
+    assert taken > 10
+    verify(store, rows_max=1000)

@@ -2,6 +2,7 @@
 
 After a client's first calls have filled the dynamic table, its header blocks repeat byte for byte. Parsed blocks are
 therefore cached. The cache is cleared whenever the table changes, since the same bytes may then mean other headers.
+A call with a deadline, as most calls of Go clients are, has a new block. It is decoded, but usually not parsed again.
 
 Responses do not use the dynamic table, so all connections share the same encoded blocks. The first block on a
 connection sets the table size to zero, which satisfies any limit that the client may set later.
@@ -145,7 +146,7 @@ class HeaderReader:
         self._table = self._decoder.header_table = _Table()
         self.cache: dict[bytes, RequestHeaders] = {}
         self.cache_bytes = 0
-        self._interned: dict[RequestHeaders, RequestHeaders] = {}
+        self._interned: dict[object, RequestHeaders] = {}  # by their fields, with the timeout rounded
 
     def read(self, block: bytes) -> RequestHeaders:
         """Decode and parse request headers.
@@ -161,14 +162,18 @@ class HeaderReader:
         if headers is None:
             insertions = self._table.insertions
             fields = self.decode(block)
-            headers = parse_headers(fields)
-            size = len(block) + headers.size
-            if size > _CACHE_ENTRY_BYTES_MAX:
-                return headers
-            if len(self._interned) >= _INTERNED_MAX:
-                self._interned.clear()
-            headers = self._interned.setdefault(headers, headers)
+            key = tuple(
+                [_timeout_s(field[1].decode("latin-1")) if field[0] == b"grpc-timeout" else field for field in fields]
+            )
+            if (headers := self._interned.get(key)) is None:
+                headers = parse_headers(fields)
+                if sum(len(name) + len(value) + _OBJECT_BYTES for name, value in fields) > _CACHE_ENTRY_BYTES_MAX:
+                    return headers
+                if len(self._interned) >= _INTERNED_MAX:
+                    self._interned.clear()
+                self._interned[key] = headers
             if headers.http_status == 200 and self._table.insertions == insertions and not _resizes_table(block):
+                size = len(block) + headers.size
                 if self.cache_bytes + size > _CACHE_BYTES_MAX:
                     self._clear_cache()
                 self.cache[block] = headers

@@ -77,7 +77,7 @@ class Dispatcher:
         self.methods: dict[str, Method] = {}  # by path; entries can be removed at run time, so do not cache them
         self.fallback: Callable[[str], Method] | None = None  # returns the method for any other path
         self.authenticator: Authenticator | None = None
-        self.open_batches: dict[object, Any] = {}  # those that the calls of further connections may join
+        self.open_batches: dict[object, Any] = {}  # those that further calls may join
         self.requests_in_flight = self.streams = 0
         self.stopping: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.saw_request_while_stopping = False  # lets the shutdown wait for clients to stop sending

@@ -1,137 +1,204 @@
-"""Runs a method's `BatchHandler` for the calls of one connection, or for those of several connections of one caller.
+"""The path of a unary gRPC call that has arrived complete: it joins a batch, whose task admits, parses and answers it.
 
-Applications tend to have many connections with one call each. Sharing a task, a deadline and a log entry makes such
-calls as cheap as those that arrive together on one connection.
+A batch has the calls with equal headers that arrive before its task starts, which may be just one. They share a
+deadline, and a slot or a read index. Applications tend to have many connections with one call each, so such calls are
+batched across the connections of a caller. A cancelled call may still be executed, unless its whole batch is cancelled.
 """
 
 import asyncio
-from collections.abc import Callable, Hashable, Sequence
-from typing import Final, Protocol
+from collections.abc import Hashable
+from dataclasses import dataclass
+from operator import attrgetter
+from typing import TYPE_CHECKING, Any, Final
 
-from google.protobuf.message import Message
+from kvproto.status import Code
 
-from kvstore.api import BATCH_BYTES_MAX, BATCH_REQUESTS_MAX, ApiError, Caller, Context, Method
+from kvstore.api import BATCH_BYTES_MAX, BATCH_REQUESTS_MAX, ApiError, Context, Method
+from kvstore.api.method import BatchResponses
+from kvstore.api.metrics import Measurement
 from kvstore.callers import Account
-from kvstore.frontend.admission import Dispatcher
+from kvstore.frontend.admission import REQUEST_COPIES, Dispatcher, must_wait_to_parse
+from kvstore.net.http2 import RequestHeaders
+
+if TYPE_CHECKING:
+    from kvstore.frontend.grpc_connection import GrpcConnection
 
 FLUSH_THRESHOLD_BYTES: Final = 64 << 10
 """A larger response is flushed at once, to bring its account up to date."""
 
-
-class Connection(Protocol):
-    """What a batch needs from the connection of each call. `GrpcConnection` documents the members."""
-
-    account: Account
-    caller: Caller
-    respond: Callable[[int, bytes], None]
-
-    def send_error(self, stream_id: int, api_error: ApiError) -> None:
-        """End a call with an error."""
-
-    def flush(self) -> None:
-        """Write the responses to the socket."""
-
-    def forget_task(self, stream_id: int) -> None:
-        """Note that a call can no longer be cancelled."""
+_connection, _caller, _request = attrgetter("connection"), attrgetter("connection.caller"), attrgetter("request")
 
 
-async def serve_batch(
-    dispatcher: Dispatcher,
-    method: Method,
-    context: Context,
-    *,
-    connections: Sequence[Connection],
-    stream_ids: Sequence[int],
-    requests: Sequence[Message],
-) -> None:
-    """Run the batch handler, and answer each request on its connection. The three sequences have an item per call."""
-    assert method.batch_handler is not None, f"{method.path} has no batch handler"
-    count, completed = len(requests), 0
-    with dispatcher.metrics.measure(method.path, context, count) as measurement:
-        dispatcher.requests_in_flight += count
-        try:
-            dispatcher.check_not_stopping(method)
-            while (first := completed) < count:
-                for response in await method.batch_handler.handle(requests[first:], context):
-                    connection, stream_id = connections[completed], stream_ids[completed]
-                    completed += 1
-                    if isinstance(response, ApiError):
-                        measurement.end(count=1, code=response.code)
-                        connection.send_error(stream_id, response)
-                        continue
-                    connection.respond(stream_id, response)
-                    is_last = completed == count or connections[completed] is not connection
-                    if is_last or len(response) > FLUSH_THRESHOLD_BYTES:
-                        connection.flush()  # do not defer this: a disk write may be about to block the event loop
-                if completed < count:
-                    connections[completed - 1].flush()
-                    context.callers = context.callers[completed - first :]
-        except Exception as error:
-            api_error = dispatcher.to_api_error(error, method.path)
-            measurement.end(count - completed, api_error.code)
-            for connection, stream_id in zip(connections[completed:], stream_ids[completed:], strict=True):
-                connection.send_error(stream_id, api_error)
-        finally:
-            dispatcher.requests_in_flight -= count
+@dataclass(slots=True)
+class Call:
+    """A unary call. Even if it is cancelled, its connection is charged `held_bytes` for as long as a batch has it."""
+
+    connection: "GrpcConnection"
+    stream_id: int
+    message: bytes
+    held_bytes: int
+    request: Any = None  # once it is parsed
 
 
-class SharedBatch:
-    """Calls with equal headers and identities, which may join until its task starts in the next event loop pass.
-
-    The task runs in the caller's shared account, so that no connection pays for its neighbours' time. Each connection
-    holds the memory of its own call until the task ends, even if it cancels the call.
+class Batch:
+    """Calls of one method, and the task that serves them.
 
     Args:
-        key: Its key in `dispatcher.open_batches`.
-        context: That of the first call.
+        context: That of the first call. For several connections, its account is the caller's shared one.
+        key: Until the task starts, `dispatcher.open_batches` has the batch under this key.
     """
 
-    def __init__(self, dispatcher: Dispatcher, key: Hashable, method: Method, context: Context) -> None:
-        self._connections: list[Connection] = []
-        self._stream_ids: list[int] = []
-        self._requests: list[Message] = []
-        self._held_bytes: list[int] = []
-        self._size = self._cancelled = 0
+    def __init__(
+        self, dispatcher: Dispatcher, method: Method, headers: RequestHeaders, context: Context, key: Hashable = None
+    ) -> None:
+        self.headers = headers
+        self._dispatcher = dispatcher
+        self._method = method
+        self._context = context
+        self._calls: list[Call] = []  # those that have not been answered
+        self._awaited_count = 0  # those of them that have not been cancelled
         self._has_started = False
-        dispatcher.open_batches[key] = self
-        context.account = context.account.scheduler.shared_account(context.account.caller)
-        self._task: asyncio.Task[None] | None = context.account.spawn(self._run(dispatcher, key, method, context))
+        self._task: asyncio.Task[None] | None = context.account.spawn(self._run(key))
 
-    def has_room_for(self, size: int) -> bool:
-        """Return whether a request of `size` bytes keeps the batch within the limits of a batch handler."""
-        return len(self._requests) < BATCH_REQUESTS_MAX and self._size + size <= BATCH_BYTES_MAX
-
-    def add(self, connection: Connection, stream_id: int, request: Message, *, size: int, held_bytes: int) -> None:
-        """Add a call whose request has `size` bytes when it is encoded, and charge its connection `held_bytes`."""
-        self._connections.append(connection)
-        self._stream_ids.append(stream_id)
-        self._requests.append(request)
-        self._held_bytes.append(held_bytes)
-        self._size += size
-        connection.account.hold(held_bytes)
+    def add(self, call: Call) -> None:
+        """Add a call, before the task starts."""
+        self._calls.append(call)
+        self._awaited_count += 1
+        call.connection.handlers[call.stream_id] = self
 
     def cancel_one(self) -> "asyncio.Task[None] | None":
         """Note that a call was cancelled. If it was the last one, end the task and return it."""
-        self._cancelled += 1
-        if self._task is None or self._cancelled < len(self._requests):
+        self._awaited_count -= 1
+        if self._awaited_count or self._task is None:
             return None
         if self._has_started:  # otherwise it ends by itself, unless another call joins
             self._task.cancel()
         return self._task
 
-    async def _run(self, dispatcher: Dispatcher, key: Hashable, method: Method, context: Context) -> None:
-        self._has_started = True
-        if dispatcher.open_batches.get(key) is self:
-            del dispatcher.open_batches[key]
-        connections, stream_ids = self._connections, self._stream_ids
-        context.request_bytes, context.callers = self._size, [connection.caller for connection in connections]
+    async def _run(self, key: Hashable) -> None:
+        dispatcher, method, context, calls = self._dispatcher, self._method, self._context, self._calls
+        dispatcher.open_batches.pop(key, None)
+        self._has_started, measurement, count = True, None, 0
         try:
-            if self._cancelled < len(connections):
-                await serve_batch(
-                    dispatcher, method, context, connections=connections, stream_ids=stream_ids, requests=self._requests
-                )
+            if not self._awaited_count:
+                return
+            is_batchable = False
+            if calls[0].request is None:
+                if context.account is calls[0].connection.account:  # only connections that were admitted share a batch
+                    await self._admit()
+                is_batchable = self._parse()
+            if not (count := len(calls)):
+                return
+            dispatcher.requests_in_flight += count
+            measurement = dispatcher.metrics.measure(method.path, context, count)
+            dispatcher.check_not_stopping(method)
+            while is_batchable and calls:
+                assert method.batch_handler is not None
+                context.callers = list(map(_caller, calls))
+                self._respond(await method.batch_handler.handle(list(map(_request, calls)), context), measurement)
+            if calls:
+                assert method.handler is not None
+                response = await method.handler(calls[0].request, context)
+                encoded = response if isinstance(response, list) else response.SerializeToString()
+                calls[0].connection.flush_soon()
+                calls[0].connection.finish(calls.pop(), encoded)
+            measurement.end(measurement.pending)
+        except Exception as error:
+            self._fail(calls, error, measurement)
         finally:
-            self._task = None  # a reference cycle would keep the requests alive
-            for connection, stream_id, held_bytes in zip(connections, stream_ids, self._held_bytes, strict=True):
-                connection.forget_task(stream_id)
-                connection.account.hold(-held_bytes)
+            dispatcher.requests_in_flight -= count
+            self._task = None  # a reference cycle would keep the task's frames alive
+            if measurement is not None and measurement.pending:
+                measurement.end(measurement.pending, Code.CANCELLED)
+            while calls:
+                calls[-1].connection.finish(calls.pop(), None)
+
+    async def _admit(self) -> None:
+        account = self._context.account
+        await self._dispatcher.admit(self._method, self._context)
+        if account.scheduler.is_short and self._must_wait(self._calls[0]):
+            await account.wait_until(account.can_parse, blocks_input=True)
+
+    def _must_wait(self, call: Call) -> bool:
+        return must_wait_to_parse(self._method, call.message, self.headers.encoding, call.connection.account)
+
+    def _parse(self) -> bool:
+        """Parse the calls that fit into a batch and a slice, and move the rest to new batches.
+
+        A request that the batch handler does not accept needs a task to itself, in the account of its connection.
+
+        Returns:
+            Whether the calls that stay are for the batch handler. Otherwise there is one, for the ordinary handler.
+        """
+        dispatcher, method, context, calls = self._dispatcher, self._method, self._context, self._calls
+        arrived, handler, account = calls[:], method.batch_handler, context.account
+        later: dict[Account, Batch] = {}
+        is_over, is_batchable, total_bytes = False, True, 0
+        calls.clear()
+        for call in arrived:
+            connection = call.connection
+            if call.stream_id not in connection.handlers:
+                connection.finish(call, None)
+                continue
+            is_over = (
+                is_over or len(calls) == BATCH_REQUESTS_MAX or total_bytes > max(0, BATCH_BYTES_MAX - len(call.message))
+            )
+            if is_over or (account.scheduler.is_short and self._must_wait(call)):
+                payer = account if is_over else connection.account
+                if payer not in later:
+                    later[payer] = Batch(dispatcher, method, self.headers, connection.context(self.headers, payer))
+                later[payer].add(call)
+                is_over = payer is account
+                continue
+            try:
+                call.request, size, object_bytes = dispatcher.parse(
+                    method, call.message, self.headers.encoding, connection.account
+                )
+                fits = size <= dispatcher.request_bytes_max and (not calls or total_bytes + size <= BATCH_BYTES_MAX)
+                is_accepted = handler is not None and fits and handler.accepts(call.request)
+            except Exception as error:
+                self._fail([call], error)
+                is_over = account.is_slice_over()
+                continue
+            total_bytes += size
+            call.held_bytes += (parsed_bytes := (REQUEST_COPIES - 1) * size + object_bytes)
+            connection.call_bytes += parsed_bytes
+            connection.batched_metadata = self.headers.metadata if is_accepted else None
+            if is_accepted or (len(arrived) == 1 and account is connection.account):
+                calls.append(call)
+                context.request_bytes += size
+                is_batchable = is_accepted
+            else:
+                own_context = connection.context(self.headers, connection.account)
+                own_context.request_bytes = size
+                Batch(dispatcher, method, self.headers, own_context).add(call)
+            if object_bytes or not is_accepted:  # a whole batch of the others takes less than a slice
+                is_over = account.is_slice_over()
+        self._awaited_count = len(calls)
+        for connection in dict.fromkeys(map(_connection, arrived)):
+            connection.count_buffers()
+        return is_batchable
+
+    def _respond(self, responses: BatchResponses, measurement: Measurement) -> None:
+        """Answer as many calls as there are responses."""
+        calls, done = self._calls, 0
+        try:
+            for call, response in zip(calls, responses, strict=False):
+                if isinstance(response, ApiError):
+                    measurement.end(1, response.code)
+                done += 1
+                self._awaited_count -= call.connection.finish(call, response)
+        finally:
+            for connection in dict.fromkeys(map(_connection, calls[:done])):
+                connection.flush()  # do not defer this: a disk write may be about to block the event loop
+            del calls[:done]
+
+    def _fail(self, calls: list[Call], error: Exception, measurement: Measurement | None = None) -> None:
+        """Answer `calls` with an error, and empty that list."""
+        measurement = measurement or self._dispatcher.metrics.measure(self._method.path, self._context, len(calls))
+        api_error = self._dispatcher.to_api_error(error, self._method.path)
+        measurement.end(len(calls), api_error.code)
+        measurement.end(measurement.pending)  # those that were answered before
+        for call in calls:
+            call.connection.finish(call, api_error)
+        calls.clear()

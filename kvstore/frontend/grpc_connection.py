@@ -1,37 +1,31 @@
 """The server side of a gRPC connection: turns events from `kvstore.net.http2` into handler calls.
 
-A unary call that arrives complete takes a fast path. Such calls from one socket read share a task if their headers are
-equal and the method's `BatchHandler` accepts them. So do small calls that arrive alone, on different connections of one
-caller. A call that shares a task is executed even if it is cancelled.
-
-All other calls are handled as streams, with backpressure in both directions: unconsumed requests keep the client's
-flow-control window closed, and unread responses block the handler.
+A unary call that arrives complete joins a batch (`kvstore.frontend.batches`). All other calls are handled as streams,
+with backpressure in both directions: unconsumed requests keep the client's flow-control window closed, and unread
+responses block the handler.
 """
 
 import asyncio
 import math
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Coroutine, Hashable, Iterator
+from collections.abc import AsyncIterator, Callable, Hashable
 from contextlib import aclosing
-from dataclasses import dataclass, replace
-from typing import Any, Final, NamedTuple, assert_never
+from typing import Final, assert_never
 
-from google.protobuf.message import DecodeError, Message
+from google.protobuf.message import Message
 from kvproto.session_pb2 import ClientBatch
 from kvproto.status import Code
 
-from kvstore.api import BATCH_BYTES_MAX, BATCH_REQUESTS_MAX, ApiError, Context, Method, StreamHandler, TooManyRequests
+from kvstore.api import ApiError, Context, Method, StreamHandler, TooManyRequests
 from kvstore.callers import TASK_BYTES, Account, Holding
 from kvstore.frontend.admission import (
     ANONYMOUS_MESSAGE_BYTES_MAX,
     REQUEST_COPIES,
     Dispatcher,
     identify_caller,
-    is_flat,
-    malformed,
     must_wait_to_parse,
 )
-from kvstore.frontend.batches import FLUSH_THRESHOLD_BYTES, SharedBatch, serve_batch
+from kvstore.frontend.batches import FLUSH_THRESHOLD_BYTES, Batch, Call
 from kvstore.net import Http2Socket, StreamWriter
 from kvstore.net.http2 import (
     Calls,
@@ -45,54 +39,15 @@ from kvstore.net.http2 import (
     UnaryCallReceived,
 )
 from kvstore.net.http2.calls import LEADER_STREAM_PATHS
-from kvstore.state.errors import StateCorrupt
 
 STALL_CHECK_S: Final = 30.0
 """A preface, frame, header block or message that is incomplete at two checks in a row ends its connection."""
 ANONYMOUS_CHECK_S: Final = 10.0
 """The same for a connection that has not logged in, where any open call but a public stream counts as incomplete."""
 _MESSAGE_OVERHEAD_BYTES: Final = 64  # of a queued message
-_CALL_BYTES: Final = 512  # of a call that shares a task
+_CALL_BYTES: Final = 512  # of a call in a batch
 _SILENT_STREAM_START_S: Final = 1.0  # long enough for a first message that is on its way; see `_start_stream`
 _STREAM_BYTES: Final = 6 << 10  # of the generators and buffers of a stream
-
-
-class _CallTasks:
-    """The handler tasks of one connection, keyed by stream id or batch. Each task calls `remove` when it ends."""
-
-    def __init__(self) -> None:
-        self._running: dict[object, asyncio.Task[None] | SharedBatch] = {}
-        self._cancelled: set[asyncio.Task[None]] = set()
-
-    def __contains__(self, key: object) -> bool:
-        return key in self._running
-
-    def __len__(self) -> int:
-        return len(self._running)
-
-    def add(self, key: object, task: "asyncio.Task[None] | SharedBatch") -> None:
-        self._running[key] = task
-
-    def remove(self, key: object) -> None:
-        self._running.pop(key, None)
-
-    def cancel(self, key: object) -> None:
-        task = self._running.pop(key, None)
-        if isinstance(task, SharedBatch):
-            task = task.cancel_one()
-        elif task is not None:
-            task.cancel()
-        if task is not None:
-            self._cancelled.add(task)
-            task.add_done_callback(self._cancelled.discard)
-
-    def cancel_all(self) -> None:
-        for key in list(self._running):
-            self.cancel(key)
-
-    async def wait_cancelled(self) -> None:
-        if self._cancelled:
-            await asyncio.wait(self._cancelled)
 
 
 class _StreamCall(StreamWriter):
@@ -191,29 +146,6 @@ class _StreamCall(StreamWriter):
             self._waiter.set_result(None)
 
 
-class _CallGroup(NamedTuple):
-    """Unary calls from one socket read that have equal headers, as (stream id, encoded request)."""
-
-    method: Method
-    headers: RequestHeaders
-    calls: list[tuple[int, bytes]]
-
-
-@dataclass(slots=True, eq=False)
-class _Batch:
-    """Parsed calls that go to a batch handler together, or one call for the ordinary handler."""
-
-    stream_ids: list[int]
-    requests: list[Message]
-    size: int
-    object_bytes: int
-    is_single: bool = False
-
-    @property
-    def held_bytes(self) -> int:
-        return REQUEST_COPIES * self.size + self.object_bytes + _CALL_BYTES * len(self.requests)
-
-
 class GrpcConnection(Http2Socket[_StreamCall]):
     """Serves one gRPC connection, and calls `on_closed` when it ends.
 
@@ -221,29 +153,29 @@ class GrpcConnection(Http2Socket[_StreamCall]):
 
     Attributes:
         caller: The client's address and certificate.
-        respond: Queues the encoded response to a unary call, for the next `flush`.
+        handlers: The task or batch of each call that has neither ended nor been cancelled, by stream id.
+        batched_metadata: That of the latest unary call if a batch handler accepted it, until any call fails.
     """
 
     def __init__(self, dispatcher: Dispatcher, on_closed: Callable[[], None]) -> None:
         super().__init__(ServerConnection(message_bytes_max=dispatcher.message_bytes_max), on_closed)
-        self.respond: Callable[[int, bytes], None] = self._calls.respond
         self._dispatcher = dispatcher
-        self._tasks = _CallTasks()
-        self._groups: dict[int, _CallGroup] = {}  # by id(headers): equal headers are parsed to the same object
+        self.handlers: dict[int, asyncio.Task[None] | Batch] = {}
+        self._cancelled: set[asyncio.Task[None]] = set()
         self._last_request_at = 0.0
         self._identified_stream_id = 0
-        self._admitted_metadata: object = None  # of the latest unary call that was admitted, until any call fails
+        self.batched_metadata: object = None
 
     def idle_since(self) -> float | None:
         """Return the loop time of the last request, or None while a call is running or a response is unsent."""
         assert self._transport is not None
-        is_busy = self._tasks or self._connection.unsent_response_bytes or self._transport.get_write_buffer_size()
+        is_busy = self.handlers or self._connection.unsent_response_bytes or self._transport.get_write_buffer_size()
         return None if is_busy else self._last_request_at
 
     def evict(self, reason: str) -> None:
         """End all calls with `reason` and close the connection."""
         super().evict(reason)
-        self._tasks.cancel_all()
+        self._cancel(*self.handlers)
 
     def half_close_streams(self) -> None:
         """End the request side of every stream, as if the client had half-closed it."""
@@ -253,13 +185,14 @@ class GrpcConnection(Http2Socket[_StreamCall]):
     async def wait_closed(self, *, timeout_s: float) -> None:
         """Wait until the connection and its handlers have ended, aborting them after `timeout_s`."""
         await super().wait_closed(timeout_s=timeout_s)
-        await self._tasks.wait_cancelled()
+        if self._cancelled:
+            await asyncio.wait(self._cancelled)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Identify the client and start HTTP/2."""
         self.caller = identify_caller(transport)
         super().connection_made(transport)
-        self._dispatcher.identify(self._context(RequestHeaders("")))
+        self._dispatcher.identify(self.context(RequestHeaders("")))
         self._schedule_stall_check(self._connection.partly_received())
 
     def data_received(self, data: bytes) -> None:
@@ -269,14 +202,22 @@ class GrpcConnection(Http2Socket[_StreamCall]):
             self._last_request_at = self._loop.time()
         if self.account.is_anonymous:
             self._identify_by_newest_call()
-        group = None
+        batch = None
         for event in events:
-            if group is not None and type(event) is UnaryCallReceived and event.headers is group.headers:
-                group.calls.append((event.stream_id, event.message))  # the usual event
-                continue
             match event:
                 case UnaryCallReceived():
-                    group = self._on_complete_call(event.stream_id, event.headers, event.message)
+                    stream_id, headers, message = event
+                    held_bytes = len(message) + _CALL_BYTES
+                    if batch is None or batch.headers is not headers:  # equal headers are parsed to the same object
+                        batch = self._open_batch(headers, message, is_alone=len(events) == 1)
+                        held_bytes += TASK_BYTES if self.handlers else 0  # a shared account holds no memory
+                    if batch is None:
+                        self._on_call_started(stream_id, headers)
+                        self._on_message(stream_id, message)
+                        self._on_half_close(stream_id)
+                    else:
+                        self.call_bytes += held_bytes
+                        batch.add(Call(self, stream_id, message, held_bytes))
                 case CallStarted(stream_id, headers):
                     self._on_call_started(stream_id, headers)
                 case MessageReceived(stream_id, message):
@@ -285,20 +226,15 @@ class GrpcConnection(Http2Socket[_StreamCall]):
                     self._on_half_close(stream_id)
                 case Cancelled(stream_id):
                     self._close_stream(stream_id)
-                    self._tasks.cancel(stream_id)
+                    self._cancel(stream_id)
                 case Drained(stream_id):  # the call's send queue is empty, so its handler may send again
                     if (stream := self._streams.get(stream_id)) is not None:
                         stream.resume()
                 case _:
                     assert_never(event)
-        if self._groups:
-            groups, self._groups = self._groups, {}
-            for group in groups.values():
-                if len(groups) > 1 or len(group.calls) > 1 or not self._try_to_share(group):
-                    self._start_group(group)
         if self._connection.has_output:
-            self._flush_soon()
-        self._count_buffers()
+            self.flush_soon()
+        self.count_buffers()
         if self._calls.missing_bytes or self.account.reserved_bytes:
             self._expect_uploads()
 
@@ -314,7 +250,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
                 break
             if self._calls.streams[stream_id].awaits_first_message:
                 size -= uploads[stream_id]
-                self.send_error(stream_id, TooManyRequests())
+                self._send_error(stream_id, TooManyRequests())
         self._scheduled.expect(size)
 
     def _identify_by_newest_call(self) -> None:
@@ -322,14 +258,14 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         stream_id = self._calls.last_stream_id
         if stream_id != self._identified_stream_id and (stream := self._calls.streams.get(stream_id)) is not None:
             self._identified_stream_id = stream_id
-            self._dispatcher.identify(self._context(stream.headers))
+            self._dispatcher.identify(self.context(stream.headers))
 
     def connection_lost(self, error: Exception | None) -> None:
         """Release the buffers and cancel all handlers."""
         self._stall_timer.cancel()
         self._connection.close()
         self._streams.clear()
-        self._tasks.cancel_all()
+        self._cancel(*self.handlers)
         super().connection_lost(error)
 
     def _schedule_stall_check(self, incomplete: set[Hashable]) -> None:
@@ -352,182 +288,74 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         else:
             self._schedule_stall_check(incomplete)
 
-    def _flush(self) -> None:
-        super()._flush()
-        self._dispatcher.bytes_sent += self._bytes_sent
-        self._bytes_sent = 0
+    def _on_sent(self, size: int) -> None:
+        self._dispatcher.bytes_sent += size
 
-    def _context(self, headers: RequestHeaders) -> Context:
-        account, stopping = self.account, self._dispatcher.stopping
-        return Context(headers.timeout_s, headers.metadata, stopping, account.can_buffer_response, self.caller, account)
+    def context(self, headers: RequestHeaders, account: Account | None = None) -> Context:
+        """Return the context for a call that is charged to `account`, by default that of the connection."""
+        own, stopping = self.account, self._dispatcher.stopping
+        return Context(
+            headers.timeout_s, headers.metadata, stopping, own.can_buffer_response, self.caller, account or own
+        )
+
+    def _cancel(self, *stream_ids: int) -> None:
+        for stream_id in stream_ids:
+            task = self.handlers.pop(stream_id, None)
+            if isinstance(task, Batch):
+                task = task.cancel_one()
+            elif task is not None:
+                task.cancel()
+            if task is not None:
+                self._cancelled.add(task)
+                task.add_done_callback(self._cancelled.discard)
 
     # Unary calls
 
-    def _on_complete_call(self, stream_id: int, headers: RequestHeaders, message: bytes) -> _CallGroup | None:
-        method = self._dispatcher.methods.get(headers.path)
-        if method is not None and method.handler is not None:  # only unary methods have a `handler`
-            if (group := self._groups.get(id(headers))) is None:
-                group = self._groups[id(headers)] = _CallGroup(method, headers, [])
-            group.calls.append((stream_id, message))
-            return group
-        self._on_call_started(stream_id, headers)
-        self._on_message(stream_id, message)
-        self._on_half_close(stream_id)
-        return None
+    def _open_batch(self, headers: RequestHeaders, message: bytes, *, is_alone: bool) -> Batch | None:
+        """Return the batch for a complete call to join, or None unless its method is a unary one.
 
-    def _try_to_share(self, group: _CallGroup) -> bool:
-        """Add a lone call to its caller's next batch, if it is small and has the login of an earlier call."""
-        method, headers, ((stream_id, message),) = group
-        dispatcher, account, size = self._dispatcher, self.account, len(message)
-        if (
-            method.batch_handler is None
-            or headers.metadata != self._admitted_metadata
-            or type(message) is not bytes
-            or size > min(ANONYMOUS_MESSAGE_BYTES_MAX, dispatcher.request_bytes_max)
-            or stream_id not in self._calls.streams
-            or account.is_anonymous
-            or (account.scheduler.is_short and not account.has_room())
-        ):
-            return False
-        try:
-            request, _, object_bytes = dispatcher.parse(method, message, headers.encoding, account)
-            if not method.batch_handler.accepts(request):
-                return False
-        except (ApiError, StateCorrupt):
-            return False  # the call's own task meets the error again
-        key = (account.caller, headers, self.caller.common_name, self.caller.has_server_certificate)
-        batch: SharedBatch | None = dispatcher.open_batches.get(key)
-        if batch is None or not batch.has_room_for(size):
-            dispatcher.identify(context := self._context(headers))  # authentication may have been enabled since
-            batch = SharedBatch(dispatcher, key, method, context)
-        self._tasks.add(stream_id, batch)
-        batch.add(self, stream_id, request, size=size, held_bytes=TASK_BYTES + REQUEST_COPIES * size + object_bytes)
-        return True
-
-    def _start_group(self, group: _CallGroup) -> None:
-        first_id = group.calls[0][0]
-        if len(group.calls) == 1 and first_id not in self._calls.streams:
-            return  # cancelled in the same socket read, before there was a task to cancel
-        key = first_id if len(group.calls) == 1 else object()  # cancellation finds a lone call by its stream id
-        size = sum([len(message) for _, message in group.calls])
-        self._tasks.add(key, self.account.spawn(self._run_group(key, group), held_bytes=size))
-
-    async def _run_group(self, key: object, group: _CallGroup) -> None:
-        """Admit and parse the calls. Run them in this task if they form one batch, and otherwise start more tasks."""
-        method, headers, calls = group
-        context, held_bytes = self._context(headers), 0
-        try:
-            try:
-                await self._dispatcher.admit(method, context)
-            except Exception as error:
-                self._reject([stream_id for stream_id, _ in calls], error, method, context)
-                return
-            self._admitted_metadata = headers.metadata
-            last_id, is_first = calls[-1][0], True
-            for batch in self._parse(group, context):
-                if not isinstance(batch, _Batch):
-                    await asyncio.sleep(0)
-                    await self.account.wait_until(batch, blocks_input=batch == self.account.can_parse)
-                    continue
-                if is_first and batch.stream_ids[-1] == last_id and (len(calls) == 1 or len(batch.requests) > 1):
-                    if batch.size > _CALL_BYTES or len(calls) > 1:  # the charge for a task covers one small call
-                        self.account.hold(held_bytes := batch.held_bytes - batch.size)
-                    await self._run_calls(key, method, batch, context)
-                    return
-                is_first = False
-                batch_key = batch.stream_ids[0] if len(batch.requests) == 1 else batch
-                work = self._run_calls(batch_key, method, batch, replace(context))
-                self._tasks.add(batch_key, self.account.spawn(work, held_bytes=batch.held_bytes))
-        finally:
-            if held_bytes:
-                self.account.hold(-held_bytes)
-            self._tasks.remove(key)
-
-    def _parse(self, group: _CallGroup, context: Context) -> Iterator[_Batch | Callable[[], bool]]:
-        """Yield the calls in batches, and a condition to wait for where the slice is over or the node is full."""
-        method, headers, calls = group
-        dispatcher, request_bytes_max = self._dispatcher, self._dispatcher.request_bytes_max
-        accepts = method.batch_handler.accepts if method.batch_handler else None
-        stream_ids: list[int] = []
-        requests: list[Message] = []
-        batch_bytes = batch_object_bytes = 0
-        open_calls, request_class = self._calls.streams, method.request_class
-        # Small requests with only scalars are the usual ones. They are parsed here, without a look at the clock.
-        cheap_bytes = ANONYMOUS_MESSAGE_BYTES_MAX if is_flat(request_class.DESCRIPTOR) else -1
-        account, may_be_over = self.account, False
-        for stream_id, message in calls:
-            is_full = account.scheduler.is_short and must_wait_to_parse(method, message, headers.encoding, account)
-            if is_full or (may_be_over and account.is_slice_over()):
-                if requests:
-                    yield _Batch(stream_ids, requests, batch_bytes, batch_object_bytes)
-                    stream_ids, requests, batch_bytes, batch_object_bytes = [], [], 0, 0
-                if not is_full:
-                    yield account.can_buffer_response
-                if must_wait_to_parse(method, message, headers.encoding, account):
-                    yield account.can_parse
-            if stream_id not in open_calls:
-                continue  # cancelled before there was a task to cancel
-            size, object_bytes = len(message), 0
-            may_be_over = size > cheap_bytes or type(message) is not bytes
-            try:
-                if may_be_over:
-                    request, size, object_bytes = dispatcher.parse(method, message, headers.encoding, self.account)
-                else:
-                    request = request_class.FromString(message)
-            except (ApiError, DecodeError) as error:
-                self._reject([stream_id], error, method, context)
-                may_be_over = True
-                continue
-            if accepts is None or size > request_bytes_max or not accepts(request):
-                yield _Batch([stream_id], [request], size, object_bytes, is_single=True)
-                may_be_over = True
-                continue
-            if len(requests) == BATCH_REQUESTS_MAX or (batch_bytes + size > BATCH_BYTES_MAX and requests):
-                yield _Batch(stream_ids, requests, batch_bytes, batch_object_bytes)
-                stream_ids, requests, batch_bytes, batch_object_bytes = [], [], 0, 0
-                may_be_over = True
-            stream_ids.append(stream_id)
-            requests.append(request)
-            batch_bytes += size
-            batch_object_bytes += object_bytes
-        if requests:
-            yield _Batch(stream_ids, requests, batch_bytes, batch_object_bytes)
-
-    def _reject(self, stream_ids: list[int], error: Exception, method: Method, context: Context) -> None:
-        measurement = self._dispatcher.metrics.measure(method.path, context, len(stream_ids))
-        api_error = self._dispatcher.record_failure(
-            malformed(error) if isinstance(error, DecodeError) else error, method, measurement
+        A small call that arrives alone, with the login of a cheap one before it, joins those of the caller's other
+        connections. They run in the caller's shared account, so that no connection pays for its neighbours' time.
+        """
+        dispatcher, account, caller = self._dispatcher, self.account, self.caller
+        if (method := dispatcher.methods.get(headers.path)) is None or method.handler is None:
+            return None
+        is_shared = (
+            is_alone
+            and method.batch_handler is not None
+            and headers.metadata == self.batched_metadata
+            and type(message) is bytes
+            and len(message) <= ANONYMOUS_MESSAGE_BYTES_MAX
+            and not account.is_anonymous
+            and (not account.scheduler.is_short or account.has_room())
         )
-        for stream_id in stream_ids:
-            self.send_error(stream_id, api_error)
+        key = (account.caller if is_shared else self, headers, caller.common_name, caller.has_server_certificate)
+        batch: Batch | None = dispatcher.open_batches.get(key)
+        if batch is None:
+            context = self.context(headers)
+            if is_shared:
+                dispatcher.identify(context)  # authentication may have been enabled since
+                context.account = account.scheduler.shared_account(account.caller)
+            batch = dispatcher.open_batches[key] = Batch(dispatcher, method, headers, context, key)
+        return batch
 
-    def _run_calls(self, key: object, method: Method, batch: _Batch, context: Context) -> Coroutine[Any, Any, None]:
-        context.request_bytes = batch.size
-        return (self._run_single if batch.is_single else self._run_batch)(key, method, batch, context)
+    def finish(self, call: Call, response: bytes | list[bytes] | ApiError | None) -> bool:
+        """Release a call, and return whether its client was still waiting.
 
-    async def _run_single(self, key: object, method: Method, batch: _Batch, context: Context) -> None:
-        (stream_id,), (request,) = batch.stream_ids, batch.requests
-        with self._dispatcher.metrics.measure(method.path, context) as measurement:
-            try:
-                response = await self._dispatcher.call_unary(method, request, context)
-                self._send_response(stream_id, response if isinstance(response, list) else response.SerializeToString())
-            except Exception as error:
-                self.send_error(stream_id, self._dispatcher.record_failure(error, method, measurement))
-            finally:
-                self._tasks.remove(key)
-
-    async def _run_batch(self, key: object, method: Method, batch: _Batch, context: Context) -> None:
-        try:
-            await serve_batch(
-                self._dispatcher,
-                method,
-                context,
-                connections=[self] * len(batch.requests),
-                stream_ids=batch.stream_ids,
-                requests=batch.requests,
-            )
-        finally:
-            self._tasks.remove(key)
+        Args:
+            response: Encoded, perhaps in parts, or None if the call was cancelled. A small one waits for `flush`.
+        """
+        self.call_bytes -= call.held_bytes
+        if self.handlers.pop(call.stream_id, None) is None or response is None:
+            self.count_buffers()
+            return False
+        if isinstance(response, ApiError):
+            self._send_error(call.stream_id, response)
+        else:
+            self._calls.respond(call.stream_id, response)
+            if type(response) is list or len(response) > FLUSH_THRESHOLD_BYTES:
+                self.flush()  # so that the account is up to date for the next response
+        return True
 
     # Streaming calls
 
@@ -542,7 +370,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
             dispatcher=self._dispatcher,
             account=self.account,
         )
-        if headers.path in LEADER_STREAM_PATHS and self._context(headers).requires_leader:
+        if headers.path in LEADER_STREAM_PATHS and self.context(headers).requires_leader:
             asyncio.get_running_loop().call_later(_SILENT_STREAM_START_S, self._start_silent_stream, stream_id)
 
     def _start_silent_stream(self, stream_id: int) -> None:
@@ -557,10 +385,10 @@ class GrpcConnection(Http2Socket[_StreamCall]):
     def _flush_streams(self) -> None:
         """Flush the first output of an event loop iteration at once, and any later output in one deferred flush."""
         if not self._flush_scheduled and self._connection.has_output:
-            self._flush()  # do not defer this: a disk write may be about to block the event loop
-            self._flush_soon()
+            self.flush()  # do not defer this: a disk write may be about to block the event loop
+            self.flush_soon()
         else:
-            self._count_buffers()
+            self.count_buffers()
 
     def _on_message(self, stream_id: int, message: bytes) -> None:
         stream = self._streams.get(stream_id)
@@ -582,12 +410,12 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         if stream.method is None:
             self._close_stream(stream_id)
             self._calls.end(stream_id, Code.UNIMPLEMENTED, f"unknown method {stream.headers.path}")
-        elif stream_id not in self._tasks:
+        elif stream_id not in self.handlers:
             work = self._run_stream(stream_id, stream.method, stream)
-            self._tasks.add(stream_id, self.account.spawn(work, held_bytes=_STREAM_BYTES))
+            self.handlers[stream_id] = self.account.spawn(work, held_bytes=_STREAM_BYTES)
 
     async def _run_stream(self, stream_id: int, method: Method, stream: _StreamCall) -> None:
-        context = self._context(stream.headers)
+        context = self.context(stream.headers)
         if method.stream_handler is not None:  # otherwise it is a unary call that arrived in pieces
             context.can_buffer_response = lambda: True  # unread responses block a stream's handler
             context.parsed_bytes = lambda: stream.parsed_bytes
@@ -601,33 +429,14 @@ class GrpcConnection(Http2Socket[_StreamCall]):
                 measurement.end(count=1, code=Code.DEADLINE_EXCEEDED)
                 self._calls.end(stream_id, Code.DEADLINE_EXCEEDED, "deadline exceeded")
             except Exception as error:
-                self.send_error(stream_id, self._dispatcher.record_failure(error, method, measurement))
+                self._send_error(stream_id, self._dispatcher.record_failure(error, method, measurement))
             finally:
                 self._dispatcher.streams -= 1
-                self._tasks.remove(stream_id)
+                self.handlers.pop(stream_id, None)
                 self._close_stream(stream_id)
-                self._flush_soon()
+                self.flush_soon()
 
-    # Responses
-
-    def _send_response(self, stream_id: int, data: bytes | list[bytes]) -> None:
-        """Send an encoded response. A large one may be given as a list of its parts."""
-        self._calls.respond(stream_id, data)
-        if isinstance(data, list) or len(data) > FLUSH_THRESHOLD_BYTES:
-            self._flush()  # so that the account is up to date for the next response
-        else:
-            self._flush_soon()
-
-    def flush(self) -> None:
-        """Write the responses to the socket now."""
-        self._flush()
-
-    def forget_task(self, stream_id: int) -> None:
-        """Note that the shared batch of a call has ended."""
-        self._tasks.remove(stream_id)
-
-    def send_error(self, stream_id: int, api_error: ApiError) -> None:
-        """End a call with an error."""
-        self._admitted_metadata = None
+    def _send_error(self, stream_id: int, api_error: ApiError) -> None:
+        self.batched_metadata = None
         self._calls.end(stream_id, api_error.code, api_error.message)
-        self._flush_soon()
+        self.flush_soon()

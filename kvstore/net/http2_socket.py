@@ -1,6 +1,6 @@
 """Connects the server side of an HTTP/2 connection to an asyncio socket.
 
-`_flush_soon` combines the output of an event loop iteration into a single write. While the socket's write buffer is
+`flush_soon` combines the output of an event loop iteration into a single write. While the socket's write buffer is
 full, reading and response streams are paused, so a slow client cannot make responses pile up in memory. A large
 response is written over several iterations, as fast as the socket takes it.
 """
@@ -12,7 +12,7 @@ from typing import Final, Generic, TypeVar, cast
 
 from kvproto.status import Code
 
-from kvstore.callers import UNMETERED, Holding
+from kvstore.callers import UNMETERED
 from kvstore.net.http2 import Calls, Event, ServerConnection
 from kvstore.net.http2.stream import ResponseData
 from kvstore.net.scheduled import scheduled_transport
@@ -59,7 +59,7 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
     """Base class of accepted HTTP/2 connections.
 
     A subclass implements `data_received` with the help of `_receive`, registers response streams in `_streams`, and
-    calls `_flush_soon` after producing output.
+    calls `flush_soon` after producing output.
 
     Args:
         connection: The protocol state.
@@ -78,13 +78,13 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
         self._flush_scheduled = False
         self._has_backlog = False  # the last flush left unsent output in `_connection`
         self._lingering = False  # the last output is written, and the client has `_LINGER_S` to disconnect
-        self._bytes_sent = 0  # a counter for subclasses to read and reset
+        self.call_bytes = 0  # the memory of the calls that a subclass is serving
         self._close_waiter: asyncio.Future[None] = self._loop.create_future()
 
     def close(self) -> None:
         """Send GOAWAY and cancel the open calls. Output that is already written is still delivered."""
         self._connection.close()
-        self._flush()
+        self.flush()
 
     async def wait_closed(self, *, timeout_s: float) -> None:
         """Wait for the socket to close, and abort the connection after `timeout_s`."""
@@ -105,7 +105,7 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
         if not self._connection.closed:
             self._calls.end_all(Code.UNAVAILABLE, reason)
             self._connection.close(text=reason)
-        self._flush()
+        self.flush()
         if self._transport.get_write_buffer_size():  # lingering would keep the memory
             self.abort()
 
@@ -114,8 +114,8 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
         self._transport = cast("asyncio.Transport", transport)  # uvloop's transports do not subclass asyncio's
         self._scheduled = scheduled_transport(transport)
         self.account = self._scheduled.account
-        self._buffers = Holding(self.account)
-        self._flush()
+        self._counted_bytes = 0
+        self.flush()
 
     def _receive(self, data: bytes) -> list[Event]:
         """Parse as much as fits into the slice, and arrange for `data_received` to be called again for the rest."""
@@ -128,16 +128,19 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
         account = self.account
         return account.is_slice_over() or (len(self._calls.events) >= _ANONYMOUS_EVENTS_MAX and account.is_anonymous)
 
-    def _count_buffers(self) -> None:
+    def count_buffers(self) -> None:
         """Update the account. The socket's write buffer counts only while it is full."""
         assert self._transport is not None
         if not (account := self.account).is_closed:
             unsent_bytes = self._transport.get_write_buffer_size() if self._is_write_buffer_full else 0
-            size = self._connection.held_bytes + unsent_bytes
-            if size > _UNCOUNTED_BYTES or account.unsent_bytes:
+            size = self._connection.held_bytes + self.call_bytes + unsent_bytes
+            size = size if size > _UNCOUNTED_BYTES else 0
+            if size or account.unsent_bytes:
                 unsent_bytes += self._connection.unsent_response_bytes
                 account.note_transfers(unsent_bytes=unsent_bytes, reserved_bytes=account.reserved_bytes)
-            self._buffers.set(size if size > _UNCOUNTED_BYTES else 0)
+            if change := size - self._counted_bytes:
+                self._counted_bytes = size
+                account.hold(change)
 
     def pause_writing(self) -> None:
         """Pause reading and all response streams, because the write buffer is full."""
@@ -147,7 +150,7 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
         for stream in self._streams.values():
             stream.pause()
         self._is_write_buffer_full = True
-        self._count_buffers()
+        self.count_buffers()
 
     def resume_writing(self) -> None:
         """Resume reading and all response streams."""
@@ -156,7 +159,7 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
             self._transport.resume_reading()
         self._is_write_buffer_full = False
         self._continue_output()
-        self._count_buffers()
+        self.count_buffers()
 
     def _continue_output(self) -> None:
         """Write more of the backlog, and keep the response streams paused until it is gone."""
@@ -166,7 +169,7 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
             else:
                 stream.resume()
         if self._has_backlog and not self._is_write_buffer_full:
-            self._flush_soon()
+            self.flush_soon()
 
     def connection_lost(self, _error: Exception | None) -> None:
         """Cancel the open calls and report that the socket is closed."""
@@ -175,33 +178,36 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
         on_closed, self._on_closed = self._on_closed, lambda: None  # a reference cycle would keep the buffers alive
         on_closed()
 
-    def _flush_soon(self) -> None:
+    def flush_soon(self) -> None:
+        """Write the output in the next event loop pass."""
         if not self._flush_scheduled:
             self._flush_scheduled = True
             self._loop.call_soon(self._flush_in_turn)
 
     def _flush_in_turn(self) -> None:
         if self._connection.has_output or self._connection.closed:
-            self.account.run(self._flush)
+            self.account.run(self.flush)
         else:
             self._flush_scheduled = False
+            self.count_buffers()
 
-    def _flush(self) -> None:
-        self._write_output()
-        self._count_buffers()
+    def _on_sent(self, size: int) -> None:
+        """Let a subclass count the bytes that are written."""
 
-    def _write_output(self) -> None:
+    def flush(self) -> None:
+        """Write the output to the socket now."""
         self._flush_scheduled = False
         assert self._transport is not None
         is_open = not self._connection.closed
         if self._has_backlog and (self._transport.is_closing() or (self._is_write_buffer_full and is_open)):
             for stream in self._streams.values():
                 stream.pause()
+            self.count_buffers()
             return
         # Large output is written one piece per flush, but a closed connection writes all that remains.
         output = self._connection.take_output(limit_size=is_open)
         if output and not self._transport.is_closing():  # uvloop raises on writes to a closed transport
-            self._bytes_sent += len(output)
+            self._on_sent(len(output))
             self._transport.write(output)
         if self._has_backlog or self._connection.has_output:
             self._has_backlog = self._connection.has_output
@@ -215,3 +221,4 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
             else:
                 self._transport.close()  # TLS sends close_notify and waits for the client to do the same
             self._loop.call_later(_LINGER_S, self._transport.abort)
+        self.count_buffers()

@@ -125,7 +125,7 @@ class InboundConnection(Http2Socket[ReplyStream]):
     def end(self, stream_id: int, status: Code, text: str) -> None:
         """End a call with a gRPC status."""
         self._calls.end(stream_id, status, text)
-        self._flush_soon()
+        self.flush_soon()
         self._remove_call(stream_id)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -164,9 +164,9 @@ class InboundConnection(Http2Socket[ReplyStream]):
         if acknowledges and self._calls.has_incomplete_message(self._ack_stream_id):
             self._heard_from()
         if self._connection.has_output:  # usually false, which saves the event loop pass that a flush takes
-            self._flush_soon()
+            self.flush_soon()
         else:
-            self._count_buffers()
+            self.count_buffers()
 
     def connection_lost(self, error: Exception | None) -> None:
         """End all open calls."""
@@ -177,7 +177,7 @@ class InboundConnection(Http2Socket[ReplyStream]):
         super().connection_lost(error)
 
     def _start_call(self, stream_id: int, path: str) -> None:
-        reply = ReplyStream(self, stream_id, self._calls, self._flush_soon)
+        reply = ReplyStream(self, stream_id, self._calls, self.flush_soon)
         handler = self._open_call(path, reply)
         if handler is None:
             self._calls.end(stream_id, Code.UNIMPLEMENTED, f"unknown method {path}")

@@ -493,7 +493,7 @@ class WatchHub:
         self._feeds: IntervalTree[dict[Selection, Feed]] = IntervalTree()
         self._ranges_by_caller: dict[object, IntervalTree[set[Feed]]] = {}  # those of several keys, by creator
         self._polled_feeds: dict[Feed, None] = {}  # those that may have a synced watch
-        self._watch_count = 0
+        self.watch_count = 0
         self._progress_watches: dict[Watch, None] = {}  # those created with `progress_notify`
         self._compacted_revision = backend.store.compacted_revision  # the last that watches were notified of
         self._watches_to_schedule: deque[Watch] = deque()
@@ -521,7 +521,7 @@ class WatchHub:
         Call this right after applying, so that a compaction cannot remove a change before synced watches receive it.
         """
         store = self.store
-        if not self._watch_count:
+        if not self.watch_count:
             self._restart_at(store.revision + 1)
             self._compacted_revision = store.compacted_revision
             return
@@ -607,9 +607,9 @@ class WatchHub:
 
     def subscribe(self, selection: Selection, caller: object) -> Feed:
         """Register one more watch for `selection`, and return its feed."""
-        if not self._watch_count:
+        if not self.watch_count:
             self.queue_new_changes()
-        self._watch_count += 1
+        self.watch_count += 1
         feed = (self._feeds.get(selection.keys) or {}).get(selection) or self._create_feed(selection, caller)
         feed.watch_count += 1
         return feed
@@ -643,7 +643,7 @@ class WatchHub:
 
     def unsubscribe(self, watch: Watch) -> None:
         """Unregister a watch, and drop its feed if no other watch uses it."""
-        self._watch_count -= 1
+        self.watch_count -= 1
         self._progress_watches.pop(watch, None)
         feed = watch.feed
         feed.synced_watches.pop(watch, None)

@@ -45,6 +45,7 @@ class WatchService(Service):
         self._is_step_scheduled = False
         self._account = UNMETERED  # until a client watches
         self._auth_version = (False, 0)  # (is enabled, auth revision) when all watches were last checked
+        self._is_idle = False  # there is no stream, so the hub need not follow the store
         backend.add_apply_listener(self._on_applied)
 
     async def watch(self, requests: AsyncIterator[WatchRequest], context: Context) -> AsyncGenerator[tuple[bytes, ...]]:
@@ -56,6 +57,9 @@ class WatchService(Service):
             self._account = context.account.scheduler.open_shared("watches")
         call = _WatchCall(self, self._hub, context)
         self._calls[call] = None
+        if self._is_idle:
+            self._is_idle = False
+            self._on_applied()
         reader = context.account.spawn(call.read(requests, context.stopping))
         reader.add_done_callback(call.on_reader_done)
         unsubscribe = None
@@ -111,9 +115,11 @@ class WatchService(Service):
                 call.fail(ApiError.from_rejection(error))
 
     def _on_applied(self) -> None:
-        self._enforce_revocations()
-        self._hub.queue_new_changes()
-        self.wake()
+        if not self._is_idle:
+            self._enforce_revocations()
+            self._hub.queue_new_changes()
+            self.wake()
+            self._is_idle = not self._calls and not self._hub.watch_count
 
     def _step(self) -> None:
         try:

@@ -34,16 +34,15 @@ from kvstore.net.http2.stream import (
     ResponseData,
     Stream,
     UnaryCallReceived,
+    make_event,
 )
 
 STREAMS_MAX: Final = 2048
 """SETTINGS_MAX_CONCURRENT_STREAMS. Clients queue any further calls."""
 
 _WINDOW_HEADROOM_BYTES: Final = 64 << 10
-_CLOSED_LOCALLY_MAX: Final = 1024  # number of stream ids that `Calls._closed_locally` remembers
+_CLOSED_LOCALLY_MAX: Final = 1024  # number of stream ids that `Calls.closed_locally` remembers
 _STATUS_CHARACTERS_MAX: Final = 1000  # even when percent-encoded, this many fit into one HEADERS frame
-_STREAM_BYTES: Final = 1024  # approximate memory of a call without its data
-_STREAM_ID_BYTES: Final = 100  # and of an entry in `Calls._closed_locally`
 
 LEADER_STREAM_PATHS = frozenset({"/etcdserverpb.Watch/Watch", "/etcdserverpb.Lease/LeaseKeepAlive"})
 """With etcd's require-leader option, these calls start with their headers: they can fail before any message."""
@@ -66,17 +65,13 @@ class Calls:
         self.last_stream_id = 0
         self.events: list[Event] = []
         self.initial_receive_window = message_bytes_max + _WINDOW_HEADROOM_BYTES
+        self._low_window = self.initial_receive_window - self.initial_receive_window // 4  # below it, send an update
         self._sender = sender
         self.buffered_bytes = 0
         self.missing_bytes: dict[int, int] = {}
         self._message_bytes_max = message_bytes_max
-        self._closed_locally: dict[int, None] = {}
+        self.closed_locally: dict[int, None] = {}
         """Streams that the server closed first. Frames still in flight for them are ignored."""
-
-    @property
-    def held_bytes(self) -> int:
-        """The approximate memory of the calls, apart from their responses."""
-        return self.buffered_bytes + _STREAM_BYTES * len(self.streams) + _STREAM_ID_BYTES * len(self._closed_locally)
 
     # Called by the application
 
@@ -124,7 +119,8 @@ class Calls:
             stream.unconsumed_bytes -= size
             stream.charged_bytes -= size
             self.buffered_bytes -= size
-            self._replenish_window(stream_id, stream)
+            if stream.receive_window < self._low_window:
+                self._replenish_window(stream_id, stream)
 
     def has_incomplete_message(self, stream_id: int) -> bool:
         """Return whether only a part of the call's next request message has arrived."""
@@ -156,8 +152,8 @@ class Calls:
 
     def on_trailers(self, flags: int, stream_id: int) -> None:
         """Handle a stream's second header block, whose content is ignored."""
-        stream = self._receiving_stream(stream_id)
-        if stream is None:
+        if (stream := self.streams.get(stream_id)) is None or stream.half_closed:
+            self._check_closed_locally(stream_id)
             return
         if not flags & END_STREAM:
             raise Http2StreamError(ErrorCode.PROTOCOL_ERROR, "trailers without END_STREAM")
@@ -165,8 +161,8 @@ class Calls:
 
     def on_data(self, flags: int, stream_id: int, payload: bytes) -> None:
         """Handle a DATA frame and emit events for the messages that it completes."""
-        stream = self._receiving_stream(stream_id)
-        if stream is None:
+        if (stream := self.streams.get(stream_id)) is None or stream.half_closed:
+            self._check_closed_locally(stream_id)
             return
         if stream.reader is None:
             stream.reader = MessageReader(bytes_max=self._message_bytes_max)
@@ -174,7 +170,7 @@ class Calls:
         stream.receive_window -= len(payload)
         if stream.receive_window < 0:
             raise Http2StreamError(ErrorCode.FLOW_CONTROL_ERROR, "DATA exceeds the stream window")
-        messages = stream.reader.feed(strip_padding(flags, payload))
+        messages = stream.reader.feed(strip_padding(flags, payload) if flags else payload)
         if stream.reader.missing_bytes:
             self.missing_bytes[stream_id] = stream.reader.missing_bytes
         else:
@@ -190,14 +186,15 @@ class Calls:
             self.events.append(UnaryCallReceived(stream_id, stream.headers, messages[0]))
             return
         stream.messages_received += len(messages)
-        for message in messages:
+        if messages and stream.awaits_first_message:
             self._emit_started(stream_id, stream)
+        for message in messages:
             stream.unconsumed_bytes += MESSAGE_PREFIX_BYTES + len(message)  # or empty ones would be free
-            self.events.append(MessageReceived(stream_id, message))
+            self.events.append(make_event(MessageReceived, (stream_id, message)))
         self._count_buffers(stream)
         if flags & END_STREAM:
             self._half_close(stream_id, stream)
-        else:
+        elif stream.receive_window < self._low_window:
             self._replenish_window(stream_id, stream)
 
     def on_reset(self, stream_id: int) -> None:
@@ -257,15 +254,11 @@ class Calls:
         else:
             self._remove(stream_id, stream)
 
-    def _receiving_stream(self, stream_id: int) -> Stream | None:
-        """Return the stream for an incoming frame, or None if the server closed it and the frame is to be ignored."""
-        stream = self.streams.get(stream_id)
-        if stream is not None and not stream.half_closed:
-            return stream
+    def _check_closed_locally(self, stream_id: int) -> None:
+        """Raise an error for a frame on a stream that is not open, unless it was the server that closed it."""
         self._check_not_idle(stream_id)
-        if stream_id in self._closed_locally:
-            return None
-        raise Http2StreamError(ErrorCode.STREAM_CLOSED, "frame received after END_STREAM")
+        if stream_id not in self.closed_locally:
+            raise Http2StreamError(ErrorCode.STREAM_CLOSED, "frame received after END_STREAM")
 
     def _check_not_idle(self, stream_id: int) -> None:
         if stream_id > self.last_stream_id or not stream_id & 1:
@@ -288,15 +281,15 @@ class Calls:
         if stream.half_closed or stream.reader is None:
             return
         used = self.initial_receive_window - stream.receive_window
-        if used <= self.initial_receive_window // 4:
-            return
         consumed = used - stream.unconsumed_bytes - stream.reader.incomplete_bytes
         if consumed > self.initial_receive_window // 4 or (consumed > 0 and used > self.initial_receive_window // 2):
             stream.receive_window += consumed
             self._sender.write_frame(window_update(stream_id, consumed))
 
     def _count_buffers(self, stream: Stream) -> None:
-        size = stream.header_bytes + stream.unconsumed_bytes + (stream.reader.held_bytes if stream.reader else 0)
+        size = stream.header_bytes + stream.unconsumed_bytes
+        if stream.reader is not None and stream.reader.missing_bytes:
+            size += stream.reader.held_bytes
         self.buffered_bytes += size - stream.charged_bytes
         stream.charged_bytes = size
 
@@ -311,6 +304,6 @@ class Calls:
             self._mark_closed_locally(stream_id)
 
     def _mark_closed_locally(self, stream_id: int) -> None:
-        self._closed_locally[stream_id] = None
-        if len(self._closed_locally) > _CLOSED_LOCALLY_MAX:
-            del self._closed_locally[next(iter(self._closed_locally))]
+        self.closed_locally[stream_id] = None
+        if len(self.closed_locally) > _CLOSED_LOCALLY_MAX:
+            del self.closed_locally[next(iter(self.closed_locally))]

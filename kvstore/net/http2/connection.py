@@ -42,9 +42,11 @@ from kvstore.net.http2.frames import (
 )
 from kvstore.net.http2.headers import HEADER_LIST_BYTES_MAX, HeaderReader
 from kvstore.net.http2.sender import Sender
-from kvstore.net.http2.stream import MESSAGE_PREFIX_BYTES, CallRejected, Event, Stream, UnaryCallReceived
+from kvstore.net.http2.stream import MESSAGE_PREFIX_BYTES, CallRejected, Event, Stream, UnaryCallReceived, make_event
 
 _RECEIVE_WINDOW_BYTES: Final = 16 << 20
+_STREAM_BYTES: Final = 1024  # approximate memory of a call without its data
+_STREAM_ID_BYTES: Final = 100  # and of an entry in `Calls.closed_locally`
 
 
 class _PartialHeaders(NamedTuple):
@@ -68,6 +70,7 @@ class ServerConnection:
         self.closed = False
         """Whether GOAWAY has been queued. The socket can be closed once the output is written."""
         self._sender = Sender()
+        self.take_output = self._sender.take_output
         self._header_reader = HeaderReader()
         self.calls = Calls(self._sender, message_bytes_max=message_bytes_max)
         self._receive_window = _RECEIVE_WINDOW_BYTES
@@ -111,10 +114,6 @@ class ServerConnection:
         events, self.calls.events = self.calls.events, []
         return events
 
-    def take_output(self, *, limit_size: bool = False) -> bytes:
-        """Remove and return the bytes for the socket. With `limit_size`, a large output is returned in pieces."""
-        return self._sender.take_output(limit_size=limit_size)
-
     def close(self, code: ErrorCode = ErrorCode.NO_ERROR, text: str = "") -> None:
         """Cancel the open calls, queue GOAWAY, and ignore all further input."""
         if self.closed:
@@ -149,12 +148,13 @@ class ServerConnection:
     @property
     def has_output(self) -> bool:
         """Whether `take_output` would return any bytes."""
-        return self._sender.has_output
+        return bool(self._sender.parts)
 
     @property
     def unsent_response_bytes(self) -> int:
         """The memory of the responses that are blocked by flow control or wait for `take_output`."""
-        return 0 if self.closed else self._sender.held_bytes
+        sender = self._sender
+        return 0 if self.closed else sender.blocked_bytes + sender.output_data_bytes + sender.copied_bytes
 
     @property
     def held_bytes(self) -> int:
@@ -162,7 +162,9 @@ class ServerConnection:
         if self.closed:
             return 0
         partial_bytes = len(self._unparsed) + (len(self._partial_headers.data) if self._partial_headers else 0)
-        return partial_bytes + self._header_reader.cache_bytes + self.calls.held_bytes + self._sender.held_bytes
+        call_bytes = _STREAM_BYTES * len(self.calls.streams) + _STREAM_ID_BYTES * len(self.calls.closed_locally)
+        unsent_bytes = self.unsent_response_bytes if self._sender.parts or self._sender.blocked_bytes else 0
+        return partial_bytes + self._header_reader.cache_bytes + call_bytes + self.calls.buffered_bytes + unsent_bytes
 
     # Frames
 
@@ -198,9 +200,8 @@ class ServerConnection:
                     == size - MESSAGE_PREFIX_BYTES
                 ):
                     stream.awaits_first_message, stream.half_closed = False, True
-                    calls.events.append(
-                        UnaryCallReceived(stream_id, stream.headers, data[begin + MESSAGE_PREFIX_BYTES : offset])
-                    )
+                    message = data[begin + MESSAGE_PREFIX_BYTES : offset]
+                    calls.events.append(make_event(UnaryCallReceived, (stream_id, stream.headers, message)))
                     self._receive_window -= size
                     continue
             elif kind == HEADERS and flags == END_HEADERS:
@@ -226,20 +227,18 @@ class ServerConnection:
             raise Http2ConnectionError(ErrorCode.PROTOCOL_ERROR, "the first frame must be SETTINGS")
         if (self._partial_headers is None) == (kind == CONTINUATION):
             raise Http2ConnectionError(ErrorCode.PROTOCOL_ERROR, "missing or unexpected CONTINUATION")
-        if kind >= len(_HANDLERS):
-            return  # unknown frame types are ignored (RFC 9113, section 4.1)
         try:
-            _HANDLERS[kind](self, flags, stream_id, payload)
+            if kind == DATA:
+                self._receive_window -= len(payload)
+                if self._receive_window < 0:
+                    raise Http2ConnectionError(ErrorCode.FLOW_CONTROL_ERROR, "DATA exceeds the connection window")
+                self.calls.on_data(flags, stream_id, payload)
+            elif kind <= len(_HANDLERS):  # unknown frame types are ignored (RFC 9113, section 4.1)
+                _HANDLERS[kind - 1](self, flags, stream_id, payload)
         except Http2StreamError as error:
             self.calls.reset(stream_id, error.code)
         except CallRejected as error:
             self.calls.reject(stream_id, error.status, error.text)
-
-    def _on_data(self, flags: int, stream_id: int, payload: bytes) -> None:
-        self._receive_window -= len(payload)
-        if self._receive_window < 0:
-            raise Http2ConnectionError(ErrorCode.FLOW_CONTROL_ERROR, "DATA exceeds the connection window")
-        self.calls.on_data(flags, stream_id, payload)
 
     def _on_headers(self, flags: int, stream_id: int, payload: bytes) -> None:
         block = strip_padding(flags, payload)
@@ -342,9 +341,8 @@ def _check_stream_zero(stream_id: int, frame_name: str) -> None:
         raise Http2ConnectionError(ErrorCode.PROTOCOL_ERROR, f"{frame_name} on stream {stream_id}, expected stream 0")
 
 
-# Indexed by frame type.
+# For the frame types from 1 on.
 _HANDLERS: Final[tuple[Callable[[ServerConnection, int, int, bytes], None], ...]] = (
-    ServerConnection._on_data,  # noqa: SLF001
     ServerConnection._on_headers,  # noqa: SLF001
     ServerConnection._on_priority,  # noqa: SLF001
     ServerConnection._on_reset,  # noqa: SLF001

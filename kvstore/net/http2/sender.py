@@ -54,12 +54,12 @@ class Sender:
 
     __slots__ = (
         "_awaiting_connection_window",
-        "_copied_bytes",
-        "_parts",
         "_table_size_update",
         "blocked_bytes",
         "connection_window",
+        "copied_bytes",
         "output_data_bytes",
+        "parts",
         "peer_settings",
     )
 
@@ -70,15 +70,15 @@ class Sender:
         """The memory of the data that is blocked by flow control. A partly sent piece counts in full."""
         self.output_data_bytes = 0
         """The size of the data in the output buffer that came from `send`. Only this data is held as memoryviews."""
-        self._copied_bytes = 0  # the size of the other responses in the output buffer
-        self._parts: list[bytes | memoryview] = []
+        self.copied_bytes = 0  # the size of the other responses in the output buffer
+        self.parts: list[bytes | memoryview] = []
         self._awaiting_connection_window: dict[int, Stream] = {}
         # The HPACK instruction that disables the dynamic table. It is sent with the first header block, then cleared.
         self._table_size_update = DISABLE_DYNAMIC_TABLE
 
     def take_output(self, *, limit_size: bool = False) -> bytes:
         """Remove and return the output buffer. With `limit_size`, take only about 1 MiB of a large one."""
-        parts = self._parts
+        parts = self.parts
         if not parts:
             return b""
         if limit_size and self.output_data_bytes > 2 * _WRITE_BYTES:
@@ -87,25 +87,15 @@ class Sender:
                 if isinstance(parts[end], memoryview):
                     size += len(parts[end])
                 end += 1
-            parts, self._parts = parts[:end], parts[end:]
+            parts, self.parts = parts[:end], parts[end:]
             self.output_data_bytes -= size
         else:
-            self._parts, self.output_data_bytes, self._copied_bytes = [], 0, 0
+            self.parts, self.output_data_bytes, self.copied_bytes = [], 0, 0
         return b"".join(parts)
-
-    @property
-    def has_output(self) -> bool:
-        """Whether the output buffer has any bytes."""
-        return bool(self._parts)
-
-    @property
-    def held_bytes(self) -> int:
-        """The memory of all unsent responses."""
-        return self.blocked_bytes + self.output_data_bytes + self._copied_bytes
 
     def write_frame(self, whole_frame: bytes) -> None:
         """Append a frame that is not subject to flow control."""
-        self._parts.append(whole_frame)
+        self.parts.append(whole_frame)
 
     # Responses
 
@@ -120,8 +110,8 @@ class Sender:
         ):
             return False
         self.connection_window -= size
-        self._copied_bytes += size
-        self._parts += (
+        self.copied_bytes += size
+        self.parts += (
             _pack_response_start(
                 _HEADERS_FRAME_START,
                 stream_id,
@@ -169,7 +159,7 @@ class Sender:
             stream.send_window -= size
             self.output_data_bytes += len(message)
             header = size.to_bytes(3, "big") + _DATA_TYPE_AND_FLAGS + stream_id.to_bytes(4, "big")
-            self._parts += (header + prefix, memoryview(message))
+            self.parts += (header + prefix, memoryview(message))
             return True
         return self._enqueue(stream_id, stream, [prefix + message])
 
@@ -271,7 +261,7 @@ class Sender:
             self.connection_window -= size
             stream.send_window -= size
             self.output_data_bytes += size
-            self._parts += (size.to_bytes(3, "big") + _DATA_TYPE_AND_FLAGS + stream_id.to_bytes(4, "big"), first[:size])
+            self.parts += (size.to_bytes(3, "big") + _DATA_TYPE_AND_FLAGS + stream_id.to_bytes(4, "big"), first[:size])
             if not stream.send_queue:
                 drained.append(stream_id)
                 self._end_if_drained(stream_id, stream)

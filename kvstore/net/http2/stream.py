@@ -78,7 +78,7 @@ class MessageReader:
     @property
     def held_bytes(self) -> int:
         """The approximate memory of an incomplete message."""
-        return self.incomplete_bytes + _PIECE_OVERHEAD_BYTES * len(self._pieces) if self._pieces else len(self._prefix)
+        return self.incomplete_bytes + _PIECE_OVERHEAD_BYTES * len(self._pieces)
 
     def feed(self, data: bytes) -> list[bytes]:
         """Consume a DATA payload.
@@ -197,3 +197,6 @@ class Drained(NamedTuple):
 
 
 Event: TypeAlias = CallStarted | MessageReceived | HalfClosed | UnaryCallReceived | Cancelled | Drained
+
+make_event: Final = tuple.__new__
+"""Builds an event from its class and a tuple of its fields, in half the time of the constructor."""

@@ -110,7 +110,7 @@ def test_buffered_input_is_counted(sent):
     connection.receive(sent)
     assert connection.held_bytes > 11_000
     connection.close()
-    assert connection.calls.held_bytes < 2100  # the ids of the closed calls
+    assert connection.calls.buffered_bytes == len(connection.calls.streams) == 0
 
 
 @pytest.mark.slow

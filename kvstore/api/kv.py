@@ -154,6 +154,8 @@ class KvService(Service):
 
     def is_cheap_write(self, request: Message) -> bool:
         """Return whether a request of permitted size is a valid write that needs no dry run and reads little."""
+        if type(request) is PutRequest and not (request.prev_kv or request.ignore_value or request.ignore_lease):
+            return bool(request.key)  # the usual write
         if (keys := keys_read(request)) is None or (type(request) is TxnRequest and txn_is_readonly(request)):
             return False
         try:

@@ -11,18 +11,21 @@ from dataclasses import dataclass
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final
 
+from google.protobuf.message import DecodeError
 from kvproto.status import Code
 
 from kvstore.api import BATCH_BYTES_MAX, BATCH_REQUESTS_MAX, ApiError, Context, Method
 from kvstore.api.method import BatchResponses
 from kvstore.api.metrics import Measurement
 from kvstore.callers import Account
-from kvstore.frontend.admission import REQUEST_COPIES, Dispatcher, must_wait_to_parse
+from kvstore.frontend.admission import REQUEST_COPIES, Dispatcher, is_flat, malformed, must_wait_to_parse
 from kvstore.net.http2 import RequestHeaders
 
 if TYPE_CHECKING:
     from kvstore.frontend.grpc_connection import GrpcConnection
 
+CALL_BYTES: Final = 1024
+"""The memory of a call apart from its message. It covers the further copies of a small request."""
 FLUSH_THRESHOLD_BYTES: Final = 64 << 10
 """A larger response is flushed at once, to bring its account up to date."""
 
@@ -130,20 +133,23 @@ class Batch:
         Returns:
             Whether the calls that stay are for the batch handler. Otherwise there is one, for the ordinary handler.
         """
-        dispatcher, method, context, calls = self._dispatcher, self._method, self._context, self._calls
-        arrived, handler, account = calls[:], method.batch_handler, context.account
+        dispatcher, method, account, calls = self._dispatcher, self._method, self._context.account, self._calls
+        accepts = method.batch_handler.accepts if method.batch_handler else None
+        # Small requests with only scalars are the usual ones. They need no precautions, and no look at the clock.
+        plain_bytes_max = CALL_BYTES // REQUEST_COPIES if is_flat(method.request_class.DESCRIPTOR) else -1
+        decode, metadata, scheduler = method.request_class.FromString, self.headers.metadata, account.scheduler
         later: dict[Account, Batch] = {}
-        is_over, is_batchable, total_bytes = False, True, 0
+        arrived, is_over, is_batchable, total_bytes = calls[:], False, True, 0
         calls.clear()
         for call in arrived:
-            connection = call.connection
+            connection, size = call.connection, len(call.message)
             if call.stream_id not in connection.handlers:
                 connection.finish(call, None)
                 continue
             is_over = (
-                is_over or len(calls) == BATCH_REQUESTS_MAX or total_bytes > max(0, BATCH_BYTES_MAX - len(call.message))
+                is_over or len(calls) == BATCH_REQUESTS_MAX or (total_bytes + size > BATCH_BYTES_MAX and bool(calls))
             )
-            if is_over or (account.scheduler.is_short and self._must_wait(call)):
+            if is_over or (scheduler.is_short and self._must_wait(call)):
                 payer = account if is_over else connection.account
                 if payer not in later:
                     later[payer] = Batch(dispatcher, method, self.headers, connection.context(self.headers, payer))
@@ -151,33 +157,39 @@ class Batch:
                 is_over = payer is account
                 continue
             try:
-                call.request, size, object_bytes = dispatcher.parse(
-                    method, call.message, self.headers.encoding, connection.account
-                )
-                fits = size <= dispatcher.request_bytes_max and (not calls or total_bytes + size <= BATCH_BYTES_MAX)
-                is_accepted = handler is not None and fits and handler.accepts(call.request)
+                if is_plain := size <= plain_bytes_max and type(call.message) is bytes:
+                    call.request = decode(call.message)
+                else:
+                    size = self._parse_and_charge(call)
+                fits = size <= dispatcher.request_bytes_max and (total_bytes + size <= BATCH_BYTES_MAX or not calls)
+                is_accepted = fits and accepts is not None and accepts(call.request)
             except Exception as error:
-                self._fail([call], error)
+                self._fail([call], malformed(error) if isinstance(error, DecodeError) else error)
                 is_over = account.is_slice_over()
                 continue
-            total_bytes += size
-            call.held_bytes += (parsed_bytes := (REQUEST_COPIES - 1) * size + object_bytes)
-            connection.call_bytes += parsed_bytes
-            connection.batched_metadata = self.headers.metadata if is_accepted else None
+            connection.batched_metadata = metadata if is_accepted else None
             if is_accepted or (len(arrived) == 1 and account is connection.account):
                 calls.append(call)
-                context.request_bytes += size
-                is_batchable = is_accepted
+                is_batchable, total_bytes = is_accepted, total_bytes + size
             else:
-                own_context = connection.context(self.headers, connection.account)
-                own_context.request_bytes = size
-                Batch(dispatcher, method, self.headers, own_context).add(call)
-            if object_bytes or not is_accepted:  # a whole batch of the others takes less than a slice
-                is_over = account.is_slice_over()
-        self._awaited_count = len(calls)
-        for connection in dict.fromkeys(map(_connection, arrived)):
-            connection.count_buffers()
+                context = connection.context(self.headers)
+                context.request_bytes = size
+                Batch(dispatcher, method, self.headers, context).add(call)
+            is_over = not (is_plain and is_accepted) and account.is_slice_over()
+        self._awaited_count, self._context.request_bytes = len(calls), total_bytes
         return is_batchable
+
+    def _parse_and_charge(self, call: Call) -> int:
+        """Set the call's request, charge its connection for that, and return its size once it is inflated."""
+        connection = call.connection
+        call.request, size, parsed_bytes = self._dispatcher.parse(
+            self._method, call.message, self.headers.encoding, connection.account
+        )
+        parsed_bytes += (REQUEST_COPIES - 1) * size
+        call.held_bytes += parsed_bytes
+        connection.call_bytes += parsed_bytes
+        connection.count_buffers()
+        return size
 
     def _respond(self, responses: BatchResponses, measurement: Measurement) -> None:
         """Answer as many calls as there are responses."""

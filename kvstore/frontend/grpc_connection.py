@@ -25,7 +25,7 @@ from kvstore.frontend.admission import (
     identify_caller,
     must_wait_to_parse,
 )
-from kvstore.frontend.batches import FLUSH_THRESHOLD_BYTES, Batch, Call
+from kvstore.frontend.batches import CALL_BYTES, FLUSH_THRESHOLD_BYTES, Batch, Call
 from kvstore.net import Http2Socket, StreamWriter
 from kvstore.net.http2 import (
     Calls,
@@ -45,7 +45,6 @@ STALL_CHECK_S: Final = 30.0
 ANONYMOUS_CHECK_S: Final = 10.0
 """The same for a connection that has not logged in, where any open call but a public stream counts as incomplete."""
 _MESSAGE_OVERHEAD_BYTES: Final = 64  # of a queued message
-_CALL_BYTES: Final = 512  # of a call in a batch
 _SILENT_STREAM_START_S: Final = 1.0  # long enough for a first message that is on its way; see `_start_stream`
 _STREAM_BYTES: Final = 6 << 10  # of the generators and buffers of a stream
 
@@ -205,9 +204,9 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         batch = None
         for event in events:
             match event:
-                case UnaryCallReceived():
+                case UnaryCallReceived():  # capturing the fields in the pattern is slower
                     stream_id, headers, message = event
-                    held_bytes = len(message) + _CALL_BYTES
+                    held_bytes = len(message) + CALL_BYTES
                     if batch is None or batch.headers is not headers:  # equal headers are parsed to the same object
                         batch = self._open_batch(headers, message, is_alone=len(events) == 1)
                         held_bytes += TASK_BYTES if self.handlers else 0  # a shared account holds no memory

@@ -39,7 +39,8 @@ class Quota:
         if has_alarm and not any(map(_may_end_alarm, unapplied)):
             _reject_without_logging_values(batch)
             return
-        if config.index_quota_bytes is not None and store.index_size_in_use_bytes() > config.index_quota_bytes:
+        index_quota = inf if config.index_quota_bytes is None else config.index_quota_bytes
+        if store.key_index.memory_bytes > index_quota and store.index_size_in_use_bytes() > index_quota:
             room_bytes = 0
         elif config.quota_bytes is None or now < self._ample_until:
             return

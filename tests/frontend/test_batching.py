@@ -12,7 +12,7 @@ from kvproto.etcd.lock_pb2 import LockRequest
 from kvproto.etcd.rpc_pb2 import AlarmRequest, PutResponse, RangeResponse
 from kvproto.status import Code
 
-from kvstore.api import ApiError, Context
+from kvstore.api import BATCH_REQUESTS_MAX, ApiError, Context
 from kvstore.callers import Scheduler
 from kvstore.sim.workloads.actions import expand_put_batches
 from tests.api.fake_replica import CLUSTER_ID, FakeReplica, etcd_methods
@@ -79,6 +79,36 @@ async def test_batch_shares_one_entry_or_read_index():
         ranges = [RangeResponse.FromString(client.messages(call)[0]) for call in gets]
         assert [response.count for response in ranges] == [1, 1, 1, 1, 1, 0]
         assert ranges[4].kvs[0].mod_revision == 6
+
+
+async def test_calls_beyond_the_limit_of_a_batch_follow_in_order():
+    async with serve() as server, http2_client(server) as client:
+        await client.statuses(client.call(get(b"a").SerializeToString(), headers=RANGE_HEADERS))
+        idle_bytes = server.frontend.scheduler.held_bytes
+        keys = [b"%d" % number for number in range(2 * BATCH_REQUESTS_MAX + 2)]
+        calls = [client.call(put(key).SerializeToString()) for key in keys]
+        assert set(await client.statuses(*calls)) == {Code.OK}
+        assert puts_proposed(server) == keys
+        assert max(len(proposal.put_batch.keys) for proposal in server.replica.proposed) == BATCH_REQUESTS_MAX
+        assert server.frontend.scheduler.held_bytes == idle_bytes
+
+
+async def test_cancelled_calls_are_charged_until_the_last_one_ends_their_batch():
+    async with serve() as server, http2_client(server) as client:
+        scheduler, invalid = server.frontend.scheduler, put(b"").SerializeToString()
+        await client.statuses(client.call(invalid))
+        idle_bytes = scheduler.held_bytes
+        server.replica.lose_quorum()
+        large, small = (client.call(put(b"k", bytes(size)).SerializeToString()) for size in (15_000, 1))
+        client.send()
+        await until(lambda: server.frontend.in_flight == 2)
+        client.cancel(large)
+        await client.statuses(client.call(invalid))
+        assert scheduler.held_bytes > idle_bytes + 3 * 15_000
+        client.cancel(small)
+        client.send()
+        await until(lambda: server.frontend.in_flight == 0)
+        assert scheduler.held_bytes == idle_bytes
 
 
 async def test_leased_puts_share_an_entry():

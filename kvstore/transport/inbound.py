@@ -165,7 +165,7 @@ class InboundConnection(Http2Socket[ReplyStream]):
             self._heard_from()
         if self._connection.has_output:  # usually false, which saves the event loop pass that a flush takes
             self.flush_soon()
-        else:
+        elif not self.account.is_exempt:
             self.count_buffers()
 
     def connection_lost(self, error: Exception | None) -> None:

@@ -306,7 +306,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "gives an overwritten key a new create revision",
-        Edit(Keyspace._append, "create_revision or revision", "revision"),
+        Edit(Keyspace.put, "create_revision or revision", "revision"),
     ),
     Mutant(
         "fails every comparison with a missing key",

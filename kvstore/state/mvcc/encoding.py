@@ -38,7 +38,8 @@ def encode_record(  # noqa: PLR0917 - hot path; keyword arguments are slower
 ) -> bytes:
     """Encode a key-value pair, or a tombstone if `version` is 0."""
     if not version:
-        return encode_tombstones([key], revision)[0]
+        encoded = b"".join((b"\x0a", _VARINTS[len(key)], key, b"\x18", varint(revision)))
+        return b"\x12" + _VARINTS[len(encoded)] + encoded
     encoded_revision = varint(revision)
     # Each field is preceded by its tag byte, `field number << 3 | wire type`. 0x12 is the tag of the whole record.
     fields = (

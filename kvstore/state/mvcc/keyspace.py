@@ -276,64 +276,17 @@ class Keyspace:
 
     # Writing
 
-    def put(self, key: bytes, value: bytes, lease: int) -> None:
-        """Append a put."""
-        self.put_count += 1
-        self._append(key, value, lease, self.revision + 1)
-
-    def put_distinct_keys(self, keys: list[bytes], values: list[bytes], leases: list[int]) -> None:
-        """Append puts of distinct keys. This is faster than calling `put` for each."""
-        self.put_count += len(keys)
-        revision = self.revision + 1
-        old = [_unpack(header) if header else _NO_HEADER for header in map(self.index.get, keys)]
-        created = [create_revision or revision for _, _, create_revision, _, _, _, _, _, _ in old]
-        versions = [version + 1 for _, _, _, version, _, _, _, _, _ in old]
-        records = list(map(encode_record, keys, values, created, repeat(revision), versions, leases))
-        headers = self._extend(keys, values, records, old, (created, versions, leases))
-        if old.count(_NO_HEADER) == len(keys) and not any(leases):
-            self.index.add_new_keys_without_lease(keys, headers)
-        else:
-            for key, header in zip(keys, headers, strict=True):
-                self.index.set(key, header)
-
-    def put_each(self, keys: Sequence[bytes], values: Sequence[bytes], leases: Sequence[int]) -> range:
-        """Append puts, each in its own write transaction, and return their revisions."""
-        assert self._first_unfinished_row == self.rows.next_row_id, "a write transaction is in progress"
-        self.put_count += len(keys)
-        revisions = range(self.revision + 1, self.revision + 1 + len(keys))
-        for key, value, lease, revision in zip(keys, values, leases, revisions, strict=True):
-            self._append(key, value, lease, revision)
-        self._first_unfinished_row, self.revision = self.rows.next_row_id, revisions[-1]
-        return revisions
-
-    def delete(self, keys: list[bytes]) -> Resumable[None]:
-        """Append tombstones for a page of live keys."""
-        revision = self.revision + 1
-        if len(keys) < BULK_ROWS_MIN:
-            for key in keys:
-                self._append(key, b"", 0, revision, created_and_version=(0, 0))
-        else:
-            zeros, records = [0] * len(keys), encode_tombstones(keys, revision)
-            old = map(_unpack, self.index.headers(keys))
-            self.index.delete(keys, self._extend(keys, [b""] * len(keys), records, old, (zeros, zeros, zeros)))
-        yield 1 + len(keys) // 2 + sum(map(len, keys)) // BYTES_PER_WORK_UNIT
-
-    def import_pair(self, pair: KeyValue) -> None:
-        """Append a row with the pair's own revisions and version, bypassing the Paxos log."""
-        assert pair.mod_revision >= self.revision, f"revision {pair.mod_revision} follows {self.revision}"
-        self._append(pair.key, pair.value, pair.lease, pair.mod_revision, (pair.create_revision, pair.version))
-        self._first_unfinished_row, self.revision = self.rows.next_row_id, pair.mod_revision
-
-    def end_write_txn(self) -> None:
-        """End the write transaction. The revision advances only if it wrote something."""
-        if self.rows.next_row_id > self._first_unfinished_row:
-            self.revision += 1
-            self._first_unfinished_row = self.rows.next_row_id
-
-    def _append(
-        self, key: bytes, value: bytes, lease: int, revision: int, created_and_version: tuple[int, int] | None = None
+    def put(
+        self,
+        key: bytes,
+        value: bytes,
+        lease: int,
+        revision: int = 0,
+        created_and_version: tuple[int, int] | None = None,
     ) -> None:
-        """Write a row. Its create revision and version default to those of a put."""
+        """Append a row. By default it is a put in the write transaction in progress."""
+        revision = revision or self.revision + 1
+        self.put_count += created_and_version is None
         old = self.index.get(key)
         if old is None:
             previous = create_revision = old_version = old_lease = skip_link = skip_count = 0
@@ -360,6 +313,54 @@ class Keyspace:
             self.index.update_live_key_with_same_lease(key, packed)
         else:
             self.index.set(key, packed)
+
+    def put_distinct_keys(self, keys: list[bytes], values: list[bytes], leases: list[int]) -> None:
+        """Append puts of distinct keys. This is faster than calling `put` for each."""
+        self.put_count += len(keys)
+        revision = self.revision + 1
+        old = [_unpack(header) if header else _NO_HEADER for header in map(self.index.get, keys)]
+        created = [create_revision or revision for _, _, create_revision, _, _, _, _, _, _ in old]
+        versions = [version + 1 for _, _, _, version, _, _, _, _, _ in old]
+        records = list(map(encode_record, keys, values, created, repeat(revision), versions, leases))
+        headers = self._extend(keys, values, records, old, (created, versions, leases))
+        if old.count(_NO_HEADER) == len(keys) and not any(leases):
+            self.index.add_new_keys_without_lease(keys, headers)
+        else:
+            for key, header in zip(keys, headers, strict=True):
+                self.index.set(key, header)
+
+    def put_each(self, keys: Sequence[bytes], values: Sequence[bytes], leases: Sequence[int]) -> range:
+        """Append puts, each in its own write transaction, and return their revisions."""
+        assert self._first_unfinished_row == self.rows.next_row_id, "a write transaction is in progress"
+        revisions = range(self.revision + 1, self.revision + 1 + len(keys))
+        for key, value, lease, revision in zip(keys, values, leases, revisions, strict=True):
+            self.put(key, value, lease, revision)
+        self._first_unfinished_row, self.revision = self.rows.next_row_id, revisions[-1]
+        return revisions
+
+    def delete(self, keys: list[bytes]) -> Resumable[None]:
+        """Append tombstones for a page of live keys."""
+        revision = self.revision + 1
+        if len(keys) < BULK_ROWS_MIN:
+            for key in keys:
+                self.put(key, b"", 0, revision, created_and_version=(0, 0))
+        else:
+            zeros, records = [0] * len(keys), encode_tombstones(keys, revision)
+            old = map(_unpack, self.index.headers(keys))
+            self.index.delete(keys, self._extend(keys, [b""] * len(keys), records, old, (zeros, zeros, zeros)))
+        yield 1 + len(keys) // 2 + sum(map(len, keys)) // BYTES_PER_WORK_UNIT
+
+    def import_pair(self, pair: KeyValue) -> None:
+        """Append a row with the pair's own revisions and version, bypassing the Paxos log."""
+        assert pair.mod_revision >= self.revision, f"revision {pair.mod_revision} follows {self.revision}"
+        self.put(pair.key, pair.value, pair.lease, pair.mod_revision, (pair.create_revision, pair.version))
+        self._first_unfinished_row, self.revision = self.rows.next_row_id, pair.mod_revision
+
+    def end_write_txn(self) -> None:
+        """End the write transaction. The revision advances only if it wrote something."""
+        if self.rows.next_row_id > self._first_unfinished_row:
+            self.revision += 1
+            self._first_unfinished_row = self.rows.next_row_id
 
     def _extend(
         self,

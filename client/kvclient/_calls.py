@@ -243,9 +243,9 @@ def grant_operation(ttl_s: int, lease_id: int) -> rpc.RequestOp:
 
 
 def pop_grants(branch: MutableSequence[rpc.RequestOp]) -> dict[int, int]:
-    """Remove the grants, which come first in a branch, and return their TTLs by lease id."""
+    """Remove the grants and a lock's count, which come first in a branch, and return the TTLs by lease id."""
     grants = {op.request_lease_grant.ID: op.request_lease_grant.TTL for op in branch if op.request_lease_grant.ID}
-    del branch[: len(grants)]
+    del branch[: len(grants) + sum(op.HasField("request_count") for op in branch)]
     return grants
 
 

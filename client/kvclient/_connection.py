@@ -3,8 +3,8 @@
 The *session stream* is kvstore's RPC for batched, exactly-once calls. A `Pipeline` sends calls on that stream and
 receives their responses.
 
-Key-value calls use the session stream if the server supports it; otherwise the client permanently falls back to
-standard etcd unary RPCs. All other calls, and requests too large for a batch, are always unary.
+Key-value calls and locks use the session stream if the server supports it; otherwise the client permanently falls back
+to standard etcd unary RPCs. All other calls, and requests too large for a batch, are always unary.
 """
 
 import asyncio

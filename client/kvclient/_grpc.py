@@ -3,7 +3,7 @@
 The wire format is described in https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md. Failures are returned
 as values, and say whether the server can have seen the request.
 
-Two kinds of frames bypass h2: DATA, on which it would spend a quarter of a call's time, and a received GOAWAY, after
+Two kinds of frames bypass h2: DATA, which it would copy several times and encode slowly, and a received GOAWAY, after
 which it would reject the responses that are still due. This module therefore does the flow control for data itself.
 """
 

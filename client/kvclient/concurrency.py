@@ -13,7 +13,6 @@ import math
 import os
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import partial
 from types import EllipsisType
 from typing import Any, Self, TypeVar
@@ -21,7 +20,7 @@ from typing import Any, Self, TypeVar
 from kvproto.etcd import rpc_pb2 as rpc
 
 from kvclient._blocking import Blocking, blocking, documented_by, wrapping
-from kvclient._calls import TXN_METHOD, Call, grant_operation, parse_key_value, strip_namespace
+from kvclient._calls import TXN_METHOD, Call, grant_operation, range_, strip_namespace, transaction
 from kvclient._connection import ConnectionManager
 from kvclient._context import remaining_s
 from kvclient.arguments import Duration, to_lease_ttl_s, to_wait_s
@@ -40,7 +39,8 @@ from kvclient.errors import (
 )
 from kvclient.keys import KeyRange, Text, prefix_range, single_key, to_bytes, to_printable
 from kvclient.lease import AsyncLeaseHolder, KeepAlive, LeaseHolder, clock
-from kvclient.results import Event, KeyValue
+from kvclient.results import Event, KeyValue, RangeResult
+from kvclient.transaction import Compare, Put, TransactionBuilder
 from kvclient.watch import AsyncWatch, WatchCursor
 
 __all__ = [
@@ -55,15 +55,6 @@ __all__ = [
 ]
 
 T = TypeVar("T")
-
-
-@dataclass(frozen=True, slots=True)
-class _QueuePosition:
-    """A contender's place in the queue at `revision`. `create_revision` is 0 if its key was deleted."""
-
-    create_revision: int
-    ahead: tuple[KeyValue, ...]  # the nearest first
-    revision: int
 
 
 def reserved_range(name: Text, namespace: bytes) -> KeyRange:
@@ -87,38 +78,21 @@ def _contenders(connections: ConnectionManager, queue: KeyRange, kvs: Sequence[K
 
 
 def _enqueue_call(queue: KeyRange, put: rpc.PutRequest, ttl_s: int) -> Call[tuple[int, bool]]:
-    """Build an idempotent call that creates a key and its lease. It returns the revision, and if the key is alone."""
+    """Build an idempotent call that creates a key and its lease. It returns the revision, and True if it was first."""
 
     def parse(response: rpc.TxnResponse) -> tuple[int, bool]:
         if response.succeeded:
-            return response.header.revision, not response.responses[-2].response_range.count
+            first = response.responses[0]  # only the session stream carries the count
+            return response.header.revision, first.HasField("response_count") and not first.response_count.count
         return response.responses[0].response_range.kvs[0].create_revision, False
 
-    count = rpc.RequestOp(request_range=rpc.RangeRequest(key=queue.key, range_end=queue.range_end, count_only=True))
+    count = rpc.RequestOp(request_count=rpc.RangeRequest(key=queue.key, range_end=queue.range_end))
     request = rpc.TxnRequest(
         compare=[rpc.Compare(key=put.key, target="CREATE", result="EQUAL", create_revision=0)],
-        success=[grant_operation(ttl_s, put.lease), count, rpc.RequestOp(request_put=put)],
+        success=[count, grant_operation(ttl_s, put.lease), rpc.RequestOp(request_put=put)],
         failure=[rpc.RequestOp(request_range=rpc.RangeRequest(key=put.key))],
     )
     return Call(TXN_METHOD, request, rpc.TxnResponse, parse, is_read=False, grants_leases=True)
-
-
-def _position_call(queue: KeyRange, key: bytes, create_revision: int, *, limit: int) -> Call[_QueuePosition]:
-    """Build a call that atomically reads a contender's key and the `limit` keys just ahead of it, or with 0 all."""
-
-    def parse(response: rpc.TxnResponse) -> _QueuePosition:
-        own, ahead = (result.response_range.kvs for result in response.responses)
-        return _QueuePosition(
-            create_revision=create_revision if own and own[0].create_revision == create_revision else 0,
-            ahead=tuple(map(parse_key_value, ahead)),
-            revision=response.header.revision,
-        )
-
-    ahead = _by_create_revision(queue, "DESCEND", limit=limit)
-    ahead.max_create_revision = create_revision - 1
-    ranges = (rpc.RangeRequest(key=key), ahead)
-    request = rpc.TxnRequest(success=[rpc.RequestOp(request_range=read) for read in ranges])
-    return Call(TXN_METHOD, request, rpc.TxnResponse, parse, is_read=True)
 
 
 async def _find_holder(
@@ -126,28 +100,19 @@ async def _find_holder(
 ) -> tuple[KeyValue | None, int]:
     """Return the holder's key, if any, and the store's revision."""
     for limit in (1, 0):  # all keys are needed only if the first belongs to a longer name
-        request = _by_create_revision(queue, "ASCEND", limit=limit)
-        call = Call("/etcdserverpb.KV/Range", request, rpc.RangeResponse, lambda response: response, is_read=True)
+        call = _by_create_revision(queue, "ASCEND", limit=limit)
         response = await connections.run_unary(call, None, cluster_id=cluster_id)
-        contenders = _contenders(connections, queue, [*map(parse_key_value, response.kvs)])
+        contenders = _contenders(connections, queue, response.kvs)
         if contenders or not response.more:
             break
-    return next(iter(contenders), None), response.header.revision
+    return next(iter(contenders), None), response.revision
 
 
-def _proclaim_call(key: bytes, value: bytes, lease_id: int, create_revision: int) -> Call[bool]:
-    """Build a call that updates `key` if it still has the given create revision."""
-    request = rpc.TxnRequest(
-        compare=[rpc.Compare(key=key, target="CREATE", result="EQUAL", create_revision=create_revision)],
-        success=[rpc.RequestOp(request_put=rpc.PutRequest(key=key, value=value, lease=lease_id))],
-    )
-    return Call(TXN_METHOD, request, rpc.TxnResponse, lambda response: response.succeeded, is_read=False)
-
-
-def _by_create_revision(queue: KeyRange, order: str, *, limit: int) -> rpc.RangeRequest:
-    return rpc.RangeRequest(
-        key=queue.key, range_end=queue.range_end, sort_target=rpc.RangeRequest.CREATE, sort_order=order, limit=limit
-    )
+def _by_create_revision(queue: KeyRange, order: str, *, limit: int, up_to: int = 0) -> Call[RangeResult]:
+    """Build a call that reads `limit` of the keys that were created `up_to` a revision. For both, 0 means all."""
+    call = range_(queue, limit=limit)
+    call.request.MergeFrom(rpc.RangeRequest(sort_target="CREATE", sort_order=order, max_create_revision=up_to))
+    return call
 
 
 async def wait_for_event(watch: AsyncWatch, is_awaited: Callable[[Event], bool], deadline: float) -> None:
@@ -317,21 +282,21 @@ class AsyncLock(AsyncLeaseHolder):
 
     async def _wait_until_first(self, create_revision: int, wait_until: float, deadline: float) -> None:
         """Wait for other contenders until `wait_until`. The server's first answer may take until `deadline`."""
-        blocker, limit = None, self._lookahead
+        blocker, limit = None, self._lookahead and self._lookahead + 1  # this contender's own key comes first
         while blocker is None or clock() < wait_until:
-            call = _position_call(self._queue, self._stored_key, create_revision, limit=limit)
+            call = _by_create_revision(self._queue, "DESCEND", limit=limit, up_to=create_revision)
             left_s = remaining_s(max(deadline, wait_until) if blocker is None else wait_until, clock())
             try:
-                position = await self._connections.run_unary(call, min(self._timeout_s, left_s))
+                position = await self._connections.run(call, min(self._timeout_s, left_s))
             except (Unavailable, DeadlineExceeded):
                 if blocker is None and clock() >= wait_until:
                     raise
                 await asyncio.sleep(0)  # a call can fail without suspending, and this loop would then starve all others
                 continue  # the queue position is safe while the lease is alive
-            if not position.create_revision:
+            if not position.kvs or position.kvs[0].key != self._stored_key:
                 raise self._error(LeaseLost, Code.NOT_FOUND, f"{to_printable(self._stored_key)} was deleted")
-            ahead = _contenders(self._connections, self._queue, position.ahead)
-            if len(ahead) < len(position.ahead) == limit:
+            ahead = _contenders(self._connections, self._queue, position.kvs[1:])
+            if 1 + len(ahead) < len(position.kvs) == limit:
                 limit = 0  # the keys of longer names may hide contenders
                 continue
             if not (blockers := [contender.key for contender in self._blockers(ahead[: self._lookahead or None])]):
@@ -453,12 +418,12 @@ class AsyncLeadership(AsyncLock):
         Raises:
             LeaseLost: If this client is no longer the leader.
         """
-        call = _proclaim_call(self._stored_key, to_bytes(value), self.lease_id, self.fencing_token)
+        is_leader = Compare.create(self._stored_key) == self.fencing_token
+        call = transaction(TransactionBuilder().when(is_leader).then(Put(self._stored_key, value, self.lease_id)))
         keep_alive = self._require_keep_alive()
         with suppress(ClusterChanged):  # another cluster now answers, so the leadership is lost
-            if await self._connections.run_unary(
-                call, self._timeout_s, is_idempotent=True, cluster_id=keep_alive.cluster_id
-            ):
+            result = await self._connections.run_unary(call, None, is_idempotent=True, cluster_id=keep_alive.cluster_id)
+            if result.succeeded:
                 return
         raise keep_alive.lease_lost_error()
 

@@ -32,6 +32,7 @@ class Extension(NamedTuple):
 
 
 EXTENSIONS: Final = {
+    "request_count": Extension("response_count", Draft.count, lambda _: ([], [])),
     "request_lease_grant": Extension("response_lease_grant", Draft.grant, lambda _: ([b""], [])),
     "request_increment": Extension("response_increment", plan_increment, lambda request: ([request.key], [])),
     "request_queue": Extension("response_queue", lambda draft, step: QueueStep(draft, step).plan(), rows_added_by_step),

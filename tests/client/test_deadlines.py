@@ -65,12 +65,12 @@ async def test_each_request_gets_only_the_remaining_time(client, monkeypatch):
 # With less time left than the first backoff, a call fails without suspending. Repeating it must let the loop run.
 @pytest.mark.slow
 @pytest.mark.parametrize("wait_s", [1, BACKOFF_INITIAL_S * 0.9])
-@pytest.mark.parametrize(("pipelined", "until_seen"), [(False, 3), (True, 2)])
+@pytest.mark.parametrize(("pipelined", "until_seen"), [(False, 3), (True, 1)])
 async def test_acquire_gives_up_at_any_step(client, monkeypatch, wait_s, pipelined, until_seen):
     async with client:
         await client.lock("job", ttl=FOREVER_S).acquire()
         # The waiter makes five requests: it obtains a lease, joins the lock's queue, reads its place in the queue,
-        # watches the key ahead of its own, and revokes the lease. A session stream carries all of the writes.
+        # watches the key ahead of its own, and revokes the lease. A session stream carries all but the watch.
         for requests in range(until_seen + 2):
             async with AsyncClient(client.endpoints, timeout=5, pipelined=pipelined) as waiter, asyncio.timeout(7):
                 lock = waiter.lock("job", ttl=FOREVER_S)

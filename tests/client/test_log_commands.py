@@ -109,3 +109,12 @@ async def test_lock_that_expires_before_its_response_arrives_is_not_held(virtual
     monkeypatch.setattr(ConnectionManager, "run", respond_once_the_rival_holds_it)
     async with virtual_cluster.client(timeout=60) as client:
         assert not await client.lock("job", ttl=2).acquire(blocking=False)
+
+
+async def test_lock_does_not_pay_for_the_deleted_keys_of_earlier_holders(virtual_cluster, monkeypatch):
+    async with virtual_cluster.client() as client:
+        for start in range(0, 1000, 100):
+            await client.txn().then(*(Put(f"job/{start + number}", "") for number in range(100))).commit()
+        await client.delete("job/", prefix=True)
+        monkeypatch.setattr("kvstore.state.cost_budget._POINTS_MAX", 500)  # passing a deleted key costs one
+        assert [await client.lock("job").acquire(blocking=False) for _ in range(2)] == [True, False]

@@ -22,7 +22,8 @@ from kvstore.state.database.verification import Verification
 from kvstore.state.resumable import finish
 
 _ENTRY_FIELDS = {field.message_type: field.name for field in Entry.DESCRIPTOR.fields}
-_OPERATION_FIELDS = {field.message_type: field.name for field in RequestOp.DESCRIPTOR.fields}
+# Reversed, so that a `RangeRequest` becomes etcd's operation and not `request_count`.
+_OPERATION_FIELDS = {field.message_type: field.name for field in reversed(RequestOp.DESCRIPTOR.fields)}
 
 
 def new_store(limits: StateLimits = StateLimits()) -> Store:  # noqa: B008 - the default is immutable

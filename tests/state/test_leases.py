@@ -7,9 +7,17 @@ written as (round, acceptor id). `to_model_format` converts a rejection to (stat
 
 import pytest
 from kvproto.command_pb2 import CommandBatch, OpenRetrySession, UpdateLeases
-from kvproto.etcd.rpc_pb2 import NOSPACE, AlarmRequest, LeaseGrantResponse, LeaseRevokeResponse, ResponseHeader
+from kvproto.etcd.rpc_pb2 import (
+    NOSPACE,
+    AlarmRequest,
+    LeaseGrantResponse,
+    LeaseRevokeResponse,
+    Permission,
+    ResponseHeader,
+)
 
 from kvstore.state import Lease, LeasesExpired, Rejection
+from kvstore.state.permissions import Permissions
 from tests.state.helpers import (
     apply_batches,
     batch,
@@ -210,3 +218,13 @@ def test_rejected_transaction_grants_no_lease(store):
         assert (store.revision, store.leases.all()) == (1, [Lease(1, 60)])
     run(store, AlarmRequest(action=AlarmRequest.ACTIVATE, alarm=NOSPACE))
     assert "space exceeded" in run(store, txn(success=[grant(7)])).message
+
+
+def test_count_sees_the_live_keys_before_its_transaction_and_needs_read_permission(store):
+    run(store, txn(success=[put(key) for key in (b"a", b"b", b"c", b"e")]))
+    run(store, delete(b"b"))
+    request = txn(success=[put(b"d")])
+    request.success.add(request_count=get(b"a", b"e"))
+    assert run(store, request).responses[1].response_count.count == 2
+    assert not Permissions([(b"a", b"e", Permission.WRITE)]).allows(request)
+    assert Permissions([(b"a", b"e", Permission.READWRITE)]).allows(request)

@@ -94,8 +94,6 @@ class PendingCall:
         parse: Callable[[Any], Any],
         *,
         size_bytes: int,
-        deadline: float,
-        future: Any = None,
     ) -> None:
         self.kind = kind
         self.is_read = kind is Kind.GET or kind is Kind.READ
@@ -104,31 +102,28 @@ class PendingCall:
         self.unary_call = unary_call
         self.parse = parse
         self.size_bytes = size_bytes + OVERHEAD_BYTES
-        self.deadline = deadline
-        self.future = future
+        self.deadline = math.inf
+        self.future: Any = None
         self.sequence = 0
         self.state = State.QUEUED
         self.in_doubt = False
         self.failure: Failure | None = None
 
     @classmethod
-    def put(cls, key: bytes, value: bytes, *, deadline: float = math.inf, future: Any = None) -> "PendingCall":
+    def put(cls, key: bytes, value: bytes) -> "PendingCall":
         """Create a put without a lease."""
-        return cls(
-            Kind.PUT, key, value, None, parse_put, size_bytes=len(key) + len(value), deadline=deadline, future=future
-        )
+        return cls(Kind.PUT, key, value, None, parse_put, size_bytes=len(key) + len(value))
 
     @classmethod
-    def get(cls, key: bytes, *, deadline: float = math.inf, future: Any = None) -> "PendingCall":
+    def get(cls, key: bytes) -> "PendingCall":
         """Create a linearizable read of one key at the latest revision."""
-        return cls(Kind.GET, key, b"", None, parse_get, size_bytes=len(key), deadline=deadline, future=future)
+        return cls(Kind.GET, key, b"", None, parse_get, size_bytes=len(key))
 
     @classmethod
-    def from_call(cls, call: Call[Any], *, deadline: float = math.inf, future: Any = None) -> "PendingCall":
+    def from_call(cls, call: Call[Any]) -> "PendingCall":
         """Wrap a call whose type of request the stream carries."""
         kind = Kind.READ if call.is_read else Kind.WRITE
-        size_bytes = call.request.ByteSize()
-        return cls(kind, b"", b"", call, call.parse, size_bytes=size_bytes, deadline=deadline, future=future)
+        return cls(kind, b"", b"", call, call.parse, size_bytes=call.request.ByteSize())
 
     def to_unary(self) -> Call[Any]:
         """Return the equivalent unary call."""
@@ -154,17 +149,6 @@ def parse_response(call: PendingCall, response: WriteResponse | ReadResponse, fi
 
 class BatchBuilder:
     """Builds a `ClientBatch` from calls added in order. `message` is complete after `finish`."""
-
-    __slots__ = (
-        "_get_keys",
-        "_get_sequences",
-        "_put_end",
-        "_put_keys",
-        "_put_start",
-        "_put_values",
-        "_session",
-        "message",
-    )
 
     def __init__(self, session: int) -> None:
         self.message = ClientBatch()

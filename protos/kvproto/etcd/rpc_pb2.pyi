@@ -156,12 +156,13 @@ class DeleteRangeResponse(_message.Message):
     def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., deleted: _Optional[int] = ..., prev_kvs: _Optional[_Iterable[_Union[KeyValue, _Mapping]]] = ...) -> None: ...
 
 class RequestOp(_message.Message):
-    __slots__ = ("request_range", "request_put", "request_delete_range", "request_txn", "request_lease_grant", "request_increment", "request_queue")
+    __slots__ = ("request_range", "request_put", "request_delete_range", "request_txn", "request_lease_grant", "request_count", "request_increment", "request_queue")
     REQUEST_RANGE_FIELD_NUMBER: _ClassVar[int]
     REQUEST_PUT_FIELD_NUMBER: _ClassVar[int]
     REQUEST_DELETE_RANGE_FIELD_NUMBER: _ClassVar[int]
     REQUEST_TXN_FIELD_NUMBER: _ClassVar[int]
     REQUEST_LEASE_GRANT_FIELD_NUMBER: _ClassVar[int]
+    REQUEST_COUNT_FIELD_NUMBER: _ClassVar[int]
     REQUEST_INCREMENT_FIELD_NUMBER: _ClassVar[int]
     REQUEST_QUEUE_FIELD_NUMBER: _ClassVar[int]
     request_range: RangeRequest
@@ -169,17 +170,19 @@ class RequestOp(_message.Message):
     request_delete_range: DeleteRangeRequest
     request_txn: TxnRequest
     request_lease_grant: LeaseGrantRequest
+    request_count: RangeRequest
     request_increment: IncrementOp
     request_queue: QueueOp
-    def __init__(self, request_range: _Optional[_Union[RangeRequest, _Mapping]] = ..., request_put: _Optional[_Union[PutRequest, _Mapping]] = ..., request_delete_range: _Optional[_Union[DeleteRangeRequest, _Mapping]] = ..., request_txn: _Optional[_Union[TxnRequest, _Mapping]] = ..., request_lease_grant: _Optional[_Union[LeaseGrantRequest, _Mapping]] = ..., request_increment: _Optional[_Union[IncrementOp, _Mapping]] = ..., request_queue: _Optional[_Union[QueueOp, _Mapping]] = ...) -> None: ...
+    def __init__(self, request_range: _Optional[_Union[RangeRequest, _Mapping]] = ..., request_put: _Optional[_Union[PutRequest, _Mapping]] = ..., request_delete_range: _Optional[_Union[DeleteRangeRequest, _Mapping]] = ..., request_txn: _Optional[_Union[TxnRequest, _Mapping]] = ..., request_lease_grant: _Optional[_Union[LeaseGrantRequest, _Mapping]] = ..., request_count: _Optional[_Union[RangeRequest, _Mapping]] = ..., request_increment: _Optional[_Union[IncrementOp, _Mapping]] = ..., request_queue: _Optional[_Union[QueueOp, _Mapping]] = ...) -> None: ...
 
 class ResponseOp(_message.Message):
-    __slots__ = ("response_range", "response_put", "response_delete_range", "response_txn", "response_lease_grant", "response_increment", "response_queue")
+    __slots__ = ("response_range", "response_put", "response_delete_range", "response_txn", "response_lease_grant", "response_count", "response_increment", "response_queue")
     RESPONSE_RANGE_FIELD_NUMBER: _ClassVar[int]
     RESPONSE_PUT_FIELD_NUMBER: _ClassVar[int]
     RESPONSE_DELETE_RANGE_FIELD_NUMBER: _ClassVar[int]
     RESPONSE_TXN_FIELD_NUMBER: _ClassVar[int]
     RESPONSE_LEASE_GRANT_FIELD_NUMBER: _ClassVar[int]
+    RESPONSE_COUNT_FIELD_NUMBER: _ClassVar[int]
     RESPONSE_INCREMENT_FIELD_NUMBER: _ClassVar[int]
     RESPONSE_QUEUE_FIELD_NUMBER: _ClassVar[int]
     response_range: RangeResponse
@@ -187,9 +190,10 @@ class ResponseOp(_message.Message):
     response_delete_range: DeleteRangeResponse
     response_txn: TxnResponse
     response_lease_grant: LeaseGrantResponse
+    response_count: RangeResponse
     response_increment: IncrementResult
     response_queue: QueueResult
-    def __init__(self, response_range: _Optional[_Union[RangeResponse, _Mapping]] = ..., response_put: _Optional[_Union[PutResponse, _Mapping]] = ..., response_delete_range: _Optional[_Union[DeleteRangeResponse, _Mapping]] = ..., response_txn: _Optional[_Union[TxnResponse, _Mapping]] = ..., response_lease_grant: _Optional[_Union[LeaseGrantResponse, _Mapping]] = ..., response_increment: _Optional[_Union[IncrementResult, _Mapping]] = ..., response_queue: _Optional[_Union[QueueResult, _Mapping]] = ...) -> None: ...
+    def __init__(self, response_range: _Optional[_Union[RangeResponse, _Mapping]] = ..., response_put: _Optional[_Union[PutResponse, _Mapping]] = ..., response_delete_range: _Optional[_Union[DeleteRangeResponse, _Mapping]] = ..., response_txn: _Optional[_Union[TxnResponse, _Mapping]] = ..., response_lease_grant: _Optional[_Union[LeaseGrantResponse, _Mapping]] = ..., response_count: _Optional[_Union[RangeResponse, _Mapping]] = ..., response_increment: _Optional[_Union[IncrementResult, _Mapping]] = ..., response_queue: _Optional[_Union[QueueResult, _Mapping]] = ...) -> None: ...
 
 class IncrementOp(_message.Message):
     __slots__ = ("key", "delta")

@@ -36,21 +36,26 @@ class RecordingFuture:
         return self.outcomes[0]
 
 
+def _submittable(call: PendingCall, deadline: float) -> PendingCall:
+    call.deadline, call.future = deadline, RecordingFuture()
+    return call
+
+
 def put(key: str = "k", value: str = "v", *, deadline: float = 100.0) -> PendingCall:
-    return PendingCall.put(key.encode(), value.encode(), deadline=deadline, future=RecordingFuture())
+    return _submittable(PendingCall.put(key.encode(), value.encode()), deadline)
 
 
 def get(key: str = "k", *, deadline: float = 100.0) -> PendingCall:
-    return PendingCall.get(key.encode(), deadline=deadline, future=RecordingFuture())
+    return _submittable(PendingCall.get(key.encode()), deadline)
 
 
 def delete(key: str = "k", *, deadline: float = 100.0) -> PendingCall:
-    return PendingCall.from_call(_calls.delete(single_key(key)), deadline=deadline, future=RecordingFuture())
+    return _submittable(PendingCall.from_call(_calls.delete(single_key(key))), deadline)
 
 
 def txn(key: str = "k", *, deadline: float = 100.0) -> PendingCall:
     parts = TransactionBuilder().when(Compare.exists(key)).then(Put(key, "new"))
-    return PendingCall.from_call(_calls.transaction(parts), deadline=deadline, future=RecordingFuture())
+    return _submittable(PendingCall.from_call(_calls.transaction(parts)), deadline)
 
 
 class EngineDriver:

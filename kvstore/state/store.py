@@ -262,7 +262,7 @@ class Store:
                 self._leases.clock.advance(slot, batch.origin)
                 self._stamps.begin_batch(batch.origin)
                 self._alarms.begin_batch(batch)
-                for entry in batch.entries[:]:
+                for entry in batch.entries:  # a restore passes a generator, which stops at its target revision
                     if self._budget.work >= STEP_WORK_MIN:
                         yield self._budget.take_work()
                     results.append((yield from self._executor.apply(slot, entry)))

@@ -71,7 +71,8 @@ class ClientRequests:
     def __init__(self, replica: Replica) -> None:
         self.replica = replica
         self.failed_writes = 0
-        self._has_work = asyncio.Event()  # wakes the node loop
+        self.has_work = False  # whether input has arrived since the node loop last cleared this
+        self._wakeup: asyncio.Future[None] | None = None  # what the node loop waits for, while it does
         self._writes: _PendingRequests[Result] = _PendingRequests()
         self._reads: _PendingRequests[None] = _PendingRequests()
         self._renewals: _PendingRequests[Mapping[int, int]] = _PendingRequests()
@@ -107,7 +108,7 @@ class ClientRequests:
             for write in map(pipeline.add, entries):
                 writes.append(write)
                 futures[write] = create_future()
-            self._wake_for_requests(len(entries))
+            self._wake_loop(len(entries))
             return [await futures[write] for write in writes]
         except (Overloaded, asyncio.CancelledError) as error:
             self.failed_writes += len(entries)
@@ -124,7 +125,7 @@ class ClientRequests:
     async def open_session(self, token_hash: bytes) -> int:
         """Replicate a new session and return its id. `token_hash` is the hash of the secret needed to resume it."""
         request_id = self.replica.writes.open_session(token_hash)
-        self._wake_for_requests(1)
+        self._wake_loop(1)
         return await self._session_opens.wait(request_id)
 
     def attach_session(self, session: int, callback: SessionResultsCallback) -> None:
@@ -153,7 +154,7 @@ class ClientRequests:
                 self._may_have_write_capacity.clear()
                 await self._may_have_write_capacity.wait()
             else:
-                self._wake_for_requests(len(entries))
+                self._wake_loop(len(entries))
                 return
 
     async def wait_for_read_index(self) -> None:
@@ -185,12 +186,14 @@ class ClientRequests:
             request_id = start()
         except Overloaded:
             raise TooManyRequests from None
-        self._wake_for_requests(1)
+        self._wake_loop(1)
         return request_id
 
-    def _wake_for_requests(self, requests: int) -> None:
+    def _wake_loop(self, requests: int = 0) -> None:
         self._request_count += requests
-        self._has_work.set()
+        self.has_work = True
+        if self._wakeup is not None and not self._wakeup.done():
+            self._wakeup.set_result(None)
 
     def _deliver_to_clients(self, responses: Sequence[ClientResponse]) -> None:
         for response in responses:

@@ -11,16 +11,21 @@ undecided slots, so they need a *joint quorum*: a majority of every active confi
 The paper's α is `reconfig_delay_slots`, which is fixed at cluster bootstrap.
 """
 
+from bisect import bisect_right
 from collections.abc import Collection, Mapping
+from itertools import repeat
 from math import inf
+from operator import attrgetter
 
 from kvstore.paxos.durability import EffectiveConfiguration
 from kvstore.paxos.types import AcceptorId, Configuration, Slot
 
+_from_slot = attrgetter("from_slot")
+
 
 def is_quorum(configuration: Configuration, nodes: Collection[AcceptorId]) -> bool:
     """Return whether `nodes` include a majority of the configuration's voters."""
-    return len([voter for voter in configuration.voters if voter in nodes]) >= configuration.quorum_size
+    return len(set(configuration.voters).intersection(nodes)) >= configuration.quorum_size
 
 
 class ConfigurationSchedule:
@@ -41,7 +46,7 @@ class ConfigurationSchedule:
 
     def effective_from(self, slot: Slot) -> Slot:
         """Return the first slot of the configuration in effect at `slot`."""
-        return max([entry.from_slot for entry in self._entries if entry.from_slot <= slot])
+        return self._entries[bisect_right(self._entries, slot, key=_from_slot) - 1].from_slot
 
     def active(self, decided_end: Slot) -> tuple[Configuration, ...]:
         """Return the configurations that apply to slots ≥ `decided_end`, in slot order."""
@@ -77,7 +82,7 @@ class ConfigurationSchedule:
 
     def is_joint_quorum(self, decided_end: Slot, nodes: Collection[AcceptorId]) -> bool:
         """Return whether `nodes` include a majority of every active configuration."""
-        return all(is_quorum(configuration, nodes) for configuration in self.active(decided_end))
+        return all(map(is_quorum, self.active(decided_end), repeat(nodes)))
 
     def highest_reached_by_quorum(self, decided_end: Slot, values: Mapping[AcceptorId, float]) -> float:
         """Return the highest value that a joint quorum has reached.
@@ -86,7 +91,7 @@ class ConfigurationSchedule:
         """
         floors = []
         for configuration in self.active(decided_end):
-            descending = sorted([values.get(voter, -inf) for voter in configuration.voters], reverse=True)
+            descending = sorted(map(values.get, configuration.voters, repeat(-inf)), reverse=True)
             floors.append(descending[configuration.quorum_size - 1])
         return min(floors)
 

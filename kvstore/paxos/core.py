@@ -111,14 +111,14 @@ class Paxos:
             proposer=self._proposer,
             timeouts=self._timeouts,
         )
-        self._leadership_reported: tuple[AcceptorId | None, Role, Ballot] = (None, Role.FOLLOWER, ZERO_BALLOT)
+        self._leadership_reported: tuple[AcceptorId | None, Ballot, Role] = (None, ZERO_BALLOT, Role.FOLLOWER)
         self._learner.decide_learned()
 
     # Inputs
 
     def receive(self, sender: AcceptorId, message: Message, now: float) -> None:
         """Handle a peer's message. Messages may be lost, duplicated or reordered."""
-        self._advance_clock(now)
+        self._now = max(self._now, now)
         self._dispatch(sender, message)
         self._make_progress()
 
@@ -128,7 +128,7 @@ class Paxos:
         Call this about once per heartbeat interval while it holds. Set `may_be_decided` if the connection carries
         `Decided` messages, which are then not requested again.
         """
-        self._advance_clock(now)
+        self._now = max(self._now, now)
         self._on_sign_of_life(peer)
         self._outbox.send(peer, Receiving())  # the peer gets no answers meanwhile, because its requests are held up
         if may_be_decided:
@@ -148,7 +148,7 @@ class Paxos:
             NotLeader: If this node is not the leader or is transferring leadership.
             TooManySlotsInFlight: If `proposal_capacity` is 0.
         """
-        self._advance_clock(now)
+        self._now = max(self._now, now)
         value = Payload(value) if isinstance(value, bytes) else value
         proposal_id = self._proposer.propose(value, self._now, awaited_by)
         self._make_progress()
@@ -157,7 +157,7 @@ class Paxos:
     def pad_with_noops(self, now: float) -> None:
         """Propose no-ops up to the slot where a decided configuration takes effect ("Paxos Made Simple", §3)."""
         if self._proposer.needs_noop_padding:
-            self._advance_clock(now)
+            self._now = max(self._now, now)
             self._proposer.pad_with_noops(self._now)
             self._make_progress()
 
@@ -172,7 +172,7 @@ class Paxos:
         Raises:
             NotLeader: If this node is not the leader.
         """
-        self._advance_clock(now)
+        self._now = max(self._now, now)
         return self._proposer.confirm_leadership(asker, self._now)
 
     def transfer_leadership(self, target: AcceptorId, now: float, *, at_once: bool = False) -> None:
@@ -181,19 +181,19 @@ class Paxos:
         Raises:
             NotLeader: If this node is not the leader.
         """
-        self._advance_clock(now)
+        self._now = max(self._now, now)
         self._proposer.transfer_leadership(target, self._now, at_once=at_once)
         self._make_progress()
 
     def on_link_lost(self, acceptor_id: AcceptorId, now: float) -> None:
         """Report a broken connection. If `acceptor_id` is the leader, a pre-vote starts before the election timeout."""
-        self._advance_clock(now)
+        self._now = max(self._now, now)
         if self._proposer.role is Role.FOLLOWER and self._election.leader == acceptor_id:
             self._follower.on_leader_disconnected(self._now)
 
     def tick(self, now: float) -> None:
         """Fire expired timers. Call this no later than `next_deadline`."""
-        self._advance_clock(now)
+        self._now = max(self._now, now)
         if self._now < self.next_deadline():
             return
         if self._proposer.role is not Role.LEADER and self._now >= self._election.deadline:
@@ -204,15 +204,16 @@ class Paxos:
 
     def on_persisted(self, write_id: WriteId, now: float) -> None:
         """Report that all writes up to and including `write_id` are durable."""
-        self._advance_clock(now)
-        self._outbox.on_persisted(write_id)
+        self._now = max(self._now, now)
+        for to, message in self._barrier.on_persisted(write_id):
+            self._outbox.send(to, message)
         self._make_progress()
 
     def on_snapshot_installed(
         self, *, decided_end: Slot, configurations: tuple[EffectiveConfiguration, ...], now: float
     ) -> None:
         """Skip ahead to a peer's snapshot, which covers the slots below `decided_end` and contains `configurations`."""
-        self._advance_clock(now)
+        self._now = max(self._now, now)
         if decided_end <= self._learner.decided_end:
             return
         self._proposer.step_down(self._now)
@@ -229,20 +230,27 @@ class Paxos:
 
     def take_effects(self) -> Effects:
         """Return and clear the work accumulated since the last call."""
-        self._proposer.send_heartbeat_if_due(self.context, self._now)
+        if (leader_state := self._proposer.leader_state) is not None:
+            self._proposer.flush(leader_state, self.context, self._now)
         effects, self._outbox.effects = self._outbox.effects, Effects()
-        effects.log_write = self._barrier.take_write()
-        if self.leadership_changed:
-            leader, role, ballot = self._election.leader, self._proposer.role, self._election.ballot
-            self._leadership_reported = (leader, role, ballot)
-            effects.leadership_change = LeadershipChanged(leader, ballot, role)
+        if self._barrier.records:
+            effects.log_write = self._barrier.take_write()
+        leadership = self._election.leader, self._election.ballot, self._proposer.role
+        if leadership != self._leadership_reported:
+            self._leadership_reported = leadership
+            effects.leadership_change = LeadershipChanged(*leadership)
         return effects
 
     def next_deadline(self) -> float:
         """Return the time of the next timer. Any input may change it."""
-        soonest = self._proposer.next_deadline
-        if self._proposer.role is not Role.LEADER:
-            soonest = min(soonest, self._election.deadline)
+        if (leader_state := self._proposer.leader_state) is None:
+            soonest = self._election.deadline
+        else:
+            soonest = min(leader_state.heartbeat_at, leader_state.announce_at)
+            if leader_state.transfer is not None:
+                soonest = min(soonest, leader_state.transfer.deadline)
+        if (phase_one := self._proposer.phase_one) is not None:
+            soonest = min(soonest, phase_one.resend_at)
         if self._catch_up.retry_at is not None:
             soonest = min(soonest, self._catch_up.retry_at)
         return soonest
@@ -270,7 +278,7 @@ class Paxos:
     @property
     def leadership_changed(self) -> bool:
         """Whether the next effects will report a leadership change."""
-        return self._leadership_reported != (self._election.leader, self._proposer.role, self._election.ballot)
+        return self._leadership_reported != (self._election.leader, self._election.ballot, self._proposer.role)
 
     @property
     def proposal_capacity(self) -> int:
@@ -347,13 +355,11 @@ class Paxos:
 
     # Input handling
 
-    def _advance_clock(self, now: float) -> None:
-        self._now = max(self._now, now)
-
     def _dispatch(self, sender: AcceptorId, message: Message) -> None:
         match message:
             case Accept():  # phase 2a
-                if self._acceptor.on_accept(sender, message, decided_end=self._learner.decided_end):
+                is_current = self._acceptor.on_accept(sender, message, decided_end=self._learner.decided_end)
+                if is_current and sender != self._acceptor_id:
                     self._follower.follow(sender, message, self._now)
             case Accepted() if sender == message.ballot.acceptor_id != self._acceptor_id:  # the leader's own vote
                 self._learner.count_shared_votes(sender, message)
@@ -397,25 +403,32 @@ class Paxos:
         This needs a loop: deciding a slot lets a new leader propose another of the values that it recovered in
         phase 1, and this node is among the receivers of that Accept.
         """
+        to_self, proposer, learner = self._outbox.to_self, self._proposer, self._learner
         while True:
-            while self._outbox.to_self:
-                self._dispatch(self._acceptor_id, self._outbox.to_self.popleft())
-            self._proposer.decide_chosen(self._now)
-            self._proposer.propose_recovered_values(self._now)
-            if not self._outbox.to_self:
+            while to_self:
+                self._dispatch(self._acceptor_id, to_self.popleft())
+            if (leader_state := proposer.leader_state) is not None:
+                proposer.decide_chosen(leader_state, self._now)
+                if leader_state.next_slot < leader_state.phase_one.recovered_end:
+                    proposer.propose_recovered_values(leader_state, self._now)
+            if not to_self:
                 break
-        self._learner.learn_from_shared_votes()
-        self._learner.decide_learned()
-        self._proposer.release_confirmed_reads()
-        self._proposer.send_transfer_if_ready()
+        if learner.chosen_once_durable:
+            learner.learn_from_shared_votes()
+        learner.decide_learned()
+        if (leader_state := proposer.leader_state) is not None and leader_state.transfer is not None:
+            proposer.send_transfer_if_ready(leader_state, leader_state.transfer)
+        if learner.decided_end < self._catch_up.peers_decided_end or self._catch_up.retry_at is not None:
+            self._request_missing_slots()
+
+    def _request_missing_slots(self) -> None:
         # Fetch from the first slot not yet learned. Undecided slots below that one are only waiting for a log write.
         learned_end = self._learner.learned_end
-        if not self._catch_up.is_idle(learned_end):
-            source = self._catch_up.start_request(learned_end=learned_end, peers=self._catch_up_peers, now=self._now)
-            if source is not None:
-                ballot = None if self._election.leader is None else self._election.ballot
-                missing = self._learner.count_missing(self._catch_up.peers_decided_end, ballot=ballot)
-                self._outbox.send(source, CatchUp(learned_end, missing, self._catch_up.window.bytes))
+        source = self._catch_up.start_request(learned_end=learned_end, peers=self._catch_up_peers, now=self._now)
+        if source is not None:
+            ballot = None if self._election.leader is None else self._election.ballot
+            missing = self._learner.count_missing(self._catch_up.peers_decided_end, ballot=ballot)
+            self._outbox.send(source, CatchUp(learned_end, missing, self._catch_up.window.bytes))
 
     def _on_sign_of_life(self, peer: AcceptorId) -> None:
         """Keep waiting for `peer`, because a large message to or from it is on its way."""
@@ -444,7 +457,8 @@ class Paxos:
     # Learning
 
     def _on_slot_decided(self, slot: Slot, value: Value) -> None:
-        self._proposer.on_decided(slot, value, self._now)
+        if self._proposer.phase_one is not None:
+            self._proposer.on_decided(slot, value, self._now)
 
     def _on_catch_up(self, sender: AcceptorId, message: CatchUp) -> None:
         response = self._learner.serve_catch_up(sender, message)

@@ -10,18 +10,18 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Self
 
-from kvstore.paxos.messages import Accepted, Envelope, Message
-from kvstore.paxos.types import ZERO_BALLOT, Ballot, Configuration, Slot, Value, WriteId
+from kvstore.paxos.messages import Accepted, Message
+from kvstore.paxos.types import ZERO_BALLOT, AcceptorId, Ballot, Configuration, Slot, Value, WriteId, immutable
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class PromiseRecord:
     """This acceptor promised `ballot`."""
 
     ballot: Ballot
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class AcceptRecord:
     """This acceptor voted for `value` in `slot`, which implies a promise of `ballot`."""
 
@@ -30,7 +30,7 @@ class AcceptRecord:
     value: Value
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class LearnRecord:
     """`value` is known to be chosen in `slot`. This is not a vote, and `ballot` implies no promise."""
 
@@ -42,7 +42,7 @@ class LearnRecord:
 Record = PromiseRecord | AcceptRecord | LearnRecord
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class LogWrite:
     """An ordered batch of records to append atomically, with one fsync."""
 
@@ -50,7 +50,7 @@ class LogWrite:
     records: tuple[Record, ...]
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class AcceptedValue:
     """The latest record of a slot. `learned` is set if the value is known to be chosen."""
 
@@ -115,69 +115,61 @@ class DurabilityBarrier:
 
     def __init__(self, *, durable_promise: Ballot) -> None:
         self.durable_promise = durable_promise  # highest promise known to be on disk
-        self._records: list[Record] = []
-        self._next_write_id = WriteId(1)
+        self.records: list[Record] = []  # of the next write
+        self.latest_write_id = WriteId(0)  # of the write that contains the most recent record
         self._durable_write_id = WriteId(0)
-        self._waiting: deque[tuple[WriteId, Envelope[Message]]] = deque()
+        self._waiting: deque[tuple[WriteId, AcceptorId, Message]] = deque()
         self._promises: deque[tuple[WriteId, Ballot]] = deque()
 
     def record(self, record: Record) -> None:
         """Add `record` to the next write."""
-        self._records.append(record)
+        if not self.records:
+            self.latest_write_id = WriteId(self.latest_write_id + 1)
+        self.records.append(record)
         if isinstance(record, PromiseRecord):
-            self._promises.append((self._next_write_id, record.ballot))
-
-    @property
-    def latest_write_id(self) -> WriteId:
-        """Id of the write that contains the most recent record."""
-        return self._next_write_id if self._records else WriteId(self._next_write_id - 1)
+            self._promises.append((self.latest_write_id, record.ballot))
 
     def is_durable(self, write_id: WriteId) -> bool:
         """Return whether the caller has reported this write as durable."""
         return write_id <= self._durable_write_id
 
-    def send_when_durable(self, envelope: Envelope[Message]) -> Envelope[Message] | None:
-        """Return `envelope` if all records are already durable; otherwise hold it and return None."""
+    def hold(self, to: AcceptorId, message: Message) -> bool:
+        """Hold `message` until all records so far are durable. Return False, holding nothing, if they already are."""
         write_id = self.latest_write_id
-        if self.is_durable(write_id):
-            return envelope
-        if not self._coalesce_accepted(write_id, envelope):
-            self._waiting.append((write_id, envelope))
-        return None
+        if write_id <= self._durable_write_id:
+            return False
+        if not (self._waiting and self._coalesce_accepted(write_id, to, message)):
+            self._waiting.append((write_id, to, message))
+        return True
 
-    def take_write(self) -> LogWrite | None:
-        """Return the records added since the last call, if any, as one write."""
-        if not self._records:
-            return None
-        write = LogWrite(self._next_write_id, tuple(self._records))
-        self._next_write_id = WriteId(self._next_write_id + 1)
-        self._records.clear()
+    def take_write(self) -> LogWrite:
+        """Remove `records`, of which there must be some, and return them as one write."""
+        write = LogWrite(self.latest_write_id, tuple(self.records))
+        self.records.clear()
         return write
 
-    def on_persisted(self, write_id: WriteId) -> list[Envelope[Message]]:
-        """Mark all writes up to `write_id` as durable and return the messages that waited for them."""
-        assert write_id < self._next_write_id, f"write {write_id} was reported persisted but never handed out"
+    def on_persisted(self, write_id: WriteId) -> list[tuple[AcceptorId, Message]]:
+        """Mark all writes up to `write_id` as durable, and return the messages that waited, with their receivers."""
+        taken_id = self.latest_write_id - bool(self.records)
+        assert write_id <= taken_id, f"write {write_id} was reported persisted but never handed out"
         self._durable_write_id = max(self._durable_write_id, write_id)
         while self._promises and self._promises[0][0] <= self._durable_write_id:
             self.durable_promise = max(self.durable_promise, self._promises.popleft()[1])
-        envelopes = []
+        released = []
         while self._waiting and self._waiting[0][0] <= self._durable_write_id:
-            envelopes.append(self._waiting.popleft()[1])
-        return envelopes
+            released.append(self._waiting.popleft()[1:])
+        return released
 
-    def _coalesce_accepted(self, write_id: WriteId, envelope: Envelope[Message]) -> bool:
-        """Try to merge an Accepted into the last waiting one. Their slot ranges must be adjacent."""
-        if not self._waiting or not isinstance(envelope.message, Accepted):
-            return False
-        last_write_id, last = self._waiting[-1]
-        previous, new = last.message, envelope.message
+    def _coalesce_accepted(self, write_id: WriteId, to: AcceptorId, new: Message) -> bool:
+        """Try to merge an Accepted into the last waiting message. Their slot ranges must be adjacent."""
+        last_write_id, last_to, previous = self._waiting[-1]
         if (
             last_write_id != write_id
-            or last.to != envelope.to
-            or not isinstance(previous, Accepted)
+            or last_to != to
+            or not (isinstance(previous, Accepted) and isinstance(new, Accepted))
             or previous.ballot != new.ballot
             or previous.end != new.start
         ):
             return False
-        self._waiting[-1] = (write_id, Envelope(last.to, Accepted(previous.ballot, previous.start, new.end)))
+        self._waiting[-1] = (write_id, to, Accepted(previous.ballot, previous.start, new.end))
         return True

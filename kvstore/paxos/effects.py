@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from kvstore.paxos.durability import DurabilityBarrier, LogWrite
 from kvstore.paxos.messages import Envelope, Message
-from kvstore.paxos.types import AcceptorId, Ballot, ProposalId, ReadId, Slot, Value, WriteId
+from kvstore.paxos.types import AcceptorId, Ballot, ProposalId, ReadId, Slot, Value, immutable
 
 
 class Role(enum.Enum):
@@ -19,7 +19,7 @@ class Role(enum.Enum):
     LEADER = "leader"
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class DecidedValue:
     """A slot that is ready to apply. `proposal_id` is set if this node proposed the value."""
 
@@ -28,7 +28,7 @@ class DecidedValue:
     proposal_id: ProposalId | None
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class ReadReady:
     """The read is linearizable once the state machine has applied every slot below `index`."""
 
@@ -36,7 +36,7 @@ class ReadReady:
     index: Slot
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class LogRead:
     """Instructs the driver to send `requester` the decided slots [start, end) from the log on disk.
 
@@ -49,7 +49,7 @@ class LogRead:
     bytes_max: int
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class LeadershipChanged:
     """The presumed leader, its ballot or this node's role has changed."""
 
@@ -92,24 +92,15 @@ class Outbox:
 
     def send(self, to: AcceptorId, message: Message) -> None:
         """Send `message` without waiting for the disk."""
-        self._post(Envelope(to, message))
+        if to == self._acceptor_id:
+            self.to_self.append(message)
+        else:
+            self.effects.messages.append(Envelope(to, message))
 
     def send_when_durable(self, to: AcceptorId, message: Message) -> None:
         """Send `message` once all records so far are durable."""
-        envelope = self._barrier.send_when_durable(Envelope(to, message))
-        if envelope is not None:
-            self._post(envelope)
-
-    def on_persisted(self, write_id: WriteId) -> None:
-        """Release the messages that waited for writes up to `write_id`."""
-        for envelope in self._barrier.on_persisted(write_id):
-            self._post(envelope)
-
-    def _post(self, envelope: Envelope[Message]) -> None:
-        if envelope.to == self._acceptor_id:
-            self.to_self.append(envelope.message)
-        else:
-            self.effects.messages.append(envelope)
+        if not self._barrier.hold(to, message):
+            self.send(to, message)
 
 
 @dataclass(frozen=True, slots=True)

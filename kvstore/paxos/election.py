@@ -124,7 +124,8 @@ class Election:
         # Returning to a lower ballot is safe: the caller has checked that it is not below the promised ballot, and
         # following a leader does not change what this node has promised.
         if ballot >= self.ballot or not self.has_live_leader(now):
-            self.set_leader(ballot.acceptor_id, ballot)
+            if self.leader is None or ballot != self.ballot:
+                self.set_leader(ballot.acceptor_id, ballot)
             self.detector.heard_from(ballot.acceptor_id, now)
             self.rejected_pre_votes.clear()
             self._has_postponed_pre_vote = False

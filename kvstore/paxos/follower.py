@@ -58,12 +58,12 @@ class Follower:
 
     def follow(self, sender: AcceptorId, message: Accept | Heartbeat, now: float) -> None:
         """Follow a leader whose ballot is not below the promise, and learn which slots it has decided."""
-        if sender != self._acceptor_id:
-            self._proposer.step_down_if_preempted(message.ballot, now)
-            self._election.follow(message.ballot, now)
-        self._catch_up.record_peer_progress(sender, message.decided_end)
+        self._proposer.step_down_if_preempted(message.ballot, now)
+        self._election.follow(message.ballot, now)
         self._announced = message.ballot, message.decided_end
-        self._learner.decide_below(message.decided_end, ballot=message.ballot)
+        if message.decided_end > self._learner.decided_end:
+            self._catch_up.record_peer_progress(sender, message.decided_end)
+            self._learner.decide_below(message.decided_end, ballot=message.ballot)
 
     def decide_announced(self) -> None:
         """Decide the slots that the leader has announced and that waited only for a gap before them to be filled."""

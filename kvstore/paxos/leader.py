@@ -88,7 +88,7 @@ class LeaderState:
         self._configurations = configurations
         self.phase_one = phase_one
         self.ballot = phase_one.ballot
-        self._next_slot = decided_end
+        self.next_slot = max(decided_end, phase_one.reported_decided_end)  # the next to propose in
         self.elected_at = now
         self.progress_at = now  # when a slot was last decided, or the first of those in flight was proposed
         self.in_flight: dict[Slot, Proposal] = {}
@@ -100,14 +100,9 @@ class LeaderState:
         self._rtt_sampled_at = now  # send time of the last heartbeat used to measure the round trip to a quorum
         self.heartbeat_at = now  # the first heartbeat is due immediately
         self.announced_end = decided_end  # last decided_end sent to the followers
-        self._announce_at = inf
+        self.announce_at = inf
 
     # Phase 2
-
-    @property
-    def next_slot(self) -> Slot:
-        """The next slot to propose in. A late promise can raise it by reporting more slots as decided."""
-        return max(self._next_slot, self.phase_one.reported_decided_end)
 
     def has_promise_quorum(self, slot: Slot) -> bool:
         """Return whether a quorum of the voters of `slot` has promised this ballot."""
@@ -136,7 +131,7 @@ class LeaderState:
             self.progress_at = now
         self.in_flight[slot] = Proposal(value, awaited_by)
         self.phase_one.adopted.pop(slot, None)
-        self._next_slot = Slot(slot + 1)
+        self.next_slot = Slot(slot + 1)
         return slot
 
     def decision_implies_higher_ballot(self, slot: Slot, value: Value) -> bool:
@@ -160,18 +155,13 @@ class LeaderState:
         """Stop tracking a decided slot."""
         self.in_flight.pop(slot, None)
         self.phase_one.adopted.pop(slot, None)
-        self._next_slot = max(self._next_slot, Slot(slot + 1))
+        self.next_slot = max(self.next_slot, Slot(slot + 1))
         self.progress_at = now
 
     def record_votes(self, sender: AcceptorId, *, start: Slot, end: Slot) -> None:
         """Count the votes of `sender` for the slots [start, end), and mark those with a quorum as chosen."""
-        if end - start > len(self.in_flight):
-            slots: Iterator[Slot] = (slot for slot in self.in_flight if start <= slot < end)
-        else:
-            slots = (Slot(slot) for slot in range(start, end))
-        for slot in slots:
-            proposal = self.in_flight.get(slot)
-            if proposal is None:
+        for slot, proposal in self.in_flight.items():
+            if not start <= slot < end:
                 continue
             proposal.accepted_by[sender] = None
             if not proposal.chosen:
@@ -245,22 +235,12 @@ class LeaderState:
 
     def schedule_announcement(self, deadline: float) -> None:
         """Schedule a heartbeat for `deadline`, unless an Accept carries `decided_end` to the followers first."""
-        self._announce_at = min(self._announce_at, deadline)
+        self.announce_at = min(self.announce_at, deadline)
 
     def mark_announced(self, decided_end: Slot) -> None:
         """Record that `decided_end` was sent to all followers."""
         self.announced_end = decided_end
-        self._announce_at = inf
-
-    def is_heartbeat_due(self, now: float) -> bool:
-        """Return whether the interval has passed, an announcement is due or a read needs confirming."""
-        return now >= min(self.heartbeat_at, self._announce_at) or self._has_read_awaiting_heartbeat
-
-    @property
-    def next_deadline(self) -> float:
-        """Time of the next heartbeat, retransmission or transfer timeout."""
-        deadline = min(self.heartbeat_at, self._announce_at, self.phase_one.resend_at)
-        return deadline if self.transfer is None else min(deadline, self.transfer.deadline)
+        self.announce_at = inf
 
     # Heartbeat replies
 
@@ -300,17 +280,14 @@ class LeaderState:
         index = max(decided_end, self.shared_end)
         self.reads.append(_WaitingRead(read_id, self.heartbeat_number + 1, index, voucher))
 
-    @property
-    def _has_read_awaiting_heartbeat(self) -> bool:
-        return bool(self.reads) and self.reads[-1].heartbeat_number > self.heartbeat_number
-
     def take_confirmed_reads(self, decided_end: Slot) -> list[ReadReady]:
         """Remove and return the reads confirmed by a quorum (Raft thesis, §6.4)."""
         assert self.reads, "no read is waiting"
         # Recovered slots may contain a configuration with new voters. Those voters may have chosen values in later
         # slots, which no promise has reported yet. Reads therefore wait until the recovered slots are decided and a
         # quorum of the new voters has promised.
-        if decided_end < self.phase_one.recovered_end or self.configurations_lacking_promises(decided_end):
+        has_promises = self._configurations.is_joint_quorum(decided_end, self.phase_one.promised_by)
+        if decided_end < self.phase_one.recovered_end or not has_promises:
             return []
         # The voters of a retired configuration are not asked to confirm the read, yet they may have chosen values
         # under another leader before the read arrived. The read index must therefore cover all their slots.

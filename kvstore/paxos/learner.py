@@ -58,7 +58,7 @@ class Learner:
         self._snapshot_end = Slot(0)  # first slot after the last installed snapshot
         self._proposals: dict[Slot, list[tuple[ProposalId, Value]]] = {}
         # Values that are chosen as soon as the write with this node's vote is durable.
-        self._chosen_once_durable: dict[Slot, tuple[WriteId, DecidedEntry]] = {}
+        self.chosen_once_durable: dict[Slot, tuple[WriteId, DecidedEntry]] = {}
 
     # Deciding
 
@@ -67,7 +67,9 @@ class Learner:
         slot = self.decided_end
         stored = self._acceptor.accepted.get(slot)
         assert stored is not None, f"slot {slot} is decided without a record of it"
-        assert stored.value == value, f"slot {slot}: decided {value} but recorded {stored.value}"
+        assert stored.value is value or stored.value == value, (
+            f"slot {slot}: decided {value} but recorded {stored.value}"
+        )
         self._on_decided(slot, value)
         winning_id: ProposalId | None = None
         for proposal_id, proposed in self._proposals.pop(slot, ()):
@@ -105,13 +107,13 @@ class Learner:
             stored = self._acceptor.accepted.get(slot)
             if stored is not None and stored.ballot == votes.ballot and is_quorum(self.configurations.at(slot), pair):
                 entry = DecidedEntry(slot, stored.ballot, stored.value)
-                self._chosen_once_durable.setdefault(slot, (self._barrier.latest_write_id, entry))
+                self.chosen_once_durable.setdefault(slot, (self._barrier.latest_write_id, entry))
 
     def learn_from_shared_votes(self) -> None:
         """Learn the values that `count_shared_votes` noted, where this node's own vote is durable by now."""
-        for slot, (write_id, entry) in list(self._chosen_once_durable.items()):
+        for slot, (write_id, entry) in list(self.chosen_once_durable.items()):
             if self._barrier.is_durable(write_id):
-                del self._chosen_once_durable[slot]
+                del self.chosen_once_durable[slot]
                 if slot >= self.decided_end:
                     self._acceptor.learn(entry)
 

@@ -4,20 +4,19 @@ A `decided_end` field is always the sender's. Prepare, Promise and Accepted are 
 sender's log is on disk; all other messages are sent immediately.
 """
 
-from dataclasses import dataclass
 from typing import Generic, TypeVar
 
-from kvstore.paxos.types import AcceptorId, Ballot, Slot, Value
+from kvstore.paxos.types import AcceptorId, Ballot, Slot, Value, immutable
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class PreVote:
     """Checks, before a campaign, whether the receiver has a live leader (Raft thesis, §9.6)."""
 
     pre_vote_id: int
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class PreVoteReply:
     """Grants the pre-vote unless `has_live_leader`. `promised` lets the candidate choose a ballot that can win."""
 
@@ -27,7 +26,7 @@ class PreVoteReply:
     decided_end: Slot
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Prepare:
     """Phase 1a for all slots ≥ `page_start`. Also requests the page of accepted values that starts there."""
 
@@ -35,7 +34,7 @@ class Prepare:
     page_start: Slot
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class AcceptedEntry:
     """An acceptor's latest vote in one slot."""
 
@@ -44,7 +43,7 @@ class AcceptedEntry:
     value: Value
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Promise:
     """Phase 1b. An acceptor with many votes reports them in several pages, each requested by its own Prepare.
 
@@ -61,7 +60,7 @@ class Promise:
     first_slot: Slot
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Accept:
     """Phase 2a: the leader proposes `value` in `slot`."""
 
@@ -71,7 +70,7 @@ class Accept:
     decided_end: Slot
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Accepted:
     """Phase 2b: the sender durably accepted every slot in [start, end) in exactly this ballot.
 
@@ -83,14 +82,14 @@ class Accepted:
     end: Slot
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Nack:
     """Rejects a Prepare, Accept or Heartbeat whose ballot is below `promised`."""
 
     promised: Ballot
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Heartbeat:
     """Shows that the leader is alive and requests confirmation of its leadership.
 
@@ -106,7 +105,7 @@ class Heartbeat:
     context: bytes = b""  # the sender's `Paxos.context`
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class HeartbeatReply:
     """Confirms that the sender has promised no ballot above the leader's."""
 
@@ -117,12 +116,12 @@ class HeartbeatReply:
     context: bytes = b""  # the sender's `Paxos.context`
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Receiving:
     """Says that a large message from the receiver is still arriving. It shows life, but confirms no leadership."""
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class CatchUp:
     """Requests the decided slots from `page_start` on, up to these limits. One slot is sent even if it is larger."""
 
@@ -131,7 +130,7 @@ class CatchUp:
     bytes_max: int = 0
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class DecidedEntry:
     """A decided value and a ballot in which it was accepted. Learning it does not raise the receiver's promise."""
 
@@ -140,7 +139,7 @@ class DecidedEntry:
     value: Value
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Decided:
     """Reply to CatchUp: one page of consecutive decided slots."""
 
@@ -148,7 +147,7 @@ class Decided:
     decided_end: Slot
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class SnapshotOffer:
     """Reply to CatchUp: the slots below `first_slot` are available only as a snapshot."""
 
@@ -156,7 +155,7 @@ class SnapshotOffer:
     decided_end: Slot
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Transfer:
     """The leader has stopped proposing, and the receiver should campaign now (TimeoutNow in the Raft thesis, §3.10)."""
 
@@ -184,7 +183,7 @@ Message = (
 Content_co = TypeVar("Content_co", covariant=True)
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Envelope(Generic[Content_co]):
     """A message and its destination. It is generic so that a driver can also use it for messages of its own."""
 

@@ -67,27 +67,20 @@ class Proposer:
         self._election = election
         self._detector = election.detector
         self.role = Role.FOLLOWER
-        self._phase_one: PhaseOne | None = None  # of a candidate or a leader
-        self._leader_state: LeaderState | None = None
+        self.phase_one: PhaseOne | None = None  # of a candidate or a leader
+        self.leader_state: LeaderState | None = None
         self._next_proposal_id = 1
         self._next_read_id = 1
 
-    @property
-    def next_deadline(self) -> float:
-        """Time of the next retransmission, heartbeat or transfer timeout."""
-        if self._leader_state is not None:
-            return self._leader_state.next_deadline
-        return self._phase_one.resend_at if self._phase_one is not None else inf
-
     def check_invariants(self, *, promised: Ballot) -> None:
         """Assert that the role, the ballot and the slots in flight agree with each other and with the local promise."""
-        assert (self._phase_one is None) == (self.role is Role.FOLLOWER)
-        assert (self._leader_state is not None) == (self.role is Role.LEADER)
-        phase_one = self._phase_one
+        assert (self.phase_one is None) == (self.role is Role.FOLLOWER)
+        assert (self.leader_state is not None) == (self.role is Role.LEADER)
+        phase_one = self.phase_one
         assert phase_one is None or phase_one.ballot == self._election.ballot, "preempted but did not step down"
-        if self._leader_state is not None:
-            assert self._leader_state.ballot == promised, "the leader promised another ballot but did not step down"
-            for slot in self._leader_state.in_flight:
+        if self.leader_state is not None:
+            assert self.leader_state.ballot == promised, "the leader promised another ballot but did not step down"
+            for slot in self.leader_state.in_flight:
                 assert self._learner.decided_end <= slot < self._learner.decided_end + self._config.reconfig_delay_slots
 
     # Phase 1
@@ -102,7 +95,7 @@ class Proposer:
         ballot = Ballot(highest.round + 1, self._acceptor_id)
         decided_end = self._learner.decided_end
         self.role = Role.CANDIDATE
-        self._phase_one = PhaseOne(ballot, decided_end)
+        self.phase_one = PhaseOne(ballot, decided_end)
         self._election.set_leader(None, ballot)
         self._election.restart_timer(Delay.CAMPAIGN, now)
         self._detector.suspect(*self._detector.alive(now))  # only signs of life in the new ballot count
@@ -112,11 +105,11 @@ class Proposer:
 
     def send_prepares(self, now: float) -> None:
         """Send Prepare to the voters whose promises are still needed, once the local promise is durable."""
-        phase_one = self._phase_one
+        phase_one = self.phase_one
         assert phase_one is not None
         lacking_promises = self._configurations.active(self._learner.decided_end)
-        if self._leader_state is not None:
-            lacking_promises = self._leader_state.configurations_lacking_promises(self._learner.decided_end)
+        if self.leader_state is not None:
+            lacking_promises = self.leader_state.configurations_lacking_promises(self._learner.decided_end)
         phase_one.resend_at = now + self._timeouts.resend_s if lacking_promises else inf
         for voter in dict.fromkeys(v for c in lacking_promises for v in c.voters):
             # A long promise arrives in pages. This is the first slot of the next page, or None if all have arrived.
@@ -130,9 +123,11 @@ class Proposer:
 
         A promise that reports many votes is split into pages, each of which is requested with another Prepare.
         """
-        phase_one = self._phase_one
+        phase_one = self.phase_one
         if phase_one is None or phase_one.ballot != message.ballot or not phase_one.receive(sender, message):
             return
+        if self.leader_state is not None:  # a late promise may report further slots as decided
+            self.leader_state.next_slot = max(self.leader_state.next_slot, phase_one.reported_decided_end)
         next_page_start = phase_one.next_page_start(sender)
         if next_page_start is not None:
             assert self._barrier.durable_promise >= phase_one.ballot
@@ -144,7 +139,7 @@ class Proposer:
 
     def _become_leader(self, phase_one: PhaseOne, now: float) -> None:
         self.role = Role.LEADER
-        self._leader_state = LeaderState(
+        self.leader_state = LeaderState(
             self._config, phase_one, self._configurations, decided_end=self._learner.decided_end, now=now
         )
         phase_one.resend_at = inf
@@ -160,7 +155,7 @@ class Proposer:
     @property
     def proposal_capacity(self) -> int:
         """Number of new values that can be proposed now; 0 until all recovered values are proposed."""
-        leader_state = self._leader_state
+        leader_state = self.leader_state
         if leader_state is None or leader_state.transfer is not None or leader_state.next_recovered_value() is not None:
             return 0
         if not leader_state.has_promise_quorum(leader_state.next_slot):
@@ -169,7 +164,7 @@ class Proposer:
 
     def propose(self, value: Value, now: float, awaited_by: tuple[AcceptorId, ...]) -> ProposalId:
         """Run phase 2a for a new value. See `Paxos.propose` for the result and errors."""
-        leader_state = self._leader_state
+        leader_state = self.leader_state
         if leader_state is None or leader_state.transfer is not None:
             raise NotLeader
         if self.proposal_capacity == 0:
@@ -180,11 +175,8 @@ class Proposer:
         self._send_accepts(leader_state, value, now, awaited_by)
         return proposal_id
 
-    def propose_recovered_values(self, now: float) -> None:
+    def propose_recovered_values(self, leader_state: LeaderState, now: float) -> None:
         """Run phase 2a for the values recovered in phase 1, within the limit on slots in flight."""
-        leader_state = self._leader_state
-        if leader_state is None:
-            return
         while (value := leader_state.next_recovered_value()) is not None:
             if leader_state.next_slot >= self._learner.decided_end + self._config.inflight_slots_max:
                 return
@@ -204,18 +196,15 @@ class Proposer:
 
     def on_accepted(self, sender: AcceptorId, message: Accepted, now: float) -> None:
         """Count the votes of `sender` if they are for the current ballot."""
-        if self._leader_state is not None and message.ballot == self._leader_state.ballot:
-            self._leader_state.record_votes(sender, start=message.start, end=message.end)
+        if self.leader_state is not None and message.ballot == self.leader_state.ballot:
+            self.leader_state.record_votes(sender, start=message.start, end=message.end)
             self._detector.heard_from(sender, now)
             if sender == self._acceptor_id:
-                for follower, votes in self._leader_state.share_votes(message):
+                for follower, votes in self.leader_state.share_votes(message):
                     self._outbox.send(follower, votes)
 
-    def decide_chosen(self, now: float) -> None:
+    def decide_chosen(self, leader_state: LeaderState, now: float) -> None:
         """Decide, in slot order, the proposals that a quorum has accepted."""
-        leader_state = self._leader_state
-        if leader_state is None:
-            return
         while (proposal := leader_state.in_flight.get(self._learner.decided_end)) is not None and proposal.chosen:
             if not self._learner.decide_chosen(proposal.value, ballot=leader_state.ballot):
                 break  # A write to the local log must finish first.
@@ -226,13 +215,13 @@ class Proposer:
     def on_decided(self, slot: Slot, value: Value, now: float) -> None:
         """Handle a newly decided slot, which another leader may have proposed."""
         # If this leader neither proposed the value nor found it in phase 1, it was chosen under a higher ballot.
-        if self._leader_state is not None and self._leader_state.decision_implies_higher_ballot(slot, value):
+        if self.leader_state is not None and self.leader_state.decision_implies_higher_ballot(slot, value):
             self.step_down(now)
-        if self._leader_state is not None:
-            self._leader_state.on_decided(slot, now=now)
-        if isinstance(value, Configuration) and (phase_one := self._phase_one) is not None:
+        if self.leader_state is not None:
+            self.leader_state.on_decided(slot, now=now)
+        if isinstance(value, Configuration) and (phase_one := self.phase_one) is not None:
             phase_one.resend_at = now  # Extend phase 1 to the new voters.
-            if self._leader_state is not None:
+            if self.leader_state is not None:
                 known = self._configurations.members_of_undecided_slots(slot)
                 self._expect_replies([member for member in value.members if member not in known], now)
 
@@ -241,7 +230,7 @@ class Proposer:
     @property
     def pending_configuration(self) -> Configuration | None:
         """The newest configuration that this leader has proposed or decided but that is not yet in effect, if any."""
-        in_flight = () if self._leader_state is None else self._leader_state.in_flight.values()
+        in_flight = () if self.leader_state is None else self.leader_state.in_flight.values()
         pending = [*self._configurations.active(self._learner.decided_end)[1:]]
         pending += [proposal.value for proposal in in_flight if isinstance(proposal.value, Configuration)]
         return pending[-1] if pending else None
@@ -249,25 +238,25 @@ class Proposer:
     @property
     def may_reconfigure(self) -> bool:
         """Whether the leader can propose, has decided the slots found in phase 1 and has no pending configuration."""
-        if self._leader_state is None or self._learner.decided_end < self._leader_state.phase_one.recovered_end:
+        if self.leader_state is None or self._learner.decided_end < self.leader_state.phase_one.recovered_end:
             return False
         return self.proposal_capacity > 0 and self.pending_configuration is None
 
     @property
     def needs_noop_padding(self) -> bool:
         """Whether unused slots remain before a decided configuration takes effect, and the leader can propose."""
-        if self._leader_state is None:
+        if self.leader_state is None:
             return False
-        return self._leader_state.next_slot < self._configurations.newest.from_slot and self.proposal_capacity > 0
+        return self.leader_state.next_slot < self._configurations.newest.from_slot and self.proposal_capacity > 0
 
     def pad_with_noops(self, now: float) -> None:
         """Propose no-ops while `needs_noop_padding` holds."""
-        while self._leader_state is not None and self.needs_noop_padding:
-            self._send_accepts(self._leader_state, Noop(), now)
+        while self.leader_state is not None and self.needs_noop_padding:
+            self._send_accepts(self.leader_state, Noop(), now)
 
     def progress(self, context: bytes, now: float) -> ClusterProgress | None:
         """Return the leader's view of the cluster, with `context` in its own report. None if it is not the leader."""
-        leader_state = self._leader_state
+        leader_state = self.leader_state
         if leader_state is None:
             return None
         own = MemberReport(sent_at=inf, decided_end=self._learner.decided_end, lag_slots=0, context=context)
@@ -284,18 +273,22 @@ class Proposer:
 
     def tick(self, now: float) -> None:
         """Retransmit Prepare, or step down if a leadership transfer has timed out."""
-        transfer = None if self._leader_state is None else self._leader_state.transfer
+        transfer = None if self.leader_state is None else self.leader_state.transfer
         if transfer is not None and now >= transfer.deadline:
             self.step_down(now)
-        if (phase_one := self._phase_one) is not None and now >= phase_one.resend_at:
+        if (phase_one := self.phase_one) is not None and now >= phase_one.resend_at:
             self.send_prepares(now)
 
-    def send_heartbeat_if_due(self, context: bytes, now: float) -> None:
-        """Send a heartbeat if one is due, or step down instead if this leader cannot make progress."""
-        self.release_confirmed_reads()
-        leader_state = self._leader_state
-        if leader_state is None or not leader_state.is_heartbeat_due(now):
-            return
+    def flush(self, leader_state: LeaderState, context: bytes, now: float) -> None:
+        """Do what all inputs since the last effects can share: release confirmed reads, and send a heartbeat if due."""
+        if leader_state.reads:
+            self._outbox.effects.reads_ready += leader_state.take_confirmed_reads(self._learner.decided_end)
+        is_awaited = leader_state.reads and leader_state.reads[-1].heartbeat_number > leader_state.heartbeat_number
+        if is_awaited or now >= leader_state.heartbeat_at or now >= leader_state.announce_at:
+            self._send_heartbeat(leader_state, context, now)
+
+    def _send_heartbeat(self, leader_state: LeaderState, context: bytes, now: float) -> None:
+        """Send a heartbeat, or step down instead if this leader cannot make progress."""
         if self._is_stalled(leader_state, now):
             self.step_down(now)
             return
@@ -328,7 +321,7 @@ class Proposer:
 
     def on_heartbeat_reply(self, sender: AcceptorId, message: HeartbeatReply, now: float) -> None:
         """Record a follower's confirmation of leadership, and sample the quorum's round-trip time."""
-        leader_state = self._leader_state
+        leader_state = self.leader_state
         if leader_state is None or message.ballot != leader_state.ballot:
             return
         decided_end = self._learner.decided_end
@@ -343,68 +336,59 @@ class Proposer:
 
     def confirm_leadership(self, asker: Asker | None, now: float) -> ReadId:
         """Queue a read. See `Paxos.confirm_leadership` for the result and errors."""
-        if self._leader_state is None:
+        if self.leader_state is None:
             raise NotLeader
         read_id = ReadId(self._next_read_id)
         self._next_read_id += 1
         voucher = self._acceptor_id
-        if asker is not None and asker.promised <= self._leader_state.ballot:
+        if asker is not None and asker.promised <= self.leader_state.ballot:
             voucher = asker.acceptor_id
-        self._leader_state.add_read(read_id, decided_end=self._learner.decided_end, voucher=voucher)
-        if asker is not None and self._leader_state.announced_end < self._learner.decided_end:
-            self._leader_state.schedule_announcement(now)  # the asker cannot serve its reads until it knows of these
+        self.leader_state.add_read(read_id, decided_end=self._learner.decided_end, voucher=voucher)
+        if asker is not None and self.leader_state.announced_end < self._learner.decided_end:
+            self.leader_state.schedule_announcement(now)  # the asker cannot serve its reads until it knows of these
         return read_id
-
-    def release_confirmed_reads(self) -> None:
-        """Pass on the reads whose leadership check has succeeded."""
-        if self._leader_state is not None and self._leader_state.reads:
-            self._outbox.effects.reads_ready += self._leader_state.take_confirmed_reads(self._learner.decided_end)
 
     # Leadership transfer (Raft thesis, §3.10)
 
     def transfer_leadership(self, target: AcceptorId, now: float, *, at_once: bool) -> None:
         """Stop proposing and start a transfer to `target`. See `Paxos.transfer_leadership` for errors."""
-        if self._leader_state is None:
+        if self.leader_state is None:
             raise NotLeader
         assert target != self._acceptor_id
         if at_once:
-            self._outbox.send(target, Transfer(self._leader_state.ballot))
+            self._outbox.send(target, Transfer(self.leader_state.ballot))
             self.step_down(now)
         else:
-            self._leader_state.transfer = PendingTransfer(target, now + self._timeouts.election_timeout_s)
+            self.leader_state.transfer = PendingTransfer(target, now + self._timeouts.election_timeout_s)
 
-    def send_transfer_if_ready(self) -> None:
+    def send_transfer_if_ready(self, leader_state: LeaderState, transfer: PendingTransfer) -> None:
         """Send the pending Transfer once every proposal is decided."""
-        leader_state = self._leader_state
-        if leader_state is None or leader_state.transfer is None or leader_state.transfer.sent:
-            return
-        if leader_state.in_flight or leader_state.next_recovered_value() is not None:
-            return
-        leader_state.transfer.sent = True
-        self._outbox.send(leader_state.transfer.target, Transfer(leader_state.ballot))
+        if not transfer.sent and not leader_state.in_flight and leader_state.next_recovered_value() is None:
+            transfer.sent = True
+            self._outbox.send(transfer.target, Transfer(leader_state.ballot))
 
     # Stepping down
 
     def on_nack(self, message: Nack, now: float) -> None:
         """Abandon the ballot if an acceptor has promised a higher one ("Paxos Made Simple", §2.2)."""
         self._election.observe_ballot(message.promised)
-        phase_one = self._phase_one
+        phase_one = self.phase_one
         if phase_one is not None and message.promised > phase_one.ballot:
             self.step_down(now)
             self._election.restart_timer(Delay.PREEMPTED, now)
 
     def step_down_if_preempted(self, ballot: Ballot, now: float) -> None:
         """Step down if another node's `ballot` is higher than this proposer's."""
-        phase_one = self._phase_one
+        phase_one = self.phase_one
         if phase_one is not None and ballot > phase_one.ballot:
             self.step_down(now)
 
     def step_down(self, now: float) -> None:
         """Become a follower and fail pending reads. Proposals in flight may still be chosen under a later leader."""
-        if self._leader_state is not None:
-            self._outbox.effects.reads_failed += [read.read_id for read in self._leader_state.reads]
+        if self.leader_state is not None:
+            self._outbox.effects.reads_failed += [read.read_id for read in self.leader_state.reads]
         self.role = Role.FOLLOWER
-        self._phase_one = self._leader_state = None
+        self.phase_one = self.leader_state = None
         if self._election.leader == self._acceptor_id:
             self._election.leader = None
         self._election.restart_timer(Delay.CAMPAIGN, now)

@@ -5,7 +5,8 @@ Slot ranges are half-open throughout: `decided_end` is the first slot that is no
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple, NewType
+from functools import cached_property
+from typing import Final, NamedTuple, NewType, TypeVar, dataclass_transform
 
 NodeId = NewType("NodeId", int)
 """A node's number, starting at 1. It stays the same when the node is replaced."""
@@ -29,6 +30,13 @@ ReadId = NewType("ReadId", int)
 DEFAULT_RECONFIG_DELAY_SLOTS: Final = 64
 NODE_ID_MAX: Final = 2**31 - 1
 _GENERATION_SHIFT: Final = 32
+_T = TypeVar("_T")
+
+
+@dataclass_transform(frozen_default=True)
+def immutable(kind: type[_T]) -> type[_T]:
+    """Make a dataclass that is frozen only for the type checker. A frozen one takes several times as long to create."""
+    return dataclass(slots=True, unsafe_hash=True)(kind)
 
 
 def make_acceptor_id(node_id: NodeId, generation: int) -> AcceptorId:
@@ -67,12 +75,12 @@ class Asker(NamedTuple):
     promised: Ballot
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Noop:
     """Fills a slot in which a new leader found nothing ("Paxos Made Simple", §3)."""
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Payload:
     """Opaque bytes for the state machine. They identify a proposal, so no two proposals may have the same bytes."""
 
@@ -148,7 +156,7 @@ class TooManySlotsInFlight(Exception):
     """Nothing was proposed. Retry after a slot is decided."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True)
 class PaxosConfig:
     """One node's consensus settings. Only `reconfig_delay_slots` must be the same on all nodes.
 
@@ -192,7 +200,7 @@ class PaxosConfig:
                 f"reconfig_delay_slots ({self.reconfig_delay_slots})"
             )
 
-    @property
+    @cached_property
     def lookahead_slots(self) -> int:
         """How far beyond its `decided_end` an acceptor votes.
 

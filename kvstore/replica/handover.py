@@ -47,14 +47,12 @@ class Handover:
 
     Attributes:
         impairment: What `Health` has found.
-        check_at: When `run` is due. Heartbeats and election timers wake the node often enough for it.
     """
 
     def __init__(self, paxos: Paxos, *, priority: int) -> None:
         self._paxos = paxos
         self._priority = priority
         self.impairment = Impairment.NONE
-        self.check_at = -inf
         self._leader_context = b""  # of the latest leader, which may be this node
         self._preferred_since: dict[AcceptorId, float] = {}  # the fit voters with a higher priority
         self._no_progress_until = -inf
@@ -87,7 +85,6 @@ class Handover:
     def run(self, now: float) -> None:
         """Publish this node's impairment and, as leader, hand over if there is a reason to."""
         paxos = self._paxos
-        self.check_at = now + paxos.config.heartbeat_s / 2
         impairment = self.impairment or (Impairment.NO_PROGRESS if self.made_no_progress(now) else Impairment.NONE)
         publish(paxos, impairment=impairment)
         progress = paxos.progress()

@@ -52,7 +52,6 @@ class Health:
         self._reasons: dict[Impairment, str] = {}
         self._slow_writes, self._slow_writes_s = 0, 0.0
         self._slow_disk_until = -inf
-        self._check_at = -inf
         self._submitted: list[int] = []
         self._resubmit_at = -inf
 
@@ -79,12 +78,9 @@ class Health:
             mean_ms = 1000 * self._slow_writes_s / self._slow_writes
             self.set_impairment(Impairment.SLOW_DISK, f"the disk is slow: log writes take {mean_ms:.0f} ms each")
 
-    def run_due(self, now: float) -> None:
-        """Update `status` and the alarm. Heartbeats and election timers wake the node often enough for this."""
+    def run(self, now: float) -> None:
+        """Update `status` and the alarm."""
         paxos = self._paxos
-        if now < self._check_at:
-            return
-        self._check_at = now + paxos.config.heartbeat_s / 2
         if now >= self._slow_disk_until:
             self.set_impairment(Impairment.SLOW_DISK, None)
         reasons = dict(sorted(self._reasons.items()))

@@ -23,7 +23,7 @@ from kvstore.replica.applier import Applier
 from kvstore.replica.config import Overloaded, ReplicaConfig
 from kvstore.replica.leader_requests import LeaderRequests
 from kvstore.replica.messages import RenewLeases, RenewLeasesReply
-from kvstore.replica.steps import LeasesRenewed
+from kvstore.replica.steps import ClientResponse, LeasesRenewed
 from kvstore.replica.write_queue import ProposedBatch
 from kvstore.replica.writes import Proposals
 from kvstore.state import Store
@@ -44,17 +44,20 @@ class _Renewal:
 
 
 class Renewals:
-    """The renewals that this node's clients wait for, of at most `pending_requests_max` leases in total."""
+    """The renewals that this node's clients wait for, of at most `pending_requests_max` leases in total.
 
-    def __init__(self, config: ReplicaConfig) -> None:
+    The results are appended to `responses`.
+    """
+
+    def __init__(self, config: ReplicaConfig, responses: list[ClientResponse]) -> None:
         self.sent: LeaderRequests[set[int]] = LeaderRequests(config, requeue=self._requeue)  # the unanswered lease ids
         self._pending_max = config.pending_requests_max
         self._next_request_id = 1
         self._pending: dict[int, _Renewal] = {}
         self._pending_count = 0
         self._waiting: dict[int, dict[int, _Renewal]] = {}  # by lease id, then by request id
-        self._queued: dict[int, None] = {}  # an ordered set of lease ids
-        self._results: list[LeasesRenewed] = []
+        self.queued: dict[int, None] = {}  # an ordered set of lease ids
+        self._responses = responses
 
     def add(self, lease_ids: Sequence[int]) -> int:
         """Queue a request and return its id. Raises `Overloaded` at the limit."""
@@ -67,7 +70,7 @@ class Renewals:
         self._pending_count += len(renewal.lease_ids)
         for lease_id in renewal.lease_ids:
             self._waiting.setdefault(lease_id, {})[request_id] = renewal
-            self._queued[lease_id] = None
+            self.queued[lease_id] = None
         return request_id
 
     def cancel(self, request_id: int) -> None:
@@ -78,14 +81,9 @@ class Renewals:
                 if lease_id not in renewal.ttls_s:
                     self._stop_waiting(lease_id, request_id)
 
-    @property
-    def has_queued(self) -> bool:
-        """Whether renewals are waiting to be sent."""
-        return bool(self._queued)
-
     def take_messages(self, now: float) -> Iterator[RenewLeases]:
         """Dequeue all renewals."""
-        queued, self._queued = iter(self._queued), {}
+        queued, self.queued = iter(self.queued), {}
         while lease_ids := tuple(islice(queued, _RENEWALS_MAX)):
             yield RenewLeases(self.sent.track(set(lease_ids), now), lease_ids)
 
@@ -104,21 +102,16 @@ class Renewals:
                     self._stop_waiting(lease_id, request_id)
                     if len(renewal.ttls_s) == len(renewal.lease_ids):
                         self._pending_count -= len(self._pending.pop(request_id).lease_ids)
-                        self._results.append(LeasesRenewed(request_id, renewal.ttls_s))
-
-    def take_results(self) -> list[LeasesRenewed]:
-        """Return the requests completed since the last call."""
-        results, self._results = self._results, []
-        return results
+                        self._responses.append(LeasesRenewed(request_id, renewal.ttls_s))
 
     def _stop_waiting(self, lease_id: int, request_id: int) -> None:
         del self._waiting[lease_id][request_id]
         if not self._waiting[lease_id]:
             del self._waiting[lease_id]
-            self._queued.pop(lease_id, None)
+            self.queued.pop(lease_id, None)
 
     def _requeue(self, lease_ids: set[int]) -> None:
-        self._queued |= dict.fromkeys(sorted(lease_ids & self._waiting.keys()))
+        self.queued |= dict.fromkeys(sorted(lease_ids & self._waiting.keys()))
 
 
 @dataclass(slots=True)
@@ -143,9 +136,10 @@ class LeaseManager:
         *,
         proposals: Proposals,
         applier: Applier,
+        responses: list[ClientResponse],
         send: Callable[[AcceptorId, RenewLeases | RenewLeasesReply], None],
     ) -> None:
-        self.renewals = Renewals(config)
+        self.renewals = Renewals(config, responses)
         self._config = config
         self._paxos = paxos
         self._store = store
@@ -190,9 +184,7 @@ class LeaseManager:
         downtime, leases = self._stopwatch.downtime, self._store.leases
         if downtime is None:
             return False
-        is_uncounted = (
-            self._stopwatch.started_ms == -inf or bool(self._proposals.in_flight) or self._applier.has_backlog
-        )
+        is_uncounted = self._stopwatch.started_ms == -inf or bool(self._proposals.in_flight or self._applier.backlog)
         is_replaying = self._store.applied_end < downtime.batches_end
         return is_replaying or (leases.count > 0 and (is_uncounted or leases.earliest_expiry_ms <= leases.clock.now_ms))
 
@@ -239,7 +231,7 @@ class LeaseManager:
         return (self._stopwatch.started_ms + self._store.leases.tick_ms) / 1000 if self._store.leases.count else inf
 
     def _next_expiry_at(self) -> float:
-        if self._applier.has_backlog or not self._store.leases.count:  # the backlog may hold the same expiries
+        if self._applier.backlog or not self._store.leases.count:  # the backlog may hold the same expiries
             return inf
         wait_ms = self._store.leases.earliest_expiry_ms - self._store.leases.clock.now_ms + 1  # 1 for rounding
         return max((self._stopwatch.started_ms + wait_ms) / 1000, self._grace_end)

@@ -125,38 +125,6 @@ class AutoCompactor:
         self._proposed_revision = target
         return target
 
-    @property
-    def next_deadline(self) -> float:
-        """When to call `poll` next if nothing is written."""
-        return inf if self._sampler is None else self._sampler.next_deadline
-
-
-class BatchCommitter:
-    """Commits what several iterations of the node's loop have applied in one SQLite transaction.
-
-    The log is the durable copy, and slots lost in a crash are applied again. Committing every iteration would only add
-    latency and rewrite the rows of frequently changed keys.
-    """
-
-    def __init__(self, store: Store) -> None:
-        self._store = store
-        self.next_deadline = inf
-        self._bytes = 0
-
-    def on_applied(self, now: float, *, size_bytes: int) -> None:
-        """Schedule a commit: after the usual interval, or immediately if the transaction has grown large."""
-        self._bytes += size_bytes
-        if self.next_deadline == inf:
-            self.next_deadline = now + _COMMIT_INTERVAL_S
-        if self._store.changes_since_sqlite_commit >= _COMMIT_ROWS_MAX or self._bytes >= _COMMIT_BYTES_MAX:
-            self.next_deadline = now
-
-    def run_due(self, now: float) -> None:
-        """Commit if the deadline has passed."""
-        if now >= self.next_deadline:
-            self._store.commit_to_sqlite()
-            self.next_deadline, self._bytes = inf, 0
-
 
 class GarbageCollectionScheduler:
     """Deletes compacted rows and then vacuums free pages, in steps small enough not to delay clients."""
@@ -188,6 +156,13 @@ class MaintenanceScheduler:
     """Runs the maintenance tasks. `first_slot` and `log_bytes` describe the log at start-up.
 
     `time_ms` returns the cluster's Unix time, or None while that is unknown.
+
+    What several iterations of the node's loop have applied is committed in one SQLite transaction. The log is the
+    durable copy, and slots lost in a crash are applied again. Committing every iteration would only add latency and
+    rewrite the rows of frequently changed keys.
+
+    Attributes:
+        due_at: When to call `prepare_truncation` and `run_due`.
     """
 
     def __init__(
@@ -213,7 +188,8 @@ class MaintenanceScheduler:
         self._slot_sampler = CounterSampler(age_s=config.session_ttl_s)
         self._compactor = AutoCompactor(config.history, self._has_room_for_history)
         self._collector = GarbageCollectionScheduler(store)
-        self._committer = BatchCommitter(store)
+        self._commit_at, self._uncommitted_bytes = inf, 0
+        self.due_at = -inf
         self._truncation_target = first_slot
         self._has_leader = False
         self._leadership_changed_at = 0.0
@@ -250,8 +226,20 @@ class MaintenanceScheduler:
 
     def on_applied(self, now: float, *, size_bytes: int) -> None:
         """Record that this iteration of the node's loop applied slots with a total size of `size_bytes`."""
-        self._committer.on_applied(now, size_bytes=size_bytes)
+        self._uncommitted_bytes += size_bytes
+        if self._store.changes_since_sqlite_commit >= _COMMIT_ROWS_MAX or self._uncommitted_bytes >= _COMMIT_BYTES_MAX:
+            self.due_at = self._commit_at = now
+        elif self._commit_at == inf:
+            self._commit_at = now + _COMMIT_INTERVAL_S
+            self.due_at = min(self.due_at, self._commit_at)
         self.log_retention.on_applied(Slot(self._store.applied_end), size_bytes=size_bytes)
+        if self.log_retention.first_slot != self._truncation_target:
+            self.due_at = now
+
+    def on_snapshot_installed(self) -> None:
+        """Have the slots that the snapshot covers truncated."""
+        self.log_retention.on_snapshot_installed(Slot(self._store.applied_end))
+        self.due_at = -inf
 
     def prepare_truncation(self) -> Slot | None:
         """Return the log's new first slot, if any, after making the effects of all earlier slots durable."""
@@ -266,11 +254,7 @@ class MaintenanceScheduler:
     def run_due(self, now: float) -> None:
         """Run the due tasks. Never call while a slot is partly applied."""
         self._collector.run_due(now)
-        self._committer.run_due(now)
-
-    def next_deadline(self) -> float:
-        """Return the time at which the next task is due, assuming that no more slots are applied."""
-        collect_at, commit_at = self._collector.next_deadline, self._committer.next_deadline
-        if not self._has_leader:
-            return min(collect_at, commit_at)
-        return min(collect_at, commit_at, self._slot_sampler.next_deadline, self._compactor.next_deadline)
+        if now >= self._commit_at:
+            self._store.commit_to_sqlite()
+            self._commit_at, self._uncommitted_bytes = inf, 0
+        self.due_at = min(self._collector.next_deadline, self._commit_at)

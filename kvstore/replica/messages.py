@@ -5,15 +5,14 @@ carries the id of its request.
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass
 
 from kvproto.command_pb2 import CommandBatch
 
 from kvstore.configuration.changes import Change, ChangeOutcome
-from kvstore.paxos.types import Ballot, Slot
+from kvstore.paxos.types import Ballot, Slot, immutable
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Forward:
     """Writes for the leader to propose. `batch` must not be mutated."""
 
@@ -21,14 +20,14 @@ class Forward:
     batch: CommandBatch
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class ForwardRejected:
     """A reply to a `Forward`: the replying node has proposed none of the forwarded writes and never will."""
 
     message_id: int
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class ReadIndex:
     """A request for a read index. The follower may serve its pending reads once it has applied all lower slots.
 
@@ -39,7 +38,7 @@ class ReadIndex:
     promised: Ballot
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class ReadIndexReply:
     """The read index, valid only if leadership was `confirmed` after the request arrived."""
 
@@ -48,7 +47,7 @@ class ReadIndexReply:
     index: Slot
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class RenewLeases:
     """Leases for the leader to renew."""
 
@@ -56,7 +55,7 @@ class RenewLeases:
     lease_ids: tuple[int, ...]
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class RenewLeasesReply:
     """The TTLs of renewed leases by id, with -1 for an unknown lease. A request may get several partial replies.
 
@@ -67,7 +66,7 @@ class RenewLeasesReply:
     ttls_s: Mapping[int, int]
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class StateDigest:
     """The sender's state hash after the slots below `end`."""
 
@@ -75,7 +74,7 @@ class StateDigest:
     digest: bytes
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class ChangeRequest:
     """A request for a membership change. The leader makes the change only once, even if the request is repeated.
 
@@ -92,7 +91,7 @@ class ChangeRequest:
     is_inherited: bool = False
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class ChangeReply:
     """The requested change is in effect, or the leader of `ballot` has refused it."""
 

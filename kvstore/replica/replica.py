@@ -57,7 +57,6 @@ from kvstore.replica.reconfiguration import Membership
 from kvstore.replica.router import Router
 from kvstore.replica.steps import (
     AppendLog,
-    ClientResponse,
     FetchSnapshot,
     MembershipChanged,
     ReadAllowed,
@@ -123,6 +122,7 @@ class Replica:
         self._paxos = paxos
         self.store = store
         self.writes = WritePipeline(config, window=store.limits.responses_per_session_max)
+        self._responses = self.writes.responses  # of all kinds, for the next `Respond` step
         self._reads = LinearizableReads(config)
         self._maintenance = MaintenanceScheduler(
             config,
@@ -154,7 +154,13 @@ class Replica:
             encode_configurations=encode_configurations,
         )
         self._leases = LeaseManager(
-            config, paxos, store, proposals=self._proposals, applier=self._applier, send=self._send
+            config,
+            paxos,
+            store,
+            proposals=self._proposals,
+            applier=self._applier,
+            responses=self._responses,
+            send=self._send,
         )
         self._router = Router(  # passes requests to the leader, which may be this node
             config,
@@ -164,7 +170,6 @@ class Replica:
             applier=self._applier,
             reads=self._reads,
             leases=self._leases,
-            maintenance=self._maintenance,
             send=self._send,
         )
         self._handover = Handover(paxos, priority=config.leader_priority)
@@ -172,7 +177,7 @@ class Replica:
         self._corrupt_alarm = corrupt_alarm_entry(config.acceptor_id)
         self._corruption: StateCorrupt | None = None  # set while quarantined
         self._quarantine_reported = self._alarm_decided = False
-        self._persisted_at = -inf
+        self._persisted_at = self._check_at = -inf
         self._iteration = _Iteration()
 
     def receive(self, sender: AcceptorId, message: Message | ReplicaMessage, now: float) -> None:
@@ -184,7 +189,8 @@ class Replica:
                 self._paxos.receive(sender, message, now)
                 self._handover.on_heartbeat(message, now)
             case Accept() | Decided():
-                if not self.is_backlogged:  # otherwise retransmission or catch-up brings these slots again
+                # While backlogged, leave it to retransmission or catch-up to bring these slots again.
+                if not (self._applier.backlog and self.is_backlogged):
                     self._paxos.receive(sender, message, now)
             case Forward() | ForwardRejected() | ReadIndex() | ReadIndexReply() | RenewLeases() | RenewLeasesReply():
                 self._router.receive(sender, message, now)
@@ -249,7 +255,7 @@ class Replica:
         """Continue from a snapshot, with its `configurations`, that was installed in the store between iterations."""
         applied_end = Slot(self.store.applied_end)
         self._paxos.on_snapshot_installed(decided_end=applied_end, configurations=configurations, now=now)
-        self._maintenance.log_retention.on_snapshot_installed(applied_end)
+        self._maintenance.on_snapshot_installed()
         self._applier.load_configurations(configurations)
         self.membership.adopt_newest_configuration()
         self._corruption_check.reload_alarms()
@@ -314,13 +320,15 @@ class Replica:
         """Run one iteration. The driver must perform the steps in order and delay other inputs meanwhile."""
         iteration = self._iteration
         self._paxos.tick(now)
-        if now >= self._handover.check_at:
-            self._handover.run(now)
         try:
-            if self._corruption is None:
-                self._dispatch(now)
-            else:
+            if now >= self._check_at:
+                self._run_periodic_checks(now)
+            if self._corruption is not None:
                 self._router.flush_writes(now)
+            elif self.membership.has_work:
+                self._dispatch_during_reconfiguration(now)
+            else:
+                self._router.dispatch(now)
             write = self._collect_effects()
             while iteration.messages or write is not None:
                 if iteration.messages:
@@ -334,26 +342,33 @@ class Replica:
                 log_reads, iteration.log_reads = iteration.log_reads, []
                 for log_read in log_reads:
                     yield ReadLog(log_read)
-            if self._corruption is None:
-                yield from self._apply_and_respond(now)
-            else:
+            if self._corruption is not None:
                 yield from self._finish_quarantined(self._corruption, now)
+            else:
+                yield from self._apply_and_respond(now)
             if self.membership.has_work:
                 yield from self._report_membership()
         except StateCorrupt as error:
             self.quarantine(error)
 
-    def _dispatch(self, now: float) -> None:
+    def _run_periodic_checks(self, now: float) -> None:
+        """Run the policies that no request waits for. Heartbeats and election timers wake the node often enough."""
+        self._check_at = now + self._paxos.config.heartbeat_s / 2
+        self._handover.run(now)
+        if self._corruption is None:
+            self.health.run(now)
+            commands = [] if self._paxos.leadership_changed else self._maintenance.take_due_commands(now)
+            for entry in commands if self._paxos.is_leader else ():
+                self.writes.submit_without_deduplication(entry)
+
+    def _dispatch_during_reconfiguration(self, now: float) -> None:
         """Propose in order of priority: a membership change, client writes, then no-ops.
 
         The no-ops pad the log up to the slot at which a decided membership change takes effect.
         """
-        if self.membership.has_work:
-            self.membership.run(now)
-        self.health.run_due(now)
+        self.membership.run(now)
         self._router.dispatch(now)
-        if self.membership.has_work:
-            self._paxos.pad_with_noops(now)
+        self._paxos.pad_with_noops(now)
 
     def _report_membership(self) -> Iterator[Step]:
         if results := self.membership.take_results():
@@ -366,22 +381,25 @@ class Replica:
         if iteration.snapshot_source is not None:
             source, iteration.snapshot_source = iteration.snapshot_source, None
             yield FetchSnapshot(source)
-        decided, iteration.decided = iteration.decided, []
-        has_slots = bool(decided) or self._applier.has_backlog
         leadership, iteration.leadership = iteration.leadership, None
         if leadership is not None:
             self._leases.on_leadership_changed(now)
-        if has_slots:
-            self._apply(decided, now)
+        if iteration.decided or self._applier.backlog:
+            self._apply(now)
         if leadership is not None:
             self._proposals.requeue_writes_in_flight()
         if iteration.lost_proposals:
             self._proposals.discard_lost(iteration.lost_proposals)
-        if responses := self._collect_responses():
+        if self._reads.awaiting_apply:
+            self._responses += map(ReadAllowed, self._reads.take_ready_to_serve(Slot(self.store.applied_end)))
+        if self._responses:
+            responses = self._responses.copy()
+            self._responses.clear()
             yield Respond(responses)
         if leadership is not None:
             self._router.on_leadership_changed(now)
             self._maintenance.on_leadership_changed(now, has_leader=leadership.leader is not None)
+            self._check_at = -inf  # at once, because an embedded store may be open only for a moment
             yield ReportLeadership(leadership)
         if self.store.is_slot_partly_applied:
             return  # the store commits, syncs and collects garbage only between slots
@@ -389,12 +407,12 @@ class Replica:
         # further membership change until a quorum has done so.
         if self.store.applied_end >= self._applier.unpersisted_configuration_slot:
             self._applier.persist_configuration()
-        # If old slots are due for deletion from the log, this first syncs their effects on the store to disk.
-        first_slot = self._maintenance.prepare_truncation()
-        if first_slot is not None and first_slot > self._paxos.status().first_slot:
-            yield TruncateLog(first_slot)
-            self._paxos.on_log_truncated(first_slot=first_slot)
-        if has_slots or now >= self._maintenance.next_deadline():
+        if now >= self._maintenance.due_at:
+            # If old slots are due for deletion from the log, this first syncs their effects on the store to disk.
+            first_slot = self._maintenance.prepare_truncation()
+            if first_slot is not None and first_slot > self._paxos.status().first_slot:
+                yield TruncateLog(first_slot)
+                self._paxos.on_log_truncated(first_slot=first_slot)
             self._maintenance.run_due(now)  # collects garbage and commits
         # While this node's CORRUPT alarm is active, compare state hashes with the peers again from time to time.
         if now >= self._corruption_check.recheck_at:
@@ -426,12 +444,12 @@ class Replica:
         if self._corruption is not None:
             deadline = min(self._paxos.next_deadline(), self._router.next_forward_retry_at())
             return deadline if self._quarantine_reported else -inf
-        if self._iteration.messages or self._applier.has_backlog:
+        if self._iteration.messages or self._applier.backlog or self._check_at == -inf:
             return -inf
         return min(
             self._router.next_deadline(),
             self._paxos.next_deadline(),
-            self._maintenance.next_deadline(),
+            self._maintenance.due_at,
             self._corruption_check.recheck_at,
             self.membership.next_deadline() if self.membership.has_work else inf,
         )
@@ -481,18 +499,13 @@ class Replica:
             except StateCorrupt as error:
                 self.quarantine(error)
 
-    def _collect_responses(self) -> list[ClientResponse]:
-        allowed = self._reads.take_ready_to_serve(Slot(self.store.applied_end))
-        responses: list[ClientResponse] = [ReadAllowed(read) for read in allowed]
-        responses += self._leases.renewals.take_results()
-        responses += self.writes.responses
-        self.writes.responses.clear()
-        return responses
-
-    def _apply(self, decided: Sequence[DecidedValue], now: float) -> None:
+    def _apply(self, now: float) -> None:
+        decided, self._iteration.decided = self._iteration.decided, []
         self._applier.enqueue(decided)
-        with self.store.timers.apply:  # measures the duration for metrics
-            size_bytes = self._applier.apply()
+        timers = self.store.timers
+        started_at = timers.clock()
+        size_bytes = self._applier.apply()
+        timers.apply.observe(timers.clock() - started_at)
         self._maintenance.on_applied(now, size_bytes=size_bytes)
         self._proposals.stopwatch.on_decided(decided, now)
         self._leases.send_replies()

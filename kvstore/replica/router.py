@@ -17,7 +17,6 @@ from kvstore.replica.applier import Applier
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.leases import LeaseManager
 from kvstore.replica.linearizable_reads import LinearizableReads, RemoteReader
-from kvstore.replica.maintenance import MaintenanceScheduler
 from kvstore.replica.messages import Forward, ForwardRejected, ReadIndex, ReadIndexReply, RenewLeases, RenewLeasesReply
 from kvstore.replica.write_queue import ReceivedForward
 from kvstore.replica.writes import Proposals, WritePipeline
@@ -38,7 +37,6 @@ class Router:
         applier: Applier,
         reads: LinearizableReads,
         leases: LeaseManager,
-        maintenance: MaintenanceScheduler,
         send: Callable[[AcceptorId, Forward | ForwardRejected | ReadIndex | ReadIndexReply], None],
     ) -> None:
         self._config = config
@@ -49,7 +47,6 @@ class Router:
         self._reads = reads
         self._leases = leases
         self._renewals = leases.renewals
-        self._maintenance = maintenance
         self._send = send
         self._reachable: dict[AcceptorId, None] = {}  # used as a set
         self._backoff_until = -inf  # -inf while not backing off
@@ -116,24 +113,31 @@ class Router:
 
     def dispatch(self, now: float) -> None:
         """Dispatch all requests that are due."""
-        self._expire_backoff(now)
-        if self._awaits_reply:
+        if now >= self._backoff_until:
+            self._backoff_until = -inf
+        reads, renewals, is_leader = self._reads, self._renewals, self._paxos.is_leader
+        if reads.sent_at < inf or renewals.sent.unanswered:
             timeout_s = 0.0 if self._paxos.leadership_changed else self._retry_timeout_s
-            if self._reads.sent_at + timeout_s <= now:
-                self._reads.retry()
-            self._renewals.sent.retry_overdue(now, timeout_s)
+            if reads.sent_at + timeout_s <= now:
+                reads.retry()
+            renewals.sent.retry_overdue(now, timeout_s)
         # While decided slots wait to be applied, the overdue writes are probably among them and need no resending.
-        if self._writes.forwards.unanswered and not self._applier.has_backlog:
+        if self._writes.forwards.unanswered and not self._applier.backlog:
             self._retry_forwards(now)
-        if self._renewals.has_queued:
-            leader = self._config.acceptor_id if self._paxos.is_leader else self._available_leader()
-            if leader is not None:
-                self._leases.dispatch(leader, now)
-        if self._reads.needs_attempt:
+        if renewals.queued and (leader := self._config.acceptor_id if is_leader else self._available_leader()):
+            self._leases.dispatch(leader, now)
+        if reads.pending and reads.needs_attempt:
             self._dispatch_reads(now)
+        are_leases_due = is_leader and self._leases.next_proposal_at() <= now
         # A leader change requeues all writes in flight later in this loop iteration. Any sent now would go out twice.
-        if not self._paxos.leadership_changed:
-            self._dispatch_writes(now)
+        if not (are_leases_due or self._writes.queue.request_count) or self._paxos.leadership_changed:
+            return
+        if are_leases_due and self._paxos.proposal_capacity:
+            self._leases.propose_due(now)
+        if not is_leader:
+            self._forward(is_due=self._forward_is_due, now=now)
+        elif not self._applier.backlog:  # backpressure: decide slots no faster than they are applied
+            self._proposals.propose_queued(now)
 
     def flush_writes(self, now: float) -> None:
         """Propose or forward all queued writes at once.
@@ -141,7 +145,8 @@ class Router:
         The replica calls this instead of `dispatch` once its database is found corrupt: it can no longer serve reads or
         leases, but other nodes can still apply its writes.
         """
-        self._expire_backoff(now)
+        if now >= self._backoff_until:
+            self._backoff_until = -inf
         self._retry_forwards(now)
         if self._paxos.is_leader:
             while self._paxos.proposal_capacity and (proposal := self._writes.queue.take()) is not None:
@@ -165,10 +170,11 @@ class Router:
 
     def next_deadline(self) -> float:
         """Return when to call `dispatch` next if no input arrives; -inf means immediately."""
-        if self._proposals.should_propose_now:
+        has_writes = self._writes.queue.request_count > 0
+        if has_writes and self._proposals.should_propose_now:
             return -inf
         deadline = self.next_forward_retry_at() if self._writes.forwards.unanswered else inf
-        if self._awaits_reply:
+        if self._reads.sent_at < inf or self._renewals.sent.unanswered:
             timeout_s = self._retry_timeout_s
             deadline = min(deadline, self._reads.sent_at + timeout_s, self._renewals.sent.next_retry_at(timeout_s))
         if (
@@ -178,9 +184,9 @@ class Router:
         ):
             deadline = lease_due
         if self._backoff_until > -inf:
-            has_queued = self._writes.queue.request_count or self._reads.needs_attempt or self._renewals.has_queued
+            has_queued = has_writes or self._reads.needs_attempt or self._renewals.queued
             return min(deadline, self._backoff_until) if has_queued else deadline
-        return -inf if self._forward_is_due and self._available_leader() is not None else deadline
+        return -inf if has_writes and self._forward_is_due and self._available_leader() is not None else deadline
 
     def next_forward_retry_at(self) -> float:
         """Return when the oldest forward times out."""
@@ -206,18 +212,6 @@ class Router:
         elif (leader := self._available_leader()) is not None:
             self._send(leader, ReadIndex(self._reads.start_attempt(sent_at=now), self._paxos.latest_promise))
 
-    def _dispatch_writes(self, now: float) -> None:
-        commands = self._maintenance.take_due_commands(now)
-        if self._paxos.is_leader:
-            for entry in commands:
-                self._writes.submit_without_deduplication(entry)
-            if self._leases.next_proposal_at() <= now and self._paxos.proposal_capacity:
-                self._leases.propose_due(now)
-            if not self._applier.has_backlog:  # backpressure: decide slots no faster than they are applied
-                self._proposals.propose_queued(now)
-        elif self._writes.queue.request_count:
-            self._forward(is_due=self._forward_is_due, now=now)
-
     def _forward(self, *, is_due: bool, now: float) -> None:
         """Reject what other nodes have forwarded to this one and, if it `is_due`, forward the rest of the queue."""
         queue = self._writes.queue
@@ -234,18 +228,10 @@ class Router:
         queued = self._writes.queue.request_count
         return queued > 0 and queued >= min(self._writes.pending_count - queued, self._config.batch_requests_max)
 
-    def _expire_backoff(self, now: float) -> None:
-        if now >= self._backoff_until:
-            self._backoff_until = -inf
-
     def _available_leader(self) -> AcceptorId | None:
         """Return the leader if it is a reachable peer and no backoff is active."""
         leader = self._paxos.leader
         return leader if leader in self._reachable and self._backoff_until == -inf else None
-
-    @property
-    def _awaits_reply(self) -> bool:
-        return self._reads.sent_at < inf or bool(self._renewals.sent.unanswered)
 
     @property
     def _retry_timeout_s(self) -> float:

@@ -144,14 +144,5 @@ class MembershipChanged:
     configuration: Configuration
 
 
-Step = (
-    Send
-    | AppendLog
-    | ReadLog
-    | Respond
-    | ReportLeadership
-    | TruncateLog
-    | FetchSnapshot
-    | StateQuarantined
-    | MembershipChanged
-)
+RareStep = ReadLog | ReportLeadership | TruncateLog | FetchSnapshot | StateQuarantined | MembershipChanged
+Step = Send | AppendLog | Respond | RareStep

@@ -42,12 +42,12 @@ from kvstore.replica.steps import (
     AppendLog,
     FetchSnapshot,
     MembershipChanged,
+    RareStep,
     ReadLog,
     ReportLeadership,
     Respond,
     Send,
     StateQuarantined,
-    Step,
     TruncateLog,
 )
 from kvstore.requests import ClientRequests
@@ -58,7 +58,7 @@ from kvstore.storage import SqliteAcceptorLog
 from kvstore.storage.directory import open_state_read_only
 from kvstore.storage.errors import DiskFull
 from kvstore.storage.records import encode_value
-from kvstore.system.failpoints import failpoint
+from kvstore.system.failpoints import failpoint, with_failpoints
 from kvstore.system.platform import monotonic_clock
 from kvstore.transport.handshake import Channel
 from kvstore.transport.thrifty import ThriftySender
@@ -92,33 +92,6 @@ class _Listeners:
     def notify(self) -> None:
         for callback in list(self._callbacks.values()):
             callback()
-
-
-class _WakeupTimer:
-    """Sets an event at a deadline on the monotonic clock. Postponing the deadline is cheap."""
-
-    def __init__(self, event: asyncio.Event) -> None:
-        self._event = event
-        self._timer: asyncio.TimerHandle | None = None
-        self._deadline = self._timer_deadline = math.inf
-
-    def schedule(self, deadline: float) -> None:
-        """Set the event at `deadline`. A timer that is due sooner is kept, and reschedules itself when it fires."""
-        self._deadline = deadline
-        if deadline >= self._timer_deadline:
-            return
-        if self._timer is not None:
-            self._timer.cancel()
-        self._timer_deadline = deadline
-        delay_s = max(deadline - monotonic_clock(), _TIMER_RESOLUTION_S)
-        self._timer = asyncio.get_running_loop().call_later(delay_s, self._on_timer)
-
-    def _on_timer(self) -> None:
-        self._timer_deadline = math.inf
-        if monotonic_clock() >= self._deadline:
-            self._event.set()
-        else:
-            self.schedule(self._deadline)
 
 
 class Node(ClientRequests):
@@ -181,7 +154,8 @@ class Node(ClientRequests):
         self._leader_ballot: Ballot | None = None
         self.health = HealthStatus()
         self._awaits_promotion = self.status().is_learner
-        self._wakeup_timer = _WakeupTimer(self._has_work)
+        self._timer: asyncio.TimerHandle | None = None
+        self._deadline = self._timer_deadline = math.inf
         self._notified_applied_end = replica.store.applied_end
         self._stopping = False
         self._leadership_changed = asyncio.Event()
@@ -189,6 +163,7 @@ class Node(ClientRequests):
         self._membership_listeners = _Listeners()
         self._apply_listeners = _Listeners()
         self._health_listeners = _Listeners()
+        self._notify_apply_listeners = with_failpoints(self._apply_listeners.notify, "apply.after")
         self._has_nospace_alarm = False
         self.corruption: StateCorrupt | None = None
         self._quarantined = asyncio.Event()
@@ -201,35 +176,37 @@ class Node(ClientRequests):
         if len(self._inbox) > _INBOX_MAX:
             self.dropped_messages += len(messages)  # Paxos tolerates message loss
             return
-        voters, now = self.configuration().voters, monotonic_clock()
+        voters, now = self.replica.membership.configuration.voters, monotonic_clock()
         for message in messages:
             self._thrifty_sender.on_received(sender, message, voters, now)  # tracks which voters answer fastest
             if not self.replica.is_redundant_vote(message):  # a vote beyond the quorum changes nothing
-                self._add_to_inbox(partial(self.replica.receive, sender, message))
+                self._inbox.append(partial(self.replica.receive, sender, message))
+        if self._inbox:
+            self._wake_loop()
 
     def heard_from(self, sender: AcceptorId, channel: Channel) -> None:
         """Notify the replica that a large message is still arriving."""
-        self._add_to_inbox(partial(self.replica.heard_from, sender, is_bulk=channel is Channel.BULK))
+        self.post(partial(self.replica.heard_from, sender, is_bulk=channel is Channel.BULK))
 
     def link_up(self, peer: AcceptorId) -> None:
         """Notify the replica that the link to a peer is connected."""
         self._connected |= {peer}
-        self._add_to_inbox(lambda _now: self.replica.link_up(peer))
+        self.post(lambda _now: self.replica.link_up(peer))
 
     def link_lost(self, peer: AcceptorId) -> None:
         """Notify the replica that the link to a peer has failed."""
         self._connected -= {peer}
-        self._add_to_inbox(lambda now: self.replica.link_lost(peer, now))
+        self.post(lambda now: self.replica.link_lost(peer, now))
 
     def host_vanished(self, peer: AcceptorId) -> None:
         """Notify the replica that the leader's host has stopped answering."""
         logger.warning("the leader's host does not answer", extra={"leader": node_id_of(peer)})
-        self._add_to_inbox(partial(self.replica.host_vanished, peer))
+        self.post(partial(self.replica.host_vanished, peer))
 
     def learn_configuration(self, configuration: Configuration) -> None:
         """Tell the replica of a decided configuration that a peer reported, if it is newer (has a higher epoch)."""
         if configuration.epoch > self.configuration().epoch:
-            self._add_to_inbox(lambda _now: self.replica.membership.learn(configuration))
+            self.post(lambda _now: self.replica.membership.learn(configuration))
 
     # Status
 
@@ -331,7 +308,7 @@ class Node(ClientRequests):
             if not selection.done():  # the caller may have been cancelled
                 selection.set_result(self.replica.transfer_leadership(now, to=to))
 
-        self._add_to_inbox(start_transfer)
+        self.post(start_transfer)
         successor = await selection
         if successor is None:
             return
@@ -401,7 +378,8 @@ class Node(ClientRequests):
 
     def post(self, action: Callable[[float], None]) -> None:
         """Call `action` with the current time before the next iteration."""
-        self._add_to_inbox(action)
+        self._inbox.append(action)
+        self._wake_loop()
 
     # Quarantine
 
@@ -412,7 +390,7 @@ class Node(ClientRequests):
             self._reads.fail_all(Quarantined)
             self._renewals.fail_all(Quarantined)
             self._quarantined.set()
-            self._add_to_inbox(lambda _now: self.replica.quarantine(error))
+            self.post(lambda _now: self.replica.quarantine(error))
 
     async def wait_quarantined(self) -> StateCorrupt:
         """Wait until the node is quarantined, and return the reason."""
@@ -428,25 +406,43 @@ class Node(ClientRequests):
 
     async def run(self) -> None:
         """Run iterations until `stop` is called. Any exception is fatal to the process."""
+        replica, store, thrifty, loop = self.replica, self.store, self._thrifty_sender, asyncio.get_running_loop()
+        send = with_failpoints(self._send, "send.before", "send.after")
+        append = with_failpoints(self._append, "log_write.before", "log_write.after", "apply.before")
         handled_request_count = 0
         while not self._stopping:
-            await self._wait_for_work()
+            # A slot with expensive commands is applied over several iterations. Let client requests run between them.
+            if store.is_slot_partly_applied and not replica.is_quarantined:
+                await asyncio.sleep(_APPLY_PAUSE_S)
+                await yield_to_requests()
+            if not self.has_work:  # otherwise other tasks have just run, and there is no need to yield to them
+                self._wakeup = loop.create_future()
+                self._deadline = min(replica.next_deadline(), thrifty.deadline)
+                if self._deadline < self._timer_deadline:
+                    self._set_timer()
+                await self._wakeup
             if self._request_count > handled_request_count + 1:  # a single new request is not delayed for batching
                 await self._gather_requests()
-            handled_request_count = self._request_count
-            self._has_work.clear()
-            now = monotonic_clock()
+            handled_request_count, self.has_work, now = self._request_count, False, monotonic_clock()
             while self._inbox:
                 self._inbox.popleft()(now)
-            for step in self.replica.run_loop_iteration(now):
-                self._perform(step)
-                if type(step) is Respond:
-                    await asyncio.sleep(0)
-            if now >= self._thrifty_sender.deadline:
-                self._send(())  # sends only the messages that `_thrifty_sender` has delayed
-            if not self.replica.is_quarantined:
+            for step in replica.run_loop_iteration(now):
+                match step:
+                    case Send():
+                        send(step.messages)
+                    case AppendLog():
+                        append(step.write)
+                    case Respond():
+                        self._notify_applied()
+                        self._deliver_to_clients(step.responses)
+                        await asyncio.sleep(0)
+                    case _:
+                        self._perform(step)
+            if now >= thrifty.deadline:
+                send(())  # only the messages that were delayed
+            if store.applied_end != self._notified_applied_end and not replica.is_quarantined:
                 self._notify_applied()
-            if self.replica.health.status is not self.health:
+            if replica.health.status is not self.health:
                 self._report_health()
             if self._awaits_promotion and not self.status().is_learner:
                 self._awaits_promotion = False
@@ -455,38 +451,26 @@ class Node(ClientRequests):
     def stop(self) -> None:
         """Make `run` return after the current iteration."""
         self._stopping = True
-        self._has_work.set()
+        self._wake_loop()
 
-    def _add_to_inbox(self, action: Callable[[float], None]) -> None:
-        self._inbox.append(action)
-        self._has_work.set()
-
-    async def _wait_for_work(self) -> None:
-        """Wait for input or the next deadline.
-
-        If input is already queued, there is no need to yield to other tasks, because they have just run.
-        """
-        # A slot with expensive commands is applied over several iterations. Let client requests run between them.
-        if self.store.is_slot_partly_applied and not self.replica.is_quarantined:
-            await asyncio.sleep(_APPLY_PAUSE_S)
-            await yield_to_requests()
-        if self._has_work.is_set():
-            return
-        deadline = min(self.replica.next_deadline(), self._thrifty_sender.deadline)
-        if deadline <= monotonic_clock():
-            await asyncio.sleep(0)
-            return
-        self._wakeup_timer.schedule(deadline)
-        await self._has_work.wait()
+    def _set_timer(self) -> None:
+        """Wake the loop at `_deadline`. Postponing that costs nothing, because a timer that is early sets the next."""
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer_deadline, loop = self._deadline, asyncio.get_running_loop()
+        if (delay_s := self._deadline - monotonic_clock()) > 0:
+            self._timer = loop.call_later(max(delay_s, _TIMER_RESOLUTION_S), self._set_timer)
+        else:
+            self._timer_deadline = math.inf
+            loop.call_soon(self._wake_loop)
 
     def _notify_applied(self) -> None:
         """Notify the listeners of newly applied slots. Runs before any client gets a response for them."""
         applied_end = self.store.applied_end
         if applied_end != self._notified_applied_end:
             self._notified_applied_end = applied_end
-            failpoint("apply.after")
             try:
-                self._apply_listeners.notify()
+                self._notify_apply_listeners()
             except StateCorrupt as error:  # watches read the new events here
                 self.quarantine(error)
 
@@ -502,26 +486,11 @@ class Node(ClientRequests):
             if self._request_count == before or self._request_count >= limit:
                 return
 
-    def _perform(self, step: Step) -> None:
+    def _perform(self, step: RareStep) -> None:
         match step:
-            case Send(messages):
-                self._send(messages)
-            case AppendLog(write):
-                failpoint("log_write.before")
-                started_at = monotonic_clock()
-                with self.store.timers.log_sync:  # records the duration for the metrics
-                    self._append(write)
-                now = monotonic_clock()
-                self.replica.health.on_log_write(now - started_at, now)
-                failpoint("log_write.after")
-                self.replica.on_persisted(write.write_id, now)
-                failpoint("apply.before")
             case ReadLog(read):  # a lagging peer has asked for decided slots
                 entries = self._log.read_decided(read.start, read.end, bytes_max=read.bytes_max)
                 self._send([self.replica.catch_up_reply(read, entries)])
-            case Respond(responses):
-                self._notify_applied()
-                self._deliver_to_clients(responses)
             case ReportLeadership(change):
                 self._handle_leadership_change(change)
             case MembershipChanged(configuration):
@@ -541,19 +510,21 @@ class Node(ClientRequests):
 
     def _append(self, write: LogWrite) -> None:
         """Append to the log. A write that hits a full disk is rolled back, so it can be retried after freeing space."""
+        timers = self.store.timers
+        started_at, timed_from = monotonic_clock(), timers.clock()
         try:
             self._log.append(write)
         except DiskFull:
             if not self._release_disk_reserve():
                 raise
             self._log.append(write)
+        now = monotonic_clock()
+        timers.log_sync.observe(timers.clock() - timed_from)
+        self.replica.health.on_log_write(now - started_at, now)
+        self.replica.on_persisted(write.write_id, now)
 
     def _send(self, messages: Sequence[Envelope[Message | ReplicaMessage]]) -> None:
-        failpoint("send.before")
-        for envelope in self._thrifty_sender.messages_to_send_now(messages, monotonic_clock()):
-            self._transport.send(envelope.to, envelope.message)
-        self._transport.flush()
-        failpoint("send.after")
+        self._transport.send(self._thrifty_sender.messages_to_send_now(messages, monotonic_clock()))
 
     def _handle_membership_change(self, configuration: Configuration) -> None:
         self._log.store_configuration(configuration)

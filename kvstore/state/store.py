@@ -303,7 +303,7 @@ class Store:
         self._is_applying = False
         if not self._database.in_transaction():
             return
-        with self._database.translated_errors(), self.timers.state_commit:
+        with self._database.translated_errors(), self.timers.committing():
             self._rows.flush()
             self._leases.flush()
             self._sessions.flush()
@@ -333,7 +333,7 @@ class Store:
         """Commit durably, which advances `durable_end`, and copy SQLite's WAL into the database file."""
         assert not self._is_applying, "checkpoint before end_applying"
         self.commit_to_sqlite()
-        with self.timers.state_commit:
+        with self.timers.committing():
             self._database.checkpoint()
         self.durable_end = self.sqlite_committed_end
 

@@ -78,6 +78,7 @@ class DataDirectory:
         self.staged_new_cluster = path / "new-cluster"  # exists while `kv-admin force-new-cluster` swaps the files
         self.diverged_marker = path / "diverged"  # exists if the node is on another timeline than its cluster
         self._lock_file = path / "lock"
+        self._open_files = tuple(map(str, (self._lock_file, self.acceptor_db, self.acceptor_db_wal)))
         self._lock_fd: int | None = None
         with translate_os_errors(path):
             if not path.exists():
@@ -117,13 +118,10 @@ class DataDirectory:
         Writes to a deleted file succeed, so nothing else would tell the node that they are lost.
         """
         try:
-            if not os.path.samestat(os.stat(self._lock_file), self._lock_identity):
-                return self._lock_file
-            for path in (self.acceptor_db, self.acceptor_db_wal, *others):
-                os.stat(path)
+            lock, *_ = map(os.stat, self._open_files + others)
         except OSError as error:  # a failing disk is reported by the writes themselves
             return Path(error.filename) if error.errno in (errno.ENOENT, errno.ENOTDIR) else None
-        return None
+        return None if os.path.samestat(lock, self._lock_identity) else self._lock_file
 
     def _make_files_private(self) -> None:
         """Take away the access that Kubernetes grants to a pod's `fsGroup` each time it mounts the volume."""

@@ -81,7 +81,8 @@ class HighWaterFile:
         self._last: HighWaterMark | None = None
         self.durable_sequence = 0
         self._failure: OSError | None = None
-        self._changed = threading.Condition()
+        self._lock = threading.Lock()
+        self._changed = threading.Condition(self._lock)
         self._closing = threading.Event()
         self._thread = threading.Thread(target=self._sync_forever, name="high-water-sync", daemon=True)
 
@@ -122,7 +123,7 @@ class HighWaterFile:
 
     def write(self, mark: HighWaterMark) -> None:
         """Write `mark` to the page cache. Raise `LogWriteFailed` if this write or an earlier sync failed."""
-        with self._changed:
+        with self._lock:
             if self._failure is not None:
                 raise self._record_failure(self._failure)
             try:
@@ -135,7 +136,7 @@ class HighWaterFile:
 
     def sync(self) -> None:
         """Make the latest mark durable. Concurrent writes go to the spare block."""
-        with self._changed:
+        with self._lock:
             if not self._dirty:
                 return
             target, last = self._active_block, self._last
@@ -143,7 +144,7 @@ class HighWaterFile:
             self._dirty = False
         self._fdatasync(self._fd)
         assert last is not None, "dirty before the first write"
-        with self._changed:
+        with self._lock:
             self._durable_block = target
             self.durable_sequence = last.sequence
 
@@ -163,7 +164,7 @@ class HighWaterFile:
 
     def _stop_thread(self) -> None:
         self._closing.set()
-        with self._changed:
+        with self._lock:
             self._changed.notify()
         if self._thread.is_alive():
             self._thread.join()
@@ -178,7 +179,7 @@ class HighWaterFile:
 
     def _sync_forever(self) -> None:
         while True:
-            with self._changed:
+            with self._lock:
                 while not self._dirty and not self._closing.is_set():
                     self._changed.wait()
             if self._closing.wait(_SYNC_DELAY_S):

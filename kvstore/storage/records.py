@@ -38,8 +38,8 @@ _CONFIGURATION_HEADER = bytes((_VERSION, _CONFIGURATION))
 def encode_value(value: Value) -> bytes:
     """Encode `value` canonically, and independently of the wire format, as version byte, kind byte and payload."""
     match value:
-        case Payload(data):
-            return _PAYLOAD_HEADER + data
+        case Payload():
+            return _PAYLOAD_HEADER + value.data
         case Noop():
             return _NOOP_BYTES
         case Configuration():
@@ -126,8 +126,8 @@ class LogRow(NamedTuple):
 
 def _record_fields(record: Record) -> tuple[int, int | None, Ballot, bytes | None]:
     match record:
-        case AcceptRecord(slot, ballot, value):
-            return ACCEPT, slot, ballot, encode_value(value)
+        case AcceptRecord():  # the usual record; capturing its fields in the pattern is slower
+            return ACCEPT, record.slot, record.ballot, encode_value(record.value)
         case PromiseRecord(ballot):
             return PROMISE, None, ballot, None
         case LearnRecord(slot, ballot, value):

@@ -6,6 +6,10 @@ With `KV_FAILPOINTS=log_write.after=100`, the process sends itself SIGKILL when 
 
 import os
 import signal
+from collections.abc import Callable
+from typing import ParamSpec
+
+_P = ParamSpec("_P")
 
 FAILPOINT_NAMES = (
     "log_write.before",  # appending to the acceptor log and syncing it
@@ -48,3 +52,15 @@ def failpoint(name: str) -> None:
         _remaining_hits[name] -= 1
         if _remaining_hits[name] == 0:
             os.kill(os.getpid(), signal.SIGKILL)
+
+
+def with_failpoints(action: Callable[_P, None], before: str, *after: str) -> Callable[_P, None]:
+    """Return `action` between failpoints. Unless some are armed by now, that is `action` itself, and costs nothing."""
+
+    def guarded(*args: _P.args, **kwargs: _P.kwargs) -> None:
+        failpoint(before)
+        action(*args, **kwargs)
+        for name in after:
+            failpoint(name)
+
+    return guarded if _remaining_hits else action

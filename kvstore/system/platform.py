@@ -11,7 +11,9 @@ import socket
 import sqlite3
 import sys
 import time
+from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -69,12 +71,11 @@ def allocate(fd: int, size_bytes: int) -> None:
         offset += os.pwrite(fd, bytes(min(size_bytes - offset, 1 << 20)), offset)
 
 
-def monotonic_clock() -> float:
-    """Return monotonic seconds, including any that the machine spent suspended.
+monotonic_clock: Callable[[], float] = partial(time.clock_gettime, _CLOCK)
+"""Return monotonic seconds, including any that the machine spent suspended.
 
-    `time.monotonic` stops during suspend, so leases and timeouts would outlast their duration.
-    """
-    return time.clock_gettime(_CLOCK)
+`time.monotonic` stops during suspend, so leases and timeouts would outlast their duration.
+"""
 
 
 def boot_id() -> int:

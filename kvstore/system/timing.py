@@ -6,7 +6,8 @@ whole batch at once. The clock is passed in, so that the code being timed stays 
 
 import logging
 from bisect import bisect_left
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from itertools import accumulate
 from math import inf
 from typing import Final
@@ -22,9 +23,14 @@ def doubling_buckets(first_s: float, count: int) -> list[float]:
 
 
 class Histogram:
-    """Counts durations in buckets with the inclusive upper bounds `bounds_s`, and adds them up in `sum_s`."""
+    """Counts durations in buckets with the inclusive upper bounds `bounds_s`, and adds them up in `sum_s`.
 
-    def __init__(self, bounds_s: Sequence[float]) -> None:
+    A duration above `slow_s` is logged as a slow operation of the storage's `stage`.
+    """
+
+    def __init__(self, bounds_s: Sequence[float], *, stage: str = "", slow_s: float = inf) -> None:
+        self._stage = stage
+        self._slow_s = slow_s
         self._bounds_s = bounds_s
         self._counts = [0] * (len(bounds_s) + 1)
         self.sum_s = 0.0
@@ -33,31 +39,13 @@ class Histogram:
         """Record `count` operations that each took `duration_s`."""
         self._counts[bisect_left(self._bounds_s, duration_s)] += count
         self.sum_s += duration_s * count
+        if duration_s > self._slow_s:
+            logger.warning("slow storage operation", extra={"stage": self._stage, "duration_s": duration_s})
 
     def buckets(self) -> list[tuple[str, float]]:
         """Return each bucket's Prometheus `le` label and cumulative count."""
         labels = [*(f"{bound:g}" for bound in self._bounds_s), "+Inf"]
         return list(zip(labels, accumulate(self._counts), strict=True))
-
-
-class StageTimer(Histogram):
-    """A histogram of the time spent in its `with` blocks, which must not nest. Logs blocks longer than `slow_s`."""
-
-    def __init__(self, stage: str, clock: Callable[[], float], bounds_s: Sequence[float], *, slow_s: float) -> None:
-        super().__init__(bounds_s)
-        self._stage = stage
-        self._clock = clock
-        self._slow_s = slow_s
-        self._started_at = 0.0
-
-    def __enter__(self) -> None:
-        self._started_at = self._clock()
-
-    def __exit__(self, _kind: object, _error: object, _traceback: object) -> None:
-        duration_s = self._clock() - self._started_at
-        self.observe(duration_s)
-        if duration_s > self._slow_s:
-            logger.warning("slow storage operation", extra={"stage": self._stage, "duration_s": duration_s})
 
 
 class StageTimers:
@@ -76,6 +64,13 @@ class StageTimers:
     def __init__(self, clock: Callable[[], float] = lambda: 0.0, *, slow_apply_s: float = inf) -> None:
         self.clock = clock
         disk_buckets = doubling_buckets(0.00025, 16)
-        self.log_sync = StageTimer("log_sync", clock, disk_buckets, slow_s=_SLOW_DISK_S)
-        self.apply = StageTimer("apply", clock, doubling_buckets(0.0001, 16), slow_s=slow_apply_s)
-        self.state_commit = StageTimer("state_commit", clock, disk_buckets, slow_s=_SLOW_DISK_S)
+        self.log_sync = Histogram(disk_buckets, stage="log_sync", slow_s=_SLOW_DISK_S)
+        self.apply = Histogram(doubling_buckets(0.0001, 16), stage="apply", slow_s=slow_apply_s)
+        self.state_commit = Histogram(disk_buckets, stage="state_commit", slow_s=_SLOW_DISK_S)
+
+    @contextmanager
+    def committing(self) -> Iterator[None]:
+        """Record the duration of the block in `state_commit`."""
+        started_at = self.clock()
+        yield
+        self.state_commit.observe(self.clock() - started_at)

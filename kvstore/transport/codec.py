@@ -12,6 +12,8 @@ import itertools
 import math
 from collections.abc import Callable
 from dataclasses import fields, replace
+from functools import lru_cache
+from operator import call
 from typing import Any, Final, NamedTuple, assert_never, get_args, get_type_hints
 
 from kvproto import paxos_pb2 as pb
@@ -54,6 +56,7 @@ from kvstore.transport.wire import SQLITE_INTEGER_MAX, MalformedMessage, field_p
 PeerMessage = Message | ReplicaMessage
 
 _IMPAIRMENTS: Final = {impairment.value: impairment for impairment in Impairment}  # calling the enum is slow
+_ballot: Final = lru_cache(maxsize=1)(Ballot)  # nearly every message has the ballot of the one before
 _LARGE_PAYLOAD_BYTES: Final = 32 << 10
 # The path to the nested field `PeerMessage.accept.value.payload`.
 _PAYLOAD_FIELD_NUMBERS: Final = (
@@ -80,14 +83,11 @@ def encode(message: PeerMessage) -> bytes:
 
 def decode_messages(frame: pb.Frame) -> list[PeerMessage]:
     """Validate and return a frame's messages. Raises `MalformedMessage` if any is invalid."""
-    return [_from_wire(message) for message in frame.messages[:]]  # a slice iterates faster than the container
-
-
-def _from_wire(message: pb.PeerMessage) -> PeerMessage:
-    kind = message.WhichOneof("kind")
-    if kind is None:
-        raise MalformedMessage("unknown message kind")
-    decoded: PeerMessage = _FROM_WIRE[kind].decode(getattr(message, kind))
+    decoded = []
+    for message in frame.messages[:]:  # a slice iterates faster than the container
+        if (kind := message.WhichOneof("kind")) is None:
+            raise MalformedMessage("unknown message kind")
+        decoded.append(_FROM_WIRE[kind].decode(getattr(message, kind)))
     return decoded
 
 
@@ -111,6 +111,7 @@ def _by_fields(kind: type) -> _Codec:
         (name, *(_SPECIAL_FIELDS.get((kind, name)) or _FIELD_TYPES[annotation]))
         for name, annotation in get_type_hints(kind).items()
     ]
+    names, decoders = [name for name, _, _ in table], [decode_field for _, _, decode_field in table]
     check = _CHECKS.get(kind)
 
     def encode_fields(out: Any, message: Any) -> None:
@@ -119,7 +120,7 @@ def _by_fields(kind: type) -> _Codec:
             encode_field(out, name, getattr(message, name))
 
     def decode_fields(wire: Any) -> Any:
-        message = kind(*[decode_field(wire, name) for name, _, decode_field in table])
+        message = kind(*map(call, decoders, itertools.repeat(wire), names))
         if check is not None:
             check(message)
         return message
@@ -145,9 +146,11 @@ def _repeated(codec: _Codec) -> _Field:
 # Rules that involve several fields
 
 
-def _check_accepted(message: Accepted) -> None:
-    if message.start >= message.end:
-        raise MalformedMessage(f"Accepted has the empty slot range [{message.start}, {message.end})")
+def _decode_accepted(wire: pb.Accepted) -> Accepted:
+    start, end = wire.start, _decode_slot(wire, "end")
+    if start >= end:
+        raise MalformedMessage(f"Accepted has the empty slot range [{start}, {end})")
+    return Accepted(_decode_ballot(wire, "ballot"), Slot(start), end)
 
 
 def _check_promise(message: Promise) -> None:
@@ -276,8 +279,8 @@ def _encode_ballot(out: Any, name: str, ballot: Ballot) -> None:
 def _encode_value(message: Any, name: str, value: Value) -> None:
     out: pb.Value = getattr(message, name)
     match value:
-        case Payload(data):
-            out.payload = data
+        case Payload():
+            out.payload = value.data
         case Noop():
             out.noop.SetInParent()
         case Configuration():
@@ -319,7 +322,7 @@ def _decode_ballot(wire: Any, name: str) -> Ballot:
     ballot = getattr(wire, name)
     ballot_round, acceptor_id = ballot.round, ballot.acceptor_id
     if 0 < ballot_round <= SQLITE_INTEGER_MAX and 0 < acceptor_id <= SQLITE_INTEGER_MAX:
-        return Ballot(ballot_round, acceptor_id)
+        return _ballot(ballot_round, acceptor_id)
     raise MalformedMessage(f"{wire.DESCRIPTOR.name} has the zero ballot {_decode_ballot_or_zero(wire, name)}")
 
 
@@ -387,7 +390,6 @@ def configuration_from_wire(wire: pb.Configuration) -> Configuration:
 
 
 _CHECKS: Final[dict[type, Callable[[Any], None]]] = {
-    Accepted: _check_accepted,
     Promise: _check_promise,
     Decided: _check_decided,
 }
@@ -410,6 +412,7 @@ _FIELD_TYPES[Slot | None] = _optional(_FIELD_TYPES[Slot])
 _FIELD_TYPES[tuple[AcceptedEntry, ...]] = _repeated(_by_fields(AcceptedEntry))
 _FIELD_TYPES[tuple[DecidedEntry, ...]] = _repeated(_by_fields(DecidedEntry))
 _HANDWRITTEN: Final[dict[type, _Codec]] = {
+    Accepted: _Codec(_by_fields(Accepted).encode, _decode_accepted),
     RenewLeasesReply: _Codec(_encode_renew_leases_reply, _decode_renew_leases_reply),
     ChangeRequest: _Codec(_encode_change_request, _decode_change_request),
     ChangeReply: _Codec(_encode_change_reply, _decode_change_reply),

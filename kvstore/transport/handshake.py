@@ -26,7 +26,7 @@ PROTOCOL_VERSION: Final = LATEST_CLUSTER_VERSION
 _RELEASE_CHARACTERS_MAX: Final = 64
 
 
-class Channel(enum.Enum):
+class Channel(enum.StrEnum):
     """A traffic class. Each has its own connection, so that bulk transfers never delay heartbeats."""
 
     CONSENSUS = "consensus"  # votes, heartbeats and other messages that must not wait

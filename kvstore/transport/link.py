@@ -3,7 +3,7 @@
 There are two channels to each peer, so that large transfers never delay heartbeats: the *consensus* channel carries
 votes and heartbeats, and the *bulk* channel carries catch-up data and forwarded writes.
 
-A task keeps the connection open, but takes no part in sending: `flush` writes all queued messages straight to the
+A task keeps the connection open, but takes no part in sending: `send` writes a batch of messages straight to the
 socket, as one frame. Delivery is at most once: messages are lost when the queue overflows or the connection breaks,
 which Paxos tolerates.
 
@@ -255,23 +255,26 @@ class PeerLink:
         assert self._task is None, "the link is already started"
         self._task = spawn(self._run(), name=f"{self.channel.value} link to {node_id_of(self.peer)}")
 
-    def send(self, encoded: bytes) -> None:
-        """Queue an encoded message for the next `flush`. Never blocks, but may drop messages."""
-        if len(encoded) > FRAME_BYTES_MAX - _OVERHEAD_BYTES:
-            self.queue.dropped += 1
-            logger.error("dropped oversized peer message", extra=self._log_fields | {"size_bytes": len(encoded)})
+    def send(self, encoded: Sequence[bytes]) -> None:
+        """Write encoded messages to the socket, or else queue them. Never blocks, but may drop messages."""
+        stream, fits_frame = self._stream, sum(map(len, encoded)) <= _FRAME_BATCH_BYTES
+        if stream is not None and fits_frame and not self.queue.size_bytes and stream.call.is_writable:
+            self._send_frame(stream, encoded)
             return
-        self.queue.push(encoded)
+        for message in encoded:
+            if len(message) <= FRAME_BYTES_MAX - _OVERHEAD_BYTES:
+                self.queue.push(message)
+            else:
+                self.queue.dropped += 1
+                logger.error("dropped oversized peer message", extra=self._log_fields | {"size_bytes": len(message)})
+        self.flush()
 
     def flush(self) -> None:
         """Write queued messages to the socket. If the link is down or congested, they are written once it recovers."""
         if (stream := self._stream) is None:
             return
         while self.queue and stream.call.is_writable:
-            batch = self.queue.take(bytes_max=_FRAME_BATCH_BYTES)
-            frame = encode_frame(batch, handshake=self._refresh_handshake(stream))
-            stream.call.send(frame)
-            self.bytes_sent += len(frame)
+            self._send_frame(stream, self.queue.take(bytes_max=_FRAME_BATCH_BYTES))
         if self._closing and stream.call.is_writable:
             stream.call.half_close()  # the peer ends the call once it has read everything
 
@@ -280,7 +283,7 @@ class PeerLink:
         if self._stream is not None and self._stream.call.is_writable:
             if self.channel is Channel.CONSENSUS:
                 self._stream.call.ping_if_due()
-            self._stream.call.send(encode_frame((), handshake=self._refresh_handshake(self._stream)))
+            self._send_frame(self._stream, ())
 
     def traffic(self) -> Traffic | None:
         """Return the kernel's view of the open connection, or None if it is unknown."""
@@ -405,9 +408,12 @@ class PeerLink:
             if not self._closing:
                 self._on_lost(self.peer)
 
-    def _refresh_handshake(self, stream: _Stream) -> pb.Handshake | None:
-        """Return the handshake to send if a refresh is due and the handshake has changed, or else None."""
-        if (now := time.monotonic()) - stream.refreshed_at < _HANDSHAKE_REFRESH_INTERVAL_S:
-            return None
-        previous, stream.handshake, stream.refreshed_at = stream.handshake, self._make_handshake(), now
-        return None if stream.handshake == previous else handshake_to_wire(stream.handshake)
+    def _send_frame(self, stream: _Stream, encoded: Sequence[bytes]) -> None:
+        """Send messages, together with the handshake if a refresh is due and the handshake has changed."""
+        refresh = None
+        if (now := time.monotonic()) - stream.refreshed_at >= _HANDSHAKE_REFRESH_INTERVAL_S:
+            previous, stream.handshake, stream.refreshed_at = stream.handshake, self._make_handshake(), now
+            refresh = None if stream.handshake == previous else handshake_to_wire(stream.handshake)
+        frame = encode_frame(encoded, handshake=refresh)
+        stream.call.send(frame)
+        self.bytes_sent += len(frame)

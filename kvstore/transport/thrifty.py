@@ -85,6 +85,9 @@ class ThriftySender:
         selected: list[Envelope[PeerMessage]] = []
         for envelope in messages:
             to, message = envelope.to, envelope.message
+            if not self._delayed and type(message) not in (Accept, Heartbeat):
+                selected.append(envelope)
+                continue
             queue = self._delayed.pop(to, [])
             if queue and type(message) is Heartbeat and type(queue[-1].message) is Heartbeat:
                 queue.pop()  # the new heartbeat supersedes the delayed one

@@ -9,7 +9,7 @@ One channel carries consensus messages and the other bulk data.
 
 import asyncio
 import logging
-from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
 from random import Random
 from typing import Final, Protocol, TypeAlias
 
@@ -18,6 +18,7 @@ from kvproto import paxos_pb2 as pb
 from kvstore.callers import Scheduler
 from kvstore.net import Spawn
 from kvstore.net.tls import Certificate
+from kvstore.paxos.messages import Envelope
 from kvstore.paxos.types import AcceptorId, Configuration, NodeId, node_id_of
 from kvstore.state.timeline import Run
 from kvstore.transport.codec import PeerMessage, encode
@@ -115,7 +116,6 @@ class PeerTransport:
         self._acceptor_id = handshaker.acceptor_id
         self._connector = connector
         self._certificate_checker = certificate_checker
-        self._unflushed: dict[PeerLink, None] = {}
         self._rng = rng
         self._link_state = LinkState(on_up=handler.on_link_up, on_lost=handler.on_link_lost)
         self._compared_run: Run | None = None
@@ -129,7 +129,6 @@ class PeerTransport:
         self.peer_releases: dict[int, str] = {}  # likewise the release, by acceptor id
         self._closing_links: set[asyncio.Task[None]] = set()
         self._links: dict[AcceptorId, dict[Channel, PeerLink]] = {}
-        self._last_encoded: tuple[PeerMessage | None, bytes] = (None, b"")  # a broadcast is encoded once
         self._listener = PeerListener(
             acceptor_id=self._acceptor_id,
             incarnation=handshaker.incarnation,
@@ -140,7 +139,7 @@ class PeerTransport:
             handle_hello=handler.handle_hello,
             handle_join=handler.handle_join,
             on_handshake=self._on_handshake,
-            on_messages=self._deliver,
+            on_messages=handler.on_messages if message_filter is None else self._deliver,
             on_diverged=self._handle_divergence,
             heard_from=self._report_partial_message,
             on_lost=lambda peer: self._link_state.closed(peer, Direction.INBOUND, Channel.CONSENSUS),
@@ -205,24 +204,23 @@ class PeerTransport:
         """Return the address at which a member is dialed."""
         return self._links[peer][Channel.BULK].address if peer in self._links else self._addresses_of(peer)[0]
 
-    def send(self, to: AcceptorId, message: PeerMessage) -> None:
-        """Queue a message for the next `flush`. It may be lost, and is dropped if `to` is unknown."""
-        channels = self._links.get(to)
-        if channels is None or not self._allows(self._acceptor_id, to):
-            return
-        last_message, encoded = self._last_encoded
-        if last_message is not message:
-            encoded = encode(message)
-            self._last_encoded = (message, encoded)
-        link = channels[Channel.BULK if isinstance(message, BULK_MESSAGES) else Channel.CONSENSUS]
-        link.send(encoded)
-        self._unflushed[link] = None
+    def send(self, envelopes: Iterable[Envelope[PeerMessage]]) -> None:
+        """Write messages to the sockets, as one frame for each, without blocking.
 
-    def flush(self) -> None:
-        """Write the queued messages to the sockets, without blocking. What does not fit is sent as they drain."""
-        for link in self._unflushed:
-            link.flush()
-        self._unflushed.clear()
+        What does not fit is sent as the sockets drain. A message may be lost, and is dropped if its peer is unknown.
+        """
+        by_link: dict[PeerLink, list[bytes]] = {}
+        message, encoded = None, b""
+        for envelope in envelopes:
+            channels = self._links.get(envelope.to)
+            if channels is None or (self._message_filter and not self._allows(self._acceptor_id, envelope.to)):
+                continue
+            if envelope.message is not message:  # a broadcast is encoded once
+                message, encoded = envelope.message, encode(envelope.message)
+            link = channels[Channel.BULK if isinstance(message, BULK_MESSAGES) else Channel.CONSENSUS]
+            by_link.setdefault(link, []).append(encoded)
+        for link, batch in by_link.items():
+            link.send(batch)
 
     def on_applied(self) -> None:
         """Compare timelines again if the applied slots have started a run, which is the only place where they can part.

@@ -105,7 +105,7 @@ MUTANTS: Final = (
             LeaderState.next_recovered_value,
             "entry = self.phase_one.adopted.get(self.next_slot)",
             "while self.next_slot < self.phase_one.recovered_end and self.next_slot not in self.phase_one.adopted:\n"
-            "        self._next_slot = Slot(self.next_slot + 1)\n"
+            "        self.next_slot = Slot(self.next_slot + 1)\n"
             "    entry = self.phase_one.adopted.get(self.next_slot)",
         ),
         test="tests/paxos/test_paxos_made_simple.py::test_new_leader_example",
@@ -151,8 +151,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "treats the end of an Accepted range as inclusive",
-        Edit(LeaderState.record_votes, "if start <= slot < end", "if start <= slot <= end"),
-        Edit(LeaderState.record_votes, "range(start, end)", "range(start, end + 1)"),
+        Edit(LeaderState.record_votes, "start <= slot < end", "start <= slot <= end"),
     ),
     Mutant(
         "does not retransmit a lost Accept",

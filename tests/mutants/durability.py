@@ -40,13 +40,11 @@ MUTANTS: Final = (
     ),
     Mutant(
         "releases messages one write too early",
-        Edit(DurabilityBarrier.latest_write_id, "self._next_write_id if self._records else ", ""),
+        Edit(DurabilityBarrier.hold, "self.latest_write_id", "self.latest_write_id - bool(self.records)"),
     ),
     Mutant(
         "treats all pending writes as durable when the first completes",
-        Edit(
-            DurabilityBarrier.on_persisted, "max(self._durable_write_id, write_id)", "WriteId(self._next_write_id - 1)"
-        ),
+        Edit(DurabilityBarrier.on_persisted, "max(self._durable_write_id, write_id)", "taken_id"),
     ),
     Mutant(
         "merges Accepted ranges across a gap",
@@ -56,7 +54,7 @@ MUTANTS: Final = (
     Mutant(
         "merges a vote into an Accepted that waits for an earlier write",
         Edit(DurabilityBarrier._coalesce_accepted, "last_write_id != write_id\n        or ", ""),
-        Edit(DurabilityBarrier._coalesce_accepted, "(write_id, Envelope(", "(last_write_id, Envelope("),
+        Edit(DurabilityBarrier._coalesce_accepted, "(write_id, to, Accepted(", "(last_write_id, to, Accepted("),
     ),
     Mutant(
         "treats a write as durable when it starts",

@@ -24,7 +24,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "requests full pages on a slow link",
-        Edit(Paxos._make_progress, "self._catch_up.window.bytes", "self.config.page_bytes_max"),
+        Edit(Paxos._request_missing_slots, "self._catch_up.window.bytes", "self.config.page_bytes_max"),
         test=f"{_CATCH_UP}[long queue]",
     ),
     Mutant(

@@ -61,7 +61,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "lets a follower with a higher promise vouch for a read",
-        Edit(Proposer.confirm_leadership, " and asker.promised <= self._leader_state.ballot", ""),
+        Edit(Proposer.confirm_leadership, " and asker.promised <= self.leader_state.ballot", ""),
         test=f"{_TESTS}::test_asker_with_a_higher_promise_does_not_vouch",
     ),
     Mutant(

@@ -43,7 +43,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "steps aside although it is needed",
-        Edit(Health.run_due, " and self._handover.has_healthy_quorum", ""),
+        Edit(Health.run, " and self._handover.has_healthy_quorum", ""),
         test=f"{_SCENARIOS}::test_nospace_is_raised_while_no_quorum_has_room",
     ),
     Mutant(

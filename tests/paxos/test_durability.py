@@ -6,10 +6,11 @@
 import pytest
 
 from kvstore.paxos.durability import AcceptRecord, DurabilityBarrier, LogWrite, PromiseRecord
-from kvstore.paxos.messages import Accepted, Envelope, Message, Prepare
+from kvstore.paxos.messages import Accepted, Message, Prepare
 from kvstore.paxos.types import ZERO_BALLOT, Ballot, WriteId
 from tests.paxos.harness import ballot, node, payload, slot
 
+Addressed = tuple[int, Message]
 BALLOT = ballot(1, by=1)  # round 1, proposed by node 1
 
 
@@ -18,11 +19,11 @@ def barrier() -> DurabilityBarrier:
     return DurabilityBarrier(durable_promise=ZERO_BALLOT)
 
 
-def envelope(message: Message, to: int = 2) -> Envelope:
-    return Envelope(node(to), message)
+def envelope(message: Message, to: int = 2) -> Addressed:
+    return node(to), message
 
 
-def accepted(start: int, end: int | None = None, *, in_ballot: Ballot = BALLOT, to: int = 2) -> Envelope:
+def accepted(start: int, end: int | None = None, *, in_ballot: Ballot = BALLOT, to: int = 2) -> Addressed:
     return envelope(Accepted(in_ballot, start=slot(start), end=slot(start + 1 if end is None else end)), to)
 
 
@@ -30,46 +31,39 @@ def record(barrier: DurabilityBarrier, number: int = 0) -> None:
     barrier.record(AcceptRecord(slot(number), BALLOT, payload(str(number))))
 
 
-def take(barrier: DurabilityBarrier) -> LogWrite:
-    """Collect the pending records as one log write, which is not durable until `on_persisted` is called."""
-    write = barrier.take_write()
-    assert write is not None
-    return write
-
-
 def test_message_passes_without_pending_records(barrier: DurabilityBarrier) -> None:
-    assert barrier.send_when_durable(accepted(0)) == accepted(0)
-    assert barrier.take_write() is None
+    assert not barrier.hold(*accepted(0))
+    assert not barrier.records
 
 
 def test_message_waits_for_its_write(barrier: DurabilityBarrier) -> None:
     record(barrier)
-    assert barrier.send_when_durable(accepted(0)) is None
-    write = take(barrier)
+    assert barrier.hold(*accepted(0))
+    write = barrier.take_write()
     assert write == LogWrite(WriteId(1), (AcceptRecord(slot(0), BALLOT, payload("0")),))
-    assert barrier.take_write() is None
-    assert barrier.send_when_durable(accepted(9)) is None, "the write is taken but not durable"
+    assert not barrier.records
+    assert barrier.hold(*accepted(9)), "the write is taken but not durable"
     assert barrier.on_persisted(write.write_id) == [accepted(0), accepted(9)]
-    assert barrier.send_when_durable(accepted(1)) == accepted(1)
+    assert not barrier.hold(*accepted(1))
 
 
 def test_persisting_a_write_covers_earlier_writes(barrier: DurabilityBarrier) -> None:
     record(barrier, 0)
-    barrier.send_when_durable(accepted(0))
-    take(barrier)
+    barrier.hold(*accepted(0))
+    barrier.take_write()
     record(barrier, 5)
-    barrier.send_when_durable(accepted(5))
-    second = take(barrier)
+    barrier.hold(*accepted(5))
+    second = barrier.take_write()
     assert barrier.on_persisted(second.write_id) == [accepted(0), accepted(5)]
 
 
 def test_persisting_a_write_does_not_cover_later_writes(barrier: DurabilityBarrier) -> None:
     record(barrier, 0)
-    barrier.send_when_durable(accepted(0))
-    first = take(barrier)
+    barrier.hold(*accepted(0))
+    first = barrier.take_write()
     record(barrier, 5)
-    barrier.send_when_durable(accepted(5))
-    second = take(barrier)
+    barrier.hold(*accepted(5))
+    second = barrier.take_write()
     assert barrier.on_persisted(first.write_id) == [accepted(0)]
     assert barrier.on_persisted(first.write_id) == [], "duplicate report"
     assert barrier.on_persisted(second.write_id) == [accepted(5)]
@@ -78,8 +72,8 @@ def test_persisting_a_write_does_not_cover_later_writes(barrier: DurabilityBarri
 def test_adjacent_accepted_are_coalesced(barrier: DurabilityBarrier) -> None:
     for number in (3, 4, 5):
         record(barrier, number)
-        assert barrier.send_when_durable(accepted(number)) is None
-    assert barrier.on_persisted(take(barrier).write_id) == [accepted(3, 6)]
+        assert barrier.hold(*accepted(number))
+    assert barrier.on_persisted(barrier.take_write().write_id) == [accepted(3, 6)]
 
 
 @pytest.mark.parametrize(
@@ -93,20 +87,20 @@ def test_adjacent_accepted_are_coalesced(barrier: DurabilityBarrier) -> None:
     ],
     ids=["a hole", "another receiver", "another ballot", "backwards", "another message"],
 )
-def test_other_messages_are_not_coalesced(barrier: DurabilityBarrier, first: Envelope, second: Envelope) -> None:
+def test_other_messages_are_not_coalesced(barrier: DurabilityBarrier, first: Addressed, second: Addressed) -> None:
     record(barrier)
-    barrier.send_when_durable(first)
-    barrier.send_when_durable(second)
-    assert barrier.on_persisted(take(barrier).write_id) == [first, second]
+    barrier.hold(*first)
+    barrier.hold(*second)
+    assert barrier.on_persisted(barrier.take_write().write_id) == [first, second]
 
 
 def test_no_coalescing_across_writes(barrier: DurabilityBarrier) -> None:
     record(barrier, 3)
-    barrier.send_when_durable(accepted(3))
-    first = take(barrier)
+    barrier.hold(*accepted(3))
+    first = barrier.take_write()
     record(barrier, 4)
-    barrier.send_when_durable(accepted(4))
-    second = take(barrier)
+    barrier.hold(*accepted(4))
+    second = barrier.take_write()
     assert barrier.on_persisted(first.write_id) == [accepted(3)]
     assert barrier.on_persisted(second.write_id) == [accepted(4)]
 
@@ -114,9 +108,9 @@ def test_no_coalescing_across_writes(barrier: DurabilityBarrier) -> None:
 def test_durable_promise_advances_with_persisted_writes() -> None:
     barrier = DurabilityBarrier(durable_promise=BALLOT)
     barrier.record(PromiseRecord(ballot(2, by=2)))
-    first = take(barrier)
+    first = barrier.take_write()
     barrier.record(PromiseRecord(ballot(3, by=3)))
-    second = take(barrier)
+    second = barrier.take_write()
     assert barrier.durable_promise == BALLOT
     barrier.on_persisted(first.write_id)
     assert barrier.durable_promise == ballot(2, by=2)

@@ -394,33 +394,33 @@ def test_lease_expires_on_a_leader_that_always_stalls() -> None:
 
 
 def test_reply_from_a_slow_leader_counts_after_a_retry() -> None:
-    renewals = Renewals(replica_config())
+    renewals = Renewals(replica_config(), results := [])
     request_id = renewals.add([LEASE_ID])
     (first,) = renewals.take_messages(0.0)
     renewals.sent.retry_overdue(now=0.3, timeout_s=0.3)
     (retry,) = renewals.take_messages(0.3)
     renewals.on_reply(RenewLeasesReply(first.message_id, {LEASE_ID: TTL_S}))
-    assert renewals.take_results() == [LeasesRenewed(request_id, {LEASE_ID: TTL_S})]
+    assert results == [LeasesRenewed(request_id, {LEASE_ID: TTL_S})]
     renewals.on_reply(RenewLeasesReply(retry.message_id, {LEASE_ID: TTL_S}))
-    assert renewals.take_results() == []
+    assert len(results) == 1
 
 
 def test_reply_does_not_count_for_a_renewal_that_arrived_after_the_message() -> None:
-    renewals = Renewals(replica_config())
+    renewals = Renewals(replica_config(), results := [])
     earlier = renewals.add([LEASE_ID])
     (message,) = renewals.take_messages(0.0)
     renewals.add([LEASE_ID])
     renewals.on_reply(RenewLeasesReply(message.message_id, {LEASE_ID: TTL_S}))
-    assert renewals.take_results() == [LeasesRenewed(earlier, {LEASE_ID: TTL_S})]
-    assert renewals.has_queued
+    assert results == [LeasesRenewed(earlier, {LEASE_ID: TTL_S})]
+    assert renewals.queued
 
 
 def test_cancelled_renewals_do_not_accumulate_without_leader() -> None:
-    renewals = Renewals(replica_config())
+    renewals = Renewals(replica_config(), results := [])
     waiting = renewals.add([LEASE_ID])
     for other_id in range(100, 10_000):
         renewals.cancel(renewals.add([LEASE_ID, other_id]))
     (message,) = renewals.take_messages(0.0)
     assert message.lease_ids == (LEASE_ID,)
     renewals.on_reply(RenewLeasesReply(message.message_id, {LEASE_ID: TTL_S}))
-    assert renewals.take_results() == [LeasesRenewed(waiting, {LEASE_ID: TTL_S})]
+    assert results == [LeasesRenewed(waiting, {LEASE_ID: TTL_S})]

@@ -60,7 +60,6 @@ def poll(compactor: AutoCompactor, now: float, revision: int, compacted: int = 0
 def test_periodic_compaction() -> None:
     compactor = AutoCompactor(HistoryRetention(seconds=80.0))
     assert poll(compactor, now=0.0, revision=10) is None
-    assert compactor.next_deadline == 10.0
     assert poll(compactor, now=10.0, revision=20) is None
     assert poll(compactor, now=79.0, revision=30) is None
     assert poll(compactor, now=80.0, revision=40) == 10
@@ -80,13 +79,11 @@ def test_revision_compaction_advances_in_steps() -> None:
     ]
     # Each step is a tenth of the number of revisions to retain.
     assert compacted == [55_000, 60_000, 65_000, 70_000, 75_000, 80_000, 85_000, 90_000, 95_000]
-    assert compactor.next_deadline == inf
 
 
 def test_retain_all_never_compacts() -> None:
     compactor = AutoCompactor(RETAIN_ALL)
     assert poll(compactor, now=1e9, revision=10**9) is None
-    assert compactor.next_deadline == inf
 
 
 def test_new_leader_repeats_a_compaction_that_was_not_applied() -> None:

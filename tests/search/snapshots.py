@@ -121,7 +121,8 @@ class Snapshots:
 def _is_immutable(kind: type) -> bool:
     """Return whether copies can share an object. A `Random` must be one whose draws do not depend on its state."""
     is_named_tuple = issubclass(kind, tuple) and kind is not tuple
-    is_frozen = hasattr(kind, "__dataclass_params__") and kind.__dataclass_params__.frozen
+    options = getattr(kind, "__dataclass_params__", None)
+    is_frozen = options is not None and (options.frozen or options.unsafe_hash)  # the latter is `@immutable`
     return is_named_tuple or is_frozen or issubclass(kind, type | Enum | FunctionType | Random)
 
 

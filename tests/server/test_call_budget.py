@@ -17,6 +17,7 @@ from kvproto.etcd.rpc_pb2 import Compare
 
 import kvstore
 from benchmarks.load.channel import Channel
+from kvstore.server.server import Server
 from tests.state.helpers import get, put, txn
 from tests.virtual.cluster import VirtualCluster
 
@@ -32,6 +33,12 @@ _REQUESTS = {
         failure=[get(key)],
     ),
 }
+
+
+@pytest.fixture(autouse=True)
+def _without_partitions(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Give the nodes no message filter, as in production."""
+    monkeypatch.setattr("tests.virtual.servers.Server", lambda config, rng, **_: Server(config, rng=rng))
 
 
 @contextmanager
@@ -87,6 +94,7 @@ async def test_request_stays_within_its_budget(virtual_cluster: VirtualCluster, 
             channels.append(stack.enter_context(closing((await loop.create_connection(Channel, host, int(port)))[1])))
         for _ in range(2):  # opens the sessions, and fills the tables of header compression
             await asyncio.gather(*(channel.call("KV/Put", put(b"key", bytes(256))) for channel in channels))
+        await asyncio.sleep(1)  # the nodes finish the work that follows a start
         with counting_calls() as calls:
             if connections == 1:
                 for channel in channels:  # the nodes take turns

@@ -115,9 +115,9 @@ async def test_write_cancelled_after_forwarding_has_an_unknown_outcome(cluster: 
     follower = follower_of(cluster)
     send = follower._transport.send
 
-    def cancel_on_forward(to, message) -> None:
-        send(to, message)
-        if isinstance(message, Forward):
+    def cancel_on_forward(envelopes) -> None:
+        send(envelopes)
+        if any(isinstance(envelope.message, Forward) for envelope in envelopes):
             task.cancel()
 
     monkeypatch.setattr(follower._transport, "send", cancel_on_forward)

@@ -164,9 +164,7 @@ class Dialer:
     rejections: list[str] = field(default_factory=list)
 
     def send_numbered_messages(self, *numbers: int) -> None:
-        for number in numbers:
-            self.link.send(encode(numbered_message(number)))
-        self.link.flush()
+        self.link.send([encode(numbered_message(number)) for number in numbers])
 
 
 @contextlib.asynccontextmanager

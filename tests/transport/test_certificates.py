@@ -168,6 +168,7 @@ def test_peer_addresses_flag_introduces_a_member_but_does_not_let_it_join(certs)
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="elsewhere, file permissions protect the socket")
+@pytest.mark.real_clock
 async def test_another_process_cannot_use_the_verified_connection():
     """The connector relays grpcio's calls from a private Unix socket to a TLS connection that it has verified."""
     program = "import socket, sys; s = socket.socket(socket.AF_UNIX); s.connect('\\0' + sys.argv[1]); s.recv(1)"

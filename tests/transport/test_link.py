@@ -242,8 +242,7 @@ async def test_blocked_bulk_channel_does_not_delay_consensus_channel() -> None:
     ):
         await until(lambda: bulk.link.is_up and consensus.link.is_up)
         for _ in range(10):
-            bulk.link.send(encode(forwarded_put(b"x" * 4_000_000)))
-        bulk.link.flush()
+            bulk.link.send([encode(forwarded_put(b"x" * 4_000_000))])
         await until(lambda: len(bulk.link.queue) < 10)
         consensus.send_numbered_messages(1, 2, 3)
         await until(lambda: numbers == [1, 2, 3])
@@ -271,7 +270,7 @@ async def test_graceful_close_flushes_queue() -> None:
         dialer.send_numbered_messages(*range(500))
         large = forwarded_put(b"x" * 1_000_000)
         for _ in range(12):
-            dialer.link.send(encode(large))
+            dialer.link.send([encode(large)])
         dialer.send_numbered_messages(500)
 
         await dialer.link.close(grace_s=20.0)
@@ -304,7 +303,7 @@ async def test_close_times_out_when_peer_does_not_read() -> None:
 
     async with fake_peer(never_read) as address, running_link(address) as dialer:
         await until(lambda: dialer.link.is_up)
-        dialer.link.send(encode(forwarded_put(b"x" * 10_000_000)))
+        dialer.link.send([encode(forwarded_put(b"x" * 10_000_000))])
         async with asyncio.timeout(10):
             await dialer.link.close(grace_s=0.1)
         assert not dialer.link.is_up
@@ -351,7 +350,7 @@ async def test_slow_reader_keeps_queue_bounded() -> None:
     async with fake_peer(read_late) as address, running_link(address, bytes_max=1_000_000) as dialer:
         await until(lambda: dialer.link.is_up)
         for number in range(200):
-            dialer.link.send(encode(forwarded_put(number.to_bytes(4, "big") * 25_000)))
+            dialer.link.send([encode(forwarded_put(number.to_bytes(4, "big") * 25_000))])
             if number == 0:
                 dialer.link.flush()
                 await until(lambda: not dialer.link.queue)  # sent, but not yet read
@@ -369,7 +368,7 @@ async def test_slow_reader_keeps_queue_bounded() -> None:
 async def test_oversized_message_is_dropped_and_link_stays_up(caplog: pytest.LogCaptureFixture) -> None:
     async with running_listener() as (receiver, address), running_link(address) as dialer:
         await until(lambda: dialer.link.is_up)
-        dialer.link.send(b"x" * FRAME_BYTES_MAX)
+        dialer.link.send([b"x" * FRAME_BYTES_MAX])
         dialer.send_numbered_messages(1)
         await until(lambda: receiver.received_numbers() == [1])
         assert dialer.link.queue.dropped == 1

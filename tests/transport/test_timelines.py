@@ -11,7 +11,7 @@ from kvproto.command_pb2 import CommandBatch
 
 from kvstore.membership.handshaker import LogHandshaker
 from kvstore.net.ports import HOST, free_base_port
-from kvstore.paxos.messages import PreVote
+from kvstore.paxos.messages import Envelope, PreVote
 from kvstore.storage import MemoryAcceptorLog, MemoryDisk
 from kvstore.storage.types import ClusterInfo
 from kvstore.transport import link
@@ -75,14 +75,12 @@ async def test_node_that_leaves_the_timeline_notices_at_once() -> None:
 async def test_no_message_is_delivered_from_another_timeline(monkeypatch) -> None:
     monkeypatch.setattr(link, "_HANDSHAKE_REFRESH_INTERVAL_S", 1000.0)
     async with connected_peers() as (one, two):
-        one.transport.send(2, PreVote(1))
-        one.transport.flush()
+        one.transport.send([Envelope(2, PreVote(1))])
         await until(lambda: two.events.on_messages.called)
         two.apply(start_id=7)
         one.apply(start_id=8)
         one.transport.on_applied()
-        one.transport.send(2, PreVote(2))
-        one.transport.flush()
+        one.transport.send([Envelope(2, PreVote(2))])
         await until(lambda: two.events.on_diverged.called and one.events.on_diverged.called)
         two.events.on_messages.assert_called_once_with(1, [PreVote(1)])
 

@@ -44,8 +44,7 @@ async def test_black_holed_link_is_replaced(size_bytes: int, caplog: pytest.LogC
         await until(lambda: dialer.link.is_up)
         proxy.connections[0].black_hole()
         if size_bytes:
-            dialer.link.send(encode(forwarded_put(bytes(size_bytes))))
-            dialer.link.flush()
+            dialer.link.send([encode(forwarded_put(bytes(size_bytes)))])
         await until(lambda: dialer.events == [("up", LISTENER_ID), ("lost", LISTENER_ID), ("up", LISTENER_ID)])
         dialer.send_numbered_messages(1)  # one message, which carries the number 1
         await until(lambda: receiver.received_numbers() == [1])
@@ -67,8 +66,7 @@ async def test_only_an_incomplete_message_is_reported_as_arriving() -> None:
     async with listener as (receiver, _, address), running_link(address) as dialer:
         await until(lambda: dialer.link.round_trips.sum_s)  # a keepalive has arrived
         assert not reports
-        dialer.link.send(encode(forwarded_put(bytes(300_000))))
-        dialer.link.flush()
+        dialer.link.send([encode(forwarded_put(bytes(300_000)))])
         await until(lambda: receiver.messages)
     assert set(reports) == {(DIALER_ID, dialer.link.channel)}
 
@@ -100,8 +98,7 @@ async def test_link_survives_idleness_a_paused_peer_and_a_slow_message() -> None
         for connection in proxy.connections:
             connection.resume()
 
-        dialer.link.send(encode(forwarded_put(bytes(150_000))))
-        dialer.link.flush()
+        dialer.link.send([encode(forwarded_put(bytes(150_000)))])
         await until(lambda: receiver.messages or len(dialer.events) > 1)
         assert dialer.events == [("up", LISTENER_ID)]
 

@@ -18,6 +18,8 @@ from functools import partial
 from selectors import DefaultSelector, SelectorKey
 from typing import Any, TypeVar
 
+from kvstore.system.platform import monotonic_clock
+
 T = TypeVar("T")
 _Events = list[tuple[SelectorKey, int]]
 
@@ -165,6 +167,9 @@ def _clock_gettime(clock_id: int) -> float:
 def _replace_clocks() -> None:
     """Install clocks that ask the running loop. They stay installed, since they change nothing for other code."""
     time.monotonic, time.time, time.clock_gettime = _monotonic, _time, _clock_gettime  # type: ignore[assignment]
+    # The server's clock is bound to the original, and is changed in place because many modules refer to it.
+    bound: Any = monotonic_clock
+    bound.__setstate__((_clock_gettime, bound.args, {}, None))
     # The client binds its clocks when it is imported, so that an application's tests cannot freeze them.
     for module in [module for name, module in sys.modules.copy().items() if name.startswith("kvclient.")]:
         for name, value in vars(module).copy().items():

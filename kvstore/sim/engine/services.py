@@ -118,7 +118,7 @@ class SimulatedNode(CheckedRequests):
 
         self._tasks[key], self._responders[key] = self._loop.create_task(run()), respond
         self._tasks[key].add_done_callback(partial(self._on_done, key))
-        self._has_work.set()
+        self.has_work = True
         self._wake()
 
     def abandon(self, key: Hashable, reason: str) -> None:
@@ -127,7 +127,7 @@ class SimulatedNode(CheckedRequests):
             respond(Unknown(reason))
         if key in self._tasks:
             self._tasks[key].cancel()
-            self._has_work.set()
+            self.has_work = True
             self._wake()
 
     def call(self, call: Call) -> None:
@@ -204,15 +204,10 @@ class SimulatedNode(CheckedRequests):
 
     # The node's loop
 
-    @property
-    def has_work(self) -> bool:
-        """Whether a call has arrived or made a request since the last `begin_iteration`."""
-        return self._has_work.is_set()
-
     def begin_iteration(self) -> None:
         """Let the calls that have arrived make their requests."""
         self._loop.run_ready()
-        self._has_work.clear()
+        self.has_work = False
 
     def respond(self, responses: Sequence[ClientResponse]) -> None:
         """Notify the listeners of newly applied slots, deliver `responses`, and run the tasks that can continue."""
@@ -236,7 +231,7 @@ class SimulatedNode(CheckedRequests):
         for key in list(self._responders):
             self.abandon(key, "the node's process ended")
 
-    def _wake_for_requests(self, requests: int) -> None:
+    def _wake_loop(self, requests: int = 0) -> None:
         if self._has_ended:  # A cancelled lock call would wait for ever for the deletion of its key.
             raise ApiError(Code.UNAVAILABLE, "the process has ended")
-        super()._wake_for_requests(requests)
+        super()._wake_loop(requests)

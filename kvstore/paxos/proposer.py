@@ -156,9 +156,10 @@ class Proposer:
     def proposal_capacity(self) -> int:
         """Number of new values that can be proposed now; 0 until all recovered values are proposed."""
         leader_state = self.leader_state
-        if leader_state is None or leader_state.transfer is not None or leader_state.next_recovered_value() is not None:
+        if leader_state is None or leader_state.transfer is not None:
             return 0
-        if not leader_state.has_promise_quorum(leader_state.next_slot):
+        slot = leader_state.next_slot
+        if slot < leader_state.phase_one.recovered_end or not leader_state.has_promise_quorum(slot):
             return 0
         return max(0, self._learner.decided_end + self._config.inflight_slots_max - leader_state.next_slot)
 

@@ -120,7 +120,8 @@ class Router:
             timeout_s = 0.0 if self._paxos.leadership_changed else self._retry_timeout_s
             if reads.sent_at + timeout_s <= now:
                 reads.retry()
-            renewals.sent.retry_overdue(now, timeout_s)
+            if renewals.sent.unanswered:
+                renewals.sent.retry_overdue(now, timeout_s)
         # While decided slots wait to be applied, the overdue writes are probably among them and need no resending.
         if self._writes.forwards.unanswered and not self._applier.backlog:
             self._retry_forwards(now)

@@ -562,7 +562,8 @@ class Server(PeerHandler):
         self._started_node().learn_configuration(configuration)
 
     def on_messages(self, sender: AcceptorId, messages: list[PeerMessage]) -> None:
-        self._started_node().receive(sender, messages)
+        assert self._node is not None, "the node has not started"
+        self._node.receive(sender, messages)
 
     def heard_from(self, sender: AcceptorId, channel: Channel) -> None:
         self._started_node().heard_from(sender, channel)

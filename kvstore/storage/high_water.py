@@ -19,8 +19,10 @@ import os
 import struct
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from queue import Empty, SimpleQueue
 
 from kvstore.paxos.types import AcceptorId, Ballot, NodeId, Slot
 from kvstore.storage.directory import sync_directory, translate_os_errors
@@ -82,8 +84,7 @@ class HighWaterFile:
         self.durable_sequence = 0
         self._failure: OSError | None = None
         self._lock = threading.Lock()
-        self._changed = threading.Condition(self._lock)
-        self._closing = threading.Event()
+        self._wakeups: SimpleQueue[bool] = SimpleQueue()  # True asks the thread for a sync, and False ends it
         self._thread = threading.Thread(target=self._sync_forever, name="high-water-sync", daemon=True)
 
     @staticmethod
@@ -132,7 +133,7 @@ class HighWaterFile:
                 raise self._record_failure(error) from error
             if not self._dirty:
                 self._dirty = True
-                self._changed.notify()
+                self._wakeups.put(True)
 
     def sync(self) -> None:
         """Make the latest mark durable. Concurrent writes go to the spare block."""
@@ -163,9 +164,7 @@ class HighWaterFile:
         os.close(self._fd)
 
     def _stop_thread(self) -> None:
-        self._closing.set()
-        with self._lock:
-            self._changed.notify()
+        self._wakeups.put(False)
         if self._thread.is_alive():
             self._thread.join()
 
@@ -178,12 +177,10 @@ class HighWaterFile:
         self._last = mark
 
     def _sync_forever(self) -> None:
-        while True:
-            with self._lock:
-                while not self._dirty and not self._closing.is_set():
-                    self._changed.wait()
-            if self._closing.wait(_SYNC_DELAY_S):
-                return
+        while self._wakeups.get():
+            with suppress(Empty):
+                if not self._wakeups.get(timeout=_SYNC_DELAY_S):
+                    return
             try:
                 self.sync()
             except OSError as error:

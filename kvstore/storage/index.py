@@ -93,7 +93,7 @@ class LogIndex:
         if row.slot is not None:
             self.slots.set(row.slot, row.sequence)
         # Every record except `LEARN` implies a promise of its ballot, which is the pair (round, node).
-        if row.implies_promise and (row.round, row.acceptor_id) > self.promised:
+        if (row.round, row.acceptor_id) > self.promised and row.implies_promise:
             self.promised = row.ballot
 
     @property

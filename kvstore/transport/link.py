@@ -127,7 +127,8 @@ class _LinkCall(asyncio.Protocol):
 
     def send(self, frame: bytes) -> None:
         self._call.send(frame)
-        self._write()
+        if self._transport is not None and not self._transport.is_closing():
+            self._transport.write(self._call.take_output())
 
     def traffic(self) -> Traffic | None:
         sock = None if self._transport is None else self._transport.get_extra_info("socket")

@@ -5,6 +5,7 @@ A *frame* here is one gRPC message of the `Link` stream, holding a batch of peer
 """
 
 from collections.abc import Iterable, Sequence
+from functools import lru_cache
 from typing import Any, Final
 
 import grpc.aio
@@ -80,6 +81,7 @@ def field_prefix(path: Sequence[int], size: int) -> bytes:
     return prefix
 
 
+@lru_cache(maxsize=256)  # most messages have one of a few sizes
 def _varint(number: int) -> bytes:
     if number <= 0x7F:
         return number.to_bytes()

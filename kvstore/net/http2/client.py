@@ -70,7 +70,7 @@ class ClientCall:
 
     def send(self, message: bytes) -> None:
         """Queue a request message. Requires `can_send`."""
-        assert self.can_send
+        assert not self._unsent, "the previous message is incomplete"
         data = _pack_message_prefix(len(message)) + message
         size = len(data)
         if size <= min(self._connection_window, self._stream_window, self._settings.frame_bytes_max):

@@ -15,6 +15,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
+from statistics import median
 from typing import Any, Final
 
 import psutil
@@ -22,7 +23,7 @@ import psutil
 from benchmarks import ROOT, BenchmarkError, Json
 from benchmarks.harness import Row, Suite, find_version
 from benchmarks.settings import Settings
-from benchmarks.suites import SUITES, compare, keys
+from benchmarks.suites import SUITES, compare, connections, keys
 
 RESULTS_DIR: Final = ROOT / "benchmarks" / "results"
 PAGE: Final = ROOT / "docs" / "performance.md"
@@ -32,6 +33,7 @@ _SUMMARY: Final = {  # the README's rows: a benchmark and the index of one of it
     "Puts from 12 connections": ("puts-12", 0),
     "Puts from 384 connections": ("puts-384", 0),
     "Gets from 1 connection": ("gets-1", 0),
+    "Gets from 12 connections": ("gets-12", 0),
     "Gets from 384 connections": ("gets-384", 0),
     "Puts, 256 in flight on four connections": ("put", 0),
     "Lists of 10,000 keys": ("list", 0),
@@ -155,9 +157,13 @@ def draw_charts(results: Mapping[str, Json], directory: Path) -> None:
 
     style: Any = {"svg.hashsalt": "kvstore", "font.size": 9, "axes.spines.top": False, "axes.spines.right": False}
     with mpl.rc_context(style):
-        for name, draw, size in (("workloads", _draw_workloads, (8.5, 7)), ("keys", _draw_keys, (6, 3))):
+        for name, draw, size, panels in (
+            ("workloads", _draw_workloads, (8.5, 7), 1),
+            ("connections", _draw_connections, (8.5, 3), len(connections.WORKLOADS)),
+            ("keys", _draw_keys, (6, 3), 1),
+        ):
             figure = Figure(figsize=size, layout="constrained")
-            draw(figure.subplots(), results)
+            draw(figure.subplots(ncols=panels, sharey=True), results)
             path = directory / f"{name}.svg"
             figure.savefig(path, metadata={"Date": None})
             path.write_bytes(re.sub(rb" +\n", b"\n", path.read_bytes()))
@@ -185,6 +191,22 @@ def _draw_workloads(axes: Any, results: Mapping[str, Json]) -> None:
     axes.set_xlabel("Rates: kvstore ÷ etcd. Times and sizes: etcd ÷ kvstore.")
     axes.tick_params(axis="y", length=0)
     axes.spines["left"].set_visible(False)
+
+
+def _draw_connections(panels: Any, results: Mapping[str, Json]) -> None:
+    """Draw both stores' median rates by the number of connections, with a panel for each kind of request."""
+    for axes, (name, (label, *_)) in zip(panels, connections.WORKLOADS.items(), strict=True):
+        counts = [count for count in connections.COUNTS if f"{name}-{count}" in results]
+        for store, color, marker in (("kvstore", _BETTER_COLOR, "o"), ("etcd", _WORSE_COLOR, "s")):
+            rounds = (results[f"{name}-{count}"]["data"][store] for count in counts)
+            rates = [median(result["per_second"] for result in each) for each in rounds]
+            axes.plot(counts, rates, marker=marker, color=color, label=store)
+        axes.set(title=label, xlabel="Connections", xscale="log")
+        axes.set_xticks(connections.COUNTS, map(str, connections.COUNTS))
+        axes.minorticks_off()
+    panels[0].set(ylabel="Requests per second", ylim=(0, None))
+    panels[0].yaxis.set_major_formatter("{x:,.0f}")
+    panels[0].legend(frameon=False)
 
 
 def _draw_keys(axes: Any, results: Mapping[str, Json]) -> None:

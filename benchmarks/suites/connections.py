@@ -11,10 +11,11 @@ from benchmarks.harness import Suite
 from benchmarks.load import workloads
 from benchmarks.suites.compare import compare_workload
 
-_WORKLOADS: Final = {
-    "puts": ("Puts", workloads.puts),
-    "gets": ("Gets", workloads.gets),
-    "txns": ("Transactions", workloads.transactions),
+COUNTS: Final = (1, 3, 12, 48, 384)
+WORKLOADS: Final = {  # the label, the workload, and the target for each count as a ratio to etcd
+    "puts": ("Puts", workloads.puts, (0.8, 0.8, 1, 1.2, 1.4)),
+    "gets": ("Gets", workloads.gets, (1.2, 1.2, 1.2, 1.1, 1.1)),
+    "txns": ("Transactions", workloads.transactions, (0.7, 0.7, 0.9, 0.9, 0.9)),
 }
 
 SUITE: Final = Suite(
@@ -24,9 +25,10 @@ SUITE: Final = Suite(
         f"{name}-{connections}": compare_workload(
             f"{label} from {connections} connection{'s' * (connections > 1)}",
             partial(workloads.over_all_nodes, partial(workload, in_flight=connections), connections=connections),
+            target,
         )
-        for name, (label, workload) in _WORKLOADS.items()
-        for connections in (1, 3, 12, 48, 384)
+        for name, (label, workload, targets) in WORKLOADS.items()
+        for connections, target in zip(COUNTS, targets, strict=True)
     },
     takes_baseline=True,
 )

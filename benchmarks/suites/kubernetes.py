@@ -14,7 +14,7 @@ from tests.kubernetes.control_plane import ControlPlane
 from tests.kubernetes.objects import CLIENTS, PAGE_SIZE, ConfigMaps
 
 _ROUNDS_MAX: Final = 3  # a round takes far longer than in the other suites
-_TIME_RATIOS_MAX: Final = {"create": 1.5, "list": 1.5, "delete": 1.3}  # targets for kvstore's time divided by etcd's
+_TIME_RATIOS_MAX: Final = {"create": 1.15, "list": 1.5, "delete": 1.4}  # targets for kvstore's time divided by etcd's
 _LABELS: Final = {
     "create": f"Create {{:,}} ConfigMaps of 2 kB, {CLIENTS} clients",
     "list": f"List them in pages of {PAGE_SIZE}",

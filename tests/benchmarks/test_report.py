@@ -99,5 +99,5 @@ def test_charts_are_deterministic(tmp_path: Path) -> None:
         return {path.name: path.read_bytes() for path in tmp_path.iterdir()}
 
     charts = draw()
-    assert set(charts) == {"workloads.svg", "keys.svg"}
+    assert set(charts) == {"workloads.svg", "connections.svg", "keys.svg"}
     assert draw() == charts

@@ -16,7 +16,7 @@ import asyncio
 import math
 from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Mapping, Sequence
-from contextlib import aclosing, suppress
+from contextlib import aclosing, closing, suppress
 from itertools import groupby
 from typing import Final, NamedTuple
 
@@ -59,6 +59,7 @@ from kvstore.api.kv import KvService
 from kvstore.api.lease import LeaseService
 from kvstore.api.method import Context
 from kvstore.api.watch import WatchService
+from kvstore.callers import Holding
 from kvstore.state.auth import INTERNAL_CREDENTIAL
 
 CLEANUPS_MAX: Final = 1024
@@ -149,7 +150,7 @@ class WaitQueues(Service):
         await self._require_permission(_queue_range(name), context)
         while self._cleanups_by_caller[context.account.caller] >= CLEANUPS_MAX:  # noqa: ASYNC110 - rare, and no event
             await asyncio.sleep(_DEQUEUE_RETRY_S)
-        with context.account.holding(_NAME_COPIES * len(name) + _VALUE_COPIES * len(value)):
+        with closing(Holding(context.account, _NAME_COPIES * len(name) + _VALUE_COPIES * len(value))):
             if lease:
                 return await self._wait(name, lease, value, context)
             return await self._wait_with_implicit_lease(name, value, context)

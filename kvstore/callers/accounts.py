@@ -13,8 +13,7 @@ import logging
 import math
 import time
 from collections import deque
-from collections.abc import Callable, Coroutine, Generator, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Coroutine, Generator
 from contextvars import Context
 from functools import partial
 from typing import Any, Final, Generic, Literal, NamedTuple, TypeAlias, TypeVar
@@ -275,15 +274,6 @@ class Account(_Branch):
         if self.scheduler.root.held_bytes > self.scheduler.measure_above_bytes:
             self.scheduler.measure_memory()
 
-    @contextmanager
-    def holding(self, size: int) -> Iterator[None]:
-        """Hold `size` bytes until the context exits."""
-        self.hold(size)
-        try:
-            yield
-        finally:
-            self.hold(-size)
-
     def note_transfers(self, *, unsent_bytes: int, reserved_bytes: int) -> None:
         """Report what the client has yet to read, and reserve what it has yet to send. Less of either is progress."""
         if unsent_bytes < self.unsent_bytes or reserved_bytes < self.reserved_bytes:
@@ -304,13 +294,17 @@ class Account(_Branch):
         """Return whether the connection would be within its part of its caller's share with `size` more bytes."""
         return (self.held_bytes + size) * self.caller.connections <= self.scheduler.share_bytes
 
+    def fits_request(self, size: int = 0, margin: float = 0) -> bool:
+        """Like `fits`, with more margin if behind the request may be window updates for unsent responses."""
+        return self.fits(size, margin + 2 * _MARGIN * bool(self.unsent_bytes))
+
     def can_take_input(self) -> bool:
-        """Return whether input may add memory. Behind it may be the window updates that unsent responses need."""
-        return self.fits(margin=3 * _MARGIN if self.unsent_bytes else _MARGIN / 2) or self.is_modest()
+        """Return whether input may add memory that was not reserved."""
+        return self.fits_request(margin=_MARGIN / 2) or self.is_modest()
 
     def can_parse(self) -> bool:
         """Return whether to parse a large request. Input stops sooner, because only serving it frees its memory."""
-        return self.fits(margin=_MARGIN)
+        return self.fits_request(margin=_MARGIN)
 
     def can_buffer_response(self) -> bool:
         """Return whether to build another response, rather than wait until the client has read earlier ones.
@@ -326,7 +320,8 @@ class Account(_Branch):
 
     def has_room(self) -> bool:
         """Return whether to build a large response."""
-        return self.fits(margin=self.scheduler.response_margin) and self.can_buffer_response()
+        margin = self.scheduler.response_margin
+        return self.fits(0 if margin else self.scheduler.overdraft_bytes, margin) and self.can_buffer_response()
 
     async def wait_until(self, condition: Callable[[], bool], *, blocks_input: bool = False) -> None:
         """Wait for a condition on memory. Take the memory before the next `await`, or another connection will."""
@@ -345,9 +340,9 @@ class Holding:
 
     __slots__ = ("_account", "_size")
 
-    def __init__(self, account: Account) -> None:
-        self._account = account
-        self._size = 0
+    def __init__(self, account: Account, size: int = 0) -> None:
+        self._account, self._size = account, size
+        account.hold(size)
 
     def set(self, size: int) -> None:
         """Report the buffer's current size in bytes."""
@@ -452,6 +447,7 @@ class Scheduler:
         share_bytes: An equal part, for each of them, of a quarter of the limit.
         response_margin: The part of the limit by which responses may exceed it. It is 0 unless the node is full of
             something else, such as watches, or the very requests that wait to be answered.
+        overdraft_bytes: What is added to the limit because nothing under way would free memory.
         awaited_since: For each connection whose client has something to read or to send, the time of its last progress.
     """
 
@@ -477,7 +473,7 @@ class Scheduler:
         self._order = itertools.count()
         self._idle: dict[Group, None] = {}  # oldest first
         self._undeclared: dict[Account, int] = {}  # the part of `held_bytes` that `_charge_growth` has added
-        self._undeclared_bytes = 0
+        self._undeclared_bytes = self.overdraft_bytes = 0
         self.measure_memory()
 
     @property
@@ -516,12 +512,8 @@ class Scheduler:
         account.move_to(self.group(pool, "host", host))
         return account
 
-    def open_shared(self, name: str, pool: Group | None = None) -> Account:
-        """Open an account for work that serves many callers. It takes turns like one more, and holds no memory."""
-        return self.shared_account(self.group(pool or self.root, "node", name))
-
     def shared_account(self, group: Group) -> Account:
-        """Return the account for work that serves several of a group's connections. It holds no memory."""
+        """Return the account for work that serves several connections. It takes turns, and holds no memory."""
         if group.shared is None:
             group.shared = Account(self, "", lambda _reason: None)
             group.shared.move_to(group)
@@ -549,7 +541,7 @@ class Scheduler:
 
     def run_slice(self, account: Account, work: Callable[..., T], *arguments: object) -> T:
         """Call `work` now, charge `account` for it, and start a pause if the turn is used up."""
-        if is_measured := self.gauge.is_missing_much:
+        if is_measured := self.gauge.excess_bytes:
             self.measure_memory()
             resident_bytes, missed_bytes = self.gauge.resident_bytes, self.gauge.missed_bytes
         self.slice_started_at = started_at = self.clock()
@@ -610,19 +602,21 @@ class Scheduler:
         self.measure_above_bytes = root.held_bytes + gauge.precision_bytes
         gauge.measure(root.held_bytes - self._undeclared_bytes, root.held_bytes)
         if (
-            self._undeclared_bytes > gauge.missed_bytes + gauge.precision_bytes
+            self._undeclared_bytes > gauge.excess_bytes + gauge.precision_bytes
         ):  # some was freed, and nobody knows whose
-            kept = gauge.missed_bytes / self._undeclared_bytes
+            kept = gauge.excess_bytes / self._undeclared_bytes
             for account, size in self._undeclared.items():
                 self._undeclared[account] = int(size * kept)
                 account.hold(self._undeclared[account] - size)
             self._undeclared_bytes = sum(self._undeclared.values())
         # Callers may always hold a quarter, in case it is the node's own memory that has grown.
         uncharged_bytes = max(0, gauge.missed_bytes - self._undeclared_bytes)
-        root.memory_max = max(gauge.usable_bytes - uncharged_bytes, self.memory_max // 4)
-        if root.held_bytes <= root.memory_max:
+        root.memory_max = max(gauge.usable_bytes - uncharged_bytes, self.memory_max // 4) + self.overdraft_bytes
+        if root.held_bytes + self.overdraft_bytes <= root.memory_max:
             self.response_margin = 0.0
         self.is_short = root.held_bytes > root.memory_max / 2
+        if not self.is_short and not self._waits:
+            self.overdraft_bytes = 0
         self.caller_count = len([one for one in root.children.values() if one.held_bytes]) if self.is_short else 1
         self.share_bytes = root.memory_max / 4 / self.caller_count
 
@@ -651,10 +645,10 @@ class Scheduler:
     def _poll_waits(self, moved_at: float) -> None:
         """Wake those who have room, the lightest first. It polls because no event tells when the process shrinks."""
         started_at = self.clock()
+        draining_bytes = sum(one.held_bytes for one in self.awaited_since if one.unsent_bytes)
+        self.response_margin = 2 * _MARGIN if draining_bytes < self.root.memory_max * _MARGIN else 0.0
         self.measure_memory()
         is_full = self.root.held_bytes > self.root.memory_max
-        draining_bytes = sum(one.held_bytes for one in self.awaited_since if one.unsent_bytes)
-        self.response_margin = 2 * _MARGIN if is_full and draining_bytes < self.root.memory_max * _MARGIN else 0.0
         ready = [(woken, wait.account) for woken, wait in self._waits.items() if not woken.done() and wait.is_over()]
         for woken, account in sorted(ready, key=lambda one: (one[1].caller.held_bytes, one[1].held_bytes)):
             woken.set_result(None)
@@ -666,11 +660,21 @@ class Scheduler:
         blocked = {wait.account for wait in self._waits.values() if wait.blocks_input}
         if not blocked or (ready and not is_full):
             moved_at = time.monotonic()
+        if not ready:  # those who are woken must still find their room
+            self._adjust_overdraft(blocked, is_needed=is_full or bool(blocked))
         if self._waits:  # however many they are, polling takes a small part of the time
             delay_s = max(SLICE_S, (self.clock() - started_at) * TURN_S / SLICE_S)
             asyncio.get_running_loop().call_later(delay_s, self._poll_waits, moved_at)
             if is_full or blocked:
                 self._close_stalled(blocked, moved_at)
+
+    def _adjust_overdraft(self, blocked: set[Account], *, is_needed: bool) -> None:
+        """Raise the limit bit by bit until something moves. The gauge may have lowered it below what was let in."""
+        moving_bytes = sum(one.held_bytes for one in self.awaited_since.keys() - blocked)
+        if not is_needed or moving_bytes > self.root.memory_max * _MARGIN or any(self.writes.waiting.values()):
+            self.overdraft_bytes = max(0, self.overdraft_bytes - self.gauge.precision_bytes)
+        elif self.root.memory_max < 1.5 * self.gauge.usable_bytes:
+            self.overdraft_bytes += self.gauge.precision_bytes
 
     def _close_stalled(self, blocked: set[Account], moved_at: float) -> None:
         """Close the heaviest connection that holds more than its share and makes no progress, if there is one.

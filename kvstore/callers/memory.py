@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 _STEP_BYTES: Final = 48 << 20  # what one step can allocate between two measurements: encoding the largest transaction
-_BASELINE_RISE_S: Final = 256.0  # the baseline needs this long to rise by the size of the limit
+_BASELINE_RISE_S: Final = 256  # the baseline needs this long to rise by the size of the limit
 
 
 class ProcessMemory(NamedTuple):
@@ -29,15 +29,14 @@ class MemoryGauge:
         usable_bytes: The limit, less the headroom for the next step.
         precision_bytes: What the baseline may rise in a second. A smaller change is not worth a measurement.
         missed_bytes: The growth beyond what was declared, at the last measurement.
-        is_missing_much: Whether that exceeds the headroom, so that it is worth finding out who causes it.
+        excess_bytes: The part of that which is too much to be caches, so that it is worth finding out who causes it.
     """
 
     def __init__(self, limit: int, process: ProcessMemory | None, clock: Callable[[], float]) -> None:
         self._headroom_bytes = min(_STEP_BYTES, limit // 2) if process else 0
         self.usable_bytes = limit - self._headroom_bytes
-        self.precision_bytes = limit / _BASELINE_RISE_S
-        self.resident_bytes = self.missed_bytes = 0
-        self.is_missing_much = False
+        self.precision_bytes = limit // _BASELINE_RISE_S
+        self.resident_bytes = self.missed_bytes = self.excess_bytes = 0
         self._limit = limit
         self._process = process
         self._clock = clock
@@ -60,4 +59,4 @@ class MemoryGauge:
         growth = int(resident - self._baseline)
         self._is_near_limit = growth > self._limit / 2 and held_bytes > self._headroom_bytes / 2
         self.resident_bytes, self.missed_bytes = resident, max(0, growth - declared_bytes)
-        self.is_missing_much = self.missed_bytes > self._headroom_bytes
+        self.excess_bytes = max(0, self.missed_bytes - _STEP_BYTES)

@@ -48,7 +48,7 @@ class WriteWindow:
         self._latency_s = latency_s
         self._latency_min_s = math.inf
         self._shares: dict[object, int] = {}  # the units of each caller that has writes in flight
-        self._waiting: dict[object, list[tuple[float, int, Account, int, asyncio.Future[Ticket]]]] = {}  # heaps
+        self.waiting: dict[object, list[tuple[float, int, Account, int, asyncio.Future[Ticket]]]] = {}  # heaps
         self._units = 0
         self._order = itertools.count()
         self._unit_s = 0.0  # the time of applying that a unit would owe if it had always been in flight
@@ -57,14 +57,14 @@ class WriteWindow:
         """Admit writes, or return None if they must `wait`. A caller with nothing in flight is always admitted."""
         if account.is_exempt:
             return Ticket(account, None, units, 0.0, 0.0)
-        if (caller := account.caller) in self._shares and (self._waiting.get(caller) or self._is_full(caller)):
+        if (caller := account.caller) in self._shares and (self.waiting.get(caller) or self._is_full(caller)):
             return None
         return self._admit(account, caller, units)
 
     async def wait(self, account: "Account", units: int) -> Ticket:
         """Wait for admission after `try_enter` has failed. Of one caller's connections, the least served goes first."""
         admitted: asyncio.Future[Ticket] = asyncio.get_running_loop().create_future()
-        waiting, started_at = self._waiting.setdefault(account.caller, []), self._clock()
+        waiting, started_at = self.waiting.setdefault(account.caller, []), self._clock()
         heapq.heappush(waiting, (account.tag, next(self._order), account, units, admitted))
         try:
             ticket = await admitted
@@ -84,13 +84,13 @@ class WriteWindow:
         ticket.account.charge(ticket.units * (self._unit_s - ticket.unit_s_at_entry))
         self._shares[caller] -= ticket.units
         self._units -= ticket.units
-        while (waiting := self._waiting.get(caller)) and not self._is_full(caller):
+        while (waiting := self.waiting.get(caller)) and not self._is_full(caller):
             _, _, account, units, admitted = heapq.heappop(waiting)
             if not admitted.done():
                 admitted.set_result(self._admit(account, caller, units))
         if not self._shares[caller]:
             del self._shares[caller]
-            self._waiting.pop(caller, None)
+            self.waiting.pop(caller, None)
 
     def charge(self, apply_s: float) -> None:
         """Divide time that the node spent on applying among the writes in flight."""

@@ -99,7 +99,8 @@ class Dispatcher:
         """Raise `ApiError` unless the call is authenticated, and wait until its connection has room for it."""
         if method.authenticator is not None:
             await method.authenticator.authenticate(method, context)
-        if context.account.unsent_bytes:
+        # Batched methods wait only to read: the client's window updates may be behind writes that it has yet to send.
+        if context.account.unsent_bytes and method.batch_handler is None:
             await context.account.wait_until(context.account.can_buffer_response)
 
     def parse(self, method: Method, data: bytes, encoding: str, account: Account) -> tuple[Message, int, int]:

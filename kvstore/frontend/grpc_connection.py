@@ -9,7 +9,7 @@ import asyncio
 import math
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Hashable
-from contextlib import aclosing
+from contextlib import aclosing, closing
 from typing import Final, assert_never
 
 from google.protobuf.message import Message
@@ -131,7 +131,7 @@ class _StreamCall(StreamWriter):
             async for response in responses:
                 if isinstance(response, Message):
                     encoded = response.SerializeToString()
-                    with self._account.holding(2 * len(encoded)):  # the connection counts only its own copy
+                    with closing(Holding(self._account, 2 * len(encoded))):  # the connection counts only its own copy
                         await self.send(encoded)
                     del encoded
                 else:

@@ -247,7 +247,8 @@ class Listener:
         await asyncio.gather(*self._establishing.values(), return_exceptions=True)
 
     async def _accept_in_turns(self, listening: socket.socket) -> None:
-        await self._scheduler.open_shared("accept", self._pool).spawn(self._accept_loop(listening))
+        account = self._scheduler.shared_account(self._scheduler.group(self._pool, "node", "accept"))
+        await account.spawn(self._accept_loop(listening))
 
     async def _accept_loop(self, listening: socket.socket) -> None:
         while True:

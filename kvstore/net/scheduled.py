@@ -44,6 +44,7 @@ class ScheduledTransport(asyncio.Transport, asyncio.BufferedProtocol):
         self._is_waiting = False  # for `_steps` to be run, and meanwhile not reading
         self._is_paused = False  # by the layer above
         self._memory_wait: asyncio.Task[None] | None = None
+        self._awaitable_bytes = account.scheduler.gauge.usable_bytes // 2  # more may never be free at once
 
     def defer(self, step: Callable[[], object]) -> None:
         """Call `step` in a later slice, before any further input. A parser uses this when its slice is over."""
@@ -62,20 +63,18 @@ class ScheduledTransport(asyncio.Transport, asyncio.BufferedProtocol):
         if size <= account.reserved_bytes:
             self._reserve(size)
         elif missing_bytes > _LARGE_UPLOAD_BYTES and not (account.is_anonymous or account.is_closed):
-            if account.fits(size - account.reserved_bytes):
+            if account.fits_request(size - account.reserved_bytes):
                 self._reserve(size)
             else:
                 self._reserve(0)  # or connections could wait for each other's reservations
-                self._wait_for_memory(lambda: account.fits(min(size, self._awaitable_bytes)), reserve_bytes=size)
+                self._wait_for_memory(
+                    lambda: account.fits_request(min(size, self._awaitable_bytes)), reserve_bytes=size
+                )
 
     def can_expect(self, missing_bytes: int) -> bool:
         """Return whether there is memory for that much, or it is worth waiting for."""
         size, reserved_bytes = _UPLOAD_COPIES * missing_bytes, self.account.reserved_bytes
-        return size <= max(reserved_bytes, self._awaitable_bytes) or self.account.fits(size - reserved_bytes)
-
-    @property
-    def _awaitable_bytes(self) -> int:
-        return int(self.account.scheduler.root.memory_max) // 2
+        return size <= max(reserved_bytes, self._awaitable_bytes) or self.account.fits_request(size - reserved_bytes)
 
     @property
     def is_waiting_for_memory(self) -> bool:

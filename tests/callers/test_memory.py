@@ -45,10 +45,10 @@ async def test_stalled_connections_are_closed_only_as_far_as_somebody_needs_thei
 async def test_connections_that_wait_for_each_others_memory_lose_the_heaviest():
     node = Node(memory_max=100 * MB)
     accounts = [node.connect("user") for _ in range(3)]
-    for account, size in zip(accounts, (35, 45, 30), strict=True):
+    for account, size in zip(accounts, (55, 60, 50), strict=True):
         account.hold(size * MB)
     waits = asyncio.gather(*(account.wait_until(account.can_take_input, blocks_input=True) for account in accounts))
-    await asyncio.sleep(8)  # by when a request that waits for a quorum has timed out
+    await asyncio.sleep(3)  # even the highest overdraft is not enough
     assert not node.cut_off
     await waits
     assert list(node.cut_off) == [accounts[1]]

@@ -13,9 +13,9 @@ from kvproto.etcd.rpc_pb2 import PutResponse, RangeResponse, WatchRequest, Watch
 from kvproto.status import Code
 
 from benchmarks import BenchmarkError
-from benchmarks.isolation.inputs import HANDSHAKE, calls, header_block, message, post
+from benchmarks.isolation.inputs import HANDSHAKE, call, calls, header_block, message, post
 from benchmarks.load.channel import Channel
-from kvstore.callers import Account, Scheduler
+from kvstore.callers import Account, ProcessMemory, Scheduler
 from kvstore.net import listener
 from kvstore.net.http2.frames import DATA, END_STREAM, frame, window_update
 from kvstore.net.tls import TlsCredentials, TlsTransport
@@ -245,6 +245,37 @@ async def test_clients_that_need_more_memory_than_there_is_take_turns(client):
         await asyncio.gather(*(client(server, stack) for _ in range(50)))
         assert 0.9 < scheduler.peak_bytes / scheduler.memory_max < 1.5
         assert not any(caller.cut_offs for caller in scheduler.callers())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("client", [upload, swap])
+async def test_requests_that_were_let_in_are_served_although_the_node_has_since_grown(client):
+    """The growth halves the limit, so that the waiting requests alone exceed it."""
+    scheduler, own_bytes = None, 0
+    process = ProcessMemory(lambda: own_bytes + (scheduler.held_bytes if scheduler else 0), release=lambda: None)
+    scheduler = unhurried(memory_max=48 * MB, process=process)
+    async with serve(scheduler=scheduler) as server, AsyncExitStack() as stack, asyncio.timeout(WAIT_S):
+        server.replica.apply(entry(put(b"large", LARGE)))
+        (watcher := scheduler.open(scheduler.pool("test"), "127.0.0.1")).log_in("")
+        watcher.hold(10 * MB)
+        server.replica.lose_quorum()
+        served = asyncio.gather(*(client(server, stack) for _ in range(20)))
+        await asyncio.sleep(0.1)
+        own_bytes = 20 * MB
+        server.replica.regain_quorum()
+        await served
+
+
+async def test_client_is_read_while_its_window_updates_are_behind_its_uploads():
+    scheduler, ids = unhurried(memory_max=8 * MB), range(3, 43, 2)
+    read, write = (message(request.SerializeToString()) for request in (get(b"l", b"m"), put(b"a", bytes(MB // 4))))
+    async with serve(scheduler=scheduler) as server, connect(server) as (reader, writer):
+        server.replica.apply_all([entry(put(b"large%d" % n, LARGE)) for n in range(8)])
+        writer.write(HTTP2_HANDSHAKE + call(1, header_block("KV/Range"), read))
+        await reader.readexactly(60_000)
+        writer.writelines(call(n, header_block("KV/Put"), write) for n in ids)
+        writer.write(window_update(0, 9 * MB) + window_update(1, 9 * MB))
+        await reader.readexactly(8 * MB - 60_000)
 
 
 async def test_one_connection_with_more_requests_than_fit_is_refused_none():

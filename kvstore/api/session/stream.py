@@ -28,7 +28,9 @@ from kvstore.api.session.responses import ResponseBuffer
 from kvstore.callers import WINDOW_UNITS, Holding, Ticket, write_units
 from kvstore.state import PutBatchResult, Rejection, Result
 from kvstore.state.errors import LimitExceeded, RequestRejected
+from kvstore.state.limits import SMALL_COMMAND_BYTES
 from kvstore.state.put_batch import count_requests, split_entry, split_result
+from kvstore.state.resumable import BYTES_PER_WORK_UNIT
 
 IN_FLIGHT_REQUESTS_MAX: Final = 4096
 IN_FLIGHT_BYTES_MAX: Final = 32 << 20
@@ -197,8 +199,6 @@ class SessionStream:
     async def _submit(self, entries: list[Entry], units: int, acknowledged_below: int) -> None:
         account = self._context.account
         self._count_writes()
-        if account.unsent_bytes:  # once a write is in the log, its response is built whether or not there is room
-            await account.wait_until(account.can_buffer_response)
         if not self._leader_monitor.is_leaderless:
             ticket = self._window.try_enter(account, units) or await self._window.wait(account, units)
             if entries[-1].sequence in self._pending:
@@ -246,7 +246,9 @@ class SessionStream:
         try:
             self._service.check_write(request, may_be_retry=may_be_retry)
             if command in _READING_COMMANDS and not self._leader_monitor.is_leaderless:
-                units += await self._measure(request, may_be_retry=may_be_retry)
+                units += (read_units := await self._measure(request, may_be_retry=may_be_retry))
+                if read_units * BYTES_PER_WORK_UNIT > SMALL_COMMAND_BYTES:  # later, nothing can hold its response back
+                    await self._context.account.wait_until(self._context.account.has_room)
         except RequestRejected as error:
             self.on_results([(entry.sequence, Rejection.from_error(error))])
             return 0

@@ -54,7 +54,8 @@ class WatchService(Service):
         if self._progress_timer is None:
             self._schedule_progress()
         if self._account.is_exempt and not context.account.is_exempt:
-            self._account = context.account.scheduler.open_shared("watches")
+            scheduler = context.account.scheduler
+            self._account = scheduler.shared_account(scheduler.group(scheduler.root, "node", "watches"))
         call = _WatchCall(self, self._hub, context)
         self._calls[call] = None
         if self._is_idle:
@@ -162,7 +163,10 @@ class _WatchCall:
         async for request in requests:
             match request.WhichOneof("request_union"):
                 case "create_request":
-                    await account.wait_until(lambda: account.fits() or account.is_modest())
+                    # A watch would never pay an overdraft back.
+                    await account.wait_until(
+                        lambda: account.fits(account.scheduler.overdraft_bytes) or account.is_modest()
+                    )
                     if await self._service.may_watch(request.create_request, self.context):
                         stream.create(request.create_request)
                     else:

@@ -72,7 +72,7 @@ MUTANTS: Final = (
     # Crash recovery
     Mutant(
         "does not recover promise records",
-        Edit(LogIndex.add, "if row.implies_promise and", "if row.implies_promise and row.slot is not None and"),
+        Edit(LogIndex.add, "row.implies_promise:", "row.implies_promise and row.slot is not None:"),
         test="tests/paxos/test_agreement.py::test_promise_without_votes_survives_restart",
     ),
     Mutant(

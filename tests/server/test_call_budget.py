@@ -76,7 +76,7 @@ def describe(calls: Counter[tuple[str, str]], requests: int) -> str:
 
 @pytest.mark.parametrize(
     ("method", "connections", "budget"),
-    [("Put", 1, 2000), ("Range", 1, 800), ("Txn", 1, 2400), ("Put", 384, 300)],
+    [("Put", 1, 950), ("Range", 1, 370), ("Txn", 1, 1050), ("Put", 384, 80)],
 )
 async def test_request_stays_within_its_budget(virtual_cluster: VirtualCluster, method, connections, budget):
     loop, requests = asyncio.get_running_loop(), 0

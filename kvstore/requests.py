@@ -91,10 +91,7 @@ class ClientRequests:
         return result
 
     async def write_all(self, entries: Sequence[Entry]) -> Sequence[Result]:
-        """Replicate `entries` and wait until all are applied here.
-
-        Returns:
-            One result per entry, in order.
+        """Replicate `entries`, wait until all are applied here, and return their results in order.
 
         Raises:
             TooManyRequests: If the node is overloaded.

@@ -211,7 +211,6 @@ class Connection(asyncio.BufferedProtocol):
 
     Args:
         endpoint: The server as `host:port`. Its certificate must be valid for that host.
-        family: The address family.
         address: One of the socket addresses that the host resolves to.
         tls: The certificates, or None for plaintext.
         check: See `ClientContext.check_connection`.

@@ -31,7 +31,6 @@ class Permission:
     """A role's access to a key or a range of keys.
 
     Attributes:
-        access: "read", "write" or "readwrite".
         key: The key, or the start of the range.
         range_end: The exclusive end. As in etcd, empty means only `key`, and a zero byte means no upper bound.
     """
@@ -174,7 +173,6 @@ class AsyncAuth:
         """Give a role access to keys. This replaces any permission that it has for exactly the same key or range.
 
         Args:
-            access: "read", "write" or "readwrite".
             key: The key, the prefix, or the start of the range.
             prefix: Cover all keys that start with `key`.
             range_end: Cover the keys in [key, range_end). A single zero byte means no upper bound.

@@ -169,11 +169,7 @@ class AsyncMaintenance:
         return await self._connections.run_unary(call, timeout)
 
     async def disarm(self, alarm: Alarm, *, timeout: Duration | None = None) -> None:
-        """Clear an alarm. Fix its cause first.
-
-        Args:
-            alarm: An alarm returned by `alarms`.
-        """
+        """Clear an alarm that `alarms` returned. Fix its cause first."""
         request = rpc.AlarmRequest(action="DEACTIVATE", memberID=alarm.member_id, alarm=alarm.name)
         call = Call(f"{_SERVICE}/Alarm", request, rpc.AlarmResponse, _parse_alarms, is_read=False)
         await self._connections.run_unary(call, timeout)

@@ -191,10 +191,7 @@ class TransactionBuilder(Generic[V]):
         raise TypeError("a transaction has no truth value before it has run; test the result of commit()")
 
     def when(self, *comparisons: Comparison) -> Self:
-        """Add comparisons. The `then` branch runs if all are true or there are none.
-
-        Args:
-            *comparisons: Conditions built with `Compare`.
+        """Add conditions built with `Compare`. The `then` branch runs if all are true or there are none.
 
         Raises:
             TypeError: If an argument is not a `Comparison`.
@@ -206,10 +203,7 @@ class TransactionBuilder(Generic[V]):
         return self
 
     def then(self, *operations: Operation[V]) -> Self:
-        """Add operations to run if all comparisons are true.
-
-        Args:
-            *operations: They run in order.
+        """Add operations to run, in order, if all comparisons are true.
 
         Raises:
             TypeError: If an argument is not an operation.
@@ -218,10 +212,7 @@ class TransactionBuilder(Generic[V]):
         return self
 
     def otherwise(self, *operations: Operation[V]) -> Self:
-        """Add operations to run if any comparison is false.
-
-        Args:
-            *operations: They run in order.
+        """Add operations to run, in order, if any comparison is false.
 
         Raises:
             TypeError: If an argument is not an operation.

@@ -58,7 +58,6 @@ def salvage(data_dir: Path, backup: Path) -> SalvageSummary:
     """Write a backup of a node's state and the unapplied part of its log.
 
     Args:
-        data_dir: The node's data directory.
         backup: The file to create.
 
     Returns:
@@ -111,13 +110,10 @@ def _update_from_log(copy: Path, data_dir: Path) -> SalvageSummary:
 
 
 def _replay_log(log: sqlite3.Connection, store: Store) -> int:
-    """Apply the log's last value for each unapplied slot, up to the first gap.
+    """Apply the log's last value for each unapplied slot, up to the first gap, and return how many there were.
 
     No quorum is left to determine which values were decided, so the result has all the writes that this node
     accepted, including some that may never have been acknowledged.
-
-    Returns:
-        The number of slots applied.
     """
     first = store.applied_end
     values = dict(log.execute("SELECT slot, value FROM records WHERE slot >= ? ORDER BY sequence", (first,)))
@@ -140,7 +136,6 @@ def force_new_cluster(data_dir: Path, *, confirm: Callable[[NodeId, SalvageSumma
     """Make a stopped node the only member of a new cluster. The old files move to a subdirectory `old-cluster-N`.
 
     Args:
-        data_dir: The node's data directory.
         confirm: Called with the node's id and the data that would be kept. If it raises, nothing is changed. It is not
             called if this run only completes the file swap of an earlier, interrupted run.
 

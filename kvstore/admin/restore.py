@@ -107,7 +107,6 @@ def restore(
     """Create the data directory of one node of a new cluster, atomically.
 
     Args:
-        backup: The backup file.
         data_dir: A missing or empty directory, or the root of an empty volume.
         bump_revision: Amount to add to the revision. If None, the new cluster uses the Unix time of its first start, in
             microseconds, as its revision. With a correct clock, that exceeds the old cluster's revisions.

@@ -115,7 +115,6 @@ class NoLeaderMonitor:
     """Detects that the node has had no leader for so long that it is probably partitioned or has lost its quorum.
 
     Args:
-        backend: The node to monitor.
         waits_for_election: Wait for the node's election grace period instead of `NO_LEADER_DELAY_S`.
     """
 
@@ -187,7 +186,6 @@ class Service:
     """Base class of the API services.
 
     Args:
-        backend: The node that executes requests.
         request_timeout_s: The server-side timeout. It is extended while the node applies a slow write.
     """
 

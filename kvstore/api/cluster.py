@@ -72,7 +72,6 @@ class ClusterService(Service):
     A call's gRPC metadata can require a leader or a particular cluster id, which each handler checks first.
 
     Args:
-        backend: The node that executes requests.
         peer_scheme: `https` if this node dials its peers with TLS, else `http`.
     """
 

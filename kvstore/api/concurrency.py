@@ -136,8 +136,6 @@ class WaitQueues(Service):
         Args:
             name: Name of the lock or election.
             lease: The key's lease, or 0 to grant one for a minute. A lease that is already queued keeps its position.
-            value: The key's value.
-            context: The client's call.
 
         Returns:
             The key, and the header of the read that found it to be the oldest.

@@ -71,7 +71,6 @@ def all_methods(
     """Create the etcd v3 services and the session stream.
 
     Args:
-        backend: The node that executes requests.
         peer_scheme: Scheme of the members' peer URLs, `https` if peers use TLS.
         watch_progress_interval_s: Interval between progress notifications to idle watches.
         token_ttl_s: How long an unused auth token stays valid.

@@ -247,13 +247,10 @@ class Frontend:
         return self._dispatcher.streams
 
     def listen(self, address: str, *, tls: TlsCredentials | None = None, probes_only: bool = False) -> int:
-        """Bind `HOST:PORT` before `start`. Port 0 picks a free one.
+        """Bind `HOST:PORT` before `start`, and return the port. Port 0 picks a free one.
 
         With `probes_only`, the port serves health checks and metrics over HTTP/1.1, and no data. With `tls`, all its
         connections must use TLS.
-
-        Returns:
-            The bound port.
 
         Raises:
             OSError: If the address cannot be bound.

@@ -79,7 +79,6 @@ class ClusterBootstrap:
     """The sans-I/O state machine of cluster bootstrap, driven by `bootstrap_cluster`.
 
     Args:
-        node_id: This node.
         storage_id: The id of this node's acceptor log.
         peers: Addresses of all initial members, including this node.
         cluster_token: Must be equal on all members.
@@ -311,8 +310,6 @@ async def bootstrap_cluster(
     """Poll all initial peers until the bootstrap succeeds or fails. The caller must serve `Hello` meanwhile.
 
     Args:
-        bootstrap: The state machine to drive.
-        connector: Opens the connections.
         rng: Source of polling jitter.
         report: Called repeatedly with a message that names the missing peers and the differences.
     """

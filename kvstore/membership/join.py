@@ -199,7 +199,6 @@ class ClusterContact:
     """The calls of a node that receives no log entries yet. Each retry looks again for members that it may not know.
 
     Args:
-        log: The node's acceptor log.
         call: Sends a request to a peer address. Returns None if that fails or times out.
         find_seeds: Returns the peer addresses that the node's settings lead to now.
     """

@@ -60,10 +60,6 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
 
     A subclass implements `data_received` with the help of `_receive`, registers response streams in `_streams`, and
     calls `flush_soon` after producing output.
-
-    Args:
-        connection: The protocol state.
-        on_closed: Called once the socket is closed.
     """
 
     def __init__(self, connection: ServerConnection, on_closed: Callable[[], None]) -> None:

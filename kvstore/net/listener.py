@@ -64,9 +64,6 @@ def connection_limits() -> ConnectionLimits:
     """Divide `RLIMIT_NOFILE` among the client port, the peer port, and a reserve that includes the metrics port.
 
     The reserve covers databases, snapshots, outgoing peer connections and the runtime.
-
-    Returns:
-        The maximum number of connections on each port.
     """
     descriptors, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if descriptors == resource.RLIM_INFINITY:

@@ -75,7 +75,6 @@ def open_log(directory: Path, *, node_id: NodeId, has_peers: bool) -> SqliteAcce
     votes.
 
     Args:
-        directory: The data directory.
         node_id: The node that must own the log.
         has_peers: Whether the command line names other nodes. This matters only if the log's member list is unreadable.
 
@@ -273,7 +272,6 @@ def recover_replica(
 
     Args:
         log: The open log of a bootstrapped cluster. It is truncated if it lacks slots that the state has applied.
-        store: The open state machine.
         paxos_config: Consensus settings. The acceptor id and `reconfig_delay_slots` (how many slots later a decided
             configuration takes effect) are taken from the log.
         replica_config: Replica settings. The acceptor id and incarnation (start count) are taken from the log.

@@ -39,7 +39,6 @@ class WritePipeline:
     """Tracks writes from submission until they are applied on this node.
 
     Args:
-        config: The limits.
         window: How many responses a session caches for retries. The node's sequence numbers may run no further ahead of
             the lowest one without a result.
 

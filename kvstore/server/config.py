@@ -115,7 +115,6 @@ def parse_client_urls(text: str, *, flag: str, tls: TlsConfig | None) -> dict[Ad
     """Parse comma-separated addresses with optional schemes.
 
     Args:
-        text: The flag's value.
         flag: The flag's name, for error messages.
         tls: The client port's TLS settings, or None for plaintext.
 

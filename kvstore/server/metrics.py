@@ -52,9 +52,7 @@ class ServerMetrics(Collector):
     """The metrics that exist from the moment the client port opens, even if the node never finishes starting.
 
     Args:
-        config: The node's settings.
         timers: The durations of log syncs, of applying entries and of state database commits.
-        disk_space: Reports the free disk space.
         get_state_and_node: Returns the node's state, and the node once it exists.
     """
 

@@ -108,7 +108,6 @@ class Server(PeerHandler):
     """One complete node, on the running event loop.
 
     Args:
-        config: The node's settings.
         message_filter: Decides which peer messages are delivered. Tests use it to create partitions.
         disk_space: That of the previous `Server` of this node, which remembers whether the disk was full.
         owns_process: Nothing else runs in this process, so that its growth counts against the limit for clients.

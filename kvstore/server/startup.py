@@ -93,10 +93,7 @@ class Startup:
     """The start-up steps that wait for other nodes. Each raises `ClusterMismatch` if it can never succeed.
 
     Args:
-        config: The node's settings.
         log: The node's acceptor log, which also stores the cluster that the node has formed or joined.
-        store: The node's state machine.
-        tls: The node's credentials.
         on_step: Called with what the node is doing or waiting for.
     """
 

@@ -136,7 +136,6 @@ class Fault:
         links: The affected (sender, receiver) pairs. Empty means all links of the target.
         amount: Depending on `kind`, the probability that a message is affected, a disk's slowdown factor, a clock's
             rate, the MiB left free, bytes per second, seconds, or how often the failpoint must be reached.
-        failpoint: The failpoint to arm.
         detected_after_s: Time until a broken connection is detected, or None if it is not.
     """
 

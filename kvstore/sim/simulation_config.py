@@ -47,7 +47,6 @@ class SimulationConfig:
     """The cluster, faults and workload of a run.
 
     Attributes:
-        plan: The faults to inject.
         safety_phase_s: How long faults occur, before the cluster is healed and must recover.
         clients: Number of clients, including the `lease_holders`, which use etcd's TTL leases and locks.
         think_time_s: A client's mean pause between operations.

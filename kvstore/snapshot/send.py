@@ -61,7 +61,6 @@ class SnapshotSender:
     """Streams snapshots of a replica's state.
 
     Args:
-        replica: The running replica.
         name: Identifies this run of this node among all runs of the cluster's nodes.
         connect: Opens a connection to the committed state, which any thread may use.
         room_bytes: Returns by how much the node's files can grow before it refuses writes; negative if it does.

@@ -58,7 +58,6 @@ class CostBudget:
     Methods that scan are generators, which pause after each page. Any `charge_` method may raise `LimitExceeded`.
 
     Args:
-        keyspace: The key space.
         gc: Removes compacted rows. Background collection waits while a slot is being applied, so scans may have to
             run it themselves. None for a read-only transaction, during which background collection continues.
 
@@ -308,13 +307,10 @@ class CostBudget:
         return entries, changed
 
     def _assist_gc(self, gc: GarbageCollector, garbage: int) -> int:
-        """Collect garbage in proportion to the compacted tombstones just passed.
+        """Collect garbage in proportion to the compacted tombstones just passed, and return the work spent.
 
         Other replicas may have removed them already, so they cannot be charged. If they were not collected either, a
         command could pass over them thousands of times for free.
-
-        Returns:
-            The work units spent.
         """
         self._tombstones_passed += garbage
         if not garbage or self._tombstones_passed <= _TOMBSTONES_PASSED_MAX:

@@ -125,11 +125,7 @@ class Leases:
         return [Lease(id_, ttl_s) for id_, ttl_s, _ in self._read("ORDER BY id")]
 
     def ids_by_expiry(self) -> Resumable[Iterator[int]]:
-        """Read the leases a page at a time. One that is granted or ends meanwhile may or may not be included.
-
-        Returns:
-            Their ids, the first to expire first.
-        """
+        """List the leases' ids, the first to expire first. One that is granted or ends meanwhile may be left out."""
         pages: list[Iterator[tuple[int, int]]] = []
         rows = list(self._read("ORDER BY id LIMIT ?", PAGE_LEASES))  # by id, which a renewal does not change
         while rows:

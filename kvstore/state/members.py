@@ -19,7 +19,6 @@ class MemberSet(NamedTuple):
     """The newest applied membership, by node id.
 
     Attributes:
-        voters: The voting members.
         generations: A counter for each member. It is 0 for an initial member, and changes when a node with a new disk
             takes over the member's node id.
     """

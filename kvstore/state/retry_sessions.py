@@ -151,9 +151,7 @@ class RetrySessions:
         """Look up a request, and mark its session as used.
 
         Args:
-            session_id: The request's session.
             sequence: The request's number within the session.
-            slot: The slot being applied.
             acknowledged_below: The client acknowledges all responses below this sequence number.
 
         Returns:

@@ -241,7 +241,6 @@ class Store:
 
         Args:
             slot: Must equal `applied_end`.
-            batch: The decided commands.
             configuration: The decided cluster membership. It is hashed, so its encoding must be canonical.
             members: The members of that configuration. All other nodes lose their published URLs and their alarms.
 
@@ -353,7 +352,6 @@ class Store:
         """Validate and load a database. To switch to another one, call `close` first.
 
         Args:
-            connection: The database.
             index: The index of another store that has just closed this database. If None, it is rebuilt.
 
         Raises:
@@ -472,11 +470,7 @@ class Store:
         return bool(self._gc.paused_by) and self.size_in_use_bytes() <= self._gc.paused_size_bytes_max
 
     def vacuum(self, *, pages_max: int) -> bool:
-        """Release up to `pages_max` free pages to the file system.
-
-        Returns:
-            Whether more pages can be released.
-        """
+        """Release up to `pages_max` free pages to the file system, and return whether more remain."""
         assert not self._is_applying, "vacuum before end_applying"
         with self._transaction():
             return self._database.vacuum(pages_max)
@@ -613,7 +607,6 @@ class Store:
         """Run a read-only transaction. All its compares and ranges see the revision at which the work starts.
 
         Args:
-            request: The transaction.
             operations_max: The node's `--max-txn-ops`, or 0 for the default.
 
         Returns:
@@ -654,10 +647,7 @@ class Store:
         return (yield from self._read(self._stamps.find(changes)))
 
     def lease_keys_in_steps(self, lease_id: int) -> Resumable[list[bytes]]:
-        """List a lease's keys as of the revision at which the work starts.
-
-        Returns:
-            The sorted keys.
+        """List a lease's keys, sorted, as of the revision at which the work starts.
 
         Raises:
             ReadInterruptedBySnapshot: If a snapshot replaces the database meanwhile.

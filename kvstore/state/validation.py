@@ -51,13 +51,10 @@ class Interval(NamedTuple):
 
 
 def interval(key: bytes, range_end: bytes) -> Interval:
-    r"""Convert a request's `key` and `range_end` to an interval.
+    r"""Convert a request's `key` and `range_end` to a half-open interval, whose end is None if it is unbounded.
 
     As in etcd, an empty `range_end` means just `key`, and `\0` means all keys from `key` on. Any other `range_end` that
     is not above `key` gives an empty interval rather than an error.
-
-    Returns:
-        The half-open interval, whose end is None if it is unbounded.
     """
     if not range_end:
         return Interval(key, key + b"\0")  # no key lies between k and k\0
@@ -122,7 +119,6 @@ def check_txn(request: TxnRequest, limits: StateLimits, *, operations_max: int =
     """Check a transaction. Sizes are checked first, which bounds the search for duplicate keys.
 
     Args:
-        request: The transaction.
         limits: The limits on operations and nesting.
         operations_max: Overrides `limits.txn_operations_max`, unless it is 0.
 

@@ -30,7 +30,6 @@ def find_page_error(connection: sqlite3.Connection, *, with_indexes: bool = Fals
     """Run SQLite's check of the file's structure. This blocks until the whole file is checked.
 
     Args:
-        connection: The database.
         with_indexes: Also compare indexes with their tables, which takes longer.
 
     Returns:

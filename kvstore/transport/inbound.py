@@ -82,7 +82,6 @@ class InboundConnection(Http2Socket[ReplyStream]):
     Args:
         open_call: Returns the handler for a method path, or None for an unknown method.
         handshake_timeout_s: Minimum time before an unused connection, or a call without a message, is closed.
-        on_closed: Called when the connection has closed.
 
     Attributes:
         certificate: The dialer's verified certificate. None only on a port that accepts plaintext.

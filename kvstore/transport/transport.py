@@ -90,7 +90,6 @@ class PeerTransport:
 
     Args:
         handshaker: Creates this node's handshakes and verifies those of its peers.
-        listen_addresses: The addresses of the peer port.
         connector: Opens outgoing connections. The listener uses the same TLS credentials.
         certificate_checker: Matches certificates with members. The transport tells it when the members change.
         address_overrides: Addresses to dial instead of the configured ones, by node id, until that peer has connected.

@@ -27,7 +27,6 @@ class WatchService(Service):
     """Handler of `etcdserverpb.Watch`.
 
     Args:
-        backend: The node whose changes are watched.
         progress_interval_s: Interval between progress notifications to idle watches.
     """
 

@@ -58,11 +58,7 @@ class _PartialHeaders(NamedTuple):
 
 
 class ServerConnection:
-    """The protocol state of one client connection.
-
-    Args:
-        message_bytes_max: Size limit of an incoming message.
-    """
+    """The protocol state of one client connection."""
 
     def __init__(self, *, message_bytes_max: int) -> None:
         self.has_unread_frames = False

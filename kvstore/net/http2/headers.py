@@ -105,13 +105,10 @@ def _malformed(name: bytes) -> Http2StreamError:
 
 
 def _timeout_s(text: str | None) -> float:
-    """Parse `grpc-timeout`, rounding down to two significant digits.
+    """Parse `grpc-timeout`, rounding down to two significant digits. An absent header means infinity.
 
     Clients send the remaining time in microseconds. Rounding makes the headers of calls that were sent together equal,
     which lets the server handle those calls as one batch.
-
-    Returns:
-        Seconds, or infinity if the header is absent.
 
     Raises:
         Http2StreamError: If the value is malformed.

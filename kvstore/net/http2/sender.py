@@ -195,10 +195,7 @@ class Sender:
     # Flow control
 
     def update_connection_window(self, increment: int) -> list[int]:
-        """Grow the connection's window and send queued data.
-
-        Returns:
-            The ids of the streams whose queues drained.
+        """Grow the connection's window and send queued data. Return the ids of the streams that this drained.
 
         Raises:
             Http2ConnectionError: If the increment is zero or the window overflows.
@@ -213,10 +210,7 @@ class Sender:
         return self._drain()
 
     def update_stream_window(self, stream_id: int, stream: Stream, increment: int) -> bool:
-        """Adjust a stream's window, which SETTINGS can also shrink.
-
-        Returns:
-            Whether this drained the stream's queue.
+        """Adjust a stream's window, which SETTINGS can also shrink. Return whether this drained its queue.
 
         Raises:
             Http2StreamError: If the increment is zero or the window overflows.
@@ -229,12 +223,9 @@ class Sender:
         return bool(stream.send_queue) and self._drain_stream(stream_id, stream)
 
     def _drain_stream(self, stream_id: int, stream: Stream) -> bool:
-        """Send as much of one stream's queue as the windows allow.
+        """Send as much of one stream's queue as the windows allow, and return whether that was all.
 
         No other stream can drain here: if one is waiting for the connection's window, that window is exhausted.
-
-        Returns:
-            Whether the queue is now empty.
         """
         if stream.send_window > 0:
             self._awaiting_connection_window[stream_id] = stream

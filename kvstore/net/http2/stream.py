@@ -81,10 +81,7 @@ class MessageReader:
         return self.incomplete_bytes + _PIECE_OVERHEAD_BYTES * len(self._pieces)
 
     def feed(self, data: bytes) -> list[bytes]:
-        """Consume a DATA payload.
-
-        Returns:
-            The messages that it completes.
+        """Consume a DATA payload, and return the messages that it completes.
 
         Raises:
             CallRejected: If a message is too large.

@@ -88,7 +88,6 @@ class Authority:
         Args:
             node_id: The node's `--id`.
             hosts: DNS names and IP addresses at which the node is reached. Loopback is always included.
-            days: Days until the certificate expires.
 
         Returns:
             The paths of the certificate and its private key.

@@ -118,12 +118,9 @@ def parse_certificates(pem: bytes) -> list[Certificate]:
 
 
 def parse_revoked(content: bytes) -> frozenset[Serial]:
-    """Parse one DER or several PEM revocation lists.
+    """Return the issuer and serial number of each certificate in one DER or several PEM revocation lists.
 
     As in etcd, the file is trusted like any other setting: its signature and its date of expiry are not checked.
-
-    Returns:
-        The issuer and serial number of each revoked certificate.
 
     Raises:
         ValueError: If a list is malformed.

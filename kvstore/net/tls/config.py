@@ -27,8 +27,6 @@ class TlsConfig:
         identifies_users: The common name of a client's certificate is its user name.
         allowed_cns: If not empty, the other side's certificate must have one of these common names.
         allowed_hostnames: If not empty, the other side's certificate must be valid for one of these hosts.
-        min_version: Lowest protocol version.
-        max_version: Highest protocol version.
         cipher_suites: IANA names of the permitted TLS 1.2 cipher suites. Empty means secure defaults.
         accepts_plaintext: Also accept connections without TLS, which are not authenticated. For peers only.
         dials_plaintext: Connect to peers without TLS.

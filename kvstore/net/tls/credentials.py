@@ -65,7 +65,6 @@ class TlsCredentials:
     """The current TLS state of one port.
 
     Args:
-        config: The files and settings.
         check_own_names: Checks the names in this node's certificate. A failure is only a warning, because the
             node may have other names too. But a certificate that passes is never replaced by one that fails.
 

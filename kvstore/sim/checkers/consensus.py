@@ -96,7 +96,6 @@ class ConsensusChecker:
     """Models a cluster's consensus state. Each `on_*` method raises `CheckFailed` on a violation.
 
     Args:
-        tracker: Counts the checks.
         nodes: The acceptors that exist from the start. Others are added by `on_start`.
         initial: The configuration at slot 0.
         reconfig_delay_slots: Number of slots after which a chosen configuration takes effect.

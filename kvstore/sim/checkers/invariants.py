@@ -45,7 +45,6 @@ class InvariantViolation(Exception):
 
     Attributes:
         invariant: A key of `INVARIANTS`.
-        detail: Description of the violation.
         seed: The seed that replays the run.
         at: Simulated time of the violation, in seconds.
         events: The events that preceded it.

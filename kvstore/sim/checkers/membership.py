@@ -75,7 +75,6 @@ class ReconfigurationChecker:
     """Checks the Reconfiguration invariant. Call `on_event` with every event of the simulation.
 
     Args:
-        tracker: Counts the checks.
         configurations: The growing list of chosen configurations.
 
     Attributes:

@@ -43,7 +43,6 @@ class TextTrace:
     """Formats a recording's timeline incrementally and collects the uncolored result in `lines`.
 
     Args:
-        recording: Source of the timeline.
         echo: Whether to also print each line, in color.
         show_idle_heartbeats: Whether to include the heartbeats that have no effect.
     """

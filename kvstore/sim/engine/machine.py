@@ -525,12 +525,9 @@ class Machine:
         return all(accepted)
 
     def dial(self, listener: "Machine") -> bool:
-        """Send a handshake to `listener` if this node knows of a member on that machine.
+        """Send a handshake to `listener` if this node knows of a member there, and return whether it was accepted.
 
         If the reply shows that this node's log is stale, the node discards the log and restarts.
-
-        Returns:
-            Whether a handshake was sent and accepted.
         """
         if not (self.is_up and listener.is_up):
             return False

@@ -341,7 +341,6 @@ class Network:
         """Break connections, losing the messages in flight.
 
         Args:
-            connections: The connections to break.
             detected_after_s: Time until both ends notice. With None, or if the redial comes first, the sender notices
                 when it redials and the receiver only sees the connection replaced.
         """

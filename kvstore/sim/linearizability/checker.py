@@ -20,7 +20,6 @@ def check(history: History, logs: Logs) -> Verdict:
     """Check that a history is linearizable.
 
     Args:
-        history: The operations of all clients.
         logs: The decided log of each replica. The logs must agree, contain every acknowledged write and contain no
             write that no client sent.
     """

@@ -96,10 +96,7 @@ def create_or_validate(connection: sqlite3.Connection, limits: StateLimits) -> N
 
 
 def check_format(connection: sqlite3.Connection) -> dict[str, str]:
-    """Validate the format version and the schema.
-
-    Returns:
-        The contents of the `meta` table.
+    """Validate the format version and the schema, and return the contents of the `meta` table.
 
     Raises:
         StateFormatError: If the format is unsupported.

@@ -17,10 +17,8 @@ class ChecksummedTable:
     """A table whose last column is a checksum of the others. Reads raise `StateCorrupt` on a mismatch.
 
     Args:
-        name: Name of the table.
         columns: Names and types of the columns, excluding the checksum.
         key_length: Number of leading columns that form the primary key.
-        without_rowid: Whether to create it as a WITHOUT ROWID table.
     """
 
     def __init__(

@@ -132,10 +132,7 @@ class Verification:
         self._after: tuple[Any, ...] | None = None
 
     def step(self, connection: sqlite3.Connection, *, rows_max: int) -> bool:
-        """Verify up to `rows_max` rows. No transaction may be open.
-
-        Returns:
-            Whether the pass is complete.
+        """Verify up to `rows_max` rows, and return whether the pass is complete. No transaction may be open.
 
         Raises:
             StateCorrupt: If a check fails.

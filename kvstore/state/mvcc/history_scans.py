@@ -112,7 +112,6 @@ class KvHash:
     Two hashes are comparable if both `hashed_revision` and `compacted_revision` are equal.
 
     Args:
-        keyspace: The key space.
         revision: Last revision to include; zero or less means the current one.
 
     Raises:

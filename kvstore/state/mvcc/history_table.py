@@ -179,12 +179,9 @@ class HistoryTable:
         return packed
 
     def extend(self, keys: Sequence[bytes], fields: Sequence[Sequence[int]], records: Sequence[bytes]) -> list[bytes]:
-        """Buffer and hash many rows without a Python loop.
+        """Buffer and hash many rows without a Python loop, and return their packed headers.
 
         `fields` has one sequence for each field of `RowHeader`, with that field's value for every row.
-
-        Returns:
-            The packed headers of the rows.
         """
         rows, packed = fields[0], list(map(_pack, *fields))
         record_checksums = list(map(xxh3_64_digest, records, rows))

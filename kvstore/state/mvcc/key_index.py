@@ -106,7 +106,6 @@ class KeyIndex:
         """Return the first keys of an interval.
 
         Args:
-            keys: The interval.
             size: The maximum number of keys to return. Fewer are returned if the keys are long.
             descending: Start from the end of the interval.
             with_deleted: Include keys whose newest row is a tombstone.

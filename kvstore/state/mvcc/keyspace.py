@@ -213,13 +213,10 @@ class Keyspace:
             start = keys[-1] + b"\0"
 
     def lease_keys(self, lease_id: int) -> Resumable[list[bytes]]:
-        """List the keys attached to a lease as of the revision at which the work starts.
+        """List the keys attached to a lease, sorted, as of the revision at which the work starts.
 
         The index has only each key's current lease. If a key changes during the scan, its lease is therefore read from
         the last row that it had before the scan.
-
-        Returns:
-            The sorted keys.
         """
         row_id_end = self._first_unfinished_row
         keys: dict[bytes, None] = {}

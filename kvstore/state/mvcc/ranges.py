@@ -42,7 +42,6 @@ class RangeScan:
     """A range read that proceeds in short steps and sees one revision, even if writes happen between steps.
 
     Args:
-        keyspace: The key space.
         request: A validated request.
         current_revision: The newest revision to see. None includes the writes of the command being applied.
         bytes_max: End the response early, with `more` set, once `response_bytes` exceeds this. If None, a scan that

@@ -274,13 +274,10 @@ class ConnectionManager:
         can_fail_over: bool = False,
         is_safe_to_retry: bool = False,
     ) -> bytes | Failure:
-        """Make one attempt.
+        """Make one attempt, and return the encoded response or why it failed.
 
         With `can_fail_over`, connecting is limited to the connect timeout, which leaves time for another endpoint.
         With `is_safe_to_retry`, the attempt may be given up early if the server goes silent.
-
-        Returns:
-            The encoded response, or why the attempt failed.
         """
         metadata: tuple[tuple[str, str], ...] = _calls.REQUIRE_LEADER if call.needs_leader else ()
         if call.wants_error_details:

@@ -399,12 +399,9 @@ class AsyncElection:
         return leader and strip_namespace(leader, self._namespace)
 
     def observe(self) -> "AsyncLeaderObserver":
-        """Follow the changes of leader.
+        """Iterate over the current leader and then each change, with None for no leader.
 
         A slow consumer may skip intermediate leaders but always receives the latest.
-
-        Returns:
-            An iterator over the current leader and then each change, with None for no leader.
         """
         return AsyncLeaderObserver(self._connections, self._queue, namespace=self._namespace)
 

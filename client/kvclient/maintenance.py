@@ -273,14 +273,11 @@ class AsyncMaintenance:
             await self._call_endpoint(call, endpoint, self._connections.context.timeout_or_default(timeout))
 
     async def snapshot(self, path: str | os.PathLike[str], *, progress: Progress | None = None) -> int:
-        """Save a consistent backup from the first endpoint that can provide one.
+        """Save a consistent backup from the first endpoint that can provide one, and return its size in bytes.
 
         Args:
             path: The file to write, readable only by its owner. It appears only after its checksum has been verified.
             progress: Called on the client's event loop with the bytes received and the bytes remaining.
-
-        Returns:
-            The file size in bytes.
 
         Raises:
             OSError: If the file cannot be written.

@@ -231,10 +231,7 @@ class _MirrorBase(Mapping[str, V]):
         self._updater = updater
 
     def snapshot(self) -> MirrorSnapshot[V]:
-        """Get the current contents, for reading several keys at one revision. Nothing is copied.
-
-        Returns:
-            A mapping that later changes do not affect.
+        """Return a mapping that stays at the current revision, for reading several keys. Nothing is copied.
 
         Raises:
             RuntimeError: If the mirror has not been started.

@@ -436,13 +436,10 @@ class AsyncWatch(Generic[V]):
         return event
 
     async def next(self, *, timeout: Duration | None = None) -> Event[V] | None:
-        """Wait for the next event.
+        """Return the next event, or None on timeout or if the watch is closed.
 
         Args:
             timeout: How long to wait: 0 not at all, and None without limit.
-
-        Returns:
-            The event, or None on timeout or if the watch is closed.
 
         Raises:
             Compacted: If undelivered events have been compacted.

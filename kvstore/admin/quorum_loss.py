@@ -60,9 +60,6 @@ def salvage(data_dir: Path, backup: Path) -> SalvageSummary:
     Args:
         backup: The file to create.
 
-    Returns:
-        How much of the log was applied, and which configurations the node knew.
-
     Raises:
         AdminError: If the state database is missing, corrupt or of an unsupported format, or `backup` exists.
     """
@@ -122,7 +119,6 @@ def _replay_log(log: sqlite3.Connection, store: Store) -> int:
     store.begin_applying()
     while (encoded := values.get(store.applied_end)) is not None:
         value = decode_value(encoded)
-        # The second argument of `apply` is the slot's batch of commands, or None if it has none.
         if isinstance(value, Configuration) and value.epoch > epoch:
             epoch = value.epoch
             store.apply(store.applied_end, None, configuration=encode_value(value), members=member_set(value))
@@ -172,7 +168,6 @@ def force_new_cluster(data_dir: Path, *, confirm: Callable[[NodeId, SalvageSumma
 
 def _create_log(directory: Path, node_id: NodeId, configurations: tuple[Configuration, ...]) -> None:
     """Create the log of an already bootstrapped cluster, so that the node ignores its `--peers` flag."""
-    # A configuration lists each member by its acceptor id: the node id plus a count of the node's disk replacements.
     memberships = [(old, member) for old in configurations if (member := old.acceptor_id_of(node_id)) is not None]
     if not memberships:
         raise AdminError(f"node {node_id} never finished joining a cluster; use another node's directory")

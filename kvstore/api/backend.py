@@ -42,8 +42,7 @@ class NodeLimits(NamedTuple):
 class NodeStatus:
     """A node's view of consensus. `leader` is a member id, or None if no leader is known.
 
-    `pending_voters` and `connected` hold acceptor ids, which combine a member id with the number of times that the
-    member's disk has been replaced.
+    `pending_voters` and `connected` hold acceptor ids.
     """
 
     leader: int | None

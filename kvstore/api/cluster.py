@@ -3,8 +3,7 @@
 Unlike in etcd, a member that is added as a voter does not count towards a quorum until it has caught up. Until then
 etcd's clients see it as an unstarted voter, so a tool that waits for a member to start also waits for it to vote.
 
-The member id that clients see is the node id, the node's `--id`. The configuration lists acceptor ids instead, which
-combine the node id with a count of how often the node's disk was replaced.
+The member id that clients see is the node id, the node's `--id`. The configuration lists acceptor ids instead.
 """
 
 import re
@@ -201,7 +200,6 @@ def _role(configuration: Configuration, acceptor_id: AcceptorId, status: NodeSta
         return MemberDetails.LEADER if node_id_of(acceptor_id) == status.leader else MemberDetails.VOTER
     if acceptor_id in configuration.leaving:  # no longer votes, and is about to be removed
         return MemberDetails.LEAVING
-    # `promoting` lists the learners that become voters automatically once they have caught up.
     return MemberDetails.JOINING if acceptor_id in configuration.promoting else MemberDetails.LEARNER
 
 

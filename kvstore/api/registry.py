@@ -1,7 +1,4 @@
-"""The table of RPC methods: maps each gRPC path to its handler and message classes.
-
-Besides etcd's methods it has the *session stream*, through which kvclient pipelines requests and retries writes safely.
-"""
+"""The table of RPC methods: maps each gRPC path to its handler and message classes."""
 
 from collections.abc import Callable
 from inspect import isasyncgenfunction

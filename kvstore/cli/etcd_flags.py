@@ -103,10 +103,7 @@ def refuse_if_enabled(flag: str, value: str) -> None:
 
 
 def read_config_file(path: Path) -> dict[str, str]:
-    """Read etcd's YAML or JSON configuration file.
-
-    Returns:
-        The settings that are not empty, as the names and values of the equivalent flags.
+    """Return the non-empty settings of etcd's YAML or JSON configuration file, as names and values of flags.
 
     Raises:
         ConfigError: If the file is unreadable or malformed.

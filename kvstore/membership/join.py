@@ -156,8 +156,6 @@ class Joiner:
             raise JoinFailed(
                 RefusalReason.NOT_FOUND, f"node {identity.node_id} was removed or replaced while it was joining"
             )
-        # `initial` is the configuration with which the cluster was founded. Each later one takes effect
-        # `reconfig_delay_slots` slots after it is decided.
         self._log.store_cluster_info(
             ClusterInfo(
                 cluster_id=reply.cluster_id,

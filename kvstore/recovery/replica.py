@@ -3,8 +3,6 @@
 `open_log` and `open_store` open the two databases of a data directory, replacing one that is corrupt.
 `recover_replica` reconciles the two and builds the replica. It needs no files, clock or network of its own, so the
 server, the simulator and the tests all run the same recovery.
-
-To *reset* a log is to replace it with an empty one.
 """
 
 import logging
@@ -77,9 +75,6 @@ def open_log(directory: Path, *, node_id: NodeId, has_peers: bool) -> SqliteAcce
     Args:
         node_id: The node that must own the log.
         has_peers: Whether the command line names other nodes. This matters only if the log's member list is unreadable.
-
-    Returns:
-        The verified log, or an empty one after a reset.
 
     Raises:
         UnrecoverableLog: If the log needs a reset, but the peers lack a quorum or the node's identity is lost too.
@@ -391,9 +386,6 @@ def _mark_decided(
     A node that is rebuilding its state cannot run Paxos for those slots again, because their other voters have left.
     The values in its log are the decided ones, because the node proposed `latest` itself, and did so only after it had
     durably decided all earlier slots.
-
-    Returns:
-        `accepted`, with `learned` (known to be decided) set for those slots.
     """
     if latest.voters != (acceptor_id,) or latest.leaving:  # `leaving`: former voters still being removed
         return accepted

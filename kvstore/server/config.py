@@ -112,14 +112,11 @@ def parse_peers(text: str, *, flag: str = "--peers") -> dict[NodeId, Address]:
 
 
 def parse_client_urls(text: str, *, flag: str, tls: TlsConfig | None) -> dict[Address, bool]:
-    """Parse comma-separated addresses with optional schemes.
+    """Map each comma-separated address to whether its optional scheme is `https`.
 
     Args:
         flag: The flag's name, for error messages.
         tls: The client port's TLS settings, or None for plaintext.
-
-    Returns:
-        For each address, whether its scheme is `https`.
 
     Raises:
         ConfigError: If an address is malformed, is `https` although `tls` is None, or is to serve both schemes.

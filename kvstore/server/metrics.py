@@ -3,8 +3,7 @@
 A metric has etcd's name if etcd has one with the same meaning, so that existing alerts and dashboards work. Values are
 read when Prometheus asks for them. `/metrics` needs no login, so they must be cheap to read and reveal no keys.
 
-As in etcd, metric names call a slot an "entry", and call it "committed" once it is decided. `decided_end` and
-`applied_end` are the first slot not yet decided or applied, so they also serve as counts.
+As in etcd, metric names call a slot an "entry", and call it "committed" once it is decided.
 """
 
 import asyncio
@@ -210,7 +209,6 @@ def _replication_metrics(replica: Replica) -> Iterator[Metric]:
         return
     now, status = monotonic_clock(), replica.status()
     lags, ages = {}, {}
-    # Members are listed by acceptor id: the node id combined with a count of that node's disk replacements.
     for member in replica.membership.configuration.members:
         if member != status.acceptor_id:
             # A report is the member's latest heartbeat reply. Its `sent_at` is when the leader sent that heartbeat.

@@ -33,8 +33,6 @@ _DISK_ERROR_CODES: Final = (sqlite3.SQLITE_IOERR, sqlite3.SQLITE_CANTOPEN, sqlit
 async def serve(config: ServerConfig) -> None:
     """Run a node until SIGTERM or SIGINT, or, without `--auto-join`, until it is removed from its cluster.
 
-    With `--auto-join`, the node asks its peers whether to create a new cluster or join an existing one.
-
     If the key-value database (state.db) is corrupt, or the acceptor log (the Paxos log) has lost its latest records,
     the process restarts and repairs the damage at start-up. If the disk is full, it closes its databases and
     recovers once there is room. After any other failure of a running node, it exits with status 1.

@@ -1,8 +1,4 @@
-"""The nemesis, which injects the faults of a plan into a simulated cluster (`World`) and reverts them when they end.
-
-A machine is *in service* if it has a node that should be running, even if that node is down now. A fault's `amount` is
-a probability, factor, duration or failpoint hit count, depending on its kind.
-"""
+"""The nemesis, which injects the faults of a plan into a simulated cluster (`World`) and reverts them when they end."""
 
 from collections.abc import Callable, Mapping
 from dataclasses import replace

@@ -164,7 +164,6 @@ def _draw_features(seed: int, world: WorldConfig, *, may_bound_drift: bool) -> W
 
 def _draw_world(rng: Random, nodes: int, *, changes_members: bool, membership_profile: bool) -> WorldConfig:
     election_timeout_s = rng.choice((0.3, 0.5, 1.0))
-    # A membership change takes effect this many slots after the one in which it is decided.
     reconfig_delay_slots = rng.choice((2, 2, 3, 4) if membership_profile else (2, 4, 16, 64))
     world = WorldConfig(
         nodes=nodes,

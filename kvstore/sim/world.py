@@ -2,8 +2,6 @@
 
 A world injects no faults by itself. Scenarios call methods such as `crash` and `partition`, and the `simulation`
 module applies a random fault plan.
-
-A *machine* is a simulated host, which can run different acceptors over time.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -50,28 +48,18 @@ START_TIME_S = 2_000_000_000
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorldConfig:
-    """Cluster settings. Most fields are passed to `PaxosConfig` or `ReplicaConfig`.
+    """Cluster settings. `PaxosConfig`, `ReplicaConfig` and `NodeSettings` describe the fields not listed here.
 
     Attributes:
         nodes: Number of machines.
         initial_members: Number of machines that form the cluster, or None for all. The others can join later.
-        reconfig_delay_slots: Number of slots after which a decided membership change takes effect.
-        page_entries_max: Limit on the log entries in one Promise or catch-up message.
-        cached_slots_max: Limit on the decided slots that a node keeps in memory for lagging peers.
-        apply_work_max: How much a node applies per loop iteration, in units of about one small row write.
-        backlog_bytes_max: Size of decided but unapplied entries at which a node stops accepting new ones.
         latency_s: Mean one-way network latency.
         log_write_s: Mean latency of a log write.
-        blocks_on_log_writes: Whether a node's main loop blocks on each log write, instead of running on meanwhile.
-        thrifty_leader: Whether a busy leader delays messages to members outside the majority that replies fastest.
-        monitors_hosts: Whether followers detect a leader whose host has vanished, as they do on Linux.
         leader_priorities: The priorities of machines 1, 2 and so on. Further machines repeat them.
         clock_drift: Largest relative difference between two clocks' rates, even under injected faults. The value 0 is
             special: clocks are normally exact, but an injected fault may change them by any amount.
         wall_clock_errors_s: How far ahead each node's wall clock is, repeated as needed. Empty for no stamped times.
         state_checkpoint_chance: Probability that SQLite syncs the state database after a transaction.
-        log_slots_max: Number of decided slots that a node keeps when truncating its log.
-        session_ttl_s: How long the store remembers an idle client, to deduplicate its retries.
         compaction_retention_s: MVCC compaction retention; None keeps all history.
     """
 

@@ -148,14 +148,11 @@ class RetrySessions:
         return RetrySessionsExpired(len(expired))
 
     def lookup(self, session_id: int, sequence: int, slot: int, acknowledged_below: int) -> CommandResult | None:
-        """Look up a request, and mark its session as used.
+        """Return a request's cached result, or None if it is new, and mark its session as used.
 
         Args:
             sequence: The request's number within the session.
             acknowledged_below: The client acknowledges all responses below this sequence number.
-
-        Returns:
-            The cached result, or None if the request is new.
 
         Raises:
             RetrySessionExpired: If the session is unknown.
@@ -207,7 +204,6 @@ class RetrySessions:
         if type(result) is PutResponse and not result.HasField("prev_kv"):
             session.puts.add(sequence, result.header.revision)
         elif isinstance(result, EncodedTxnResponse):
-            # This is the already serialized response of a transaction that ran only puts; `puts` is their number.
             size = result.puts * ITEM_OVERHEAD_BYTES
             self._unflushed[session_id, sequence] = (MESSAGE_KINDS[TxnResponse], result.revision, size, result.encoded)
         else:

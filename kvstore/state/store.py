@@ -8,7 +8,8 @@ The replica applies slots between `begin_applying` and `end_applying`. They accu
 slots lost in a crash are replayed from the log. Reads through the store see every applied command, and never a partly
 applied one. Other connections see only what was committed to SQLite.
 
-Methods named `*_in_steps` are `Resumable`.
+Methods named `*_in_steps` are `Resumable`. Those that read raise `ReadInterruptedBySnapshot` if a snapshot replaces the
+database meanwhile.
 """
 
 import sqlite3
@@ -139,7 +140,6 @@ class Store:
             revision=progress.revision,
             compacted_revision=progress.compacted_revision,
         )
-        # `gc_revision` is the latest compacted revision whose garbage has been deleted completely.
         resume_row = int(read_meta_value(self._connection, _GC_RESUME_ROW) or 0)
         self._gc = GarbageCollector(self._keyspace, gc_revision=progress.gc_revision, resume_row=resume_row)
         self.changes = ChangeReader(self._database, self._keyspace, self._gc)
@@ -517,8 +517,7 @@ class Store:
         """Read a range as of the revision at which the work starts.
 
         Raises:
-            RequestRejected: If the request is invalid, its revision is unavailable, or a snapshot replaces the database
-                meanwhile.
+            RequestRejected: If the request is invalid or its revision is unavailable.
         """
         return (yield from self._read(self._scan(request))).fill(RangeResponse())
 
@@ -592,15 +591,11 @@ class Store:
             return KvHash(self._keyspace, revision)
 
     def hash_kv_in_steps(self, scan: KvHash) -> Resumable[int]:
-        """Compute the hash that `begin_hash_kv` started.
-
-        Raises:
-            ReadInterruptedBySnapshot: If a snapshot replaces the database meanwhile.
-        """
+        """Compute the hash that `begin_hash_kv` started."""
         return self._read(scan.run())
 
     def usage_in_steps(self, prefix: bytes) -> Resumable[dict[bytes, list[int]]]:
-        """Run `measure_usage`. Raise `ReadInterruptedBySnapshot` if a snapshot replaces the database."""
+        """Run `measure_usage`."""
         return self._read(measure_usage(self._keyspace, prefix))
 
     def read_txn_in_steps(self, request: TxnRequest, operations_max: int = 0) -> Resumable[TxnResponse]:
@@ -608,9 +603,6 @@ class Store:
 
         Args:
             operations_max: The node's `--max-txn-ops`, or 0 for the default.
-
-        Returns:
-            Whether the compares succeeded, and the responses of the branch that ran.
 
         Raises:
             RequestRejected: In the same cases as `range_in_steps`.
@@ -640,31 +632,25 @@ class Store:
         """Return the stamp of each (key, revision), or an empty one unless the history has such a change.
 
         Raises:
-            RequestRejected: If `credential` may not read a key, or a snapshot replaces the database meanwhile.
+            RequestRejected: If `credential` may not read a key.
         """
         for key, _ in changes:
             self.auth.check_get(credential, key)
         return (yield from self._read(self._stamps.find(changes)))
 
     def lease_keys_in_steps(self, lease_id: int) -> Resumable[list[bytes]]:
-        """List a lease's keys, sorted, as of the revision at which the work starts.
-
-        Raises:
-            ReadInterruptedBySnapshot: If a snapshot replaces the database meanwhile.
-        """
+        """List a lease's keys, sorted, as of the revision at which the work starts."""
         return (yield from self._read(self._keyspace.lease_keys(lease_id)))
 
     def lease_ids_in_steps(self) -> Resumable[Iterator[int]]:
-        """Run `Leases.ids_by_expiry`. Raise `ReadInterruptedBySnapshot` if a snapshot replaces the database."""
+        """Run `Leases.ids_by_expiry`."""
         return self._read(self.leases.ids_by_expiry())
 
     def authorize_lease_in_steps(self, credential: int, lease_id: int, *, read: bool = False) -> Resumable[None]:
         """Check that a user may write all keys of a lease, or read them if `read` is set.
 
-        `credential` is the number by which `auth` identifies the user who sent the request.
-
         Raises:
-            RequestRejected: If access is denied, or a snapshot replaces the database meanwhile.
+            RequestRejected: If access is denied.
         """
         return self._read(self.auth.check_lease(credential, lease_id, read=read))
 

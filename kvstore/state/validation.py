@@ -121,9 +121,6 @@ def check_txn(request: TxnRequest, limits: StateLimits, *, operations_max: int =
     Args:
         limits: The limits on operations and nesting.
         operations_max: Overrides `limits.txn_operations_max`, unless it is 0.
-
-    Returns:
-        The compares and the operations of both branches.
     """
     written: list[bytes | None] = []
     parsed = _check_and_parse(
@@ -146,9 +143,6 @@ def _check_and_parse(
     """Check sizes and operations. At most `remaining` compares and operations are allowed, nested ones included.
 
     The key of each put is added to `written`, and None for each delete.
-
-    Returns:
-        The compares and the operations of both branches.
 
     Raises:
         TooManyOperations: If a list exceeds `operations_max` or the nesting exceeds `depth_max`.

@@ -1,7 +1,5 @@
 """An in-memory acceptor log for the simulator and tests.
 
-A *commit* here is one atomic write to the disk.
-
 `MemoryDisk` holds the same rows, metadata and high-water mark as a data directory, so it can be corrupted in the same
 ways and is verified by the same code. To simulate a crash, drop the log and open its disk again.
 """

@@ -228,7 +228,6 @@ def bench(
 
 async def _run(workload: Workload, report: Report) -> None:
     with progress_bars() as progress:
-        # A bar's `note` is the text shown after it.
         on_preload = None
         if workload.kind != "put":
             on_preload = partial(progress.advance, progress.add_task("preload", total=workload.keys, note=""))

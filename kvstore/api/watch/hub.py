@@ -750,7 +750,6 @@ class WatchHub:
             self._skip_to(compacted.first_revision)
             return
         self._inbox += changes
-        # A change's `record` is its stored form, which includes the value.
         self._inbox_bytes += sum(len(change.key) + len(change.record) + _EVENT_OVERHEAD_BYTES for change in changes)
         self._next_revision_to_copy, self._next_row_to_copy = self.store.changes.position_after(changes[-1])
 

@@ -146,10 +146,7 @@ class HeaderReader:
         self._interned: dict[object, RequestHeaders] = {}  # by their fields, with the timeout rounded
 
     def read(self, block: bytes) -> RequestHeaders:
-        """Decode and parse request headers.
-
-        Returns:
-            The headers. Equal ones are usually the same object, unless they are large.
+        """Decode and parse request headers. Equal ones are usually the same object, unless they are large.
 
         Raises:
             Http2ConnectionError: If the block cannot be decoded.

@@ -89,9 +89,6 @@ class Authority:
             node_id: The node's `--id`.
             hosts: DNS names and IP addresses at which the node is reached. Loopback is always included.
 
-        Returns:
-            The paths of the certificate and its private key.
-
         Raises:
             TlsConfigError: If a host is neither a DNS name nor an IP address.
         """

@@ -1,8 +1,6 @@
 """End-of-run checks of everything that clients observed against the decided log.
 
 The log is replayed on the reference model, which shares no code with the store.
-
-A node opens a *node session* on behalf of clients that have no session of their own.
 """
 
 from collections.abc import Iterable, Iterator, Sequence

@@ -5,9 +5,6 @@ across replicas and with the values that Paxos decided. A *commit* is always a S
 
 A *leadership confirmation* is the check by which a node makes sure that it is still the leader before it returns a read
 index.
-
-A *machine* is a simulated host, and its node votes under an *acceptor id*. The two ids are equal for the initial
-members. A node that joins later, or whose log is replaced, gets a new acceptor id.
 """
 
 from collections.abc import Callable, Iterable, Sequence

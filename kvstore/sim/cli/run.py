@@ -1,8 +1,4 @@
-"""`kv-sim run`: runs rounds of writes or a named scenario, and prints the message trace and a summary.
-
-A *script* is the function that drives the simulated cluster through the writes or the scenario. In a *round of writes*,
-each proposer writes once; this is unrelated to a ballot's round.
-"""
+"""`kv-sim run`: runs rounds of writes or a named scenario, and prints the message trace and a summary."""
 
 from collections import Counter
 from collections.abc import Callable, Iterator

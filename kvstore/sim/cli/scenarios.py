@@ -2,9 +2,6 @@
 
 A scenario waits for a precise event, such as a persisted acceptance, before it injects a fault. It therefore works with
 any seed; the seed only affects timing, such as which node campaigns first.
-
-The cluster is *stable* when all running nodes follow one leader and have applied every decided slot. The first argument
-of each wait describes what it waits for. `cluster.role` returns None for a node that is not running.
 """
 
 from collections.abc import Callable

@@ -3,9 +3,6 @@
 Time runs downward on a non-linear scale: busy periods are stretched until no labels overlap, and idle periods are
 compressed. Labels are wrapped to fit the columns between lifelines; their font is monospaced, so their size is known
 without a browser. All coordinates are in pixels.
-
-An *item* is an arrow (a message), a fault or a mark (an event on one lifeline). A *point* is a mark, or the start or
-end of an arrow or fault.
 """
 
 from bisect import bisect_right

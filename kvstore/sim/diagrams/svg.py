@@ -2,9 +2,6 @@
 
 Messages are arrows between lifelines, and dropped ones end in a cross. Bars show when a node is leader or candidate,
 and symbols show its state changes.
-
-A *mark* is a state change at one node, and an *idle* heartbeat is one that had no effect. A `Placement` positions one
-`point` of the timeline: a message, a mark, or the start or end of an injected fault. Coordinates are in pixels.
 """
 
 from html import escape

@@ -1,8 +1,4 @@
-"""Renders a recording as a text trace, with one line per message and its effects.
-
-A recording of a simulation consists of arrows (messages), marks (state changes at one node) and faults. A message's
-*effects* are the marks attributed to it, which can follow its delivery by up to `CAUSE_WINDOW_S`.
-"""
+"""Renders a recording as a text trace, with one line per message and its effects."""
 
 from typing import Final
 

@@ -215,11 +215,7 @@ class SimulatedDisk:
         self._rollback_reason = reason
 
     def last_record_number_reported_by(self, peer: AcceptorId) -> int:
-        """Return the highest record number that `peer` has reported for its own log, as stored on this disk, or 0.
-
-        Each node numbers its log records in append order, and tells its peers the latest number. If the node later
-        reports a lower one, the peers know that it has lost records, for example by being restored from an old copy.
-        """
+        """Return the highest log sequence that `peer` has reported for its own log, as stored on this disk, or 0."""
         return self._files.last_record_number_reported_by(peer)
 
     def _finish(self, log: MemoryAcceptorLog | None, write: LogWrite) -> None:

@@ -213,10 +213,7 @@ class LeadershipChanged(_NodeEvent):
 
 @dataclass(frozen=True, slots=True)
 class ProcessStarted(_NodeEvent):
-    """A process started, and recovered `promised` and `decided_end` from disk.
-
-    `incarnation` begins at 1.
-    """
+    """A process started, and recovered `promised` and `decided_end` from disk."""
 
     acceptor: AcceptorId
     incarnation: int

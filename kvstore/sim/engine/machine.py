@@ -1,7 +1,4 @@
-"""A simulated machine: its disk, its clock and the node that runs on it, across restarts and replacements.
-
-The node's process runs a loop, and each *iteration* handles the inputs queued in its inbox.
-"""
+"""A simulated machine: its disk, its clock and the node that runs on it, across restarts and replacements."""
 
 import enum
 from collections.abc import Callable, Coroutine, Mapping
@@ -141,7 +138,6 @@ class Machine:
             self._scheduler.after(self._settings.paxos.heartbeat_s, self._start_if_down)
             return
         self.clock.reset(self._rng.uniform(0.0, 1000.0))  # a monotonic clock starts at an arbitrary reading
-        # `state_hash` is a hash of all changes applied so far.
         applied_end, state_hash = self.state_file.read_progress(self._settings.limits)
         # Check that the database on disk has no half-applied slot and no table that has outgrown its limit.
         self._state_checker.on_start(
@@ -341,7 +337,6 @@ class Machine:
             run_blocking=run_in_simulated_thread,
             frame_rows_max=_SNAPSHOT_FRAME_ROWS,
         )
-        # This is the Paxos state that the process has read from its disk.
         recovered = process.recovered
         self._state_checker.check_log_start(self.id, recovered.first_slot, applied_end=recovered.decided_end)
         self.disk.on_acceptor_started(log.acceptor_id)
@@ -584,7 +579,6 @@ class Machine:
         if self.state is not ProcessState.RUNNING:
             respond(None)
         else:
-            # This holds the cluster's id, settings and members, as stored in the node's log.
             cluster = self.process.handshaker.cluster
             parsed = parse_join_request(request, cluster)
             if isinstance(parsed, pb.JoinReply):  # The request is invalid, or only asks for the member list.

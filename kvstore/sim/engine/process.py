@@ -477,10 +477,7 @@ class SimulatedProcess:
     # Hooks for the checkers
 
     def _on_effects(self, effects: Effects) -> None:
-        """Report the decided slots and confirmed reads in one batch of Paxos output to the checkers.
-
-        `Effects` is such a batch, like `Ready` in etcd's raft library.
-        """
+        """Report the decided slots and confirmed reads in one batch of Paxos output to the checkers."""
         # The decisions in this output may change the voters. The consensus checker also accepts a read that the earlier
         # voters confirmed, and looks those voters up by the node's first undecided slot before this output.
         decided_end_before_paxos_output = self._consensus.decided_end_of(self._acceptor_id)

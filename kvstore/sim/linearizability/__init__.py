@@ -2,9 +2,6 @@
 
 Record a `History` with a `Recorder` and pass it to `check`, which compares the responses with those of `Model`, a
 sequential reference model that shares no code with the store.
-
-An `Operation` is one client call, its `Action` is the read or write that it requests, and its `Outcome` is how it
-ended. `LoggedSlot`, `Command` and `NoKeyChange` describe the contents of the replicas' decided logs.
 """
 
 from kvstore.sim.linearizability.checker import check

@@ -52,12 +52,9 @@ def _check_unique_revisions(requests: list[Request]) -> Iterable[Violation]:
 
 
 def _check_real_time_order(positions: Iterable[tuple[int, Request]]) -> Iterable[Violation]:
-    """Check that the requests' positions agree with real time.
+    """Yield a violation for each request that returned before a request with a lower position was invoked.
 
     Requests with equal positions read the same state and may be linearized in any order.
-
-    Yields:
-        A violation for each request that returned before a request with a lower position was invoked.
     """
     latest: Request | None = None  # The request invoked last among all lower positions.
     latest_position = 0

@@ -5,8 +5,6 @@ abandons the lease. The other sends keep-alives, some timed to arrive just as th
 
 A revoke or unlock with an unknown outcome may still take effect later. The holder then switches to new lease ids, so
 that the late request cannot affect its next lease or lock.
-
-A client runs a `Script`: a generator that yields a `Sleep` to wait, or an `Attempt` to get the reply to one request.
 """
 
 from collections.abc import Callable

@@ -103,15 +103,12 @@ class KeyIndex:
     def page(
         self, keys: Interval, size: int, *, descending: bool = False, with_deleted: bool = False
     ) -> tuple[list[bytes], Interval | None]:
-        """Return the first keys of an interval.
+        """Return the first keys of an interval, and the rest of the interval or None.
 
         Args:
             size: The maximum number of keys to return. Fewer are returned if the keys are long.
             descending: Start from the end of the interval.
             with_deleted: Include keys whose newest row is a tombstone.
-
-        Returns:
-            The keys, and the rest of the interval or None.
         """
         page = _first(self._live, keys, size + 1, descending=descending)
         if with_deleted and (deleted := _first(self._deleted, keys, size + 1, descending=descending)):

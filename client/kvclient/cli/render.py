@@ -162,18 +162,14 @@ def print_txn(result: TxnResult, output: str | None) -> None:
 
 def print_statuses(results: Sequence[EndpointStatus], output: str | None) -> None:
     """Print one status row per endpoint, with dashes for an endpoint that failed."""
-    if output == "json":
-        _print_json([_status_json(status) for status in results])
-    else:
-        _print_rows(STATUS_COLUMNS, [_status_row(status, plain=output == "plain") for status in results], output)
+    rows = [_status_row(status, plain=output == "plain") for status in results]
+    _print_rows(output, [_status_json(status) for status in results], STATUS_COLUMNS, rows)
 
 
 def print_members(results: Sequence[Member], output: str | None) -> None:
     """Print one row per member."""
-    if output == "json":
-        _print_json({"members": [_member_json(member) for member in results]})
-    else:
-        _print_rows(MEMBER_COLUMNS, [_member_row(member) for member in results], output)
+    rows = [_member_row(member) for member in results]
+    _print_rows(output, {"members": [_member_json(member) for member in results]}, MEMBER_COLUMNS, rows)
 
 
 def print_added_member(member: Member, output: str | None) -> None:
@@ -183,20 +179,18 @@ def print_added_member(member: Member, output: str | None) -> None:
 
 def print_names(kind: str, names: Sequence[str], output: str | None) -> None:
     """Print one name per line. `kind` is "users" or "roles"."""
-    if output == "json":
-        _print_json({kind: names})
-    else:
-        _print_rows((kind,), [(to_printable(name.encode()),) for name in names], output or "plain")
+    _print_rows(output or "plain", {kind: names}, (kind,), [(to_printable(name.encode()),) for name in names])
 
 
 def print_permissions(permissions: Sequence[Permission], output: str | None) -> None:
     """Print one row per permission."""
-    if output == "json":
-        _print_json({"perm": [_permission_json(permission) for permission in permissions]})
-    else:
-        _print_rows(
-            ("access", "keys"), [(item.access, _describe_keys(item)) for item in permissions], output or "plain"
-        )
+    rows = [(item.access, _describe_keys(item)) for item in permissions]
+    _print_rows(
+        output or "plain",
+        {"perm": [_permission_json(permission) for permission in permissions]},
+        ("access", "keys"),
+        rows,
+    )
 
 
 def _permission_json(permission: Permission) -> dict[str, str]:
@@ -250,10 +244,7 @@ def print_event(event: Event, output: str | None, *, prev_kv: bool) -> None:
 
 def print_leader(leader: KeyValue | None, output: str | None) -> None:
     """Print an election leader's value, or an empty line if there is no leader."""
-    if output == "json":
-        _print_json(None if leader is None else kv_json(leader))
-    else:
-        click.echo(b"" if leader is None else leader.value)
+    _print_result(output, None if leader is None else kv_json(leader), b"" if leader is None else leader.value)
     sys.stdout.flush()
 
 
@@ -278,35 +269,25 @@ def print_time_to_live(status: LeaseStatus, output: str | None) -> None:
 
 def print_alarms(active: Sequence[Alarm], output: str | None) -> None:
     """Print one row per alarm."""
-    if output == "json":
-        _print_json({"alarms": [{"memberID": alarm.member_id, "alarm": alarm.name} for alarm in active]})
-    else:
-        _print_rows(ALARM_COLUMNS, [(str(alarm.member_id), alarm.name) for alarm in active], output or "plain")
+    document = {"alarms": [{"memberID": alarm.member_id, "alarm": alarm.name} for alarm in active]}
+    _print_rows(output or "plain", document, ALARM_COLUMNS, [(str(alarm.member_id), alarm.name) for alarm in active])
 
 
 def print_hashes(results: Sequence[EndpointHash], output: str | None) -> None:
     """Print one hash row per endpoint, with dashes for an endpoint that failed."""
-    if output == "json":
-        _print_json([_hash_json(result) for result in results])
-    else:
-        _print_rows(HASH_COLUMNS, list(map(_hash_row, results)), output)
+    _print_rows(output, [_hash_json(result) for result in results], HASH_COLUMNS, list(map(_hash_row, results)))
 
 
 def print_usage(results: Sequence[PrefixUsage], output: str | None) -> None:
     """Print one row per prefix."""
-    if output == "json":
-        _print_json([asdict(usage) | {"prefix": _base64(usage.prefix)} for usage in results])
-        return
     size = str if output == "plain" else _format_size
     rows = [[to_printable(u.prefix), str(u.keys), size(u.live_bytes), size(u.history_bytes)] for u in results]
-    _print_rows(("prefix", "keys", "live", "history"), rows, output)
+    document = [asdict(usage) | {"prefix": _base64(usage.prefix)} for usage in results]
+    _print_rows(output, document, ("prefix", "keys", "live", "history"), rows)
 
 
 def print_callers(reports: Sequence[dict[str, Any]], output: str | None) -> None:
     """Print one row per endpoint and caller."""
-    if output == "json":
-        _print_json(reports)
-        return
     rows = [
         [
             *(report["endpoint"], to_printable(row["name"].encode()), row["kind"], str(row["connections"])),
@@ -316,22 +297,24 @@ def print_callers(reports: Sequence[dict[str, Any]], output: str | None) -> None
         for report in reports
         for row in report.get("callers", ())
     ]
-    _print_rows(CALLER_COLUMNS, rows, output)
+    _print_rows(output, reports, CALLER_COLUMNS, rows)
 
 
 # Plain and table
 
 
-def _print_result(output: str | None, document: dict[str, Any], line: bytes) -> None:
+def _print_result(output: str | None, document: object, line: bytes) -> None:
     if output == "json":
         _print_json(document)
     else:
         click.echo(line)
 
 
-def _print_rows(columns: Sequence[str], rows: Sequence[Sequence[str]], output: str | None) -> None:
-    """Print a table, or for plain output tab-separated rows without a header."""
-    if output == "plain":
+def _print_rows(output: str | None, document: object, columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
+    """Print `document` as JSON, or else a table, which for plain output is tab-separated and has no header."""
+    if output == "json":
+        _print_json(document)
+    elif output == "plain":
         for row in rows:
             click.echo("\t".join(row))
     else:

@@ -165,7 +165,7 @@ class Nemesis:
                 if not machine.is_up:
                     return None
                 machine.disk.next_write_fails = True
-                return lambda: _ensure_started(machine)
+                return machine.start_if_down
             case FaultKind.CLOCK_DRIFT:
                 machine.set_clock_rate(amount)
                 return lambda: machine.set_clock_rate(1.0)
@@ -245,7 +245,7 @@ class Nemesis:
         if machine.state is ProcessState.DOWN:
             return None
         machine.kill(reason, power_lost=power_lost)
-        return lambda: _ensure_started(machine)
+        return machine.start_if_down
 
     def _corrupt_log(self, fault: Fault, machine: Machine) -> _Undo | None:
         """Corrupt a log, unless the remaining nodes could not form the quorum needed to replace the node."""
@@ -265,7 +265,7 @@ class Nemesis:
         machine.kill(fault.kind.value, power_lost=fault.kind is FaultKind.LOST_WRITE)
         if machine.disk.corrupt(corruptor, self._rng(fault)):
             machine.disk.is_rolled_back = fault.kind is FaultKind.DIRECTORY_ROLLBACK
-            return lambda: _ensure_started(machine)
+            return machine.start_if_down
         machine.start()  # There was nothing to corrupt, so this was an ordinary crash.
         return None
 
@@ -283,11 +283,11 @@ class Nemesis:
 
         def start() -> None:
             if fault.id in self._active:
-                _ensure_started(machine)
+                machine.start_if_down()
                 self._world.scheduler.after(scale_s * rng.uniform(0.001, 0.5), kill)
 
         kill()
-        return lambda: _ensure_started(machine)
+        return machine.start_if_down
 
     def _arm_failpoint(self, fault: Fault, machine: Machine) -> _Undo | None:
         if not machine.is_up:
@@ -295,7 +295,7 @@ class Nemesis:
         pause_s = self._world.config.election_timeout_s * self._rng(fault).uniform(0.01, 1.0)
 
         def start_later() -> None:
-            self._world.scheduler.after(pause_s, lambda: None if self._stopped else _ensure_started(machine))
+            self._world.scheduler.after(pause_s, lambda: None if self._stopped else machine.start_if_down())
 
         machine.crash_at_failpoint(fault.failpoint, int(fault.amount), then=start_later)
         return machine.disarm_failpoint
@@ -308,7 +308,7 @@ class Nemesis:
         def restart_all() -> None:
             for machine in self._world.machines.values():
                 wait_s = self._world.config.election_timeout_s * rng.uniform(0.0, 0.3)
-                self._world.scheduler.after(wait_s, partial(_ensure_started, machine))
+                self._world.scheduler.after(wait_s, machine.start_if_down)
 
         return restart_all
 
@@ -331,7 +331,7 @@ class Nemesis:
         if machine.acceptor_id is None or not self._administrator.quorum_survives_log_loss(machine):
             return None
         machine.erase_and_prepare_join(node_id_of(machine.acceptor_id), JoinOptions(replace=True))
-        return lambda: _ensure_started(machine)
+        return machine.start_if_down
 
     def _replace_node(self, fault: Fault, machine: Machine) -> _Undo | None:
         """Replace a node that only seems dead, and that returns with its old disk when the fault ends."""
@@ -349,17 +349,11 @@ def _no_undo() -> None:
     """Do nothing, for faults that need no reverting."""
 
 
-def _ensure_started(machine: Machine) -> None:
-    if machine.is_in_service and machine.state is ProcessState.DOWN:
-        machine.start()
-
-
 def _repair(machine: Machine) -> None:
     machine.disarm_failpoint()
     machine.disk.slowdowns.clear()
     machine.disk.next_write_fails = False
     machine.disk.next_write_stalls_s = 0.0
     machine.set_clock_rate(1.0)
-    if machine.state is ProcessState.PAUSED:
-        machine.resume()
-    _ensure_started(machine)
+    machine.resume()
+    machine.start_if_down()

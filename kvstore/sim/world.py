@@ -138,20 +138,15 @@ class World:
             config.limits,
             read_clocks=self._read_clocks,
         )
+        self.machines: dict[MachineId, Machine] = {}
         self.network = Network(
             self.machine_ids,
             scheduler=self.scheduler,
             rng=self.rng("network"),
             trace=self.trace,
             latency_s=config.latency_s,
-            is_up=lambda machine_id: self.machines[machine_id].is_up,
-            deliver=lambda packet: self.machines[packet.to].deliver(packet),
-            deliver_partial=lambda packet: self.machines[packet.to].deliver_partial(packet),
-            shake_hands=lambda one, other: self.machines[one].shake_hands(self.machines[other]),
-            link_up=lambda machine_id, peer: self.machines[machine_id].link_up(peer),
-            link_lost=lambda machine_id, peer: self.machines[machine_id].link_lost(peer),
+            machines=self.machines,
         )
-        self.machines: dict[MachineId, Machine] = {}
         for machine_id in self.machine_ids:
             self.machines[machine_id] = self._create_machine(machine_id, cluster, disk_rngs[machine_id])
         self.client_link = ClientLink(self.scheduler, self.rng("client link"), latency_s=config.latency_s)

@@ -228,10 +228,7 @@ class Recording:
 
     def add_note(self, text: str) -> None:
         """Insert an explanatory note at the current time."""
-        mark = Mark(self.now, "", MarkKind.NOTE, text)
-        self._add_point(mark)
-        self.marks.append(mark)
-        self.timeline.append(mark)
+        self._add_mark("", MarkKind.NOTE, text)
 
     def reset_timeline(self) -> None:
         """Discard the items recorded so far, keeping the counters and each node's current role."""
@@ -387,7 +384,7 @@ class Recording:
         return None
 
     def _add_mark(
-        self, node: MachineId, kind: MarkKind, text: str, cause: Arrow | None = None, ballot: Ballot | None = None
+        self, node: int | str, kind: MarkKind, text: str, cause: Arrow | None = None, ballot: Ballot | None = None
     ) -> None:
         mark = Mark(self.now, str(node), kind, text, ballot)
         self._add_point(mark)

@@ -96,17 +96,19 @@ class DropCause(enum.Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class _Event:
+class Event:
+    """Something that happened in a simulation."""
+
     at: float  # simulated time in seconds
 
 
 @dataclass(frozen=True, slots=True)
-class _NodeEvent(_Event):
+class _NodeEvent(Event):
     node: MachineId
 
 
 @dataclass(frozen=True, slots=True)
-class _MessageEvent(_Event):
+class _MessageEvent(Event):
     message_id: int
     sender: MachineId
     to: MachineId
@@ -286,7 +288,7 @@ class LinkLost(_NodeEvent):
 
 
 @dataclass(frozen=True, slots=True)
-class FaultBegan(_Event):
+class FaultBegan(Event):
     """An injected fault took effect."""
 
     fault_id: int
@@ -295,7 +297,7 @@ class FaultBegan(_Event):
 
 
 @dataclass(frozen=True, slots=True)
-class FaultEnded(_Event):
+class FaultEnded(Event):
     """A fault was reverted."""
 
     fault_id: int
@@ -303,7 +305,7 @@ class FaultEnded(_Event):
 
 
 @dataclass(frozen=True, slots=True)
-class ClientCalled(_Event):
+class ClientCalled(Event):
     """A client sent a request."""
 
     client: str
@@ -312,7 +314,7 @@ class ClientCalled(_Event):
 
 
 @dataclass(frozen=True, slots=True)
-class ClientReturned(_Event):
+class ClientReturned(Event):
     """A call completed or timed out. For `OpenRetrySession`, lease and lock calls, `outcome` is the node's `Reply`."""
 
     client: str
@@ -322,42 +324,10 @@ class ClientReturned(_Event):
 
 
 @dataclass(frozen=True, slots=True)
-class PhaseBegan(_Event):
+class PhaseBegan(Event):
     """The "safety" phase (with faults) or the "liveness" phase (without) of a simulation began."""
 
     phase: str
-
-
-Event = (
-    MessageSent
-    | MessageDelivered
-    | MessageDropped
-    | MessageDuplicated
-    | LogWriteStarted
-    | LogWritePersisted
-    | LogWriteLost
-    | LogReset
-    | TimerFired
-    | Decided
-    | SlotsApplied
-    | SnapshotInstalled
-    | LeadershipChanged
-    | ProcessStarted
-    | ProcessCrashed
-    | ProcessExited
-    | StateCheckpointed
-    | MembershipChangeRequested
-    | MembershipChangeAnswered
-    | ProcessPaused
-    | ProcessResumed
-    | LinkUp
-    | LinkLost
-    | FaultBegan
-    | FaultEnded
-    | ClientCalled
-    | ClientReturned
-    | PhaseBegan
-)
 
 
 class Trace:

@@ -110,19 +110,19 @@ class Machine:
         self.clock = Clock(scheduler)
         self.wall_clock_start_s = settings.wall_clock_start_s
         self._booted_at = -1.0
-        self._settings = settings
+        self.settings = settings
         self._machines = machines
         self._join_options = JoinOptions()
         self._tasks: BackgroundTasks | None = None  # None while the node is down
         self.is_in_service = False
-        self._scheduler = scheduler
-        self._network = network
+        self.scheduler = scheduler
+        self.network = network
         self.state_file = state_file
-        self._consensus = consensus
-        self._state_checker = state_checker
-        self._trace = trace
+        self.consensus = consensus
+        self.state_checker = state_checker
+        self.trace = trace
         self._rng = rng
-        self._watch_rng = watch_rng
+        self.watch_rng = watch_rng
         self._fetcher: SnapshotFetcher | None = None
         self.snapshots_sent = 0
         self.snapshot_problem: str | None = None
@@ -134,43 +134,44 @@ class Machine:
     def start(self) -> None:
         """Start the node from the contents of the disk. It first joins the cluster if it is not a member."""
         assert self.state is ProcessState.DOWN, f"node {self.id} is {self.state.value}"
-        if self.disk.space.reason_not_to_start(self._scheduler.now) is not None:
-            self._scheduler.after(self._settings.paxos.heartbeat_s, self._start_if_down)
+        if self.disk.space.reason_not_to_start(self.scheduler.now) is not None:
+            self.scheduler.after(self.settings.paxos.heartbeat_s, self.start_if_down)
             return
         self.clock.reset(self._rng.uniform(0.0, 1000.0))  # a monotonic clock starts at an arbitrary reading
-        applied_end, state_hash = self.state_file.read_progress(self._settings.limits)
+        applied_end, state_hash = self.state_file.read_progress(self.settings.limits)
         # Check that the database on disk has no half-applied slot and no table that has outgrown its limit.
-        self._state_checker.on_start(
+        self.state_checker.on_start(
             self.id,
             applied_end=applied_end,
             state_hash=state_hash,
             power_lost=self._power_lost,
             rows_from_unapplied_slots=self.state_file.rows_from_unapplied_slots(),
-            exceeded_limits=self.state_file.exceeded_limits(self._settings.limits),
+            exceeded_limits=self.state_file.exceeded_limits(self.settings.limits),
         )
         if self._power_lost:
-            self._booted_at = self._scheduler.now
+            self._booted_at = self.scheduler.now
         self._power_lost = False
         self.is_in_service = True
-        self._tasks = BackgroundTasks(self._scheduler, self.clock, is_paused=lambda: self.state is ProcessState.PAUSED)
+        self._tasks = BackgroundTasks(self.scheduler, self.clock, is_paused=lambda: self.state is ProcessState.PAUSED)
         self._start_up(self.disk.open())
 
-    def _start_if_down(self) -> None:
+    def start_if_down(self) -> None:
+        """Start the node if it is down and should be running."""
         if self.is_in_service and self.state is ProcessState.DOWN:
             self.start()
 
-    def _on_disk_full(self) -> None:
+    def on_disk_full(self) -> None:
         """Close the databases as in a crash, like the server. The machine counts as down while it waits for room."""
         self.kill("disk full")
-        self.disk.space.on_write_failed(self._scheduler.now)
-        self._scheduler.after(self._settings.paxos.heartbeat_s, self._start_if_down)
+        self.disk.space.on_write_failed(self.scheduler.now)
+        self.scheduler.after(self.settings.paxos.heartbeat_s, self.start_if_down)
 
     def erase_and_prepare_join(self, node_id: NodeId, options: JoinOptions) -> None:
         """Destroy the machine's node, and set up an empty directory and the flags to join as node `node_id`."""
         self.kill("disk destroyed", power_lost=True)
         self.disk.erase(node_id)
         self.state_file.erase()
-        self._state_checker.on_disk_destroyed(self.id)
+        self.state_checker.on_disk_destroyed(self.id)
         self._join_options = options
         self.is_in_service = True
 
@@ -182,7 +183,7 @@ class Machine:
     def lose_state(self) -> None:
         """Delete the state database of a node that is down, and keep its log."""
         self.state_file.erase()
-        self._state_checker.on_disk_destroyed(self.id)
+        self.state_checker.on_disk_destroyed(self.id)
         self._has_lost_state = True
 
     def set_join_flag(self, *seeds: MachineId) -> None:
@@ -194,11 +195,11 @@ class Machine:
         if log.cluster_info is None:
             self._start_up_after(self._join(log), log)
         elif reason := reason_node_must_exit(log.cluster_info.configuration, log.acceptor_id):
-            self._shut_down(reason)
+            self.shut_down(reason)
         else:
             if not self._has_lost_state:  # otherwise only a bug leaves the log without the next slot to apply
-                applied_end = self._state_checker.applied_end(self.id)
-                self._state_checker.check_log_start(self.id, self.disk.first_slot, applied_end=applied_end)
+                applied_end = self.state_checker.applied_end(self.id)
+                self.state_checker.check_log_start(self.id, self.disk.first_slot, applied_end=applied_end)
             try:
                 self._run(log)
                 self._has_lost_state = False
@@ -213,11 +214,11 @@ class Machine:
                 return str(error)
             return None
 
-        self.tasks.spawn(find_failure(), lambda failure: self._shut_down(failure) if failure else self._start_up(log))
+        self.tasks.spawn(find_failure(), lambda failure: self.shut_down(failure) if failure else self._start_up(log))
         self.tasks.wake()
 
     async def _join(self, log: MemoryAcceptorLog) -> None:
-        options, store = self._join_options, Store(self.state_file.connection, self._settings.limits)
+        options, store = self._join_options, Store(self.state_file.connection, self.settings.limits)
         joiner = Joiner(
             log,
             address=address_of(self.id),
@@ -238,7 +239,7 @@ class Machine:
             if reason := reason_node_must_exit(configuration, log.acceptor_id):
                 raise JoinFailed(RefusalReason.NOT_FOUND, reason)
 
-        await self._snapshot_fetcher(log, Store(self.state_file.connection, self._settings.limits)).install_first(
+        await self._snapshot_fetcher(log, Store(self.state_file.connection, self.settings.limits)).install_first(
             min_applied_end=min_applied_end, peers=lambda: list(machines_of_peers(log)), refresh_peers=refresh_peers
         )
 
@@ -253,19 +254,20 @@ class Machine:
 
         def send(finish: Callable[..., None]) -> None:
             def respond(reply: pb.JoinReply | None) -> None:
-                self._network.send_rpc_message(peer.id, self.id, deliver=partial(finish, reply), fail=finish)
+                self.network.send_rpc_message(peer.id, self.id, deliver=partial(finish, reply), fail=finish)
 
             serve = partial(peer.serve_join, request, respond)
-            self._network.send_rpc_message(self.id, peer.id, deliver=serve, fail=finish)
+            self.network.send_rpc_message(self.id, peer.id, deliver=serve, fail=finish)
 
         reply: pb.JoinReply | None = await wait_for_callback(send, timeout_s=self._rpc_timeout_s)
         return reply
 
     @property
     def _rpc_timeout_s(self) -> float:
-        return RPC_TIMEOUT_IN_ELECTION_TIMEOUTS * self._settings.paxos.election_timeout_s
+        return RPC_TIMEOUT_IN_ELECTION_TIMEOUTS * self.settings.paxos.election_timeout_s
 
-    def _on_snapshot_offer(self, source: AcceptorId) -> None:
+    def on_snapshot_offer(self, source: AcceptorId) -> None:
+        """Fetch a snapshot from a peer whose log lacks slots that this node needs."""
         if self._fetcher is None:
             self._fetcher = self._snapshot_fetcher(self.process.log, self.store)
             self.tasks.spawn(self._fetcher.run(self.replica, self.process.post))
@@ -276,9 +278,9 @@ class Machine:
         async def fetch(source: AcceptorId, request: pb.SnapshotRequest, on_chunk: ChunkHandler) -> None:
             if (peer := machines_of_peers(log).get(source)) is None:
                 raise SnapshotTransferError("not a member")
-            connection = SnapshotConnection(self._network, sender=peer, receiver=self.id, timeout_s=self._rpc_timeout_s)
+            connection = SnapshotConnection(self.network, sender=peer, receiver=self.id, timeout_s=self._rpc_timeout_s)
             serve = partial(self._machines[peer].serve_snapshot, LogHandshaker(log).create(source), request, connection)
-            self._network.send_rpc_message(self.id, peer, deliver=serve, fail=partial(connection.close, "unreachable"))
+            self.network.send_rpc_message(self.id, peer, deliver=serve, fail=partial(connection.close, "unreachable"))
             await connection.receive(on_chunk)
 
         def report(problem: str | None) -> None:
@@ -290,9 +292,9 @@ class Machine:
             end = Slot(store.applied_end)
             if self._process is not None:
                 self._process.on_snapshot_installed()
-            self._state_checker.on_snapshot_installed(self.id, applied_end=end, state_hash=store.state_hash)
-            sender = self._consensus.acceptor_log_checker.machine_of(source)
-            self._trace.emit(SnapshotInstalled(self._scheduler.now, self.id, sender, end))
+            self.state_checker.on_snapshot_installed(self.id, applied_end=end, state_hash=store.state_hash)
+            sender = self.consensus.acceptor_log_checker.machine_of(source)
+            self.trace.emit(SnapshotInstalled(self.scheduler.now, self.id, sender, end))
 
         return SnapshotFetcher(
             store,
@@ -304,28 +306,8 @@ class Machine:
         )
 
     def _run(self, log: MemoryAcceptorLog) -> None:
-        self._process = process = SimulatedProcess(
-            self.id,
-            settings=self._settings,
-            log=log,
-            scheduler=self._scheduler,
-            clock=self.clock,
-            cluster_clock=self._new_cluster_clock(),
-            network=self._network,
-            disk=self.disk,
-            state_file=self.state_file,
-            consensus=self._consensus,
-            state_checker=self._state_checker,
-            trace=self._trace,
-            rng=Random(self._rng.getrandbits(64)),  # noqa: S311
-            watch_rng=self._watch_rng,
-            kill=self.kill,
-            on_disk_full=self._on_disk_full,
-            shut_down=self._shut_down,
-            on_snapshot_offer=self._on_snapshot_offer,
-            on_new_run=self._compare_timelines,
-            intercept=self.intercept,
-        )
+        rng = Random(self._rng.getrandbits(64))  # noqa: S311
+        self._process = process = SimulatedProcess(self, log, self._new_cluster_clock(), rng)
         self._fetcher = None
         self._snapshots = SnapshotSender(
             process.replica,
@@ -338,12 +320,12 @@ class Machine:
             frame_rows_max=_SNAPSHOT_FRAME_ROWS,
         )
         recovered = process.recovered
-        self._state_checker.check_log_start(self.id, recovered.first_slot, applied_end=recovered.decided_end)
+        self.state_checker.check_log_start(self.id, recovered.first_slot, applied_end=recovered.decided_end)
         self.disk.on_acceptor_started(log.acceptor_id)
-        self._consensus.on_start(log.acceptor_id, promised=recovered.promised, decided_end=recovered.decided_end)
-        self._trace.emit(
+        self.consensus.on_start(log.acceptor_id, promised=recovered.promised, decided_end=recovered.decided_end)
+        self.trace.emit(
             ProcessStarted(
-                self._scheduler.now,
+                self.scheduler.now,
                 self.id,
                 log.acceptor_id,
                 log.identity.incarnation,  # the number of times the node has started
@@ -351,15 +333,15 @@ class Machine:
                 recovered.decided_end,
             )
         )
-        self._network.reconnect()
+        self.network.reconnect()
         process.wake()
 
     def _new_cluster_clock(self) -> ClusterClock | None:
         if self.wall_clock_start_s is None:
             return None
         return ClusterClock(
-            wall=lambda: (self.wall_clock_start_s or 0.0) + self._scheduler.now,
-            monotonic=lambda: self._scheduler.now - self._booted_at,
+            wall=lambda: (self.wall_clock_start_s or 0.0) + self.scheduler.now,
+            monotonic=lambda: self.scheduler.now - self._booted_at,
             boot_id=hash(self._booted_at) % 2**64,
         )
 
@@ -367,13 +349,14 @@ class Machine:
         """Crash the process unless it is down. With `power_lost`, unsynced data may be lost too."""
         if self.state is not ProcessState.DOWN:
             self._stop(power_lost=power_lost)
-            applied_end, _ = self.state_file.read_progress(self._settings.limits)
-            self._trace.emit(ProcessCrashed(self._scheduler.now, self.id, reason, Slot(applied_end)))
+            applied_end, _ = self.state_file.read_progress(self.settings.limits)
+            self.trace.emit(ProcessCrashed(self.scheduler.now, self.id, reason, Slot(applied_end)))
 
-    def _shut_down(self, reason: str) -> None:
+    def shut_down(self, reason: str) -> None:
+        """Stop the node for good."""
         self._stop(power_lost=False)
         self.is_in_service = False
-        self._trace.emit(ProcessExited(self._scheduler.now, self.id, reason))
+        self.trace.emit(ProcessExited(self.scheduler.now, self.id, reason))
 
     def _stop(self, *, power_lost: bool) -> None:
         self.tasks.end()
@@ -389,7 +372,7 @@ class Machine:
         if process is None:
             return
         # Peers notice the closed connections soon, unless a power loss kept them from being closed.
-        self._network.process_ended(self.id, detected_after_s=None if power_lost else self._rng.uniform(0.0, 0.01))
+        self.network.process_ended(self.id, detected_after_s=None if power_lost else self._rng.uniform(0.0, 0.01))
         if not power_lost:  # After a power loss, clients see no connection reset.
             process.node.reset_connections()
 
@@ -417,13 +400,13 @@ class Machine:
         """Suspend the process, like SIGSTOP. Time passes and its inbox fills."""
         if self._process is not None and not self._process.is_paused:
             self._process.is_paused = True
-            self._trace.emit(ProcessPaused(self._scheduler.now, self.id))
+            self.trace.emit(ProcessPaused(self.scheduler.now, self.id))
 
     def resume(self) -> None:
         """Continue the process, like SIGCONT."""
         if self._process is not None and self._process.is_paused:
-            self._trace.emit(ProcessResumed(self._scheduler.now, self.id))
-            self._scheduler.after(0.0, self.tasks.wake)
+            self.trace.emit(ProcessResumed(self.scheduler.now, self.id))
+            self.scheduler.after(0.0, self.tasks.wake)
             self._process.resume()
 
     def set_clock_rate(self, rate: float) -> None:
@@ -500,7 +483,7 @@ class Machine:
     def deliver(self, packet: Packet) -> bool:
         """Put a packet in the inbox. Return False if the inbox is full."""
         process = self.process
-        if process.inbox_size >= _INBOX_MAX:
+        if len(process.inbox) >= _INBOX_MAX:
             return False
         sender = process.peer_acceptors[packet.sender]
         process.post(ReceivedMessage(packet.message_id, sender, packet.message))
@@ -547,7 +530,7 @@ class Machine:
             self.start()
         return False
 
-    def _compare_timelines(self) -> None:
+    def compare_timelines(self) -> None:
         """Exchange timelines with the connected peers, as a refreshed handshake does."""
         for machine_id, peer in list(self.process.peer_acceptors.items()):
             other = self._machines[machine_id]
@@ -558,13 +541,13 @@ class Machine:
 
     def _on_diverged(self, other: "Machine", slot: int) -> None:
         ours, theirs = self.process.log.acceptor_id, other.process.log.acceptor_id
-        self._consensus.on_divergence_reported(ours, theirs, slot)
-        self._network.break_connection(self.id, other.id, detected_after_s=0.0)
+        self.consensus.on_divergence_reported(ours, theirs, slot)
+        self.network.break_connection(self.id, other.id, detected_after_s=0.0)
         for machine, peer in ((self, theirs), (other, ours)):
             divergence = machine.process.divergence
             divergence.on_diverged(peer, slot)
             if divergence.is_outvoted(machine.replica.membership.configuration):
-                machine._shut_down(divergence.describe())  # noqa: SLF001 - one of the two is another machine
+                machine.shut_down(divergence.describe())
 
     def serve_snapshot(self, handshake: Handshake, request: pb.SnapshotRequest, connection: SnapshotConnection) -> None:
         """Answer a request for a snapshot."""
@@ -591,7 +574,7 @@ class Machine:
     def link_up(self, peer: MachineId) -> None:
         """Notify the replica that `peer` is connected."""
         if self.is_up:
-            self._trace.emit(LinkUp(self._scheduler.now, self.id, peer))
+            self.trace.emit(LinkUp(self.scheduler.now, self.id, peer))
             acceptor = self.process.peer_acceptors[peer]
             self.process.divergence.on_link_up(acceptor)
             self.run_on_replica(lambda replica, _now: replica.link_up(acceptor))
@@ -599,7 +582,7 @@ class Machine:
     def link_lost(self, peer: MachineId) -> None:
         """Notify the replica that `peer` is disconnected."""
         if self.is_up:
-            self._trace.emit(LinkLost(self._scheduler.now, self.id, peer))
+            self.trace.emit(LinkLost(self.scheduler.now, self.id, peer))
             acceptor = self.process.peer_acceptors[peer]
             self.process.divergence.on_link_lost(acceptor)
             self.run_on_replica(lambda replica, now: replica.link_lost(acceptor, now))
@@ -615,14 +598,14 @@ class Machine:
         async def serve() -> ChangeOutcome:
             change_id = node.replica.membership.next_change_id
             outcome = await node.change_members(change)
-            self._trace.emit(
-                MembershipChangeAnswered(self._scheduler.now, self.id, acceptor_id, change, outcome, change_id)
+            self.trace.emit(
+                MembershipChangeAnswered(self.scheduler.now, self.id, acceptor_id, change, outcome, change_id)
             )
             return outcome
 
-        self._trace.emit(MembershipChangeRequested(self._scheduler.now, self.id, change))
+        self.trace.emit(MembershipChangeRequested(self.scheduler.now, self.id, change))
         node.start(key := object(), serve, lambda outcome: respond(None if isinstance(outcome, Unknown) else outcome))
-        self._scheduler.after(self._rpc_timeout_s, partial(node.abandon, key, "timed out"))
+        self.scheduler.after(self._rpc_timeout_s, partial(node.abandon, key, "timed out"))
 
     def run_on_replica(self, action: Callable[[Replica, float], object]) -> None:
         """Call `action(replica, now)` in the next iteration."""

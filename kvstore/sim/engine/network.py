@@ -9,13 +9,13 @@ redialed once both processes run and neither link between them is cut. The produ
 tell a node that a peer is connected or lost. Keepalives are not simulated: a stall is detected after a given time.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import count
 from math import inf
 from random import Random
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from kvstore.paxos.messages import Accept
 from kvstore.sim.engine.bottleneck import Bottleneck
@@ -35,6 +35,9 @@ from kvstore.transport.handshake import Channel
 from kvstore.transport.host_monitor import Traffic
 from kvstore.transport.link_state import BULK_MESSAGES, Direction, LinkState
 from kvstore.transport.wire import ACK_INTERVAL_S
+
+if TYPE_CHECKING:
+    from kvstore.sim.engine.machine import Machine
 
 _STALL_POLL_S: Final = 0.05
 _PROBE_BYTES: Final = 66
@@ -119,16 +122,7 @@ class Connection:
 
 
 class Network:
-    """Delivers messages after `latency_s` seconds on average, subject to faults.
-
-    Args:
-        is_up: Returns whether a node's process exists, even if paused.
-        deliver: Puts a packet in the receiver's inbox; returns False if that is full.
-        deliver_partial: Tells the receiver that a part of the packet has arrived.
-        shake_hands: Returns whether two nodes accept each other's handshakes.
-        link_up: Notifies a node that a peer is connected.
-        link_lost: Notifies a node that a peer is disconnected.
-    """
+    """Delivers messages after `latency_s` seconds on average, subject to faults."""
 
     def __init__(
         self,
@@ -138,25 +132,15 @@ class Network:
         rng: Random,
         trace: Trace,
         latency_s: float,
-        is_up: Callable[[MachineId], bool],
-        deliver: Callable[[Packet], bool],
-        deliver_partial: Callable[[Packet], None],
-        shake_hands: Callable[[MachineId, MachineId], bool],
-        link_up: Callable[[MachineId, MachineId], None],
-        link_lost: Callable[[MachineId, MachineId], None],
+        machines: Mapping[MachineId, "Machine"],
     ) -> None:
         self._nodes = nodes
         self._scheduler = scheduler
         self._rng = rng
         self._trace = trace
         self._latency_s = latency_s
-        self._is_up = is_up
-        self._deliver = deliver
-        self._deliver_partial = deliver_partial
-        self._shake_hands = shake_hands
-        self._link_up = link_up
-        self._link_lost = link_lost
-        self._link_states = {node: self._new_link_state(node) for node in nodes}
+        self._machines = machines
+        self._link_states: dict[MachineId, LinkState[MachineId]] = {}
         self._redialing: set[tuple[MachineId, MachineId]] = set()
         self._message_ids = count(1)
         self.links = {(a, b): Link() for a in nodes for b in nodes if a != b}
@@ -233,9 +217,9 @@ class Network:
         if packet.resets_when_sent != connection.resets or link.effect.cut or link.effect.stalled or connection.stalled:
             return
         link.arrivals += 1
-        if now >= connection.next_partial_report_at and self._is_up(packet.to):
+        if now >= connection.next_partial_report_at and self._machines[packet.to].is_up:
             connection.next_partial_report_at = now + ACK_INTERVAL_S
-            self._deliver_partial(packet)
+            self._machines[packet.to].deliver_partial(packet)
 
     def _arrive(self, link: Link, packet: Packet) -> None:
         connection = packet.connection
@@ -243,13 +227,13 @@ class Network:
             self._drop(packet, DropCause.RESET)
         elif link.effect.cut:
             self._drop(packet, DropCause.CUT)
-        elif not self._is_up(packet.to):
+        elif not self._machines[packet.to].is_up:
             self._drop(packet, DropCause.NODE_DOWN)
         elif connection.stalled:
             connection.held.append(packet)
         elif link.effect.stalled:
             link.held.append(packet)
-        elif not self._deliver(packet):
+        elif not self._machines[packet.to].deliver(packet):
             self._drop(packet, DropCause.QUEUE_FULL)
         else:
             link.arrivals += 1
@@ -386,15 +370,18 @@ class Network:
         for peer in self._nodes:
             if peer != node:
                 self.break_connection(node, peer, detected_after_s=detected_after_s)
-        self._link_states[node] = self._new_link_state(node)
+        self._link_states.pop(node, None)
 
     def reconnect(self) -> None:
         """Schedule a redial of every connection that is down."""
         for connection in self._connections.values():
             self._reconnect_soon(connection)
 
-    def _new_link_state(self, node: MachineId) -> LinkState[MachineId]:
-        return LinkState(on_up=partial(self._link_up, node), on_lost=partial(self._link_lost, node))
+    def _link_state(self, node: MachineId) -> LinkState[MachineId]:
+        if node not in self._link_states:
+            machine = self._machines[node]
+            self._link_states[node] = LinkState(on_up=machine.link_up, on_lost=machine.link_lost)
+        return self._link_states[node]
 
     def _end_stall(self, connection: Connection) -> None:
         connection.stalled = False
@@ -411,10 +398,10 @@ class Network:
             self._close_at_sender(connection)
 
     def _close_at_sender(self, connection: Connection) -> None:
-        self._link_states[connection.sender].closed(connection.to, Direction.OUTBOUND, connection.channel)
+        self._link_state(connection.sender).closed(connection.to, Direction.OUTBOUND, connection.channel)
 
     def _close_at_receiver(self, connection: Connection) -> None:
-        self._link_states[connection.to].closed(connection.sender, Direction.INBOUND, connection.channel)
+        self._link_state(connection.to).closed(connection.sender, Direction.INBOUND, connection.channel)
 
     def _reconnect_soon(self, connection: Connection) -> None:
         pair = min(connection.sender, connection.to), max(connection.sender, connection.to)
@@ -426,15 +413,15 @@ class Network:
         """Redial the pair's broken connections, except those whose handshake is stalled."""
         self._redialing.remove((one, other))
         dialed = [c for c in self.connections(one, other) if not (c.up or c.stalled)]
-        if not (dialed and self._is_up(one) and self._is_up(other)):
+        if not (dialed and self._machines[one].is_up and self._machines[other].is_up):
             return
         if self.links[one, other].effect.cut or self.links[other, one].effect.cut:
             return  # `clear_fault` tries again
-        if not self._shake_hands(one, other):
+        if not self._machines[one].shake_hands(self._machines[other]):
             return  # A restart or a membership change triggers a redial.
         for connection in dialed:
             self._close_at_sender(connection)
         for connection in dialed:
             connection.up = True
-            self._link_states[connection.to].opened(connection.sender, Direction.INBOUND, connection.channel)
-            self._link_states[connection.sender].opened(connection.to, Direction.OUTBOUND, connection.channel)
+            self._link_state(connection.to).opened(connection.sender, Direction.INBOUND, connection.channel)
+            self._link_state(connection.sender).opened(connection.to, Direction.OUTBOUND, connection.channel)

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from random import Random
-from typing import Final, NamedTuple, assert_never
+from typing import TYPE_CHECKING, Final, NamedTuple, assert_never
 
 from kvstore.configuration.changes import reason_node_must_exit
 from kvstore.configuration.member_state import Impairment
@@ -37,10 +37,7 @@ from kvstore.replica.steps import (
     Step,
     TruncateLog,
 )
-from kvstore.sim.checkers.consensus import ConsensusChecker
-from kvstore.sim.checkers.state import StateChecker
 from kvstore.sim.engine.addresses import machines_of_peers
-from kvstore.sim.engine.disk import SimulatedDisk
 from kvstore.sim.engine.events import (
     AnyMessage,
     Decided,
@@ -49,13 +46,10 @@ from kvstore.sim.engine.events import (
     SlotsApplied,
     StateCheckpointed,
     TimerFired,
-    Trace,
 )
 from kvstore.sim.engine.instrumented import InstrumentedPaxos, InstrumentedStore
-from kvstore.sim.engine.network import Network
-from kvstore.sim.engine.scheduler import Clock, Scheduler, SimulatedEventLoop
+from kvstore.sim.engine.scheduler import SimulatedEventLoop
 from kvstore.sim.engine.services import SimulatedNode
-from kvstore.sim.engine.state_file import StateFile
 from kvstore.sim.faults import Failpoint
 from kvstore.sim.workloads.watchers import WatchServer
 from kvstore.state.limits import StateLimits
@@ -63,6 +57,9 @@ from kvstore.storage.memory_log import MemoryAcceptorLog
 from kvstore.transport.handshake import Handshake, HandshakeRejection
 from kvstore.transport.host_monitor import HostMonitor, Traffic
 from kvstore.transport.thrifty import ThriftySender
+
+if TYPE_CHECKING:
+    from kvstore.sim.engine.machine import Machine
 
 _WAKE_DELAY_S: Final = 1e-4
 _DEADLINE_SLACK_S: Final = 1e-6  # so that rounding never fires a timer before its deadline
@@ -107,85 +104,50 @@ class ReceivedMessage(NamedTuple):
 class SimulatedProcess:
     """A node's process from start to crash. It recovers from disk on construction and is idle until `wake`.
 
-    Args:
-        kill: Crashes this process, given a reason.
-        on_disk_full: Ends this process, and starts another once there is room.
-        shut_down: Stops this node for good, given a reason.
-        on_snapshot_offer: Called with a peer whose log lacks slots that this node needs.
-        on_new_run: Compares timelines again, after the applied slots have started a run.
-        intercept: Sees each step first, and returns True if it has handled the step itself.
-
     Raises:
         SnapshotNeeded: If the node has no usable key-value database, and must first copy a peer's.
     """
 
     def __init__(
-        self,
-        machine_id: MachineId,
-        *,
-        settings: NodeSettings,
-        log: MemoryAcceptorLog,
-        scheduler: Scheduler,
-        clock: Clock,
-        cluster_clock: ClusterClock | None,
-        network: Network,
-        disk: SimulatedDisk,
-        state_file: StateFile,
-        consensus: ConsensusChecker,
-        state_checker: StateChecker,
-        trace: Trace,
-        rng: Random,
-        watch_rng: Random,
-        kill: Callable[[str], None],
-        on_disk_full: Callable[[], None],
-        shut_down: Callable[[str], None],
-        on_snapshot_offer: Callable[[AcceptorId], None],
-        on_new_run: Callable[[], None],
-        intercept: Callable[[Step], bool],
+        self, machine: "Machine", log: MemoryAcceptorLog, cluster_clock: ClusterClock | None, rng: Random
     ) -> None:
-        self._machine_id = machine_id
+        settings = machine.settings
+        self._machine = machine
         self._blocks_on_log_writes = settings.blocks_on_log_writes
         self._thrifty = ThriftySender() if settings.thrifty_leader else None
-        self._scheduler = scheduler
-        self._clock = clock
-        self._network = network
-        self._disk = disk
-        self._consensus = consensus
-        self._state_checker = state_checker
-        self._trace = trace
-        self._kill = kill
-        self._on_disk_full = on_disk_full
-        self._on_snapshot_offer = on_snapshot_offer
-        self._intercept = intercept
-        self._shut_down = shut_down
-        self._on_new_run = on_new_run
-        self._state_file = state_file
+        self._scheduler = machine.scheduler
+        self._clock = machine.clock
+        self._network = machine.network
+        self._disk = machine.disk
+        self._consensus = machine.consensus
+        self._state_checker = machine.state_checker
+        self._trace = machine.trace
         self._traced_durable_end = 0  # the first slot that the last traced database checkpoint does not cover
         self.log = log
         self._acceptor_id = log.acceptor_id
         self.store = InstrumentedStore(
-            state_file,
+            machine.state_file,
             settings.limits,
             after_slot=lambda: self._hit_failpoint("apply.middle"),
-            on_apply=partial(state_checker.on_apply, machine_id, acceptor_id=self._acceptor_id),
+            on_apply=partial(machine.state_checker.on_apply, machine.id, acceptor_id=self._acceptor_id),
             on_iteration_end=self._on_slots_applied,
-            on_state_commit=partial(state_checker.on_state_commit, machine_id),
+            on_state_commit=partial(machine.state_checker.on_state_commit, machine.id),
         )
         self._traced_applied_end = Slot(self.store.applied_end)  # the first slot not yet traced as applied
-        start_id = hash(clock.now())  # each start sets the clock to a random reading
+        start_id = hash(machine.clock.now())  # each start sets the clock to a random reading
         self.replica = recover_replica(
             self.log,
             self.store,
             paxos_config=settings.paxos,
             replica_config=replace(settings.replica, start_id=start_id),
             rng=rng,
-            now=clock.now(),
+            now=machine.clock.now(),
             clock=cluster_clock,
             make_paxos=self._make_paxos,
         )
-        self.watch_server = WatchServer(machine_id, self.store, watch_rng)
-        loop = SimulatedEventLoop(scheduler, clock, self.post)
-        self.node = SimulatedNode(machine_id, self.replica, state_checker, loop, self.wake)
+        self.watch_server = WatchServer(machine.id, self.store, machine.watch_rng)
+        loop = SimulatedEventLoop(machine.scheduler, machine.clock, self.post)
+        self.node = SimulatedNode(machine.id, self.replica, machine.state_checker, loop, self.wake)
         # This verifies connecting peers against the cluster id and the members that are recorded in the log.
         self.handshaker = LogHandshaker(self.log, self.store, start_id=start_id, clock=cluster_clock)
         self._compared_run = self.handshaker.last_run
@@ -196,7 +158,7 @@ class SimulatedProcess:
         self.failpoint = Failpoint()
         self._ended = False
         self.is_paused = False
-        self._inbox: deque[ReceivedMessage | Callable[[float], object]] = deque()
+        self.inbox: deque[ReceivedMessage | Callable[[float], object]] = deque()
         self._steps: Iterator[Step] | None = None
         self._continuation: Callable[[], None] | None = None  # finishes an iteration that a pause interrupted
         self._awaits_log_write = False
@@ -209,14 +171,14 @@ class SimulatedProcess:
                     heartbeat_s=settings.paxos.heartbeat_s,
                     election_timeout_s=settings.paxos.election_timeout_s,
                     traffic=self._traffic,
-                    send_probe=lambda peer: network.send_probe(machine_id, self.peer_machines[peer]),
+                    send_probe=lambda peer: machine.network.send_probe(machine.id, self.peer_machines[peer]),
                     on_vanished=lambda peer: self.post(partial(self.replica.host_vanished, peer)),
                 )
             )
 
     def _traffic(self, peer: AcceptorId) -> Traffic | None:
-        machine_id = self.peer_machines.get(peer, self._machine_id)
-        return None if machine_id == self._machine_id else self._network.traffic(self._machine_id, machine_id)
+        machine_id = self.peer_machines.get(peer, self._machine.id)
+        return None if machine_id == self._machine.id else self._network.traffic(self._machine.id, machine_id)
 
     def _poll_host_monitor(self, monitor: HostMonitor) -> None:
         if self._can_run:
@@ -239,17 +201,12 @@ class SimulatedProcess:
         )
         return self.paxos
 
-    @property
-    def inbox_size(self) -> int:
-        """The number of queued inputs."""
-        return len(self._inbox)
-
     def post(self, item: ReceivedMessage | Callable[[float], object]) -> None:
         """Queue a message, or a callback that takes the node's time, for the next iteration."""
         # An Accepted message for slots that are already decided is not worth an iteration.
         if isinstance(item, ReceivedMessage) and self.replica.is_redundant_vote(item.message):
             return
-        self._inbox.append(item)
+        self.inbox.append(item)
         self.wake()
 
     def resume(self) -> None:
@@ -290,12 +247,12 @@ class SimulatedProcess:
         self._hit_failpoint("log_write.before")
         self.log.store_configuration(configuration)
         if reason := reason_node_must_exit(configuration, self._acceptor_id):
-            self._shut_down(reason)
+            self._machine.shut_down(reason)
             return
         previous, self.peer_machines = self.peer_machines, machines_of_peers(self.log)
         for member, machine_id in previous.items():
             if member not in self.peer_machines:
-                self._network.break_connection(self._machine_id, machine_id, detected_after_s=0.0)
+                self._network.break_connection(self._machine.id, machine_id, detected_after_s=0.0)
         self._network.reconnect()
 
     # The loop
@@ -332,14 +289,14 @@ class SimulatedProcess:
         self._iteration_scheduled = False
         self._timer_id += 1
         now = self._clock.now()
-        if self._traced_durable_end != self._state_file.durable_end:
-            end = self._traced_durable_end = Slot(self._state_file.durable_end)
-            self._trace.emit(StateCheckpointed(self._scheduler.now, self._machine_id, self._acceptor_id, end))
-        if not (self._inbox or self.node.has_work):
-            self._trace.emit(TimerFired(self._scheduler.now, self._machine_id))
+        if self._traced_durable_end != self._machine.state_file.durable_end:
+            end = self._traced_durable_end = Slot(self._machine.state_file.durable_end)
+            self._trace.emit(StateCheckpointed(self._scheduler.now, self._machine.id, self._acceptor_id, end))
+        if not (self.inbox or self.node.has_work):
+            self._trace.emit(TimerFired(self._scheduler.now, self._machine.id))
         causes: list[int] = []
-        while self._inbox:
-            item = self._inbox.popleft()
+        while self.inbox:
+            item = self.inbox.popleft()
             if isinstance(item, ReceivedMessage):
                 causes.append(item.message_id)
                 self._consensus.on_receive(self._acceptor_id, item.sender, item.message)
@@ -362,7 +319,7 @@ class SimulatedProcess:
         try:
             for step in self._steps:
                 self._compare_timelines_if_due()
-                if not self._intercept(step):
+                if not self._machine.intercept(step):
                     self._perform(step)
                 if self._awaits_log_write or self._ended:
                     return
@@ -378,7 +335,7 @@ class SimulatedProcess:
         deadline = self.replica.next_deadline()
         if self._thrifty:
             deadline = min(deadline, self._thrifty.deadline)
-        if self._inbox or self.node.has_work or deadline <= self._clock.now():
+        if self.inbox or self.node.has_work or deadline <= self._clock.now():
             self.wake()
         else:
             self._set_timer(deadline)
@@ -386,7 +343,7 @@ class SimulatedProcess:
     def _compare_timelines_if_due(self) -> None:
         if self.handshaker.last_run is not self._compared_run:
             self._compared_run = self.handshaker.last_run
-            self._on_new_run()
+            self._machine.compare_timelines()
             if self._ended:
                 raise _Killed
 
@@ -408,13 +365,13 @@ class SimulatedProcess:
                     None if change.leader is None else self._consensus.acceptor_log_checker.machine_of(change.leader)
                 )
                 self._trace.emit(
-                    LeadershipChanged(self._scheduler.now, self._machine_id, change.role, leader, change.ballot)
+                    LeadershipChanged(self._scheduler.now, self._machine.id, change.role, leader, change.ballot)
                 )
             case TruncateLog(first_slot):
                 self._hit_failpoint("truncate.before")
                 self._disk.truncate(first_slot)
             case FetchSnapshot(source):
-                self._on_snapshot_offer(source)
+                self._machine.on_snapshot_offer(source)
             case MembershipChanged(configuration):
                 self._adopt_configuration(configuration)
             case StateQuarantined(reason):
@@ -431,7 +388,7 @@ class SimulatedProcess:
         for envelope in messages:
             if envelope.to in self.peer_machines:
                 self._network.send(
-                    self._machine_id, self.peer_machines[envelope.to], envelope.message, causes=self._causes
+                    self._machine.id, self.peer_machines[envelope.to], envelope.message, causes=self._causes
                 )
             self._hit_failpoint("send.middle")
         self._hit_failpoint("send.after")
@@ -440,7 +397,7 @@ class SimulatedProcess:
         self._hit_failpoint("log_write.before")
         volume, started_at = self._disk.volume, self._clock.now()
         if not volume.take_space(write) and not (self._disk.space.release_reserve() and volume.take_space(write)):
-            self._on_disk_full()
+            self._machine.on_disk_full()
             return
 
         def on_durable() -> None:
@@ -449,7 +406,7 @@ class SimulatedProcess:
 
         self._awaits_log_write = self._blocks_on_log_writes
         if not self._disk.start_write(write, on_durable=on_durable):
-            self._kill("disk error")
+            self._machine.kill("disk error")
 
     def _on_persisted(self, write: LogWrite) -> None:
         if not self._awaits_log_write:
@@ -470,7 +427,7 @@ class SimulatedProcess:
         """Crash if a fault has been set to trigger at this named place, and then run that fault's callback."""
         after_crash = self.failpoint.hit(point)
         if after_crash is not None:
-            self._kill(f"at {point}")
+            self._machine.kill(f"at {point}")
             after_crash()
             raise _Killed
 
@@ -483,20 +440,20 @@ class SimulatedProcess:
         decided_end_before_paxos_output = self._consensus.decided_end_of(self._acceptor_id)
         for decided in effects.decided:
             self._consensus.on_decide(self._acceptor_id, decided)
-            self._trace.emit(Decided(self._scheduler.now, self._machine_id, decided.slot, decided.value))
+            self._trace.emit(Decided(self._scheduler.now, self._machine.id, decided.slot, decided.value))
         for ready in effects.reads_ready:
             self._consensus.on_read_ready(
                 self._acceptor_id, ready, decided_end_before_paxos_output=decided_end_before_paxos_output
             )
-            self._state_checker.on_read_index_confirmed(self._machine_id, ready.read_id)
+            self._state_checker.on_read_index_confirmed(self._machine.id, ready.read_id)
 
     def _on_read_index_requested(self, read_id: ReadId, asker: AcceptorId | None) -> None:
         self._consensus.on_read_index_requested(self._acceptor_id, read_id, asker)
-        self._state_checker.on_read_index_requested(self._machine_id, read_id)
+        self._state_checker.on_read_index_requested(self._machine.id, read_id)
 
     def _on_slots_applied(self, applied_end: int, state_hash: bytes) -> None:
         # All nodes that have applied the same slots must have the same hash.
-        self._state_checker.compare_state_hash(self._machine_id, applied_end=applied_end, state_hash=state_hash)
+        self._state_checker.compare_state_hash(self._machine.id, applied_end=applied_end, state_hash=state_hash)
         start, self._traced_applied_end = self._traced_applied_end, Slot(applied_end)
         if start < applied_end:
-            self._trace.emit(SlotsApplied(self._scheduler.now, self._machine_id, start, Slot(applied_end), state_hash))
+            self._trace.emit(SlotsApplied(self._scheduler.now, self._machine.id, start, Slot(applied_end), state_hash))

@@ -22,7 +22,8 @@ from benchmarks.harness import MB, Benchmark, Harness, Row, Suite, compare_put_p
 from benchmarks.load.generator import LoadGenerator
 from benchmarks.settings import Settings
 from benchmarks.suites.scaling import sample_idle_cpu
-from kvstore.state import Store, open_state
+from kvstore.state.database.connection import open_state
+from kvstore.state.store import Store
 
 _TIMEOUT_S: Final = 600.0
 _VACUUM_QUIET_S: Final = 15.0

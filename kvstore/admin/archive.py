@@ -27,10 +27,10 @@ from kvstore.admin.urls import Location, StorageUnavailable, Version, temporary_
 from kvstore.paxos.types import Configuration, Payload
 from kvstore.recovery.replica import load_configurations
 from kvstore.replica.applier import member_set
-from kvstore.state import Store
 from kvstore.state.apply import decode_batch
 from kvstore.state.counters import cut_increment
 from kvstore.state.put_batch import split_entry
+from kvstore.state.store import Store
 from kvstore.state.timeline import Run, TimelineTail
 from kvstore.storage.records import decode_value
 

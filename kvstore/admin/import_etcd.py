@@ -23,10 +23,11 @@ from kvproto.etcd import rpc_pb2 as rpc
 
 from kvstore.admin.errors import AdminError
 from kvstore.admin.restore import write_backup
-from kvstore.state import Store, open_state
 from kvstore.state.auth import INTERNAL_CREDENTIAL, ROOT
+from kvstore.state.database.connection import open_state
 from kvstore.state.errors import RequestRejected, StateUnusable
 from kvstore.state.leases import TTL_MIN_S, Lease
+from kvstore.state.store import Store
 
 NOT_IMPORTED: Final = (
     "history: older revisions count as compacted",

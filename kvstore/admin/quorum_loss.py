@@ -25,9 +25,10 @@ from kvstore.admin.restore import RestoreSummary, restore, write_backup
 from kvstore.paxos.types import DEFAULT_RECONFIG_DELAY_SLOTS, Configuration, NodeId, Payload
 from kvstore.recovery.replica import is_state_marked_corrupt, load_configurations
 from kvstore.replica.applier import member_set
-from kvstore.state import Store, open_state
 from kvstore.state.apply import decode_batch
+from kvstore.state.database.connection import open_state
 from kvstore.state.errors import StateCorrupt, StateUnusable
+from kvstore.state.store import Store
 from kvstore.storage import SqliteAcceptorLog
 from kvstore.storage.directory import DataDirectory, open_state_read_only, sync_directory
 from kvstore.storage.errors import StorageError

@@ -30,14 +30,14 @@ from kvstore.snapshot.stream import (
     SnapshotWriter,
     open_frame,
 )
-from kvstore.state import Store, open_state
-from kvstore.state.database.connection import create_scratch_state
+from kvstore.state.database.connection import create_scratch_state, open_state
 from kvstore.state.database.schema import Progress, check_untrusted_schema, read_progress
 from kvstore.state.database.tables import RUNS
 from kvstore.state.database.verification import Verification
 from kvstore.state.errors import StateCorrupt, StateFull, StateUnusable, UnknownCommand
 from kvstore.state.limits import StateLimits
 from kvstore.state.restore import describe_restored_backup, prepare_for_restore
+from kvstore.state.store import Store
 from kvstore.state.timeline import Run, last_run_below
 from kvstore.state.validation import Interval
 from kvstore.storage.directory import DataDirectory, open_state_read_only, sync_directory

@@ -6,30 +6,18 @@ transport: `kvstore.frontend` serves the table from `all_methods` over gRPC and 
 The *session stream* is an extra RPC through which kvclient pipelines requests and retries writes safely.
 """
 
-from kvstore.api.backend import Backend, HeaderFields, NodeLimits, NodeStatus, SessionResultsCallback
-from kvstore.api.errors import ApiError, NoLeader, NotReady, TimedOut, TooManyRequests
-from kvstore.api.maintenance import ETCD_API_VERSION
+from kvstore.api.errors import ApiError
 from kvstore.api.method import BATCH_BYTES_MAX, BATCH_REQUESTS_MAX, Caller, Context, Method, Policy, StreamHandler
 from kvstore.api.registry import all_methods
 
 __all__ = [
     "BATCH_BYTES_MAX",
     "BATCH_REQUESTS_MAX",
-    "ETCD_API_VERSION",
     "ApiError",
-    "Backend",
     "Caller",
     "Context",
-    "HeaderFields",
     "Method",
-    "NoLeader",
-    "NodeLimits",
-    "NodeStatus",
-    "NotReady",
     "Policy",
-    "SessionResultsCallback",
     "StreamHandler",
-    "TimedOut",
-    "TooManyRequests",
     "all_methods",
 ]

@@ -14,8 +14,9 @@ from kvproto.session_pb2 import Leader
 
 from kvstore.configuration.changes import Change, ChangeOutcome
 from kvstore.paxos.types import Configuration
-from kvstore.state import Result, Store
 from kvstore.state.limits import REQUEST_BYTES_MAX, TXN_OPERATIONS_MAX
+from kvstore.state.results import Result
+from kvstore.state.store import Store
 
 SessionResultsCallback = Callable[[Sequence[tuple[int, Result]]], None]
 """Receives a session's (sequence, result) pairs, once per loop iteration. The callback must not raise or block."""

@@ -43,13 +43,13 @@ from kvstore.api.lease import grant_entry
 from kvstore.api.method import BatchResponses, Context
 from kvstore.api.pacing import result_if_cheap
 from kvstore.callers import WINDOW_UNITS, Account, write_units
-from kvstore.state import Rejection, txn_is_readonly
 from kvstore.state.errors import KeyNotProvided, LimitExceeded, RequestRejected, RequestTooLarge
 from kvstore.state.limits import REQUEST_BYTES_MAX, SMALL_COMMAND_BYTES, TXN_OPERATIONS_MAX, TXN_TOTAL_OPERATIONS_MAX
 from kvstore.state.mvcc.ranges import has_revision_filters
 from kvstore.state.put_batch import merge_puts, split_result
+from kvstore.state.results import Rejection
 from kvstore.state.resumable import Resumable, finish
-from kvstore.state.txn import keys_read
+from kvstore.state.txn import keys_read, txn_is_readonly
 from kvstore.state.validation import check_delete_range, check_put, check_range, check_txn
 
 _STREAM_PAGE_BYTES: Final = 1 << 20

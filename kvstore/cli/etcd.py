@@ -19,7 +19,7 @@ from urllib.parse import urlsplit
 import click
 from click.core import ParameterSource
 
-from kvstore.api import ETCD_API_VERSION
+from kvstore.api.maintenance import ETCD_API_VERSION
 from kvstore.cli.etcd_flags import IGNORED, REFUSED, is_enabled, read_config_file, refuse_if_enabled
 from kvstore.cli.node_command import HELP_SETTINGS, run_command, run_node
 from kvstore.cli.tls_flags import TlsFlags

@@ -16,8 +16,8 @@ from kvproto.status import Code
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from kvstore.api import ApiError, Caller, Context, Method, NotReady, StreamHandler
-from kvstore.api.errors import Quarantined
+from kvstore.api import ApiError, Caller, Context, Method, StreamHandler
+from kvstore.api.errors import NotReady, Quarantined
 from kvstore.api.method import Authenticator
 from kvstore.api.metrics import Measurement, RequestMetrics
 from kvstore.callers import Account

@@ -16,7 +16,8 @@ from google.protobuf.message import Message
 from kvproto.session_pb2 import ClientBatch
 from kvproto.status import Code
 
-from kvstore.api import ApiError, Context, Method, StreamHandler, TooManyRequests
+from kvstore.api import ApiError, Context, Method, StreamHandler
+from kvstore.api.errors import TooManyRequests
 from kvstore.callers import TASK_BYTES, Account, Holding
 from kvstore.frontend.admission import (
     ANONYMOUS_MESSAGE_BYTES_MAX,

@@ -12,7 +12,8 @@ from typing import Any, Final, NamedTuple, NoReturn, Protocol, cast
 from google.protobuf.empty_pb2 import Empty
 from prometheus_client import CollectorRegistry
 
-from kvstore.api import Context, Method, NotReady, Policy
+from kvstore.api import Context, Method, Policy
+from kvstore.api.errors import NotReady
 from kvstore.api.metrics import RequestMetrics
 from kvstore.callers import Scheduler
 from kvstore.frontend.admission import READ_ONLY_PATHS, Dispatcher, FrontendMetrics

@@ -7,7 +7,7 @@ reject lower ones.
 
 from kvstore.paxos.types import AcceptorId, Configuration
 from kvstore.replica.cluster_clock import ClusterClock
-from kvstore.state import Store
+from kvstore.state.store import Store
 from kvstore.state.timeline import Run, TimelineTail
 from kvstore.storage.log import AcceptorLog
 from kvstore.storage.types import ClusterInfo

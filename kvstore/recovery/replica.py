@@ -25,10 +25,11 @@ from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.handover import campaign_delay_s
 from kvstore.replica.replica import Replica
 from kvstore.replica.stopwatch import Downtime
-from kvstore.state import Store, open_state
 from kvstore.state.apply import decode_batch
+from kvstore.state.database.connection import open_state
 from kvstore.state.database.tables import MEMBERS
 from kvstore.state.errors import StateCorrupt, StateFailed, StateFormatError
+from kvstore.state.store import Store
 from kvstore.storage import SqliteAcceptorLog
 from kvstore.storage.directory import DataDirectory, open_state_read_only, sync_directory, translate_os_errors
 from kvstore.storage.errors import (

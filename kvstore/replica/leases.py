@@ -26,8 +26,8 @@ from kvstore.replica.messages import RenewLeases, RenewLeasesReply
 from kvstore.replica.steps import ClientResponse, LeasesRenewed
 from kvstore.replica.write_queue import ProposedBatch
 from kvstore.replica.writes import Proposals
-from kvstore.state import Store
 from kvstore.state.leases import TICK_MS
+from kvstore.state.store import Store
 
 _NO_LEASE: Final = -1  # the TTL reported for a lease that does not exist
 _RENEWALS_MAX: Final = 4096  # per message; a batch takes no further message once it has this many

@@ -9,7 +9,7 @@ from kvproto.command_pb2 import Origin
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.effects import DecidedValue
 from kvstore.paxos.types import Payload
-from kvstore.state import Store
+from kvstore.state.store import Store
 
 _LATE_MAX_MS: Final = 600
 """A batch advances the clock by at most a tick and this. A longer gap is a stall or an outage, when nobody could renew.

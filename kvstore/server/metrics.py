@@ -18,13 +18,13 @@ from kvproto.etcd.rpc_pb2 import CORRUPT, NOSPACE, AlarmType
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from kvstore.api import ETCD_API_VERSION
+from kvstore.api.maintenance import ETCD_API_VERSION
 from kvstore.configuration.member_state import Impairment
 from kvstore.paxos.types import node_id_of
 from kvstore.replica.replica import Replica
 from kvstore.server.config import ServerConfig
 from kvstore.server.node import Node
-from kvstore.state import Store
+from kvstore.state.store import Store
 from kvstore.storage import SqliteAcceptorLog
 from kvstore.storage.space import DiskSpace
 from kvstore.system.platform import monotonic_clock

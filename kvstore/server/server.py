@@ -26,9 +26,10 @@ from kvproto import paxos_pb2 as pb
 from kvproto.etcd.rpc_pb2 import CORRUPT, AlarmMember
 from prometheus_client import CollectorRegistry, ProcessCollector
 
-from kvstore.api import ApiError, NodeLimits, all_methods
+from kvstore.api import ApiError, all_methods
 from kvstore.api.auth.audit import AuditLog
 from kvstore.api.auth.root_reset import apply_root_password_reset
+from kvstore.api.backend import NodeLimits
 from kvstore.api.callers import CallerMetrics
 from kvstore.api.metrics import RequestMetrics
 from kvstore.callers import Scheduler
@@ -71,10 +72,10 @@ from kvstore.server.stuck_readers import leave_stuck_readers
 from kvstore.server.tls import NodeTls
 from kvstore.snapshot.files import DiskSnapshotFiles
 from kvstore.snapshot.install import SnapshotFetcher, SnapshotFiles
-from kvstore.state import Store
 from kvstore.state.auth import ROOT
 from kvstore.state.errors import StateCorrupt
 from kvstore.state.restore import bump_revision_after_restore, describe_restored_backup
+from kvstore.state.store import Store
 from kvstore.storage import SqliteAcceptorLog
 from kvstore.storage.directory import DATA_FILES, DataDirectory
 from kvstore.storage.errors import DirectoryUnusable, LogRollbackDetected

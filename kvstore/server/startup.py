@@ -36,8 +36,8 @@ from kvstore.server.config import Address, ServerConfig
 from kvstore.server.serving import StartStep
 from kvstore.server.tls import NodeTls
 from kvstore.snapshot.install import SnapshotFetcher, SnapshotFiles
-from kvstore.state import Store
 from kvstore.state.auth import ACCESS_DENIED_MESSAGES
+from kvstore.state.store import Store
 from kvstore.storage import SqliteAcceptorLog
 from kvstore.storage.types import ClusterInfo
 from kvstore.transport.codec import configuration_from_wire

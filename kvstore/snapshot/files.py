@@ -4,10 +4,10 @@ import sqlite3
 from collections.abc import Callable
 from pathlib import Path
 
-from kvstore.state import Store, open_state
-from kvstore.state.database.connection import create_scratch_state
+from kvstore.state.database.connection import create_scratch_state, open_state
 from kvstore.state.errors import translate_error
 from kvstore.state.mvcc.key_index import KeyIndex
+from kvstore.state.store import Store
 from kvstore.storage.directory import block_new_state_readers, replace_database, translate_os_errors
 from kvstore.system.failpoints import failpoint
 

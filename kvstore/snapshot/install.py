@@ -24,10 +24,10 @@ from kvstore.recovery.replica import load_configurations
 from kvstore.replica.replica import Replica
 from kvstore.snapshot.send import Post, RunBlocking, between_iterations
 from kvstore.snapshot.stream import Frame, FrameDecoder, FrameKind, InvalidSnapshot, SnapshotWriter, Summary
-from kvstore.state import Store
 from kvstore.state.database.schema import mark_as_installed_snapshot
 from kvstore.state.errors import StateFull, StateUnusable, translate_error
 from kvstore.state.mvcc.key_index import KeyIndex
+from kvstore.state.store import Store
 from kvstore.system.failpoints import failpoint
 from kvstore.transport.snapshots import ChunkHandler, SnapshotTransferError
 

@@ -25,13 +25,13 @@ from contextlib import closing, contextmanager
 from typing import Final, NamedTuple
 from zlib import crc32
 
-from kvstore.state import Store
 from kvstore.state.database.schema import create_or_validate, read_progress
 from kvstore.state.database.verification import Verification
 from kvstore.state.errors import StateCorrupt, translate_open_error
 from kvstore.state.limits import StateLimits
 from kvstore.state.mvcc.history_table import check_row_count, check_rows, expected_row_count
 from kvstore.state.mvcc.key_index import KeyIndex, KeyIndexLoader
+from kvstore.state.store import Store
 from kvstore.system.sqlite import SNAPSHOT_MAGIC
 
 FRAME_ROWS_MAX: Final = 8192

@@ -7,37 +7,3 @@
 Terms used throughout are defined once: *row*, *row id* and *header* in `mvcc.history_table`, *record* in
 `mvcc.encoding`, and `Resumable` and *work unit* in `resumable`.
 """
-
-from kvstore.state.database.connection import open_state
-from kvstore.state.leases import Lease
-from kvstore.state.limits import StateLimits
-from kvstore.state.mvcc.history_table import Change
-from kvstore.state.results import (
-    LeasesExpired,
-    MemberPublished,
-    PutBatchResult,
-    Rejection,
-    Response,
-    Result,
-    RetrySessionOpened,
-    RetrySessionsExpired,
-)
-from kvstore.state.store import Store
-from kvstore.state.txn import txn_is_readonly
-
-__all__ = [
-    "Change",
-    "Lease",
-    "LeasesExpired",
-    "MemberPublished",
-    "PutBatchResult",
-    "Rejection",
-    "Response",
-    "Result",
-    "RetrySessionOpened",
-    "RetrySessionsExpired",
-    "StateLimits",
-    "Store",
-    "open_state",
-    "txn_is_readonly",
-]

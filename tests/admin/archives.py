@@ -17,7 +17,8 @@ from kvstore.admin.archiver import Archiver, Report
 from kvstore.admin.restore import write_backup
 from kvstore.admin.urls import Location, StorageUnavailable, Version, temporary_file
 from kvstore.replica.cluster_clock import ClusterClock
-from kvstore.state import Store, open_state
+from kvstore.state.database.connection import open_state
+from kvstore.state.store import Store
 from tests.state.helpers import put
 
 

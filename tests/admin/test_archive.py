@@ -24,7 +24,7 @@ from kvstore.admin.archive import MANIFEST, Archive, File, Manifest, read_segmen
 from kvstore.admin.archiver import Archiver
 from kvstore.admin.errors import AdminError
 from kvstore.admin.urls import Location, StorageUnavailable
-from kvstore.state import open_state
+from kvstore.state.database.connection import open_state
 from tests.admin.archives import foreign_backup, rigged, to_datetime
 from tests.cli.test_admin import admin
 from tests.docs.pages import ROOT, Page

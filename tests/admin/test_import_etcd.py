@@ -13,7 +13,8 @@ from kvstore.admin.errors import AdminError
 from kvstore.admin.import_etcd import import_etcd
 from kvstore.admin.restore import restore
 from kvstore.api.auth.root_reset import schedule_root_password_reset
-from kvstore.state import Store, open_state
+from kvstore.state.database.connection import open_state
+from kvstore.state.store import Store
 from tests.client.etcd import etcd
 from tests.e2e.clusters import kv_admin
 from tests.e2e.etcdctl import Etcdctl

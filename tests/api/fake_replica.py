@@ -13,21 +13,14 @@ from kvproto.etcd.rpc_pb2 import ResponseHeader
 from kvproto.log_pb2 import LogReadResponse
 from kvproto.session_pb2 import Leader
 
-from kvstore.api import (
-    ApiError,
-    Context,
-    HeaderFields,
-    Method,
-    NodeLimits,
-    NodeStatus,
-    SessionResultsCallback,
-    all_methods,
-)
+from kvstore.api import ApiError, Context, Method, all_methods
+from kvstore.api.backend import HeaderFields, NodeLimits, NodeStatus, SessionResultsCallback
 from kvstore.configuration.changes import Change, ChangeOutcome, MemberProgress, Refusal, next_configuration
 from kvstore.configuration.versions import LATEST_CLUSTER_VERSION
 from kvstore.paxos.types import Configuration
-from kvstore.state import Rejection, Result, RetrySessionOpened, Store
 from kvstore.state.auth import INTERNAL_CREDENTIAL
+from kvstore.state.results import Rejection, Result, RetrySessionOpened
+from kvstore.state.store import Store
 
 CLUSTER_ID = 0xC1
 REQUIRE_LEADER = Context(metadata=(("user-agent", "test"), ("hasleader", "true")))

@@ -12,9 +12,10 @@ import pytest
 from kvproto.etcd.rpc_pb2 import WatchCreateRequest
 from kvproto.session_pb2 import Read
 
-from kvstore.api import Context, NoLeader, TimedOut, base, pacing
+from kvstore.api import Context, base, pacing
 from kvstore.api.base import Deadlines
 from kvstore.api.concurrency import watch_events
+from kvstore.api.errors import NoLeader, TimedOut
 from kvstore.api.kv import KvService
 from kvstore.api.watch import WatchService
 from kvstore.callers.accounts import SLICE_S, Scheduler

@@ -8,7 +8,8 @@ from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import CompactionRequest, Compare, KeyValue, ResponseHeader
 from kvproto.status import Code
 
-from kvstore.api import Context, NodeLimits
+from kvstore.api import Context
+from kvstore.api.backend import NodeLimits
 from kvstore.api.kv import KvService
 from kvstore.state.limits import REQUEST_BYTES_MAX
 from tests.api.fake_replica import REQUIRE_LEADER, FakeReplica, header

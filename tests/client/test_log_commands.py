@@ -6,7 +6,7 @@ import pytest
 from kvclient import AsyncClient, Compare, InvalidArgument, Put, PutResult, UnknownOutcome
 from kvclient._connection import ConnectionManager
 
-from kvstore.state import Store
+from kvstore.state.store import Store
 
 pytestmark = pytest.mark.kv_cluster(nodes=1)
 

@@ -12,8 +12,9 @@ from kvproto.etcd import rpc_pb2 as rpc
 
 from kvstore.devcluster.cluster import LocalCluster
 from kvstore.paxos.types import Payload, Value
-from kvstore.sim import linearizability
-from kvstore.sim.linearizability import Action, Command, CompareAndSwap, Delete, NoKeyChange, Put, Range, Response
+from kvstore.sim.linearizability.decided_log import Command, LoggedSlot, NoKeyChange
+from kvstore.sim.linearizability.history import Failed, Outcome, Recorder, Unknown
+from kvstore.sim.linearizability.model import Action, CompareAndSwap, Delete, KeyValue, Put, Range, Response
 from kvstore.sim.workloads.actions import expand_put_batches
 from kvstore.storage.records import encode_value
 from tests.e2e.clusters import peers_of
@@ -29,7 +30,7 @@ class MixedLoad(Load):
     def __init__(self, cluster: LocalCluster, *, pause_s: float = 0.0) -> None:
         super().__init__(cluster)
         self._pause_s = pause_s
-        self.recorder = linearizability.Recorder()
+        self.recorder = Recorder()
         self._pipelined = itertools.cycle((True, False))
 
     def _connect(self, node_id: int) -> AsyncClient:
@@ -59,14 +60,14 @@ class MixedLoad(Load):
 class RandomOperations:
     """The operations of the client called `name`. Every value that it writes is unique, and padded to `value_bytes`."""
 
-    def __init__(self, recorder: linearizability.Recorder, name: str, *, value_bytes: int = 0) -> None:
+    def __init__(self, recorder: Recorder, name: str, *, value_bytes: int = 0) -> None:
         self._recorder = recorder
         self._name = name
         self._rng = Random(name)
         self._values = (f"{name}.{number}".encode().ljust(value_bytes) for number in itertools.count())
         self._last_read: dict[bytes, bytes] = {}  # the values that compare-and-swaps expect
 
-    async def send_next(self, client: AsyncClient) -> linearizability.Outcome:
+    async def send_next(self, client: AsyncClient) -> Outcome:
         action = self._choose_action()
         outcome = await send_and_record(self._recorder, client, self._name, action)
         if isinstance(action, Range) and isinstance(outcome, Response):
@@ -86,17 +87,17 @@ class RandomOperations:
 
 
 async def send_and_record(
-    recorder: linearizability.Recorder, client: AsyncClient, name: str, action: Action, *, lease: int = 0
-) -> linearizability.Outcome:
+    recorder: Recorder, client: AsyncClient, name: str, action: Action, *, lease: int = 0
+) -> Outcome:
     """Run and record an operation of the client called `name`. A put attaches its key to `lease`."""
     operation_id = recorder.record_invocation(name, action, at=time.monotonic())
-    outcome: linearizability.Outcome
+    outcome: Outcome
     try:
         outcome = await _send(client, action, lease)
     except UnknownOutcome as error:
-        outcome = linearizability.Unknown(error.message)
+        outcome = Unknown(error.message)
     except KvError as error:
-        outcome = linearizability.Failed(error.message)
+        outcome = Failed(error.message)
     recorder.record_return(operation_id, outcome, at=time.monotonic())
     return outcome
 
@@ -108,8 +109,7 @@ async def _send(client: AsyncClient, action: Action, lease: int) -> Response:
         case Range(key, range_end):
             result = await client.range(key, range_end or key + b"\0")
             entries = tuple(
-                linearizability.KeyValue(kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version)
-                for kv in result
+                KeyValue(kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version) for kv in result
             )
             return Response(result.revision, entries, count=result.count)
         case Delete(key):
@@ -122,7 +122,7 @@ async def _send(client: AsyncClient, action: Action, lease: int) -> Response:
     raise AssertionError(f"unexpected action: {action}")
 
 
-def to_linearizability_log(decided: list[Value]) -> list[linearizability.LoggedSlot]:
+def to_linearizability_log(decided: list[Value]) -> list[LoggedSlot]:
     """Convert a node's decided log entries to the checker's log format.
 
     A retried request can appear in the log more than once. Its copies have the same `session`, which identifies the

@@ -13,7 +13,7 @@ import pytest
 from kvclient import AsyncClient, Client
 
 from kvstore.devcluster.cluster import LocalCluster
-from kvstore.sim.linearizability import Put, Response
+from kvstore.sim.linearizability.model import Put, Response
 from kvstore.system.processes import wait_until
 from tests.e2e.clusters import (
     connect,

@@ -17,8 +17,9 @@ from kvproto.etcd import rpc_pb2 as rpc
 
 from kvstore.devcluster.cluster import LocalCluster
 from kvstore.paxos.types import NodeId, Payload, Slot, Value
-from kvstore.state import Store, open_state
+from kvstore.state.database.connection import open_state
 from kvstore.state.database.schema import read_progress
+from kvstore.state.store import Store
 from kvstore.storage import SqliteAcceptorLog
 from kvstore.system.processes import wait_until
 from tests.e2e.clusters import call_rpc, connect, retry, status_of

@@ -5,7 +5,7 @@ from typing import Final
 from kvstore.membership.join import ClusterContact
 from kvstore.snapshot.install import SnapshotFetcher
 from kvstore.snapshot.send import SnapshotSender
-from kvstore.state import Store
+from kvstore.state.store import Store
 from tests.mutants.mutant import Edit, Mutant
 
 _SCENARIOS: Final = "tests/sim/test_snapshots.py"

@@ -4,8 +4,8 @@ from typing import Final
 
 from kvstore.replica.cluster_clock import ClusterClock
 from kvstore.replica.maintenance import MaintenanceScheduler
-from kvstore.state import Store
 from kvstore.state.stamps import Stamper
+from kvstore.state.store import Store
 from tests.mutants.mutant import Edit, Mutant
 
 _STATE: Final = "tests/state/test_stamps.py"

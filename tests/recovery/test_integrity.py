@@ -10,8 +10,9 @@ import pytest
 
 from kvstore.recovery import integrity
 from kvstore.recovery.integrity import consume_shutdown_marker, mark_clean_shutdown, verify_state
-from kvstore.state import Store, open_state
+from kvstore.state.database.connection import open_state
 from kvstore.state.errors import StateCorrupt
+from kvstore.state.store import Store
 from tests.storage.helpers import open_sqlite_acceptor_log
 from tests.waiting import until
 

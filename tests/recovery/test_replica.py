@@ -22,10 +22,10 @@ from kvstore.recovery.replica import (
 )
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.replica import Replica
-from kvstore.state import Store
 from kvstore.state.database.connection import PAGE_BYTES
 from kvstore.state.database.schema import mark_as_installed_snapshot
 from kvstore.state.errors import StateFailed
+from kvstore.state.store import Store
 from kvstore.storage import SqliteAcceptorLog
 from kvstore.storage.errors import UnrecoverableLog
 from kvstore.storage.types import ClusterInfo

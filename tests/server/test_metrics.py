@@ -13,7 +13,7 @@ from kvclient import AsyncClient, Client, Compare, Delete, KvError, Put
 
 from kvstore.net.ports import free_base_port
 from kvstore.server.server import Server
-from kvstore.state import Store
+from kvstore.state.store import Store
 from kvstore.storage import SqliteAcceptorLog
 from tests.metrics import scrape
 from tests.server.helpers import node_config

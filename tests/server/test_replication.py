@@ -10,7 +10,8 @@ from kvclient import AsyncClient, Compacted, KvError, Unavailable, UnknownOutcom
 from kvproto.etcd.rpc_pb2 import PutRequest
 
 from kvstore.paxos.types import Slot
-from kvstore.sim import linearizability
+from kvstore.sim.linearizability.checker import check
+from kvstore.sim.linearizability.history import Recorder
 from tests.e2e.mixed_load import RandomOperations, to_linearizability_log
 from tests.e2e.verify import check_disks_agree, read_disk
 from tests.virtual.cluster import VirtualCluster
@@ -229,7 +230,7 @@ async def test_auto_compaction(tmp_path, mode: str, retention: str, writes: int)
 @pytest.mark.slow
 @pytest.mark.kv_cluster(log_retention_slots=10**9)
 async def test_history_is_linearizable_under_crashes_and_partitions(cluster: VirtualCluster) -> None:
-    recorder = linearizability.Recorder()
+    recorder = Recorder()
 
     def caller(node_id: int, *, pipelined: bool) -> Callable[[], Awaitable[object]]:
         others = set(cluster.node_ids) - {node_id}
@@ -263,6 +264,6 @@ async def test_history_is_linearizable_under_crashes_and_partitions(cluster: Vir
     disks = [read_disk(cluster.node_dir(node_id), node_id) for node_id in cluster.node_ids]
     check_disks_agree(disks)
     history = recorder.history()
-    verdict = linearizability.check(history, {disk.node_id: to_linearizability_log(disk.decided) for disk in disks})
+    verdict = check(history, {disk.node_id: to_linearizability_log(disk.decided) for disk in disks})
     assert verdict.ok, str(verdict)
     assert len(history.operations) > 100

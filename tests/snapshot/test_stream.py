@@ -12,10 +12,11 @@ from kvproto.command_pb2 import CommandBatch, Entry
 
 from kvstore.snapshot.files import DiskSnapshotFiles
 from kvstore.snapshot.stream import Frame, FrameDecoder, FrameKind, InvalidSnapshot, SnapshotReader, SnapshotWriter
-from kvstore.state import Store, open_state
+from kvstore.state.database.connection import open_state
 from kvstore.state.database.verification import Verification
 from kvstore.state.errors import StateCorrupt, StateFormatError
 from kvstore.state.limits import StateLimits
+from kvstore.state.store import Store
 from kvstore.storage.directory import open_state_read_only
 from tests.state.helpers import collect_garbage, compact, delete, get, grant, put, revoke, run_in_one_slot
 

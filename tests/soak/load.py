@@ -17,7 +17,8 @@ from random import Random
 
 from kvclient import AsyncClient, DeadlineExceeded, Event, KvError, ResourceExhausted, Unavailable
 
-from kvstore.sim.linearizability import Action, Delete, KeyValue, Put, Range, Recorder, Response
+from kvstore.sim.linearizability.history import Recorder
+from kvstore.sim.linearizability.model import Action, Delete, KeyValue, Put, Range, Response
 from tests.e2e.mixed_load import RandomOperations, send_and_record
 from tests.soak.cluster import NODE_IDS, PASSWORD, SoakCluster, retry_until_true
 from tests.waiting import WAIT_S

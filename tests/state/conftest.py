@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvstore.state import Store
+from kvstore.state.store import Store
 from tests.state.helpers import new_store
 
 

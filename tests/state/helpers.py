@@ -17,9 +17,11 @@ from kvproto.etcd.rpc_pb2 import (
     TxnRequest,
 )
 
-from kvstore.state import LeasesExpired, Rejection, StateLimits, Store
 from kvstore.state.database.verification import Verification
+from kvstore.state.limits import StateLimits
+from kvstore.state.results import LeasesExpired, Rejection
 from kvstore.state.resumable import finish
+from kvstore.state.store import Store
 
 _ENTRY_FIELDS = {field.message_type: field.name for field in Entry.DESCRIPTOR.fields}
 # Reversed, so that a `RangeRequest` becomes etcd's operation and not `request_count`.

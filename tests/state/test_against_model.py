@@ -21,9 +21,10 @@ from kvproto.etcd.rpc_pb2 import (
     TxnRequest,
 )
 
-from kvstore.state import Store, txn_is_readonly
 from kvstore.state.errors import RequestRejected
 from kvstore.state.mvcc import history_table, key_index, keyspace
+from kvstore.state.store import Store
+from kvstore.state.txn import txn_is_readonly
 from tests.state.helpers import (
     apply_batches,
     batch,

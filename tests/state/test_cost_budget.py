@@ -15,11 +15,13 @@ from kvproto.command_pb2 import OpenRetrySession, PutBatch
 from kvproto.etcd.rpc_pb2 import AlarmRequest, Compare, RangeRequest, TxnRequest
 from kvproto.status import Code
 
-from kvstore.state import Rejection, Store, cost_budget, retry_sessions
+from kvstore.state import cost_budget, retry_sessions
 from kvstore.state.errors import LimitExceeded
 from kvstore.state.limits import ITEM_OVERHEAD_BYTES, RESPONSE_BYTES_MAX
 from kvstore.state.mvcc import ranges
 from kvstore.state.response_cache import logical_size
+from kvstore.state.results import Rejection
+from kvstore.state.store import Store
 from tests.state.helpers import (
     apply_batches,
     batch,

@@ -16,8 +16,9 @@ from kvproto.etcd.rpc_pb2 import (
     ResponseHeader,
 )
 
-from kvstore.state import Lease, LeasesExpired, Rejection
+from kvstore.state.leases import Lease
 from kvstore.state.permissions import Permissions
+from kvstore.state.results import LeasesExpired, Rejection
 from tests.state.helpers import (
     apply_batches,
     batch,

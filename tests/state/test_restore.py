@@ -9,9 +9,9 @@ import sqlite3
 import pytest
 from kvproto.command_pb2 import OpenRetrySession, PutBatch
 
-from kvstore.state import Store
 from kvstore.state.errors import Compacted, StateCorrupt
 from kvstore.state.restore import bump_revision_after_restore, prepare_for_restore
+from kvstore.state.store import Store
 from tests.state.helpers import collect_garbage, compact, delete, get, put, run, run_in_one_slot, verify
 
 NOW_MS = 1_800_000_000_000

@@ -10,7 +10,7 @@ import pytest
 from kvproto.command_pb2 import UpdateLeases
 from kvproto.etcd.rpc_pb2 import Compare
 
-from kvstore.state import Store
+from kvstore.state.store import Store
 from tests.state.helpers import (
     apply_batches,
     batch,

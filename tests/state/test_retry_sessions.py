@@ -13,7 +13,9 @@ import pytest
 from kvproto.command_pb2 import ExpireRetrySessions, OpenRetrySession
 from kvproto.status import Code
 
-from kvstore.state import Rejection, RetrySessionsExpired, StateLimits, Store
+from kvstore.state.limits import StateLimits
+from kvstore.state.results import Rejection, RetrySessionsExpired
+from kvstore.state.store import Store
 from tests.state.helpers import (
     apply_batches,
     batch,

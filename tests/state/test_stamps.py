@@ -6,12 +6,12 @@ import pytest
 from kvproto.command_pb2 import CommandBatch, Entry, UpdateLeases
 from kvproto.etcd.rpc_pb2 import CompactionRequest, KeyValue
 
-from kvstore.state import Store
 from kvstore.state.auth import INTERNAL_CREDENTIAL, PermissionDenied
 from kvstore.state.errors import StateCorrupt
 from kvstore.state.resumable import finish
 from kvstore.state.stamps import Stamp
 from kvstore.state.state_hash import EMPTY_DIGEST, StateHash
+from kvstore.state.store import Store
 from tests.state.accounts import auth_entry, enable_auth
 from tests.state.helpers import (
     apply_batches,

@@ -13,11 +13,13 @@ import sqlite_utils
 from kvproto.command_pb2 import OpenRetrySession, PublishMember
 from xxhash import xxh3_64_digest, xxh3_128_digest
 
-from kvstore.state import MemberPublished, StateLimits, Store, open_state
-from kvstore.state.database.connection import PAGE_BYTES
+from kvstore.state.database.connection import PAGE_BYTES, open_state
 from kvstore.state.database.schema import FORMAT_VERSION
 from kvstore.state.database.tables import META
 from kvstore.state.errors import StateFailed, StateFormatError, StateFull
+from kvstore.state.limits import StateLimits
+from kvstore.state.results import MemberPublished
+from kvstore.state.store import Store
 from tests.state.helpers import (
     apply_batches,
     batch,

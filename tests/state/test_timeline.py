@@ -5,7 +5,8 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from kvproto.command_pb2 import CommandBatch
 
-from kvstore.state import Store, timeline
+from kvstore.state import timeline
+from kvstore.state.store import Store
 from tests.state.helpers import apply_batches, crash_and_reopen, new_store
 
 # A slot is a no-op (None), or a batch from the process with this start id. All processes use the same ballot.

@@ -5,8 +5,10 @@ from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import Compare, RequestOp, TxnRequest
 from kvproto.status import Code
 
-from kvstore.state import Rejection, StateLimits, txn_is_readonly
 from kvstore.state.errors import UnknownCommand
+from kvstore.state.limits import StateLimits
+from kvstore.state.results import Rejection
+from kvstore.state.txn import txn_is_readonly
 from tests.state.helpers import (
     batch,
     crash_and_reopen,

@@ -16,7 +16,8 @@ import pytest
 from kvstore.admin.check import check_log
 from kvstore.paxos.durability import AcceptRecord
 from kvstore.paxos.types import Configuration, Noop, Slot, make_acceptor_id
-from kvstore.state import Store, open_state
+from kvstore.state.database.connection import open_state
+from kvstore.state.store import Store
 from kvstore.storage import SqliteAcceptorLog, schema
 from kvstore.storage.errors import LogWriteFailed
 from kvstore.storage.opening import reset_log

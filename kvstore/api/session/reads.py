@@ -23,9 +23,10 @@ from kvstore.api.kv import KvService
 from kvstore.api.method import Context
 from kvstore.api.metrics import BatchMeasurements, Measurement, RequestMetrics
 from kvstore.api.session.responses import UNSENT_READ_BYTES_MAX, ResponseBuffer
-from kvstore.state import Rejection, txn_is_readonly
 from kvstore.state.errors import RequestRejected
 from kvstore.state.limits import SMALL_COMMAND_BYTES
+from kvstore.state.results import Rejection
+from kvstore.state.txn import txn_is_readonly
 
 _REQUEST_BYTES_MAX: Final = 32 << 20
 """A stream receives no more requests while its batches with unfinished reads exceed this total size."""

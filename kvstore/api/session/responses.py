@@ -14,12 +14,12 @@ from kvproto.etcd.rpc_pb2 import DeleteRangeResponse, LeaseRevokeResponse, PutRe
 from kvproto.session_pb2 import Error, ReadResponse, ServerBatch
 
 from kvstore.callers import Account, Holding
-from kvstore.state import PutBatchResult, Rejection, Result
 from kvstore.state.auth import ACCESS_DENIED_MESSAGES
 from kvstore.state.errors import ResponseDropped
 from kvstore.state.limits import ITEM_OVERHEAD_BYTES, SMALL_COMMAND_BYTES
 from kvstore.state.mvcc.encoding import varint
 from kvstore.state.put_batch import split_result
+from kvstore.state.results import PutBatchResult, Rejection, Result
 
 UNSENT_READ_BYTES_MAX: Final = 8 << 20
 """With this many bytes of unsent responses to reads, further reads wait."""

@@ -26,10 +26,10 @@ from kvstore.api.metrics import BatchMeasurements, Measurement, RequestMetrics
 from kvstore.api.session.reads import SessionReads
 from kvstore.api.session.responses import ResponseBuffer
 from kvstore.callers import WINDOW_UNITS, Holding, Ticket, write_units
-from kvstore.state import PutBatchResult, Rejection, Result
 from kvstore.state.errors import LimitExceeded, RequestRejected
 from kvstore.state.limits import SMALL_COMMAND_BYTES
 from kvstore.state.put_batch import count_requests, split_entry, split_result
+from kvstore.state.results import PutBatchResult, Rejection, Result
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT
 
 IN_FLIGHT_REQUESTS_MAX: Final = 4096

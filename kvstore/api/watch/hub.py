@@ -45,12 +45,12 @@ from kvstore.api.backend import StateBackend
 from kvstore.api.watch.events import HistoryCache, PartialRevision, Selection, WatchLimits, encode_event
 from kvstore.api.watch.intervals import IntervalTree, is_one_key
 from kvstore.callers import UNMETERED, Account
-from kvstore.state import Store
 from kvstore.state.errors import Compacted
 from kvstore.state.limits import SMALL_COMMAND_BYTES
 from kvstore.state.mvcc.history_table import Change
 from kvstore.state.permissions import KeySet
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable, finish
+from kvstore.state.store import Store
 from kvstore.state.validation import Interval, interval
 
 _WATCH_BYTES: Final = 1536  # approximate memory of a watch and its feed, without their keys

@@ -15,8 +15,9 @@ from google.protobuf.message import Message
 from kvproto.etcd.rpc_pb2 import MemberListRequest, RangeRequest, StatusRequest
 from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, generate_latest
 
-from kvstore.api import ETCD_API_VERSION, ApiError, Context, Method, NoLeader, NotReady
-from kvstore.api.errors import STEPPED_ASIDE, STEPPED_ASIDE_TAG, Quarantined
+from kvstore.api import ApiError, Context, Method
+from kvstore.api.errors import STEPPED_ASIDE, STEPPED_ASIDE_TAG, NoLeader, NotReady, Quarantined
+from kvstore.api.maintenance import ETCD_API_VERSION
 from kvstore.state.auth import INTERNAL_CREDENTIAL
 
 PUBLIC_PATHS: Final = ("health", "livez", "readyz", "version", "metrics")

@@ -15,7 +15,8 @@ from kvstore.sim.diagrams.recording import Recording
 from kvstore.sim.diagrams.text import TextTrace
 from kvstore.sim.engine.events import Attempt, Event, FaultBegan, FaultEnded, LeadershipChanged, MachineId, MessageSent
 from kvstore.sim.engine.machine import ProcessState
-from kvstore.sim.linearizability import Failed, Put
+from kvstore.sim.linearizability.history import Failed
+from kvstore.sim.linearizability.model import Put
 from kvstore.sim.workloads.clients import Client, Script, Sleep, outcome_of
 
 

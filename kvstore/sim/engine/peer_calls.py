@@ -18,8 +18,8 @@ from kvstore.sim.engine.events import MachineId
 from kvstore.sim.engine.network import Network
 from kvstore.sim.engine.scheduler import Clock, Scheduler, SimulatedEventLoop
 from kvstore.sim.engine.state_file import StateFile, open_in_memory
-from kvstore.state import Store
 from kvstore.state.mvcc.key_index import KeyIndex
+from kvstore.state.store import Store
 from kvstore.storage.space import DiskSpace
 from kvstore.transport.snapshots import ChunkHandler, SnapshotTransferError
 

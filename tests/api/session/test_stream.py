@@ -13,7 +13,8 @@ from kvproto.command_pb2 import Entry, ExpireRetrySessions, OpenRetrySession, Pu
 from kvproto.session_pb2 import ClientBatch, Read
 from kvproto.status import Code
 
-from kvstore.api import ApiError, Context, TooManyRequests
+from kvstore.api import ApiError, Context
+from kvstore.api.errors import TooManyRequests
 from kvstore.api.session import SessionService
 from kvstore.api.session.responses import UNSENT_READ_BYTES_MAX
 from kvstore.api.session.stream import IN_FLIGHT_REQUESTS_MAX, PUT_BATCH_MAX

@@ -11,7 +11,9 @@ import math
 
 import pytest
 
-from kvstore.sim.linearizability import Anomaly, Command, Delete, Failed, History, Put, Range, Response
+from kvstore.sim.linearizability.decided_log import Command
+from kvstore.sim.linearizability.history import Anomaly, Failed, History
+from kvstore.sim.linearizability.model import Delete, Put, Range, Response
 from tests.sim.linearizability.exhaustive_search import find_linearization
 from tests.sim.linearizability.histories import (
     KEY,

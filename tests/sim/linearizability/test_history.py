@@ -4,7 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from kvstore.sim.linearizability import Delete, Operation, Put, Recorder, Response, Unknown
+from kvstore.sim.linearizability.history import Operation, Recorder, Unknown
+from kvstore.sim.linearizability.model import Delete, Put, Response
 from tests.sim.linearizability.histories import KEY, VALUE, put
 from tests.sim.linearizability.without_logs import check
 

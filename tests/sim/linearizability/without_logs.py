@@ -23,7 +23,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from operator import itemgetter
 
-from kvstore.sim import linearizability
+from kvstore.sim.linearizability import checker
 from kvstore.sim.linearizability.checker import check_order
 from kvstore.sim.linearizability.decided_log import Logs
 from kvstore.sim.linearizability.history import (
@@ -64,9 +64,9 @@ class Inconclusive(Verdict):
 
 
 def check(history: History, logs: Logs | None = None) -> Verdict:
-    """Check a history like `linearizability.check`, even without logs. Then it must not attach keys to leases."""
+    """Check a history like `checker.check`, even without logs. Then it must not attach keys to leases."""
     if logs is not None:
-        return linearizability.check(history, logs)
+        return checker.check(history, logs)
     requests, violations = merge_retries(history.operations)
     if any(isinstance(request.action, Put) and request.action.lease for request in requests):
         raise ValueError("a history that uses leases can be checked only with the decided logs")

@@ -9,9 +9,9 @@ from kvproto.command_pb2 import OpenRetrySession, PublishMember
 from kvproto.etcd.rpc_pb2 import AlarmRequest
 
 from kvstore.recovery.integrity import check_pages
-from kvstore.state import Store, open_state
-from kvstore.state.database.connection import PAGE_BYTES
+from kvstore.state.database.connection import PAGE_BYTES, open_state
 from kvstore.state.errors import StateCorrupt
+from kvstore.state.store import Store
 from kvstore.system.sqlite import find_page_error
 from tests.state.helpers import (
     collect_garbage,

@@ -12,10 +12,10 @@ import sqlite3
 import pytest
 from kvproto.etcd.rpc_pb2 import CompactionResponse, KeyValue, ResponseHeader
 
-from kvstore.state import Store, open_state
-from kvstore.state.database.connection import PAGE_BYTES
+from kvstore.state.database.connection import PAGE_BYTES, open_state
 from kvstore.state.errors import Compacted, RequestRejected
 from kvstore.state.resumable import finish
+from kvstore.state.store import Store
 from tests.state.helpers import (
     apply_batches,
     batch,

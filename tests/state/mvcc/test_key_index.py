@@ -14,11 +14,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 from kvproto.etcd.rpc_pb2 import KeyValue
 
-from kvstore.state import Lease, Store, open_state
+from kvstore.state.database.connection import open_state
 from kvstore.state.errors import ReadInterruptedBySnapshot, StateCorrupt, StateFull
+from kvstore.state.leases import Lease
 from kvstore.state.mvcc.encoding import encode_record, value_of
 from kvstore.state.mvcc.key_index import KeyIndexLoader
 from kvstore.state.resumable import finish
+from kvstore.state.store import Store
 from tests.state.helpers import (
     batch,
     collect_garbage,

@@ -6,42 +6,7 @@ from the network and protobuf never escape. Invalid arguments raise the built-in
 
 from functools import partial
 
-from kvproto.status import Code
-
-__all__ = [
-    "AlreadyExists",
-    "AuthenticationFailed",
-    "ClientClosed",
-    "ClusterChanged",
-    "ClusterChangedLeaseLost",
-    "ClusterChangedUnknownOutcome",
-    "Code",
-    "Compacted",
-    "DeadlineExceeded",
-    "FailedPrecondition",
-    "FutureRevision",
-    "InvalidArgument",
-    "JobLost",
-    "KvError",
-    "LeaseLost",
-    "NoLeader",
-    "NotAcquired",
-    "NotFound",
-    "OutOfRange",
-    "PermissionDenied",
-    "QueueEmpty",
-    "RequestRejected",
-    "ResourceExhausted",
-    "RetrySessionExpired",
-    "RollbackConflict",
-    "RollbackTooLarge",
-    "ServerFailed",
-    "TlsError",
-    "Unauthenticated",
-    "Unavailable",
-    "UnknownOutcome",
-    "Unsupported",
-]
+from kvproto.status import Code as Code  # noqa: PLC0414 - exported with the errors that carry it
 
 
 class KvError(Exception):

@@ -10,24 +10,6 @@ from typing import TYPE_CHECKING, Generic
 
 from kvclient.errors import KvError
 
-__all__ = [
-    "Alarm",
-    "CallerUsage",
-    "DeleteResult",
-    "EndpointCallers",
-    "EndpointHash",
-    "EndpointStatus",
-    "Event",
-    "KeyValue",
-    "LeaseStatus",
-    "Member",
-    "OperationResult",
-    "PrefixUsage",
-    "PutResult",
-    "RangeResult",
-    "TxnResult",
-]
-
 # The type of values. Only type checkers need its default, which `typing` supports from Python 3.13.
 if TYPE_CHECKING:
     from typing_extensions import TypeVar

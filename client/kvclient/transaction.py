@@ -19,18 +19,6 @@ from kvclient.values import (
     check_codec,
 )
 
-__all__ = [
-    "Compare",
-    "Comparison",
-    "Delete",
-    "Get",
-    "Increment",
-    "Operation",
-    "Put",
-    "QueueOperation",
-    "TransactionBuilder",
-]
-
 Target = Literal["VALUE", "VERSION", "CREATE", "MOD", "LEASE"]
 Relation = Literal["EQUAL", "NOT_EQUAL", "GREATER", "LESS"]
 _Operand = TypeVar("_Operand")

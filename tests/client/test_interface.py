@@ -116,7 +116,7 @@ def test_every_error_is_exported():
     errors = {
         name for name, each in vars(kvclient.errors).items() if inspect.isclass(each) and issubclass(each, Exception)
     }
-    assert errors <= set(kvclient.errors.__all__) <= set(kvclient.__all__)
+    assert errors <= set(kvclient.__all__)
 
 
 def test_namespace_stands_in_for_a_client(client):

@@ -1,8 +1,6 @@
 """The base class of the API services, with their deadlines and their detection of a missing leader.
 
-A slow operation is a `Resumable` generator, which yields the cost of each step so that `ReadPacer` can pause it and let
-other requests run. The *election grace period* is how long a node without a leader assumes that an ordinary election is
-under way.
+The *election grace period* is how long a node without a leader assumes that an ordinary election is under way.
 """
 
 import asyncio

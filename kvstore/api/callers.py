@@ -11,7 +11,6 @@ from prometheus_client.registry import Collector
 from kvstore.api.method import Context
 from kvstore.callers import CallerUsage, Scheduler
 
-CALLER_LIST_PATH: Final = "/kvstore.callers.v1.Callers/CallerList"
 TOP_CALLERS: Final = 10
 
 _METRICS: Final = (

@@ -68,8 +68,6 @@ _ETCD_ERRORS: Final = {
 class ClusterService(Service):
     """Handlers of `etcdserverpb.Cluster`. A change returns once it is in effect.
 
-    A call's gRPC metadata can require a leader or a particular cluster id, which each handler checks first.
-
     Args:
         peer_scheme: `https` if this node dials its peers with TLS, else `http`.
     """

@@ -176,7 +176,6 @@ class LeaseService(Service):
         return response
 
     def _keep_alive_response(self, lease_id: int, ttl_s: int) -> LeaseKeepAliveResponse:
-        """Build a response. A TTL of 0 means that the lease does not exist."""
         response = LeaseKeepAliveResponse(ID=lease_id, TTL=ttl_s)
         response.header.revision = self._backend.store.revision
         return self._fill_header(response)

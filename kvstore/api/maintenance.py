@@ -159,7 +159,6 @@ class MaintenanceService(Service):
             scan = store.begin_hash_kv(request.revision)
             response = HashKVResponse(compact_revision=scan.compacted_revision, hash_revision=scan.hashed_revision)
             response.header.revision = store.revision
-            # The pacer lets other tasks run between the steps of this long scan.
             with store.pin(scan.compacted_revision):
                 response.hash = await run_in_slices(store.hash_kv_in_steps(scan), context.account)
         except RequestRejected as error:

@@ -5,10 +5,8 @@ from inspect import isasyncgenfunction
 from typing import Any
 
 from google.protobuf.message import Message
-from kvproto import history_pb2, queue_pb2
-from kvproto.callers_pb2 import CallerListRequest, CallerListResponse
+from kvproto import callers_pb2, history_pb2, log_pb2, queue_pb2
 from kvproto.etcd import election_pb2, lock_pb2, rpc_pb2
-from kvproto.log_pb2 import LogReadRequest, LogReadResponse
 from kvproto.session_pb2 import ClientBatch, ServerBatch
 
 from kvstore.api.auth.audit import AuditLog
@@ -16,7 +14,7 @@ from kvstore.api.auth.interceptor import AuthInterceptor
 from kvstore.api.auth.service import AuthService
 from kvstore.api.auth.tokens import TOKEN_TTL_S, TokenProvider
 from kvstore.api.backend import Backend
-from kvstore.api.callers import CALLER_LIST_PATH, list_callers
+from kvstore.api.callers import list_callers
 from kvstore.api.cluster import ClusterService
 from kvstore.api.concurrency import ElectionService, LockService, WaitQueues
 from kvstore.api.history import HistoryService
@@ -30,27 +28,18 @@ from kvstore.api.session import SessionService
 from kvstore.api.watch import PROGRESS_INTERVAL_S, WatchService
 
 SESSION_PATH = "/kvstore.session.v1.Session/Stream"
-LOG_READ_PATH = "/kvstore.log.v1.Log/LogRead"
-STAMP_LIST_PATH = "/kvstore.history.v1.History/StampList"
-REVISION_AT_PATH = "/kvstore.history.v1.History/RevisionAt"
-QUEUE_STATS_PATH = "/kvstore.queue.v1.Queue/QueueStats"
-QUEUE_WAIT_PATH = "/kvstore.queue.v1.Queue/QueueWait"
-USAGE_PATH = "/kvstore.history.v1.History/Usage"
 
 ETCD_PACKAGES = {"etcdserverpb": rpc_pb2, "v3lockpb": lock_pb2, "v3electionpb": election_pb2}
 """The generated module for each of etcd's protobuf packages, in dependency order."""
+
+_PACKAGES = ETCD_PACKAGES | {own.DESCRIPTOR.package: own for own in (callers_pb2, history_pb2, log_pb2, queue_pb2)}
 
 _IRREGULAR_MESSAGES: dict[str, tuple[type[Message], type[Message]]] = {
     "/etcdserverpb.KV/RangeStream": (rpc_pb2.RangeRequest, rpc_pb2.RangeStreamResponse),
     "/etcdserverpb.KV/Compact": (rpc_pb2.CompactionRequest, rpc_pb2.CompactionResponse),
     "/v3electionpb.Election/Observe": (election_pb2.LeaderRequest, election_pb2.LeaderResponse),
-    CALLER_LIST_PATH: (CallerListRequest, CallerListResponse),
-    LOG_READ_PATH: (LogReadRequest, LogReadResponse),
-    STAMP_LIST_PATH: (history_pb2.StampListRequest, history_pb2.StampListResponse),
-    REVISION_AT_PATH: (history_pb2.RevisionAtRequest, history_pb2.RevisionAtResponse),
-    USAGE_PATH: (history_pb2.UsageRequest, history_pb2.UsageResponse),
-    QUEUE_STATS_PATH: (queue_pb2.QueueRequest, queue_pb2.QueueStatsResponse),
-    QUEUE_WAIT_PATH: (queue_pb2.QueueRequest, queue_pb2.QueueWaitResponse),
+    "/kvstore.queue.v1.Queue/QueueStats": (queue_pb2.QueueRequest, queue_pb2.QueueStatsResponse),
+    "/kvstore.queue.v1.Queue/QueueWait": (queue_pb2.QueueRequest, queue_pb2.QueueWaitResponse),
     SESSION_PATH: (ClientBatch, ServerBatch),
 }
 """The request and response classes that are not named after their method."""
@@ -144,13 +133,13 @@ def all_methods(
         _method("/etcdserverpb.Auth/RoleDelete", Policy.ROOT, auth.change),
         _method("/etcdserverpb.Auth/RoleGrantPermission", Policy.ROOT, auth.change),
         _method("/etcdserverpb.Auth/RoleRevokePermission", Policy.ROOT, auth.change),
-        _method(CALLER_LIST_PATH, Policy.ROOT, list_callers),
-        _method(LOG_READ_PATH, Policy.ROOT, maintenance.read_log),
-        _method(STAMP_LIST_PATH, Policy.USER, history.stamp_list),
-        _method(REVISION_AT_PATH, Policy.USER, history.revision_at),
-        _method(USAGE_PATH, Policy.ROOT, history.usage),
-        _method(QUEUE_STATS_PATH, Policy.USER, jobs.stats),
-        _method(QUEUE_WAIT_PATH, Policy.USER, jobs.wait),
+        _method("/kvstore.callers.v1.Callers/CallerList", Policy.ROOT, list_callers),
+        _method("/kvstore.log.v1.Log/LogRead", Policy.ROOT, maintenance.read_log),
+        _method("/kvstore.history.v1.History/StampList", Policy.USER, history.stamp_list),
+        _method("/kvstore.history.v1.History/RevisionAt", Policy.USER, history.revision_at),
+        _method("/kvstore.history.v1.History/Usage", Policy.ROOT, history.usage),
+        _method("/kvstore.queue.v1.Queue/QueueStats", Policy.USER, jobs.stats),
+        _method("/kvstore.queue.v1.Queue/QueueWait", Policy.USER, jobs.wait),
         _method(SESSION_PATH, Policy.USER, sessions.stream),
     )
     protect = AuthInterceptor(backend, tokens, audit or AuditLog()).protect
@@ -169,7 +158,7 @@ def _method(
 
 def _messages_named_after(path: str) -> tuple[type[Message], type[Message]]:
     _, service, name = path.split("/")
-    module = ETCD_PACKAGES[service.partition(".")[0]]
+    module = _PACKAGES[service.rpartition(".")[0]]
     if service == "etcdserverpb.Auth":
         name = f"Auth{name.removeprefix('Auth')}"
     return getattr(module, f"{name}Request"), getattr(module, f"{name}Response")

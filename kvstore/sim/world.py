@@ -374,8 +374,6 @@ class World:
 
     def caught_up(self, nodes: Iterable[MachineId]) -> bool:
         """Return whether all `nodes` are running and have applied every slot that a quorum has accepted."""
-        # A quorum has accepted the slots below `chosen_end`. Some node has learned that those below `decided_end`
-        # are decided. Each node has applied those below its `applied_end`.
         end = self.consensus_checker.chosen_end
         return end == self.consensus_checker.decided_end and all(
             self.machines[machine_id].state is ProcessState.RUNNING

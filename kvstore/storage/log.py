@@ -45,10 +45,7 @@ class AcceptorLog(ABC):
 
     @property
     def acceptor_id(self) -> AcceptorId:
-        """The id under which the node votes. It is final once `cluster_info` is stored.
-
-        It combines the node id with a generation, which counts the replacements of the node's disk.
-        """
+        """The id under which the node votes. It is final once `cluster_info` is stored."""
         return make_acceptor_id(self.identity.node_id, self.cluster_info.generation if self.cluster_info else 0)
 
     @property

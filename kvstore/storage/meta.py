@@ -25,8 +25,7 @@ class LogMetadata:
     """All metadata of a log.
 
     Attributes:
-        identity: Which node owns the log. `storage_id` is unique to this log. `incarnation` counts how often the log
-            has been opened, and is 0 until initialization finishes.
+        identity: Its `incarnation` is 0 until initialization finishes.
         truncated_prefix: A summary of the records that truncation has deleted. `sequence` is the number of the last
             one, and `chain_hash` is the running hash of all records up to it. `promised` preserves the promised
             ballot, and `first_slot` is the oldest slot that the log still covers.

@@ -98,8 +98,6 @@ class ConsensusChecker:
     Args:
         nodes: The acceptors that exist from the start. Others are added by `on_start`.
         initial: The configuration at slot 0.
-        reconfig_delay_slots: Number of slots after which a chosen configuration takes effect.
-        inflight_slots_max: The most undecided slots that a leader may have proposed.
     """
 
     def __init__(

@@ -67,6 +67,7 @@ class SimulatedDisk:
     Attributes:
         acceptor_id: The id under which the node votes, or None if it has not yet run with its current log.
         is_rolled_back: Whether the data directory was replaced with an older copy, which only peers can detect.
+        rollback_reason: Set once a peer has detected that. The next start then resets the log.
     """
 
     def __init__(
@@ -101,12 +102,12 @@ class SimulatedDisk:
         self.next_write_stalls_s = 0.0
         self.volume = SimulatedVolume()
         self.space = DiskSpace(self.volume, free_min_bytes=FREE_MIN_BYTES)
-        self._rollback_reason = ""
+        self.rollback_reason = ""
 
     def open(self) -> MemoryAcceptorLog:
         """Open the log for a starting process. Like the server, replace a corrupt or old copy with an empty log."""
         assert self._log is None, "the log is already open"
-        rollback_reason, self._rollback_reason = self._rollback_reason, ""
+        rollback_reason, self.rollback_reason = self.rollback_reason, ""
         try:
             if rollback_reason:
                 raise LogRollbackDetected(rollback_reason)
@@ -209,10 +210,6 @@ class SimulatedDisk:
         if corrupted:
             self._report_log_lost()
         return corrupted
-
-    def reset_log_at_next_start(self, reason: str) -> None:
-        """Make the next start reset the log, because a peer has detected that it is an old copy."""
-        self._rollback_reason = reason
 
     def last_record_number_reported_by(self, peer: AcceptorId) -> int:
         """Return the highest log sequence that `peer` has reported for its own log, as stored on this disk, or 0."""

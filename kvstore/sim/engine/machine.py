@@ -526,7 +526,7 @@ class Machine:
         # (`incarnation`). The rejection says if the peer has seen higher ones, in which case our disk is an old copy.
         if rejection.log_sequence_seen or rejection.incarnation_seen:
             self.kill(f"handshake rejected by node {listener.id}")
-            self.disk.reset_log_at_next_start(rejection.reason)
+            self.disk.rollback_reason = rejection.reason
             self.start()
         return False
 

@@ -77,7 +77,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "recovers the ballot of a learned value as a promise",
-        Edit(LogIndex.add, "if row.implies_promise and", "if"),
+        Edit(LogIndex.add, " and row.implies_promise:", ":"),
         test="tests/storage/test_contract.py::test_accept_raises_promise_but_learn_does_not",
     ),
     Mutant(

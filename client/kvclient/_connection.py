@@ -9,6 +9,7 @@ to standard etcd unary RPCs. All other calls, and requests too large for a batch
 
 import asyncio
 import math
+from collections import deque
 from collections.abc import Coroutine
 from contextlib import suppress
 from dataclasses import replace
@@ -63,6 +64,7 @@ class ConnectionManager:
         self._closed = False
         self.contended_keys: dict[bytes, Contention] = {}
         self.schedulers: dict[bytes, asyncio.Task[None]] = {}  # by the name of their queue
+        self.cancelled_jobs: deque[tuple[bytes, int]] = deque(maxlen=10_000)  # the queue and id of each
         objects_to_reset_after_fork.add(self)
 
     def reset_after_fork(self) -> object:

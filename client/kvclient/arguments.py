@@ -27,7 +27,7 @@ def to_seconds(duration: Duration | None) -> float | None:
     """Convert a duration to seconds, and pass None through."""
     if isinstance(duration, timedelta):
         return duration.total_seconds()
-    if isinstance(duration, str | bytes):
+    if duration is not None and not hasattr(duration, "__float__"):
         raise TypeError(f"a duration must be a number of seconds or a timedelta, not {duration!r}")
     return duration
 

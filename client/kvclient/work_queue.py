@@ -12,7 +12,7 @@ import secrets
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from datetime import UTC, datetime
+from datetime import UTC, datetime, tzinfo
 from functools import partial
 from traceback import format_exception_only
 from typing import Any, Final, Generic, Self, TypeVar
@@ -26,7 +26,7 @@ from kvclient._retry import Failure
 from kvclient._session.pending import PendingCall
 from kvclient.arguments import Duration, to_lease_ttl_s, to_seconds, to_wait_s
 from kvclient.concurrency import reserved_range
-from kvclient.keys import Text, single_key, to_bytes, to_printable
+from kvclient.keys import Text, to_bytes, to_printable
 from kvclient.lease import INTERRUPTED_WAIT_S, RETRY_INTERVAL_S, clock
 from kvclient.results import TxnResult, V
 from kvclient.schedules import Schedule, Scheduler
@@ -49,8 +49,8 @@ _ENTRY: Final = re.compile(rb"attempts=(\d{1,9}) [^\n]*\n(.*)", re.DOTALL)
 _TRANSIENT: Final = (errors.Unavailable, errors.DeadlineExceeded, errors.UnknownOutcome, errors.ResourceExhausted)
 
 
-def _to_ms(name: str, duration: Duration, *, least_s: float = 0) -> int:
-    if not least_s <= (seconds := to_seconds(duration)) <= _DURATION_MAX_S:
+def _to_ms(name: str, duration: Duration | None, *, least_s: float = 0) -> int:
+    if (seconds := to_seconds(duration)) is None or not least_s <= seconds <= _DURATION_MAX_S:
         raise ValueError(f"{name} must be between {least_s} seconds and 100 years, not {duration!r}")
     return math.ceil(seconds * 1000)
 
@@ -141,7 +141,7 @@ class AsyncQueue(Generic[V]):
 
     async def stats(self) -> QueueStats:
         """Count the jobs. One that awaits its next attempt is delayed, and one whose worker has died is waiting."""
-        found = await self._on_loop(self._connections.run_unary(_calls.queue_stats(self._name), None))
+        found = await self._on_loop(self._scheduler.stats())
         return QueueStats(found.waiting, found.delayed, found.taken, found.failed, found.oldest_age_ms / 1000)
 
     async def size(self) -> int:
@@ -152,7 +152,7 @@ class AsyncQueue(Generic[V]):
     async def failed(self) -> dict[int, FailedJob[V]]:
         """Return the jobs that have used up their attempts, by id."""
         prefix, jobs = self._name + b"/", {}
-        revision = (await self._run(_calls.range_(single_key(prefix)))).revision
+        revision = (await self._on_loop(self._scheduler.stats())).header.revision
         for number, text in (await self._on_loop(self._connections.read_prefix(prefix + b"failed/", revision))).items():
             if len(number) == 19 and number.isdigit():
                 kv = await self._run(
@@ -178,7 +178,7 @@ class AsyncQueue(Generic[V]):
         *,
         every: Duration | None = None,
         cron: str | None = None,
-        timezone: str = "UTC",
+        timezone: str | tzinfo = "UTC",
     ) -> None:
         """Create or change a schedule, which adds one job per period. Repeating the call keeps the next due time.
 
@@ -188,15 +188,15 @@ class AsyncQueue(Generic[V]):
         Args:
             value: The value of each job, up to 1 MiB.
             every: The period in seconds, at least 0.1. The first job is due after one period.
-            cron: Instead of `every`, an expression for Debian's cron, such as `"0 3 * * *"`.
-            timezone: The IANA time zone of `cron`.
+            cron: Instead of `every`, a cron expression, such as `"0 3 * * *"` or `"@daily"`.
+            timezone: The IANA time zone of `cron`, as a name or `ZoneInfo`.
         """
         if not name or (every is None) == (cron is None):
             raise ValueError("a schedule needs a name, and either every or cron")
         if len(raw := encode_value(self._values, value)) > _SCHEDULE_BYTES_MAX:
             raise ValueError(f"the value of a schedule may have {_SCHEDULE_BYTES_MAX} bytes, not {len(raw)}")
         every_s = None if every is None else _to_ms("every", every, least_s=0.1) / 1000
-        rule = {"every_s": every_s, "cron": cron, "timezone": timezone}
+        rule = {"every_s": every_s, "cron": cron, "timezone": str(timezone)}
         await self._on_loop(self._scheduler.set(to_bytes(name), rule, raw))
 
     async def unschedule(self, name: str) -> bool:
@@ -245,7 +245,7 @@ class AsyncQueue(Generic[V]):
 
 
 class AsyncJob(Generic[V]):
-    """The asyncio version of `Job`. Cancelling its `async with` block releases it."""
+    """The asyncio version of `Job`. Cancelling its `async with` block releases it the first time, then fails it."""
 
     def __init__(self, queue: AsyncQueue[V], *, wait_s: float | None) -> None:
         self._queue = queue
@@ -319,7 +319,7 @@ class AsyncJob(Generic[V]):
         await self._end("FAIL", value=str(error).encode(errors="replace")[:_ERROR_BYTES_MAX], duration_ms=wait_ms)
 
     async def release(self) -> None:
-        """Return the job to its place without using up an attempt. May raise `JobLost`."""
+        """Return the job to the back of the queue without using up an attempt. May raise `JobLost`."""
         await self._end("RELEASE")
 
     async def _end(
@@ -344,8 +344,14 @@ class AsyncJob(Generic[V]):
     async def _abandon(self, error: BaseException | None) -> None:
         """Fail the job after an error, and release it after an interrupt. At worst it returns after the TTL."""
         if self._may_hold and self._pid == os.getpid():
+            has_failed = error.code not in (None, 0) if isinstance(error, SystemExit) else isinstance(error, Exception)
+            if isinstance(error, asyncio.CancelledError):
+                # A timeout looks the same as Ctrl-C or a shutdown, but only after a timeout does the client come back.
+                cancelled, job = self._queue._connections.cancelled_jobs, (self._queue._name, self.job_id)
+                has_failed = job in cancelled
+                cancelled.append(job)
             with suppress(errors.KvError):
-                if isinstance(error, Exception):
+                if has_failed:
                     await self.fail("".join(format_exception_only(error)).strip())
                 else:
                     await self._end("RELEASE", timeout_s=INTERRUPTED_WAIT_S)
@@ -451,7 +457,7 @@ class Queue(Blocking[AsyncQueue[V]]):
 class Job(Blocking[AsyncJob[V]]):
     """A job that this worker has taken, returned by `Queue.get`. The client keeps it for as long as the work takes.
 
-    Ending its `with` block calls `finish`, after an exception `fail`, and after Ctrl-C or `SystemExit` `release`.
+    Ending its `with` block calls `finish`, after an exception `fail`, and after Ctrl-C or `sys.exit(0)` `release`.
     """
 
     @property

@@ -1,7 +1,7 @@
 """The service that counts the jobs of a queue (see `kvstore.state.queues`), and lets workers wait for one.
 
 Waiting writes nothing. A node lines up its callers, and *offers* each due job to the first, who then tries to take it.
-If the job is still there a little later, that worker may be dead, and the next one gets the offer.
+If the job is still there a little later, that worker may be frozen, and any number behind it too, so all are woken.
 """
 
 import asyncio
@@ -58,9 +58,10 @@ class QueueService(Service):
         await self._authorize(name := request.name, context)
         start, end = list_range(name, min(TIMED_LISTS)).start, list_range(name, max(TIMED_LISTS)).end
         watch = WatchCreateRequest(key=start, range_end=end, filters=[WatchCreateRequest.NODELETE])
+        arrived_ms = self._now_ms()
         with suppress(TimeoutError):
             async with asyncio.timeout(request.wait_ms / 1000), self._lines.setdefault(name, asyncio.Lock()):
-                while wait_s := self._offer(name):
+                while wait_s := self._offer(name, arrived_ms):
                     watch.start_revision = self._backend.store.revision + 1
                     with suppress(TimeoutError):
                         changes = watch_events(self._watches, [watch], context)
@@ -69,7 +70,7 @@ class QueueService(Service):
                                 break
         return self._fill_header(QueueWaitResponse())
 
-    def _offer(self, name: bytes) -> float:
+    def _offer(self, name: bytes, arrived_ms: int) -> float:
         """Record an offer and return 0, or return the seconds until one is possible if nothing is written."""
         index, offers, wait_s = self._backend.store.key_index, self._offers, inf
         now, now_ms = asyncio.get_running_loop().time(), self._now_ms()
@@ -77,9 +78,12 @@ class QueueService(Service):
             offers.popitem(last=False)
         for part in TIMED_LISTS:
             for key in index.first_keys(list_range(name, part), len(offers) + 1):
+                due_ms = time_of(name, key)
+                if part != b"timers" and now_ms - max(due_ms, arrived_ms) >= _OFFER_S * 1000:  # timers can be stuck
+                    return 0
                 if (header := index.get(key)) in offers:
                     wait_s = min(wait_s, offers[header] - now)
-                elif (due_ms := time_of(name, key)) > now_ms:
+                elif due_ms > now_ms:
                     wait_s = min(wait_s, (due_ms - now_ms) / 1000)
                     break
                 else:

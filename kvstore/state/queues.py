@@ -92,7 +92,7 @@ class QueueStep:
             self._insert(job, b"due" if job.attempts < request.attempts_max else b"failed", self._until_ms)
         else:
             job.token, job.attempts = 0, max(0, job.attempts - 1)
-            self._insert(job, b"due", min(job.due_ms, self._draft.now_ms))
+            self._insert(job, b"due", self._draft.now_ms)  # at the back, or it could hold up the others for ever
         return self._result
 
     def _enqueue(self) -> int:
@@ -131,7 +131,7 @@ class QueueStep:
             keys[:0] = self._first_keys(b"jobs", _TIME_MAX_MS)
         self._result.has_more = len(keys) > 1
         if not keys:
-            self._result.has_more = any(map(self._correct_time, TIMED_LISTS))
+            self._result.has_more = any(map(self._correct_time, (b"due", b"taken")))
             return None
         if keys[0] in draft.writes:
             raise DuplicateKey
@@ -154,10 +154,6 @@ class QueueStep:
                 place, time_ms = key.removeprefix(self._prefix), max(1, time_ms - lead_ms)
                 if job := self._remove(place):
                     self._insert(job, part, time_ms)
-                    return True
-                if part == b"timers":
-                    draft.set(key, None)
-                    draft.set(self._prefix + re.sub(rb"\d+", b"%015d" % time_ms, place, count=1), b"")
                     return True
         return False
 

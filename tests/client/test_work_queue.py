@@ -2,11 +2,14 @@
 
 import asyncio
 import json
+import os
+import select
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from datetime import datetime
+from datetime import UTC, datetime
+from zoneinfo import ZoneInfo
 
 import pytest
 from kvclient import (
@@ -29,6 +32,7 @@ from kvclient.schedules import next_due_ms
 from kvclient.work_queue import AsyncJob
 
 from kvstore.api import all_methods
+from kvstore.replica.cluster_clock import ClusterClock
 from kvstore.state.limits import REQUEST_BYTES_MAX
 from kvstore.state.queues import QueueStep
 from tests.client.servers import api_server
@@ -120,6 +124,28 @@ def test_ctrl_c_during_the_last_attempt_uses_no_attempt(client) -> None:
         assert (job.value, job.attempt, queue.failed()) == (b"first", 1, {})
 
 
+@pytest.mark.parametrize(("code", "failures"), [(None, 0), (0, 0), (1, 1), ("message", 1)])
+def test_exit_fails_a_job_unless_it_reports_success(client, code, failures) -> None:
+    queue = client.queue("q", attempts=1)
+    queue.put("job")
+    with pytest.raises(SystemExit), queue.get():
+        raise SystemExit(code)
+    assert (len(queue.failed()), len(queue)) == (failures, 1 - failures)
+
+
+@one_node
+async def test_job_that_always_times_out_lets_others_pass_and_is_set_aside(virtual_cluster) -> None:
+    client, seen = virtual_cluster.client(), []
+    slow, quick = [await client.queue("q").put(seconds) for seconds in "90"]
+    for _ in range(4):
+        with suppress(TimeoutError):
+            async with asyncio.timeout(1), client.queue("q", attempts=2, backoff=0).get() as job:
+                seen.append((job.job_id, job.attempt))
+                await asyncio.sleep(int(job.value))
+    assert seen == [(slow, 1), (quick, 1), (slow, 1), (slow, 2)]
+    assert "CancelledError" in (await client.queue("q").failed())[slow].error
+
+
 def test_largest_job_can_be_taken_failed_and_finished(client) -> None:
     queue, value = client.queue("q", attempts=1), bytes(REQUEST_BYTES_MAX - 18)
     with pytest.raises(InvalidArgument):
@@ -149,11 +175,20 @@ def test_bad_input_is_an_error_at_once(client) -> None:
     ):
         with pytest.raises(errors):
             queue.put("a", **options)
+    for delay in (None, datetime.now(UTC)):
+        with pytest.raises(errors, match=r"must be .* seconds"):
+            queue.put("a", delay=delay)
     crons = [{"cron": "x"}, {"cron": "0 0 30 2 *"}, {"cron": "* * * * *", "timezone": "Mars/Base"}]
-    for options in ({}, {"every": 0}, {"every": 1, "cron": "* * * * *"}, *crons):
+    for options in ({}, {"every": 0}, {"every": 9, "timezone": "no"}, {"every": 1, "cron": "* * * * *"}, *crons):
         with pytest.raises(errors):
             queue.schedule("s", "a", **options)
     assert not client.get("", prefix=True)
+
+
+def test_schedule_takes_a_nickname_and_a_zone_object(client) -> None:
+    queue, zone = client.queue("q"), ZoneInfo("Asia/Kolkata")
+    queue.schedule("s", "a", cron="@daily", timezone=zone)
+    assert f"{queue.schedules()['s'].next_due.astimezone(zone):%H:%M}" == "00:00"
 
 
 def test_jobs_from_before_cluster_version_8_are_kept(client) -> None:
@@ -196,7 +231,8 @@ def test_each_job_goes_to_one_of_many_threads(client) -> None:
 def test_etcd_is_named_as_the_problem(real_etcd) -> None:
     with Client(real_etcd.endpoint, timeout=WAIT_S) as client:
         queue = client.queue("q")
-        for call in (lambda: queue.put("a"), queue.get, queue.stats, client.txn().then(Increment("n")).commit):
+        reads = queue.stats, queue.failed, queue.schedules
+        for call in (lambda: queue.put("a"), queue.get, *reads, client.txn().then(Increment("n")).commit):
             with pytest.raises(Unsupported, match="need kvstore"):
                 call()
 
@@ -309,9 +345,9 @@ async def test_job_wakes_one_worker_in_order_of_arrival(virtual_cluster, steps) 
 
 
 @one_node
-async def test_worker_that_is_woken_and_takes_nothing_delays_a_job_only_briefly(virtual_cluster) -> None:
+async def test_workers_that_are_woken_and_take_nothing_delay_a_job_only_briefly(virtual_cluster) -> None:
     queue = virtual_cluster.client().queue("q")
-    dead = asyncio.create_task(queue._wait(60))
+    dead = asyncio.gather(*(queue._wait(60) for _ in range(30)))
     await asyncio.sleep(0.05)
     alive = await start_waiting(queue)
     await queue.put("job")
@@ -334,6 +370,7 @@ async def test_cancelled_worker_returns_its_job_whenever_it_is_cancelled(virtual
         worker.cancel()
         with pytest.raises(asyncio.CancelledError):
             await worker
+        queue._connections.cancelled_jobs.clear()  # as in a new process
     assert steps["TAKE"] > 0
     assert (await queue.get(timeout=0)).attempt == 1
 
@@ -388,6 +425,21 @@ async def test_schedules_can_be_changed_and_removed_and_reach_a_waiting_worker(v
 
 
 @one_node
+async def test_schedules_go_on_after_the_clock_is_set_back(virtual_cluster, monkeypatch) -> None:
+    client, local_ms = virtual_cluster.client(), ClusterClock.local_ms
+    queue, year_ms = client.queue("q"), 365 * 86_400_000
+    monkeypatch.setattr(ClusterClock, "local_ms", lambda self: local_ms(self) + 70 * year_ms)
+    await queue.schedule("a", "tick", every=1)
+    await queue.schedule("b", "tick", cron="* * * * * *")
+    monkeypatch.setattr(ClusterClock, "local_ms", lambda self: local_ms(self) + 60 * year_ms)
+    await client.put("any", "write")
+    await asyncio.sleep(2)
+    before = await queue.size()
+    await asyncio.sleep(3)
+    assert await queue.size() - before == pytest.approx(6, abs=1)
+
+
+@one_node
 async def test_damaged_schedule_does_not_stop_the_others(virtual_cluster) -> None:
     client = virtual_cluster.client()
     queue = client.queue("q")
@@ -425,6 +477,26 @@ def test_shell_commands(cli) -> None:
     assert json.loads(cli.ok("-o", "json", "queue", "stats", "q"))["delayed"] == 1
     cli.ok("queue", "put", "q", "hangs")
     assert cli("queue", "get", "--time-limit", "0.01", "q", "--", "sleep", "600").code == 143
+
+
+@pytest.mark.parametrize("on_sigterm", ["", "exit 0"])
+def test_time_limit_kills_all_that_a_command_started(cli, client, monkeypatch, tmp_path, on_sigterm) -> None:
+    pipe, ready, job_id = tmp_path / "pipe", tmp_path / "ready", client.queue("q").put("job")
+    monkeypatch.setattr("kvclient.cli.common._KILL_AFTER_S", 0.1)
+    monkeypatch.setattr(AsyncJob, "is_held", property(lambda _: not ready.exists()))
+    os.mkfifo(pipe)
+    script = f"trap '{on_sigterm}' TERM; (trap '' TERM; touch {ready}; sleep 600) > {pipe} & wait"
+    with os.fdopen(os.open(pipe, os.O_RDONLY | os.O_NONBLOCK)) as reader:
+        result = cli("queue", "get", "--time-limit", "60", "--attempts", "1", "q", "--", "sh", "-c", script)
+        assert select.select([reader], [], [], WAIT_S)[0], "a descendant still has the pipe open"
+    assert result.code in (3, 137)
+    assert client.queue("q").failed()[job_id].error == "exceeded the time limit of 60 s"
+
+
+def test_command_that_cannot_start_uses_no_attempt(cli, client) -> None:
+    client.queue("q").put("job")
+    assert cli("queue", "get", "q", "--", "/no/such/command").code == 2
+    assert client.queue("q").get(timeout=0).attempt == 1
 
 
 def test_shell_schedules_and_group_members_are_escaped(cli, client) -> None:

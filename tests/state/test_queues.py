@@ -69,17 +69,15 @@ def test_slow_worker_may_finish_a_job_that_was_set_aside(store):
     assert keys(store) == [b"done"]
 
 
-def test_jobs_and_timers_written_under_a_wrong_clock_keep_their_delays(store):
+def test_jobs_written_under_a_wrong_clock_keep_their_delays(store):
     set_time(store, 10**13)
     step(store, "ENQUEUE", value=b"taken")
     step(store, "TAKE", duration_ms=20)
     step(store, "ENQUEUE", op("ENQUEUE", value=b"later", duration_ms=10), value=b"now")
-    run(store, put(b"q/timers/%015d/7" % (10**13 + 30)))
     for time_ms, value in ((1000, b"now"), (1010, b"later"), (1020, b"taken")):
         set_time(store, time_ms)
         results = [step(store, "TAKE", token=time_ms + n, duration_ms=99) for n in range(6)]
         assert [result.value for result in results if result.job_id] == [value]
-    assert results[-1].next_timer_ms == 1030
 
 
 @pytest.mark.parametrize("kind", [Permission.READ, Permission.WRITE, Permission.READWRITE])

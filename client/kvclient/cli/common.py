@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from types import FrameType
 from typing import Any, Final, NoReturn
 
@@ -30,6 +31,7 @@ INT64_MAX = 2**63 - 1
 OUTPUT_FORMATS: Final = click.Choice(["plain", "json", "table"])
 PREVIEW_BYTES_MAX = 200
 SIGNAL_EXIT_BASE: Final = 128  # shells report termination by signal N as 128 + N
+_KILL_AFTER_S: Final = 5.0
 
 
 class ExitCode(enum.IntEnum):
@@ -225,8 +227,11 @@ def run_command(
     *,
     stdin: bytes | None = None,
     lock: LeaseHolder | Job[bytes] | None = None,
+    as_group: bool = False,
 ) -> int:
     """Run a child process. Send it SIGTERM if this process gets SIGTERM or loses `lock`.
+
+    With `as_group`, its descendants get the signal too, and SIGKILL follows. That detaches them from the terminal.
 
     Returns:
         Its exit code, as a shell would report it.
@@ -241,28 +246,42 @@ def run_command(
     variables = os.environ | {name: value.decode(encoding, "surrogateescape") for name, value in environment.items()}
     try:
         stdin_pipe = None if stdin is None else subprocess.PIPE
-        child = subprocess.Popen(command, env=variables, stdin=stdin_pipe)  # noqa: S603  # the user's own command
+        child = subprocess.Popen(command, env=variables, stdin=stdin_pipe, start_new_session=as_group)  # noqa: S603  # the user's own command
     except OSError as error:
         raise click.UsageError(f"cannot run {os.fsdecode(command[0])}: {error.strerror}") from None
+    stop = partial(_stop_group, child) if as_group and hasattr(os, "killpg") else child.terminate
+    watcher = threading.Thread(target=_stop_when_lost, args=(lock, child, stop), daemon=True)
     if lock is not None:
-        threading.Thread(target=_terminate_when_lost, args=(lock, child), daemon=True).start()
+        watcher.start()
     try:
         child.communicate(stdin)
-    except Terminated:
-        child.terminate()
+    except KeyboardInterrupt as interrupt:
+        if as_group or isinstance(interrupt, Terminated):  # otherwise the terminal also sent SIGINT to the child
+            stop()
         child.wait()
         raise
-    except KeyboardInterrupt:
-        child.wait()  # the terminal also sent SIGINT to the child
-        raise
+    if as_group and lock is not None and not lock.is_held:
+        watcher.join()  # descendants may outlive the child
     return child.returncode if child.returncode >= 0 else SIGNAL_EXIT_BASE - child.returncode
 
 
-def _terminate_when_lost(lock: LeaseHolder | Job[bytes], child: "subprocess.Popen[bytes]") -> None:
+def _stop_when_lost(lock: LeaseHolder | Job[bytes], child: "subprocess.Popen[bytes]", stop: Callable[[], None]) -> None:
     if isinstance(lock, Job):
         while lock.is_held:
             time.sleep(0.1)
     else:
         lock.wait_until_lost()
-    with suppress(ProcessLookupError):
-        child.terminate()
+    if child.poll() is None:
+        stop()
+
+
+def _stop_group(child: "subprocess.Popen[bytes]") -> None:
+    with suppress(ProcessLookupError, PermissionError):  # the group has ended
+        os.killpg(child.pid, signal.SIGTERM)
+        try:
+            for _ in range(50):
+                time.sleep(_KILL_AFTER_S / 50)
+                child.poll()  # a zombie would count as a member
+                os.killpg(child.pid, 0)
+        finally:  # also after a second Ctrl-C
+            os.killpg(child.pid, signal.SIGKILL)

@@ -89,14 +89,22 @@ def get_job(
       while :; do kv-client queue get thumbnails -- xargs ./resize; done
     """
     settings: Settings = ctx.obj
-    code = 0
+    code, limit_s = 0, options["time_limit"]
     try:
         with _as_usage_error(), raise_on_sigterm(), settings.connect().queue(name, **options).get(timeout=wait) as job:
             if not command:
                 render.print_job(job.job_id, job.value, settings.output)
                 return
             environment = {"KV_JOB_ID": b"%d" % job.job_id, "KV_JOB_ATTEMPT": b"%d" % job.attempt}
-            if code := run_command(command, environment, stdin=job.value, lock=job):
+            try:
+                code = run_command(command, environment, stdin=job.value, lock=job, as_group=bool(limit_s))
+            except click.UsageError:  # the fault of this worker, not of the job
+                job.release()
+                raise
+            if limit_s and not job.is_held:
+                job.fail(f"exceeded the time limit of {limit_s:g} s")
+                code = code or ExitCode.FAILED
+            elif code:
                 job.fail(f"exit code {code}")
     except QueueEmpty as error:
         print_error(error.message)

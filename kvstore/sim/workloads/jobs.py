@@ -84,7 +84,7 @@ def check_queue(steps: Iterable[tuple[QueueOp, CommandResult]], tracker: Invaria
         elif step.action == step.FAIL:
             job = _Job(until_ms, False, job.id, job.value, until_ms, job.attempts)
         elif step.action == step.RELEASE:
-            job = _Job(job.due_ms, False, job.id, job.value, job.due_ms, job.attempts - 1)
+            job = _Job(now_ms, False, job.id, job.value, now_ms, job.attempts - 1)
         jobs[job.id] = job
         if step.action == step.FINISH or (step.action == step.FAIL and job.attempts == step.attempts_max):
             del jobs[job.id]

@@ -9,6 +9,7 @@ import sys
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
+from functools import partial
 from pathlib import Path
 from types import CodeType, FrameType
 
@@ -17,6 +18,7 @@ from kvproto.etcd.rpc_pb2 import Compare
 
 import kvstore
 from benchmarks.load.channel import Channel
+from kvstore.callers import Scheduler
 from kvstore.server.server import Server
 from tests.state.helpers import get, put, txn
 from tests.virtual.cluster import VirtualCluster
@@ -36,8 +38,10 @@ _REQUESTS = {
 
 
 @pytest.fixture(autouse=True)
-def _without_partitions(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Give the nodes no message filter, as in production."""
+def _undisturbed_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Give the nodes no message filter, as in production, and measure all work as instant, so that no turn ends."""
+    monkeypatch.setattr("time.perf_counter", float)
+    monkeypatch.setattr("kvstore.server.server.Scheduler", partial(Scheduler, clock=float))
     monkeypatch.setattr("tests.virtual.servers.Server", lambda config, rng, **_: Server(config, rng=rng))
 
 

@@ -284,6 +284,7 @@ class HttpConnection(asyncio.Protocol):
                         self._reject_and_close(_BODY_TOO_LARGE)
                         return
                     if self._account.is_slice_over():
+                        self._expect_rest_of_body()  # or what has arrived would count twice, and wait for memory
                         self._scheduled.defer(self._parse_request)
                         return
                 case h11.EndOfMessage():
@@ -301,12 +302,15 @@ class HttpConnection(asyncio.Protocol):
                     self._close_transport()
                     return
                 case _:  # h11.NEED_DATA or h11.PAUSED
-                    if self._request is not None:
-                        size = int(dict(self._request.headers).get(b"content-length", self._body_bytes_max))
-                        self._scheduled.expect(min(size, self._body_bytes_max) - len(self._body))
+                    self._expect_rest_of_body()
                     if self._http.they_are_waiting_for_100_continue:
                         self._send(h11.InformationalResponse(status_code=100, headers=[]))
                     return
+
+    def _expect_rest_of_body(self) -> None:
+        if self._request is not None:
+            size = int(dict(self._request.headers).get(b"content-length", self._body_bytes_max))
+            self._scheduled.expect(min(size, self._body_bytes_max) - len(self._body))
 
     def _reject_and_close(self, response: HttpResponse) -> None:
         if self._http.our_state in (h11.IDLE, h11.SEND_RESPONSE):

@@ -5,6 +5,7 @@ import base64
 import http.client
 import json
 import subprocess
+from itertools import count
 
 import pytest
 from kvproto.etcd.rpc_pb2 import RangeResponse, RequestOp, TxnRequest
@@ -200,9 +201,10 @@ async def test_unread_response_blocks_pipelined_requests():
         writer.transport.abort()
 
 
-async def test_stalled_upload_is_closed_once_another_needs_its_memory():
+@pytest.mark.parametrize("step_s", [0, 0.01], ids=["idle node", "every slice ends early"])
+async def test_stalled_upload_is_closed_once_another_needs_its_memory(step_s):
     head = b"POST /v3/kv/put HTTP/1.1\r\nHost: a\r\nContent-Length: 3999999\r\n\r\n"
-    scheduler = Scheduler(memory_max=4_000_000)
+    scheduler = Scheduler(memory_max=4_000_000, clock=count(step=step_s).__next__)
     async with serve(scheduler=scheduler) as server:
         first_reader, first = await asyncio.open_connection("127.0.0.1", server.port)
         first.write(head + bytes(3_000_000))

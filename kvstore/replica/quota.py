@@ -34,12 +34,13 @@ class Quota:
     def limit(self, batch: CommandBatch, *, unapplied: Collection[ProposedBatch], now: float) -> None:
         """Set `batch.quota_room` if a quota is near. The `unapplied` batches, proposed earlier, take room first."""
         config, store = self._config, self._store
+        index_quota = inf if config.index_quota_bytes is None else config.index_quota_bytes
         has_alarm = store.alarms.active and any(alarm.alarm == NOSPACE for alarm in store.alarms.all())
         # A follower can apply and acknowledge the end of the alarm before the leader has applied it.
         if has_alarm and not any(map(_may_end_alarm, unapplied)):
             _reject_without_logging_values(batch)
+            batch.quota_room.is_overdrawn = self._is_overdrawn(index_quota)
             return
-        index_quota = inf if config.index_quota_bytes is None else config.index_quota_bytes
         if store.key_index.memory_bytes > index_quota and store.index_size_in_use_bytes() > index_quota:
             room_bytes = 0
         elif config.quota_bytes is None or now < self._ample_until:
@@ -52,6 +53,12 @@ class Quota:
             room_bytes -= sum(added_bytes(entry, store.key_index) for each in unapplied for entry in each.batch.entries)
         batch.quota_room.member_id = node_id_of(config.acceptor_id) if config.raises_quota_alarm else 0
         batch.quota_room.size_bytes = max(0, room_bytes)
+        batch.quota_room.is_overdrawn = room_bytes <= 0 and self._is_overdrawn(index_quota)
+
+    def _is_overdrawn(self, index_quota: float) -> bool:
+        """Return whether the steps of queues, which go on at a quota, have added as much again."""
+        store, quota = self._store, self._config.quota_bytes or inf
+        return store.size_in_use_bytes() > 2 * quota or store.index_size_in_use_bytes() > 2 * index_quota
 
 
 def _may_end_alarm(proposal: ProposedBatch) -> bool:

@@ -27,6 +27,7 @@ from kvstore.state.extensions import EXTENSIONS
 from kvstore.state.members import MemberTable
 from kvstore.state.mvcc.history_table import ROW_HEADER, make_header
 from kvstore.state.mvcc.key_index import KeyIndex
+from kvstore.state.queues import may_be_entry
 from kvstore.state.state_hash import StateHash
 
 _IN_ORDER = "ORDER BY member_id, alarm"
@@ -70,6 +71,7 @@ class AlarmTable(Alarms):
         self._index = index
         self._room_bytes: int | None = None  # what the current batch may still add, or None if it has no limit
         self._leader_id = 0
+        self.is_overdrawn = False  # see `QuotaRoom`; a disk that is nearly full counts too
 
     def set_members_out_of_disk(self, member_ids: Sequence[int]) -> None:
         """Execute `DiskAlarm`."""
@@ -79,9 +81,10 @@ class AlarmTable(Alarms):
 
     def begin_batch(self, batch: CommandBatch) -> None:
         """Limit the batch's commands to the room that the leader found under its quota."""
-        self._room_bytes = None
+        self._room_bytes, self.is_overdrawn = None, bool(self.active and self.members_out_of_disk)
         if batch.HasField("quota_room"):
             self._room_bytes, self._leader_id = batch.quota_room.size_bytes, batch.quota_room.member_id
+            self.is_overdrawn |= batch.quota_room.is_overdrawn
 
     def may_put(self, keys: Sequence[bytes], values: Sequence[bytes]) -> bool:
         """Return whether `admit` would pass all of these plain puts."""
@@ -203,7 +206,8 @@ def _txn_bytes(txn: TxnRequest, index: KeyIndex) -> int:
 def finishes_job(operations: Sequence[RequestOp]) -> bool:
     """Return whether a branch of a transaction finishes a job and adds none, so that a queue gets shorter."""
     steps = [each for each in operations if each.WhichOneof("request") in ("request_queue", "request_txn")]
-    return len(steps) == 1 and steps[0].request_queue.action == QueueOp.FINISH
+    keys = (each.request_put.key or each.request_increment.key for each in operations)
+    return len(steps) == 1 and steps[0].request_queue.action == QueueOp.FINISH and not any(map(may_be_entry, keys))
 
 
 def _branch_bytes(operations: Sequence[RequestOp], index: KeyIndex) -> int:

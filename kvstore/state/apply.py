@@ -29,7 +29,9 @@ from kvstore.state.alarms import AlarmTable
 from kvstore.state.auth import AccessDenied, Auth
 from kvstore.state.cost_budget import CostBudget
 from kvstore.state.counters import execute_increment
+from kvstore.state.draft import Draft
 from kvstore.state.errors import LeaseNotFound, RequestRejected, UnknownCommand
+from kvstore.state.extensions import EXTENSIONS
 from kvstore.state.limits import StateLimits
 from kvstore.state.members import MemberTable
 from kvstore.state.mvcc.keyspace import Keyspace
@@ -48,6 +50,7 @@ from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable
 from kvstore.state.retry_sessions import RetrySessions
 from kvstore.state.stamps import LEASE_EXPIRY, NO_AUTHOR, Stamper
 from kvstore.state.txn import (
+    apply_lone_extension,
     check_key_exists_if_required,
     check_put_lease,
     execute_delete_range,
@@ -87,6 +90,7 @@ class Executor:
         self._sessions = sessions
         self._limits = limits
         self._budget = budget
+        self.round = 0  # of the current batch; see `Draft`
 
     def apply(self, slot: int, entry: Entry) -> Resumable[Result]:
         """Apply one entry of the batch decided in `slot`, or return the cached result if it is a retry."""
@@ -224,8 +228,10 @@ class Executor:
     def _txn(self, request: TxnRequest, operations_max: int) -> Resumable[TxnResponse | EncodedTxnResponse]:
         parsed = check_txn(request, self._limits, operations_max=operations_max)
         self._budget.begin_command()
+        if parsed.total == len(parsed.success) == 1 and parsed.success[0][0] in EXTENSIONS:
+            return (yield from apply_lone_extension(self._new_draft(), *parsed.success[0]))
         # Planning evaluates the comparisons and selects the operations to run, without writing anything.
-        plan = yield from plan_txn(self._keyspace, parsed, self._budget, now_ms=self._stamps.time_ms)
+        plan = yield from plan_txn(self._keyspace, parsed, self._budget, new_draft=self._new_draft)
         response: TxnResponse | EncodedTxnResponse
         if plan.only_puts:
             response = yield from execute_puts(self._keyspace, plan, self._budget)
@@ -233,6 +239,9 @@ class Executor:
             response = yield from execute_txn(self._keyspace, plan, self._budget)
         self._keyspace.end_write_txn()
         return response
+
+    def _new_draft(self) -> Draft:
+        return Draft(self._keyspace, self._budget, self._stamps.time_ms, self.round, self._alarms.is_overdrawn)
 
     def _update_leases(self, command: UpdateLeases) -> Resumable[LeasesExpired]:
         leases = self._keyspace.leases

@@ -1,5 +1,7 @@
 """The writes that a transaction's extensions have planned; see `kvstore.state.extensions`."""
 
+from dataclasses import dataclass, field
+
 from kvproto.etcd.rpc_pb2 import LeaseGrantRequest, LeaseGrantResponse, RangeRequest, RangeResponse
 
 from kvstore.state.cost_budget import CostBudget
@@ -9,23 +11,27 @@ from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable
 from kvstore.state.validation import interval
 
 
+@dataclass(slots=True)
 class Draft:
     """A view of the key space that collects writes. Each access is charged, and may raise `LimitExceeded`.
 
     Attributes:
         now_ms: The Unix time of the batch.
+        round: The round of the leader that proposed the batch, or 0 if that is the only voter.
+        is_overdrawn: Whether the store is at twice a quota, or nearly out of disk space.
         writes: The final value and lease of each written key, or None if it is deleted.
         keys: Those keys, in the order of their first write.
         leases: The TTL of each lease to grant, by its id.
     """
 
-    def __init__(self, keyspace: Keyspace, budget: CostBudget, now_ms: int) -> None:
-        self.keyspace = keyspace
-        self.budget = budget
-        self.now_ms = now_ms
-        self.writes: dict[bytes, tuple[bytes, int] | None] = {}
-        self.keys: list[bytes] = []
-        self.leases: dict[int, int] = {}
+    keyspace: Keyspace
+    budget: CostBudget
+    now_ms: int = 0
+    round: int = 0
+    is_overdrawn: bool = False
+    writes: dict[bytes, tuple[bytes, int] | None] = field(default_factory=dict)
+    keys: list[bytes] = field(default_factory=list)
+    leases: dict[int, int] = field(default_factory=dict)
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of a key, or None if it is absent."""

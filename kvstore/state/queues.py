@@ -15,6 +15,9 @@ lists. Numbers are padded, so the next job is the first key of a list, however m
 
 Time decides only when a job may be taken. Who may finish it is decided by the token alone (Clock independence).
 Clients can write all of these keys, so nothing that is read from them is trusted (Total apply).
+
+Steps go on at the quota, so that a backlog can drain. Once the store is overdrawn, no job returns to `due` and no claim
+is extended or passed on. That leaves one take and one finish per job, which bounds the growth.
 """
 
 import re
@@ -24,13 +27,15 @@ from typing import Final
 from kvproto.etcd.rpc_pb2 import QueueOp, QueueResult
 
 from kvstore.state.draft import Draft
-from kvstore.state.errors import DuplicateKey, JobNotHeld, NotAJob
+from kvstore.state.errors import DuplicateKey, JobNotHeld, NoSpace, NotAJob
 from kvstore.state.validation import Interval
 
 TIMED_LISTS: Final = (b"due", b"taken", b"timers")
 _TIME_MAX_MS: Final = 10**15 - 2
 _PLACE: Final = re.compile(rb"(?:(?:due|taken)/\d{15}|failed|jobs)/(?!0{19})(\d{19})")
-_ENTRY: Final = re.compile(rb"attempts=(\d{1,9}) due=(\d{1,15}) token=(\d{1,20}) unique=((?:[0-9a-f]{2}){0,1024})\n")
+_ENTRY: Final = re.compile(
+    rb"attempts=(\d{1,9}) due=(\d{1,15}) token=(\d{1,20}) round=(\d{1,20}) unique=((?:[0-9a-f]{2}){0,1024})\n"
+)
 _EXPIRED: Final = b"the worker died, was cut off or exceeded the time limit"
 _ENQUEUE, _TAKE, _RENEW, _FINISH, _FAIL, _RELEASE, _RETRY, _DISCARD = QueueOp.Action.values()
 
@@ -46,12 +51,18 @@ def time_of(name: bytes, key: bytes) -> int:
     return int(digits) if len(digits) == 15 and digits.isdigit() else _TIME_MAX_MS
 
 
+def may_be_entry(key: bytes) -> bool:
+    """Return whether writing a key could add a job to some queue."""
+    return _PLACE.search(key[-64:]) is not None
+
+
 @dataclass(slots=True)
 class _Job:
     id: int
     attempts: int = 0
     due_ms: int = 0
     token: int = 0
+    round: int = 0  # `Draft.round` when the worker was last heard from
     unique: bytes = b""
     error: bytes = b""
 
@@ -70,6 +81,8 @@ class QueueStep:
     def plan(self) -> QueueResult:
         """Write the step to the draft, or raise `RequestRejected`."""
         request, action = self._request, self._request.action
+        if self._draft.is_overdrawn and action not in (_TAKE, _FINISH, _DISCARD):
+            raise NoSpace
         if action == _ENQUEUE:
             self._result.job_id = self._enqueue()
         elif action == _TAKE:
@@ -86,6 +99,7 @@ class QueueStep:
         elif action == _FINISH:
             self._draft.set(self._value_key(job.id), None)
         elif action == _RENEW:
+            job.round = self._draft.round
             self._insert(job, b"taken", self._until_ms)
         elif action == _FAIL:
             job.token, job.error = 0, request.value
@@ -114,10 +128,14 @@ class QueueStep:
         draft, result = self._draft, self._result
         for timer in self._first_keys(b"timers", _TIME_MAX_MS)[:1]:
             result.next_timer_ms = time_of(self._name, timer)
-        job = self._remove_held() or self._remove_next()  # a worker that got no answer asks again with the same token
+        held = self._remove_held()  # a worker that got no answer asks again with the same token
+        if held and draft.is_overdrawn:
+            raise NoSpace
+        job = held or self._remove_next()
         if job is None or (value := draft.get(self._value_key(job.id))) is None:  # deleting its value cancels a job
             return
         draft.budget.charge_returned_value(len(value))
+        job.round = draft.round
         self._insert(job, b"taken", self._until_ms)
         result.job_id, result.value, result.attempt = job.id, value, job.attempts
 
@@ -125,12 +143,14 @@ class QueueStep:
         """Start an attempt at the job that has been due longest. To bound the work, look at only one."""
         draft = self._draft
         keys = self._first_keys(b"due", draft.now_ms)
-        if expired := self._first_keys(b"taken", draft.now_ms):
+        if (expired := self._first_keys(b"taken", draft.now_ms)) and not draft.is_overdrawn:
             keys = sorted(keys + expired, key=lambda key: time_of(self._name, key))
         if draft.has(self._prefix + b"sequence"):  # only queues from before cluster version 8 have this key
             keys[:0] = self._first_keys(b"jobs", _TIME_MAX_MS)
         self._result.has_more = len(keys) > 1
         if not keys:
+            if expired and draft.is_overdrawn:
+                raise NoSpace
             self._result.has_more = any(map(self._correct_time, (b"due", b"taken")))
             return None
         if keys[0] in draft.writes:
@@ -138,6 +158,12 @@ class QueueStep:
         if (job := self._remove(keys[0].removeprefix(self._prefix))) is None:
             raise NotAJob(keys[0])
         if job.token:
+            if draft.round and job.round not in (0, draft.round):
+                # The worker may have had no leader to renew its claim with. It gets more time, but only once, or
+                # frequent elections would let a dead worker keep its job.
+                job.round = 0
+                self._insert(job, b"taken", self._until_ms)
+                return None
             job.error = _EXPIRED
             if job.attempts >= self._request.attempts_max:
                 self._insert(job, b"failed", 0)  # with its token, since a slow worker may yet finish it
@@ -169,8 +195,8 @@ class QueueStep:
         draft.set(self._prefix + place, None)
         job = _Job(int(match[1]), due_ms=draft.now_ms)
         if entry := _ENTRY.match(text):
-            job.attempts, job.due_ms, job.token = map(int, entry.group(1, 2, 3))
-            job.unique, job.error = bytes.fromhex(entry[4].decode()), text[entry.end() :]
+            job.attempts, job.due_ms, job.token, job.round = map(int, entry.group(1, 2, 3, 4))
+            job.unique, job.error = bytes.fromhex(entry[5].decode()), text[entry.end() :]
         elif place.startswith((b"jobs", b"failed")) and not draft.has(self._value_key(job.id)):  # before version 8
             draft.set(self._value_key(job.id), text)
             draft.set(b"%battempts/%019d" % (self._prefix, job.id), None)
@@ -188,8 +214,8 @@ class QueueStep:
             job.due_ms = time_ms
             if job.unique and not self._number(b"unique/" + job.unique):
                 draft.set(self._prefix + b"unique/" + job.unique, b"%d" % job.id)
-        fields = job.attempts, job.due_ms, job.token, job.unique.hex().encode(), job.error
-        draft.set(self._prefix + place, b"attempts=%d due=%d token=%d unique=%b\n%b" % fields)
+        fields = job.attempts, job.due_ms, job.token, job.round, job.unique.hex().encode(), job.error
+        draft.set(self._prefix + place, b"attempts=%d due=%d token=%d round=%d unique=%b\n%b" % fields)
         if job.token:
             draft.set(self._holder_key(job.token), place)
 

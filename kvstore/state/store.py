@@ -258,8 +258,9 @@ class Store:
         try:
             if batch is not None:
                 self._budget.begin_slot()
-                self._leases.clock.advance(slot, batch.origin)
-                self._stamps.begin_batch(batch.origin)
+                self._leases.clock.advance(slot, origin := batch.origin)
+                self._stamps.begin_batch(origin)
+                self._executor.round = 0 if origin.uptime_ms else origin.round
                 self._alarms.begin_batch(batch)
                 for entry in batch.entries:  # a restore passes a generator, which stops at its target revision
                     if self._budget.work >= STEP_WORK_MIN:

@@ -124,7 +124,11 @@ class Plan:
 
 
 def plan_txn(
-    keyspace: Keyspace, request: ParsedTxn, budget: CostBudget, pinned_revision: int | None = None, now_ms: int = 0
+    keyspace: Keyspace,
+    request: ParsedTxn,
+    budget: CostBudget,
+    pinned_revision: int | None = None,
+    new_draft: Callable[[], Draft] | None = None,
 ) -> Resumable[Plan]:
     """Choose the branches of a transaction and raise any rejection, without writing.
 
@@ -133,7 +137,7 @@ def plan_txn(
         request: The transaction.
         budget: Limits what the transaction reads and returns.
         pinned_revision: For a read-only transaction that bypasses the log, the revision that all its reads see.
-        now_ms: The Unix time of the batch, for extensions.
+        new_draft: Creates the draft for extensions. A dry run, which has no batch, omits it.
 
     Returns:
         Whether the compares succeeded, and the operations that will run.
@@ -156,7 +160,7 @@ def plan_txn(
         if kind != "request_put":
             only_plain_puts = False
             if kind in EXTENSIONS:
-                draft = draft or Draft(keyspace, budget, now_ms)
+                draft = draft or (new_draft() if new_draft else Draft(keyspace, budget))
                 yield _plan_extension(draft, kind, operation)
             continue
         if operation.prev_kv or operation.ignore_value or operation.ignore_lease:
@@ -168,7 +172,7 @@ def plan_txn(
             budget.work += 1
             if budget.work >= STEP_WORK_MIN:
                 yield budget.take_work()
-    if not only_plain_puts and not (draft and len(operations) == 1):  # the draft has charged for a lone extension
+    if not only_plain_puts:
         for kind, operation in operations:
             if kind == "request_range":
                 _check_revision(keyspace, operation.revision)
@@ -187,6 +191,17 @@ def _plan_extension(draft: Draft, kind: str, operation: ParsedExtension) -> int:
     operation.response = EXTENSIONS[kind].plan(draft, operation.request)
     operation.writes = draft.execute(draft.keys[first:])
     return 1 + len(draft.keys) - first + (draft.budget.measured_bytes - measured_bytes) // BYTES_PER_WORK_UNIT
+
+
+def apply_lone_extension(draft: Draft, kind: str, operation: ParsedExtension) -> Resumable[TxnResponse]:
+    """Apply a transaction that consists of one extension, and so has no branch to choose and no conflict to find."""
+    extension, response = EXTENSIONS[kind], TxnResponse(succeeded=True)
+    getattr(response.responses.add(), extension.response_field).CopyFrom(extension.plan(draft, operation.request))
+    draft.budget.work += 1 + draft.budget.measured_bytes // BYTES_PER_WORK_UNIT
+    yield sum(draft.execute(draft.keys))  # a few rows
+    draft.keyspace.end_write_txn()
+    response.header.revision = draft.keyspace.revision
+    return response
 
 
 def check_put_lease(keyspace: Keyspace, request: PutRequest) -> None:

@@ -17,12 +17,14 @@ class CommandBatch(_message.Message):
     def __init__(self, entries: _Optional[_Iterable[_Union[Entry, _Mapping]]] = ..., origin: _Optional[_Union[Origin, _Mapping]] = ..., quota_room: _Optional[_Union[QuotaRoom, _Mapping]] = ...) -> None: ...
 
 class QuotaRoom(_message.Message):
-    __slots__ = ("member_id", "size_bytes")
+    __slots__ = ("member_id", "size_bytes", "is_overdrawn")
     MEMBER_ID_FIELD_NUMBER: _ClassVar[int]
     SIZE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    IS_OVERDRAWN_FIELD_NUMBER: _ClassVar[int]
     member_id: int
     size_bytes: int
-    def __init__(self, member_id: _Optional[int] = ..., size_bytes: _Optional[int] = ...) -> None: ...
+    is_overdrawn: bool
+    def __init__(self, member_id: _Optional[int] = ..., size_bytes: _Optional[int] = ..., is_overdrawn: bool = ...) -> None: ...
 
 class Origin(_message.Message):
     __slots__ = ("acceptor_id", "incarnation", "batch_number", "round", "elapsed_ms", "decided_end", "start_id", "time_ms", "resets_time", "uptime_ms", "boot_id")

@@ -315,6 +315,42 @@ async def test_backlog_that_reached_the_quota_drains(virtual_cluster) -> None:
     assert [kv.value for kv in await client.get("", prefix=True)] == [b"value", b"%d" % len(ids)]
 
 
+@pytest.mark.slow
+@pytest.mark.kv_cluster(nodes=1, quota_backend_bytes=1 << 20)
+@pytest.mark.parametrize("has_alarm", [False, True])
+async def test_job_that_goes_round_in_circles_stops_at_twice_the_quota(virtual_cluster, has_alarm) -> None:
+    queue = virtual_cluster.client().queue("q" * 1000)
+    await queue.put("a"), await queue.put("b")
+    with suppress(ResourceExhausted):
+        await queue.put(bytes(1 << 20) if has_alarm else "c")
+    with suppress(ResourceExhausted):
+        for _ in range(300):
+            await (await queue.get(timeout=0)).release()
+    assert 2 < virtual_cluster.node(1).store.size_in_use_bytes() / (1 << 20) < 2.2
+    await (await queue.get(timeout=0)).finish(Increment("n"))
+
+
+@pytest.mark.slow
+async def test_worker_keeps_its_job_through_an_outage_longer_than_the_ttl(virtual_cluster) -> None:
+    queue, other = (virtual_cluster.client().queue("q", ttl=2) for _ in range(2))
+    nodes = virtual_cluster.followers
+    for _ in range(2):
+        await queue.put("job")
+    alive, dead = await queue.get(), await other.get()
+    other._held.clear()
+    await virtual_cluster.kill(*nodes)
+    queue._held.clear()  # so that the other worker reaches the new leader first
+    await asyncio.sleep(3)
+    await virtual_cluster.restart(*nodes)
+    await virtual_cluster.settled()
+    with pytest.raises(QueueEmpty):
+        await other.get(timeout=0)
+    queue._held.add(alive)
+    await queue._start_renewing()
+    assert (await other.get(timeout=3)).job_id == dead.job_id
+    await alive.finish()
+
+
 @one_node
 async def test_worker_that_hangs_keeps_its_job_until_the_time_limit(virtual_cluster) -> None:
     queue = virtual_cluster.client().queue("q", ttl=1, time_limit=3, attempts=2)

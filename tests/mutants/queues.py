@@ -24,8 +24,18 @@ MUTANTS: Final = (
     ),
     Mutant(
         "gives a second job to a repeated take",
-        Edit(QueueStep._take, "self._remove_held() or ", ""),
+        Edit(QueueStep._take, "held or ", ""),
         test=f"{_STATE}::test_repeated_take_gets_the_same_job_after_a_restart_and_compaction",
+    ),
+    Mutant(
+        "blames a worker for an outage",
+        Edit(QueueStep._remove_next, "job.round not in (0, draft.round)", "False"),
+        test=f"{_STATE}::test_claim_that_expires_under_another_leader_is_extended_once",
+    ),
+    Mutant(
+        "lets the steps of a queue fill the disk",
+        Edit(QueueStep.plan, "raise NoSpace", "pass"),
+        test=f"{_STATE}::test_overdrawn_store_allows_only_the_steps_that_drain_a_queue",
     ),
     Mutant(
         "lets a producer read jobs",

@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 from kvproto.command_pb2 import CommandBatch
-from kvproto.etcd.rpc_pb2 import NOSPACE, AlarmRequest, Permission, QueueOp
+from kvproto.etcd.rpc_pb2 import NOSPACE, AlarmRequest, IncrementOp, Permission, QueueOp
 
 from kvstore.state.permissions import Permissions
 from kvstore.state.results import Rejection
@@ -16,6 +16,7 @@ from tests.state.helpers import (
     compact,
     crash_and_reopen,
     delete,
+    entry,
     get,
     put,
     run,
@@ -29,8 +30,9 @@ def op(action, **fields) -> QueueOp:
     return QueueOp(action=action, **{"name": b"q", "token": 1, "attempts_max": 2} | fields)
 
 
-def step(store, action, *others, **fields):
-    result = run(store, txn(success=[op(action, **fields), *others]))
+def step(store, action, *others, batch=None, **fields):
+    entries = [entry(txn(success=[op(action, **fields), *others]))]
+    (result,) = apply_batches(store, CommandBatch(entries=entries, **batch or {}))
     return result if isinstance(result, Rejection) else result.responses[0].response_queue
 
 
@@ -89,12 +91,48 @@ def test_only_adding_a_job_works_without_read_permission(kind):
         assert not Permissions([(b"q/", b"q/v", kind)]).allows(request)
 
 
-@pytest.mark.parametrize("other", [put(b"k", bytes(5000)), op("ENQUEUE"), txn(success=[op("ENQUEUE")])])
+@pytest.mark.parametrize(
+    "other",
+    [
+        put(b"k", bytes(5000)),
+        op("ENQUEUE"),
+        txn(success=[op("ENQUEUE")]),
+        put(b"r/due/%015d/%019d" % (0, 1)),
+        IncrementOp(key=b"q/jobs/%019d" % 1),
+    ],
+)
 def test_finishing_is_no_way_around_the_quota(store, other):
     step(store, "ENQUEUE")
     run(store, AlarmRequest(action=AlarmRequest.ACTIVATE, alarm=NOSPACE))
     assert step(store, "TAKE").job_id
     assert "space exceeded" in step(store, "FINISH", other).message
+
+
+@pytest.mark.parametrize("cause", ["quota", "disk"])
+def test_overdrawn_store_allows_only_the_steps_that_drain_a_queue(store, cause):
+    failed = step(store, "ENQUEUE", op("ENQUEUE"), op("ENQUEUE", duration_ms=5)).job_id
+    step(store, "TAKE", op("FAIL", attempts_max=1))
+    step(store, "TAKE")  # and the claim expires before the third job is due
+    set_time(store, 5)
+    if cause == "disk":
+        apply_batches(store, CommandBatch(entries=[{"disk_alarm": {"member_ids": [1]}}]))
+    full = {"quota_room": {"is_overdrawn": cause == "quota"}}
+    for action in ("TAKE", "RENEW", "FAIL", "RELEASE", "RETRY"):
+        assert isinstance(step(store, action, batch=full), Rejection)
+    assert step(store, "TAKE", token=2, batch=full).attempt == 1
+    assert "space exceeded" in step(store, "TAKE", token=3, batch=full).message
+    step(store, "DISCARD", job_id=failed, batch=full)
+    for token in (1, 2):
+        step(store, "FINISH", put(b"done"), token=token, batch=full)
+    assert keys(store) == [b"done", b"q/last-id"]
+
+
+@pytest.mark.parametrize(("uptime_ms", "attempts"), [(0, [1, 0, 2]), (9, [1, 2, 3])], ids=["cluster", "sole voter"])
+def test_claim_that_expires_under_another_leader_is_extended_once(store, uptime_ms, attempts):
+    step(store, "ENQUEUE")
+    for n, attempt in enumerate(attempts, start=1):
+        batch = {"origin": {"round": n, "time_ms": 10 * n, "uptime_ms": uptime_ms}}
+        assert step(store, "TAKE", token=n, duration_ms=10, attempts_max=9, batch=batch).attempt == attempt
 
 
 def test_values_that_takes_return_are_limited(store):
@@ -123,7 +161,7 @@ def test_work_of_a_take_does_not_depend_on_the_other_jobs(store):
 def test_no_step_crashes_or_leaves_its_prefix_whatever_the_keys_hold(store):
     rng, taken = Random(1), 0
     junk = [b"", b"0", b"\xff", b"9" * 18, b"9" * 5000, b"0/0", b"0" * 15, b"0" * 15 + b"/" + b"9" * 19, b"../x", b"1"]
-    junk += [b"attempts=999999999 due=999999999999999 token=99999999999999999999 unique=00\n", b"%019d" % 5]
+    junk += [b"attempts=999999999 due=999999999999999 token=99999999999999999999 round=1 unique=00\n", b"%019d" % 5]
     parts = [b"due/", b"taken/", b"failed/", b"holders/", b"unique/", b"timers/", b"jobs/", b"last-id", b"sequence"]
     for number in range(1200):
         key = rng.choice([*keys(store), b"q/" + rng.choice(parts) + rng.choice([b"", rng.choice(junk)])])

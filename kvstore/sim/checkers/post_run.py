@@ -5,6 +5,7 @@ The log is replayed on the reference model, which shares no code with the store.
 
 from collections.abc import Iterable, Iterator, Sequence
 
+from kvproto.command_pb2 import Origin
 from kvproto.etcd.rpc_pb2 import QueueOp
 
 from kvstore.paxos.types import Payload, Slot, Value
@@ -76,13 +77,14 @@ class PostRunChecker:
         if not self._state_checker.leases.active:
             lock.check_no_waiters(model)
 
-    def queue_steps(self) -> Iterator[tuple[QueueOp, CommandResult]]:
+    def queue_steps(self) -> Iterator[tuple[QueueOp, Origin, CommandResult]]:
         """Yield the decided steps of the queue workload with their results, without retries."""
         for slot, _ in self._log:
             if isinstance(value := self._decided[slot], Payload):
-                for index, entry in enumerate(expand_put_batches(decode_batch(value.data).entries)):
+                batch = decode_batch(value.data)
+                for index, entry in enumerate(expand_put_batches(batch.entries)):
                     if (step := queue_step_of(entry)) and not self._state_checker.is_duplicate(slot, index, entry):
-                        yield step, self._state_checker.results[slot][index]
+                        yield step, batch.origin, self._state_checker.results[slot][index]
 
     def _commands_of(self, slot: Slot, value: Value) -> tuple[Command, ...]:
         """Convert the requests decided in `slot` to commands for the reference model."""

@@ -6,6 +6,7 @@ Each transaction has one step, and increments a counter. The counter shows wheth
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from kvproto.command_pb2 import Origin
 from kvproto.etcd.rpc_pb2 import IncrementOp, QueueOp, RequestOp, TxnRequest, TxnResponse
 from kvproto.status import Code
 
@@ -44,9 +45,10 @@ class _Job(NamedTuple):
     due_ms: int
     attempts: int = 0
     token: int = 0
+    term: int = 0  # a claim that expires in another term is extended once
 
 
-def check_queue(steps: Iterable[tuple[QueueOp, CommandResult]], tracker: InvariantTracker) -> None:
+def check_queue(steps: Iterable[tuple[QueueOp, Origin, CommandResult]], tracker: InvariantTracker) -> None:
     """Check that every job is handed out when it is due, in order, and is finished only by its latest worker."""
     jobs: dict[int, _Job] = {}
     count = now_ms = 0
@@ -56,7 +58,8 @@ def check_queue(steps: Iterable[tuple[QueueOp, CommandResult]], tracker: Invaria
         if actual != expected:
             tracker.fail("Exactly once", f"the queue step {step} gave {actual}, not {expected}; the jobs are {jobs}")
 
-    for step, response in steps:
+    for step, origin, response in steps:
+        term = 0 if origin.uptime_ms else origin.round  # a sole voter extends no claims
         job = next((job for job in jobs.values() if job.token == step.token), None)
         is_lost = job is None and step.action not in (step.ENQUEUE, step.TAKE)
         if isinstance(response, TxnResponse) or (isinstance(response, Rejection) and response.code is Code.ABORTED):
@@ -74,13 +77,15 @@ def check_queue(steps: Iterable[tuple[QueueOp, CommandResult]], tracker: Invaria
             if not job and (first := min(jobs.values(), default=None)) and first.free_at_ms <= now_ms:
                 jobs[first.id] = first._replace(free_at_ms=float("inf"))
                 job = first._replace(attempts=first.attempts + 1) if first.attempts < step.attempts_max else None
+                if term and first.term and term != first.term:
+                    jobs[first.id], job = first._replace(free_at_ms=until_ms, term=0), None
             expect(
                 (result.job_id, result.value, result.attempt), (job.id, job.value, job.attempts) if job else (0, b"", 0)
             )
         if job is None:
             continue
         if step.action in (step.TAKE, step.RENEW):
-            job = job._replace(free_at_ms=until_ms, is_taken=True, token=step.token)
+            job = job._replace(free_at_ms=until_ms, is_taken=True, token=step.token, term=term)
         elif step.action == step.FAIL:
             job = _Job(until_ms, False, job.id, job.value, until_ms, job.attempts)
         elif step.action == step.RELEASE:

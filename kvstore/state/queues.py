@@ -87,6 +87,8 @@ class QueueStep:
             self._result.job_id = self._enqueue()
         elif action == _TAKE:
             self._take()
+        elif action == _FINISH:
+            self._finish()
         elif action in (_RETRY, _DISCARD):
             if job := self._remove(b"failed/%019d" % request.job_id):
                 self._result.job_id = job.id
@@ -96,8 +98,6 @@ class QueueStep:
                     self._draft.set(self._value_key(job.id), None)
         elif (job := self._remove_held()) is None or request.job_id not in (0, job.id):
             raise JobNotHeld
-        elif action == _FINISH:
-            self._draft.set(self._value_key(job.id), None)
         elif action == _RENEW:
             job.round = self._draft.round
             self._insert(job, b"taken", self._until_ms)
@@ -138,6 +138,15 @@ class QueueStep:
         job.round = draft.round
         self._insert(job, b"taken", self._until_ms)
         result.job_id, result.value, result.attempt = job.id, value, job.attempts
+
+    def _finish(self) -> None:
+        """Delete the keys of a held job. Unlike `_remove_held`, this does not read the entry."""
+        draft, holder = self._draft, self._holder_key(self._request.token)
+        place = _PLACE.fullmatch(draft.get(holder) or b"")
+        if not place or self._request.job_id not in (0, int(place[1])) or not draft.has(self._prefix + place[0]):
+            raise JobNotHeld
+        for key in self._prefix + place[0], holder, self._value_key(int(place[1])):
+            draft.set(key, None)
 
     def _remove_next(self) -> _Job | None:
         """Start an attempt at the job that has been due longest. To bound the work, look at only one."""

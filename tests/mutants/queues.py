@@ -12,7 +12,7 @@ _SIMULATED: Final = {
     "hands out a job before it is due": Edit(QueueStep._remove_next, '"due", draft.now_ms', '"due", _TIME_MAX_MS'),
     "hands out a job that a worker has": Edit(QueueStep._remove_next, '"taken", draft.now_ms', '"taken", _TIME_MAX_MS'),
     "loses the job of a dead worker": Edit(QueueStep._remove_next, "keys + expired", "keys"),
-    "applies the writes of a worker that lost its job": Edit(QueueStep.plan, "raise JobNotHeld", "pass"),
+    "applies the writes of a worker that lost its job": Edit(QueueStep._finish, "raise JobNotHeld", "return"),
     "counts a released job as an attempt": Edit(QueueStep.plan, "job.attempts - 1", "job.attempts"),
     "retries a failed job for ever": Edit(QueueStep.plan, "job.attempts < request.attempts_max", "True"),
 }

@@ -71,7 +71,12 @@ class AlarmTable(Alarms):
         self._index = index
         self._room_bytes: int | None = None  # what the current batch may still add, or None if it has no limit
         self._leader_id = 0
-        self.is_overdrawn = False  # see `QuotaRoom`; a disk that is nearly full counts too
+        self._is_quota_overdrawn = False
+
+    @property
+    def is_overdrawn(self) -> bool:
+        """Whether the current batch found the store at twice a quota, or disks are nearly full."""
+        return self._is_quota_overdrawn or bool(self.active and self.members_out_of_disk)
 
     def set_members_out_of_disk(self, member_ids: Sequence[int]) -> None:
         """Execute `DiskAlarm`."""
@@ -81,10 +86,10 @@ class AlarmTable(Alarms):
 
     def begin_batch(self, batch: CommandBatch) -> None:
         """Limit the batch's commands to the room that the leader found under its quota."""
-        self._room_bytes, self.is_overdrawn = None, bool(self.active and self.members_out_of_disk)
+        self._room_bytes, self._is_quota_overdrawn = None, False
         if batch.HasField("quota_room"):
             self._room_bytes, self._leader_id = batch.quota_room.size_bytes, batch.quota_room.member_id
-            self.is_overdrawn |= batch.quota_room.is_overdrawn
+            self._is_quota_overdrawn = batch.quota_room.is_overdrawn
 
     def may_put(self, keys: Sequence[bytes], values: Sequence[bytes]) -> bool:
         """Return whether `admit` would pass all of these plain puts."""

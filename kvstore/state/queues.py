@@ -33,9 +33,7 @@ from kvstore.state.validation import Interval
 TIMED_LISTS: Final = (b"due", b"taken", b"timers")
 _TIME_MAX_MS: Final = 10**15 - 2
 _PLACE: Final = re.compile(rb"(?:(?:due|taken)/\d{15}|failed|jobs)/(?!0{19})(\d{19})")
-_ENTRY: Final = re.compile(
-    rb"attempts=(\d{1,9}) due=(\d{1,15}) token=(\d{1,20}) round=(\d{1,20}) unique=((?:[0-9a-f]{2}){0,1024})\n"
-)
+_ENTRY: Final = re.compile(rb"attempts=(\d{1,9}) token=(\d{1,20}) round=(\d{1,20}) unique=((?:[0-9a-f]{2}){0,1024})\n")
 _EXPIRED: Final = b"the worker died, was cut off or exceeded the time limit"
 _ENQUEUE, _TAKE, _RENEW, _FINISH, _FAIL, _RELEASE, _RETRY, _DISCARD = QueueOp.Action.values()
 
@@ -60,7 +58,6 @@ def may_be_entry(key: bytes) -> bool:
 class _Job:
     id: int
     attempts: int = 0
-    due_ms: int = 0
     token: int = 0
     round: int = 0  # `Draft.round` when the worker was last heard from
     unique: bytes = b""
@@ -202,10 +199,10 @@ class QueueStep:
         if not (match := _PLACE.fullmatch(place)) or (text := draft.get(self._prefix + place)) is None:
             return None
         draft.set(self._prefix + place, None)
-        job = _Job(int(match[1]), due_ms=draft.now_ms)
+        job = _Job(int(match[1]))
         if entry := _ENTRY.match(text):
-            job.attempts, job.due_ms, job.token, job.round = map(int, entry.group(1, 2, 3, 4))
-            job.unique, job.error = bytes.fromhex(entry[5].decode()), text[entry.end() :]
+            job.attempts, job.token, job.round = map(int, entry.group(1, 2, 3))
+            job.unique, job.error = bytes.fromhex(entry[4].decode()), text[entry.end() :]
         elif place.startswith((b"jobs", b"failed")) and not draft.has(self._value_key(job.id)):  # before version 8
             draft.set(self._value_key(job.id), text)
             draft.set(b"%battempts/%019d" % (self._prefix, job.id), None)
@@ -219,12 +216,10 @@ class QueueStep:
         """Write an entry and the keys that point to it."""
         draft = self._draft
         place = b"failed/%019d" % job.id if part == b"failed" else b"%b/%015d/%019d" % (part, time_ms, job.id)
-        if part == b"due":
-            job.due_ms = time_ms
-            if job.unique and not self._number(b"unique/" + job.unique):
-                draft.set(self._prefix + b"unique/" + job.unique, b"%d" % job.id)
-        fields = job.attempts, job.due_ms, job.token, job.round, job.unique.hex().encode(), job.error
-        draft.set(self._prefix + place, b"attempts=%d due=%d token=%d round=%d unique=%b\n%b" % fields)
+        if part == b"due" and job.unique and not self._number(b"unique/" + job.unique):
+            draft.set(self._prefix + b"unique/" + job.unique, b"%d" % job.id)
+        fields = job.attempts, job.token, job.round, job.unique.hex().encode(), job.error
+        draft.set(self._prefix + place, b"attempts=%d token=%d round=%d unique=%b\n%b" % fields)
         if job.token:
             draft.set(self._holder_key(job.token), place)
 

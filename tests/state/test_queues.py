@@ -161,7 +161,7 @@ def test_work_of_a_take_does_not_depend_on_the_other_jobs(store):
 def test_no_step_crashes_or_leaves_its_prefix_whatever_the_keys_hold(store):
     rng, taken = Random(1), 0
     junk = [b"", b"0", b"\xff", b"9" * 18, b"9" * 5000, b"0/0", b"0" * 15, b"0" * 15 + b"/" + b"9" * 19, b"../x", b"1"]
-    junk += [b"attempts=999999999 due=999999999999999 token=99999999999999999999 round=1 unique=00\n", b"%019d" % 5]
+    junk += [b"attempts=999999999 token=99999999999999999999 round=1 unique=00\n", b"%019d" % 5]
     parts = [b"due/", b"taken/", b"failed/", b"holders/", b"unique/", b"timers/", b"jobs/", b"last-id", b"sequence"]
     for number in range(1200):
         key = rng.choice([*keys(store), b"q/" + rng.choice(parts) + rng.choice([b"", rng.choice(junk)])])

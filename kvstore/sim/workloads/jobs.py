@@ -42,7 +42,6 @@ class _Job(NamedTuple):
     is_taken: bool
     id: int
     value: bytes
-    due_ms: int
     attempts: int = 0
     token: int = 0
     term: int = 0  # a claim that expires in another term is extended once
@@ -72,7 +71,7 @@ def check_queue(steps: Iterable[tuple[QueueOp, Origin, CommandResult]], tracker:
         now_ms, until_ms = result.now_ms, result.now_ms + step.duration_ms
         expect(response.responses[1].response_increment.value, count)
         if step.action == step.ENQUEUE:
-            job = _Job(until_ms, False, result.job_id, step.value, until_ms)
+            job = _Job(until_ms, False, result.job_id, step.value)
         elif step.action == step.TAKE:
             if not job and (first := min(jobs.values(), default=None)) and first.free_at_ms <= now_ms:
                 jobs[first.id] = first._replace(free_at_ms=float("inf"))
@@ -87,9 +86,9 @@ def check_queue(steps: Iterable[tuple[QueueOp, Origin, CommandResult]], tracker:
         if step.action in (step.TAKE, step.RENEW):
             job = job._replace(free_at_ms=until_ms, is_taken=True, token=step.token, term=term)
         elif step.action == step.FAIL:
-            job = _Job(until_ms, False, job.id, job.value, until_ms, job.attempts)
+            job = _Job(until_ms, False, job.id, job.value, job.attempts)
         elif step.action == step.RELEASE:
-            job = _Job(now_ms, False, job.id, job.value, now_ms, job.attempts - 1)
+            job = _Job(now_ms, False, job.id, job.value, job.attempts - 1)
         jobs[job.id] = job
         if step.action == step.FINISH or (step.action == step.FAIL and job.attempts == step.attempts_max):
             del jobs[job.id]

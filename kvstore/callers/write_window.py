@@ -40,13 +40,14 @@ class Ticket:
 class WriteWindow:
     """The writes in flight from one node, by caller.
 
-    Where even the fastest write takes longer than `latency_s`, the window grows in proportion.
+    Where even the fastest write takes longer than `latency_s`, the window grows in proportion. A write that fills the
+    window by itself grows with it, because its time goes to applying and not to the network.
     """
 
     def __init__(self, clock: Callable[[], float], *, latency_s: float) -> None:
         self._clock = clock
         self._latency_s = latency_s
-        self._latency_min_s = math.inf
+        self._latency_min_s, self._scale = math.inf, 1.0
         self._shares: dict[object, int] = {}  # the units of each caller that has writes in flight
         self.waiting: dict[object, list[tuple[float, int, Account, int, asyncio.Future[Ticket]]]] = {}  # heaps
         self._units = 0
@@ -79,8 +80,9 @@ class WriteWindow:
         """Charge the writes their part of the time of applying, and admit those that were waiting for their place."""
         if (caller := ticket.caller) is None:
             return
-        if is_applied:
+        if is_applied and ticket.units < WINDOW_UNITS:
             self._latency_min_s = min(self._latency_min_s, self._clock() - ticket.entered_at)
+            self._scale = max(1.0, self._latency_min_s / self._latency_s)
         ticket.account.charge(ticket.units * (self._unit_s - ticket.unit_s_at_entry))
         self._shares[caller] -= ticket.units
         self._units -= ticket.units
@@ -99,13 +101,14 @@ class WriteWindow:
 
     def forget_latency(self) -> None:
         """Measure the latency of a write anew, because the leader or the members have changed."""
-        self._latency_min_s = math.inf
+        self._latency_min_s, self._scale = math.inf, 1.0
 
     def _is_full(self, caller: object) -> bool:
-        scale = max(1.0, self._latency_min_s / self._latency_s) if self._latency_min_s < math.inf else 1.0
-        return self._shares[caller] >= WINDOW_UNITS * scale / len(self._shares)
+        return self._shares[caller] >= WINDOW_UNITS * self._scale / len(self._shares)
 
     def _admit(self, account: "Account", caller: object, units: int) -> Ticket:
+        if units >= WINDOW_UNITS:
+            units = math.ceil(units * self._scale)
         self._shares[caller] = self._shares.get(caller, 0) + units
         self._units += units
         return Ticket(account, caller, units, self._clock(), self._unit_s)

@@ -383,9 +383,11 @@ def _holds_for_range(keyspace: Keyspace, compare: Compare, pinned_revision: int 
     rest: Interval | None = interval(compare.key, compare.range_end)
     while rest is not None:
         _, headers, rest = yield from keyspace.page(rest, row_id_end, _COMPARED_KEYS_PER_STEP)
+        yield len(headers)
         for header in map(make_header, map(ROW_HEADER.unpack, headers)):
             found = True
-            yield 1 + (header.value_length // BYTES_PER_WORK_UNIT if compare.target == _VALUE else 0)
+            if header.value_length >= BYTES_PER_WORK_UNIT and compare.target == _VALUE:
+                yield header.value_length // BYTES_PER_WORK_UNIT
             if not _compare_holds(keyspace, compare, header):
                 return False
     return found or _compare_holds(keyspace, compare, None)

@@ -44,6 +44,17 @@ def test_window_grows_with_the_distance_between_nodes():
     assert len(fill(node, account)) * BATCH == pytest.approx(10 * WINDOW_UNITS, abs=BATCH)
 
 
+@pytest.mark.parametrize("first_units", [1, WINDOW_UNITS], ids=["distant nodes", "slow to apply"])
+def test_expensive_writes_go_one_at_a_time_however_long_writes_take(first_units):
+    node = Node()
+    account, window = node.connect("flood"), node.scheduler.writes
+    ticket = window.try_enter(account, first_units)
+    node.now += 10 * TURN_S
+    drain(node, [ticket])
+    assert window.try_enter(account, WINDOW_UNITS) is not None
+    assert window.try_enter(account, WINDOW_UNITS) is None
+
+
 async def test_light_connection_of_the_same_caller_goes_first():
     node = Node()
     flood, light, window = node.connect(""), node.connect(""), node.scheduler.writes

@@ -1,7 +1,8 @@
 """What each member says about itself, in the opaque `context` of heartbeats and their replies."""
 
 import enum
-from typing import Any, NamedTuple, Self
+from functools import lru_cache
+from typing import Any, NamedTuple
 
 from google.protobuf.message import DecodeError
 from kvproto import paxos_pb2 as pb
@@ -35,15 +36,16 @@ class MemberState(NamedTuple):
     priority: int = 0
     lacks_healthy_quorum: bool = False
 
-    @classmethod
-    def decode(cls, context: bytes) -> Self:
+    @staticmethod
+    @lru_cache(maxsize=16)  # the members repeat themselves with every heartbeat
+    def decode(context: bytes) -> "MemberState":
         """Parse a heartbeat's context. A malformed one gives the defaults, on which the leader takes no action."""
         try:
             wire = pb.MemberState.FromString(context)
             impairment = Impairment(wire.impairment)
         except (DecodeError, ValueError):
-            return cls()
-        return cls(wire.durable_epoch, wire.version, impairment, wire.priority, wire.lacks_healthy_quorum)
+            return MemberState()
+        return MemberState(wire.durable_epoch, wire.version, impairment, wire.priority, wire.lacks_healthy_quorum)
 
 
 def publish(paxos: Paxos, **changes: Any) -> None:

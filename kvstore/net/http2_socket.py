@@ -133,7 +133,8 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
             size = size if size > _UNCOUNTED_BYTES else 0
             if size or account.unsent_bytes:
                 unsent_bytes += self._connection.unsent_response_bytes
-                account.note_transfers(unsent_bytes=unsent_bytes, reserved_bytes=account.reserved_bytes)
+                if unsent_bytes != account.unsent_bytes:
+                    account.note_transfers(unsent_bytes=unsent_bytes, reserved_bytes=account.reserved_bytes)
             if change := size - self._counted_bytes:
                 self._counted_bytes = size
                 account.hold(change)

@@ -60,6 +60,7 @@ _ENTRY_FIELDS: Final = {
     TxnRequest: "txn",
     LeaseRevokeRequest: "lease_revoke",
 }
+_COUNT_OF_ONE: Final = RangeResponse(count=1).SerializeToString()
 _LARGE_VALUE_BYTES: Final = 8 << 10  # a whole batch of smaller values takes about one slice
 _BATCHED_READ_UNITS_MAX = 8  # the write window does not count what a batch reads
 
@@ -193,18 +194,15 @@ class KvService(Service):
     def _encode_gets(self, gets: Sequence[RangeRequest], context: Context) -> BatchResponses:
         response = self._fill_header(RangeResponse())
         response.header.revision = self._backend.store.revision
-        not_found = response.SerializeToString()
-        kv, response.count = response.kvs.add(), 1
+        header = response.SerializeToString()
         keys, account = [request.key for request in gets], context.account
-        for index, result in enumerate(self.get_all(keys, context.credential)):
+        for index, result in enumerate(self.get_all(keys, context.credential, as_records=True)):
             if isinstance(result, RequestRejected):
                 yield ApiError.from_rejection(result)
             elif index and len(result[0]) > _LARGE_VALUE_BYTES and (account.is_slice_over() or not account.has_room()):
                 return  # this and the rest get their chance to wait
             else:
-                kv.key = keys[index]
-                kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease = result
-                yield response.SerializeToString() if kv.version else not_found  # a missing key has version 0
+                yield b"".join((header, result[0], _COUNT_OF_ONE)) if result[0] else header
 
     async def compact(self, request: CompactionRequest, context: Context) -> CompactionResponse:
         """Compact the history. With `physical`, also wait until this node has deleted the old rows."""
@@ -334,7 +332,9 @@ class KvService(Service):
             is_large = self._backend.store.value_bytes([key]) > SMALL_COMMAND_BYTES
             await account.wait_until(account.has_room if is_large else account.can_buffer_response)
 
-    def get_all(self, keys: Sequence[bytes], credential: int) -> Iterator[tuple[Any, ...] | RequestRejected]:
+    def get_all(
+        self, keys: Sequence[bytes], credential: int, *, as_records: bool = False
+    ) -> Iterator[tuple[Any, ...] | RequestRejected]:
         """Yield `Store.get` of each key, or its error. Do not resume after an `await`: permissions may have changed."""
         store = self._backend.store
         may_get_all = store.auth.may_get(credential, keys)
@@ -342,7 +342,7 @@ class KvService(Service):
             try:
                 if not may_get_all:
                     store.auth.check_get(credential, key)
-                yield store.get(key)
+                yield store.get(key, as_record=as_records)
             except RequestRejected as error:
                 yield error
 

@@ -415,7 +415,7 @@ class Node(ClientRequests):
             if store.is_slot_partly_applied and not replica.is_quarantined:
                 await asyncio.sleep(_APPLY_PAUSE_S)
                 await yield_to_requests()
-            if not self.has_work:  # otherwise other tasks have just run, and there is no need to yield to them
+            elif not self.has_work:  # otherwise other tasks have just run, and there is no need to yield to them
                 self._wakeup = loop.create_future()
                 self._deadline = min(replica.next_deadline(), thrifty.deadline)
                 if self._deadline < self._timer_deadline:

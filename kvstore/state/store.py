@@ -497,8 +497,10 @@ class Store:
 
     # Reads. These are local: for a linearizable read, the caller first waits for the read index to be applied.
 
-    def get(self, key: bytes) -> tuple[bytes, int, int, int, int]:
+    def get(self, key: bytes, *, as_record: bool = False) -> tuple[bytes, int, int, int, int]:
         """Return a key's current (value, create revision, mod revision, version, lease). An absent key has version 0.
+
+        With `as_record`, the value is replaced by the whole pair, encoded as an item of `RangeResponse.kvs`.
 
         Raises:
             KeyNotProvided: If `key` is empty.
@@ -506,7 +508,7 @@ class Store:
         if not key:
             raise KeyNotProvided
         try:
-            return self._keyspace.get(key)
+            return self._keyspace.get(key, as_record=as_record)
         except sqlite3.Error as error:
             raise self._database.on_error(error) from error
 

@@ -128,7 +128,7 @@ class Keyspace:
         """Return the value stored in a row, or raise `StateCorrupt` if the row is missing or fails its checksum."""
         return value_of(self.rows.record(header.row), header.value_length)
 
-    def get(self, key: bytes) -> tuple[bytes, int, int, int, int]:
+    def get(self, key: bytes, *, as_record: bool = False) -> tuple[bytes, int, int, int, int]:
         """Return (value, create revision, mod revision, version, lease). An absent key has version 0."""
         packed = self.index.get(key)
         if packed and self.rows.next_row_id > self._first_unfinished_row:  # hide the write transaction in progress
@@ -138,8 +138,8 @@ class Keyspace:
         row, revision, create_revision, version, lease, _, length, _, _ = _unpack(packed)
         if not version:
             return _ABSENT
-        # A record ends with its value.
-        return self.rows.record(row)[-length:] if length else b"", create_revision, revision, version, lease
+        record = self.rows.record(row) if as_record or length else b""  # which ends with its value
+        return record if as_record else record[-length:], create_revision, revision, version, lease
 
     # Scanning
 

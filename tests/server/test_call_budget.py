@@ -1,7 +1,7 @@
 """Budgets for the calls of Python functions that a request costs, summed over three nodes.
 
-A request's CPU time is nearly proportional to this count, which a busy machine does not change. Run with `-s` to see
-the calls by package and function.
+Unlike a request's CPU time, this count does not change on a busy machine. Run with `-s` to see the calls by package
+and function.
 """
 
 import asyncio

@@ -323,7 +323,7 @@ def test_only_corrupt_voters_block_writes() -> None:
 
 
 def set_supported_version(node: Machine, version: int) -> None:
-    node._settings = replace(node._settings, replica=replace(node._settings.replica, version=version))
+    node.settings = replace(node.settings, replica=replace(node.settings.replica, version=version))
 
 
 def test_cluster_version_rises_with_the_last_upgrade_and_excludes_older_nodes(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -69,6 +69,7 @@ MUTANTS: Final = (
     Mutant(
         "stores a put whose value was removed during NOSPACE",
         Edit(quota._reject_without_logging_values, "batch.quota_room.SetInParent()", "pass"),
+        Edit(quota.Quota.limit, "batch.quota_room.is_overdrawn = self._is_overdrawn(index_quota)", "pass"),
         test="tests/replica/test_quota.py::test_put_that_lost_its_value_is_rejected_even_if_the_alarm_ends_first",
     ),
     # Leader priority

@@ -164,6 +164,7 @@ class Node(ClientRequests):
         self._apply_listeners = _Listeners()
         self._health_listeners = _Listeners()
         self._notify_apply_listeners = with_failpoints(self._apply_listeners.notify, "apply.after")
+        self._send = with_failpoints(self._send_to_peers, "send.before", "send.after")
         self._has_nospace_alarm = False
         self.corruption: StateCorrupt | None = None
         self._quarantined = asyncio.Event()
@@ -407,8 +408,7 @@ class Node(ClientRequests):
     async def run(self) -> None:
         """Run iterations until `stop` is called. Any exception is fatal to the process."""
         replica, store, thrifty, loop = self.replica, self.store, self._thrifty_sender, asyncio.get_running_loop()
-        send = with_failpoints(self._send, "send.before", "send.after")
-        append = with_failpoints(self._append, "log_write.before", "log_write.after", "apply.before")
+        append = with_failpoints(self._append, "log_write.before", "log_write.after")
         handled_request_count = 0
         while not self._stopping:
             # A slot with expensive commands is applied over several iterations. Let client requests run between them.
@@ -429,7 +429,7 @@ class Node(ClientRequests):
             for step in replica.run_loop_iteration(now):
                 match step:
                     case Send():
-                        send(step.messages)
+                        self._send(step.messages)
                     case AppendLog():
                         append(step.write)
                     case Respond():
@@ -439,7 +439,7 @@ class Node(ClientRequests):
                     case _:
                         self._perform(step)
             if now >= thrifty.deadline:
-                send(())  # only the messages that were delayed
+                self._send(())  # only the messages that were delayed
             if store.applied_end != self._notified_applied_end and not replica.is_quarantined:
                 self._notify_applied()
             if replica.health.status is not self.health:
@@ -523,7 +523,7 @@ class Node(ClientRequests):
         self.replica.health.on_log_write(now - started_at, now)
         self.replica.on_persisted(write.write_id, now)
 
-    def _send(self, messages: Sequence[Envelope[Message | ReplicaMessage]]) -> None:
+    def _send_to_peers(self, messages: Sequence[Envelope[Message | ReplicaMessage]]) -> None:
         self._transport.send(self._thrifty_sender.messages_to_send_now(messages, monotonic_clock()))
 
     def _handle_membership_change(self, configuration: Configuration) -> None:

@@ -16,8 +16,7 @@ FAILPOINT_NAMES = (
     "log_write.after",
     "send.before",  # sending messages to peers
     "send.after",
-    "apply.before",  # applying log entries to the state machine
-    "apply.after",
+    "apply.after",  # applying log entries to the state machine
     "truncate.before",  # deleting the oldest log entries
     "truncate.after",
     "join.replied",  # this node's request to join a cluster has returned

@@ -22,7 +22,7 @@ from kvstore.devcluster.base import ClusterError
 @click.group(invoke_without_command=True)
 @click.pass_context
 def main(context: click.Context) -> None:
-    """Benchmark kvstore. A run without --quick or --baseline updates benchmarks/results/ and docs/performance.md."""
+    """Benchmark kvstore. A run without --quick updates benchmarks/results/ and docs/performance.md."""
     if context.invoked_subcommand is None:
         click.echo(context.get_help())
 
@@ -65,7 +65,7 @@ def _add_suite_command(suite: Suite) -> None:
         "--baseline",
         type=click.Path(exists=True, dir_okay=False, executable=True),
         hidden=not suite.takes_baseline,
-        help="Compare with this kv-server of another build instead of etcd, and do not save the results.",
+        help="Also measure this kv-server, which is installed in a clone at another commit.",
     )
     def run_suite(
         *, only: tuple[str, ...], quick: bool, rounds: int | None, scratch: Path | None, etcd: str, baseline: str | None
@@ -76,7 +76,7 @@ def _add_suite_command(suite: Suite) -> None:
         console = Console(width=None if sys.stdout.isatty() else 180, markup=False)
         settings = QUICK if quick else FULL
         settings = replace(settings, rounds=rounds or settings.rounds, etcd=etcd, baseline=baseline or "")
-        names, results, saves_results = _select(suite, only), {}, not (quick or baseline)
+        names, results = _select(suite, only), {}
         # `shared` keeps clusters running, so that a benchmark can reuse the data of the previous one.
         with tempfile.TemporaryDirectory(prefix="kv-bench-", dir=scratch) as directory, SharedClusters() as shared:
             for name in names:
@@ -95,13 +95,13 @@ def _add_suite_command(suite: Suite) -> None:
                     shared.close()  # The next benchmark starts new clusters.
                     continue
                 results[name] = {**report.describe_run(settings, benchmark.requires), "data": data}
-                if saves_results:
+                if not quick:
                     report.save_result(name, results[name])
                 values = "; ".join(row.value for row in benchmark.summarize(data))
                 console.print(f"{name} ({time.monotonic() - start:.0f} s): {values}")
         if results:
             console.print(Markdown(report.format_table(suite, results)))
-            if saves_results:
+            if not quick:
                 report.update_docs()
         sys.exit(len(results) < len(names))
 

@@ -66,17 +66,18 @@ class Harness(ExitStack):
             self._shared.callback(clusters.pop, cluster_type)
         return clusters[cluster_type]
 
-    def start_pair(self, **options: Any) -> dict[str, Cluster]:
-        """Start a cluster of kvstore and one of the store to compare with, and return them by name, in that order."""
-        return {store.name: self.start_cluster(store, **options) for store in self._paired_stores}
+    def start_stores(self, **options: Any) -> dict[str, Cluster]:
+        """Start a cluster of each of `stores`, and return them by name."""
+        return {store.name: self.start_cluster(store, **options) for store in self.stores}
 
-    def shared_pair(self) -> dict[str, Cluster]:
-        """Like `start_pair`, but return shared clusters."""
-        return {store.name: self.shared_cluster(store) for store in self._paired_stores}
+    def shared_stores(self) -> dict[str, Cluster]:
+        """Return a shared cluster of each of `stores`, by name."""
+        return {store.name: self.shared_cluster(store) for store in self.stores}
 
     @property
-    def _paired_stores(self) -> tuple[type[Cluster], type[Cluster]]:
-        return KvStoreCluster, BaselineCluster if self.settings.baseline else EtcdCluster
+    def stores(self) -> list[type[Cluster]]:
+        """The stores that a comparison measures: kvstore, etcd, and the baseline if there is one."""
+        return [KvStoreCluster, EtcdCluster, *([BaselineCluster] if self.settings.baseline else [])]
 
     def _start(self, owner: ExitStack, cluster_type: type[Cluster], options: Json) -> Cluster:
         if issubclass(cluster_type, EtcdCluster):
@@ -164,15 +165,14 @@ class Benchmark:
 
     def missing_requirements(self, settings: Settings) -> list[str]:
         """Return the requirements that are not installed."""
-        needed = [name for name in self.requires if not (settings.baseline and name == "etcd")]
-        return [name for name in needed if find_version(name, settings) is None]
+        return [name for name in self.requires if find_version(name, settings) is None]
 
 
 @dataclass(frozen=True, slots=True)
 class Suite:
     """A group of benchmarks, keyed by the names of their result files.
 
-    `takes_baseline` says that all of them can compare with another build in place of etcd.
+    `takes_baseline` says that those that compare with etcd can measure another build in the same rounds.
     """
 
     name: str

@@ -57,17 +57,10 @@ _WORSE_COLOR: Final = "#d9730d"
 def describe_run(settings: Settings, requirements: Iterable[str]) -> Json:
     """Return the metadata that is saved with a benchmark's data."""
     processor = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
-    try:
-        git = partial(subprocess.check_output, cwd=ROOT, text=True, timeout=30)
-        commit = git(["git", "rev-parse", "--short=12", "HEAD"]).strip()
-        if git(["git", "status", "--porcelain", "*.py"]):  # Only code counts: a run itself changes results and docs.
-            commit += "+"  # marks uncommitted code changes
-    except (OSError, subprocess.SubprocessError):
-        commit = "unknown"
     return {
-        **({"baseline": settings.baseline} if settings.baseline else {}),
+        **({"baseline": _find_commit(Path(settings.baseline).parent)} if settings.baseline else {}),
         "measured_at": dt.datetime.now(dt.UTC).isoformat(timespec="seconds"),
-        "commit": commit,
+        "commit": _find_commit(ROOT),
         "machine": {
             "processor": processor[1] if processor else "unknown",
             "cores": os.cpu_count(),
@@ -81,6 +74,17 @@ def describe_run(settings: Settings, requirements: Iterable[str]) -> Json:
         },
         "settings": {name: value for name, value in asdict(settings).items() if name not in _PROGRAM_PATHS},
     }
+
+
+def _find_commit(directory: Path) -> str:
+    """Return the commit of the clone that holds `directory`, followed by "+" if its code has uncommitted changes."""
+    git = partial(subprocess.check_output, cwd=directory, text=True, stderr=subprocess.DEVNULL, timeout=30)
+    try:
+        commit: str = git(["git", "rev-parse", "--short=12", "HEAD"]).strip()
+        # Only code counts: a run itself changes results and docs.
+        return commit + ("+" if git(["git", "status", "--porcelain", ":/*.py"]) else "")
+    except (OSError, subprocess.SubprocessError):
+        return "unknown"
 
 
 def save_result(name: str, result: Json) -> None:
@@ -132,22 +136,36 @@ def _replace_generated(page: str, name: str, text: str) -> str:
 
 def format_table(suite: Suite, results: Mapping[str, Json]) -> str:
     """Return a Markdown table of those benchmarks in `suite` that have results."""
-    table, runs = [["Name", "Measurement", "Result", "Target", "CPU per operation"], ["---"] * 5], set()
+    header = ["Name", "Measurement", "Result", "Target", "CPU per operation", "Against the baseline"]
+    table, runs = [header, ["---"] * len(header)], set()
     for name, benchmark in suite.benchmarks.items():
         if result := results.get(name):
             runs.add(f"on {result['measured_at'][:10]} at `{result['commit']}`")
-            if "baseline" in result:
-                runs.add(f"with {result['baseline']}")
-            elif "etcd" in benchmark.requires:
+            if "etcd" in benchmark.requires:
                 runs.add(f"with etcd {result['versions']['etcd']}")
+            against_baseline = []
+            if "baseline" in result and "etcd" in benchmark.requires:
+                runs.add(f"with the baseline `{result['baseline']}`")
+                rows = benchmark.summarize(_replace_etcd_with_baseline(result["data"]))
+                against_baseline = [row.value.rpartition(": ")[2] for row in rows]  # the ratio alone, if there is one
             for index, row in enumerate(benchmark.summarize(result["data"])):
                 target = row.target + ("" if row.meets_target else ", **missed**")
-                table.append(["" if index else name, row.label, row.value, target, row.cpu])
+                ratio = against_baseline[index] if against_baseline else ""
+                table.append(["" if index else name, row.label, row.value, target, row.cpu, ratio])
     if not runs:
         return "Not measured."
     columns = [column for column in zip(*table, strict=True) if any(column[2:])]  # keep those with data rows
     lines = [f"| {' | '.join(cells)} |" for cells in zip(*columns, strict=True)]
     return "\n".join([*lines, "", f"Measured {', '.join(sorted(runs))}."])
+
+
+def _replace_etcd_with_baseline(data: Any) -> Any:
+    """Return a benchmark's data with the baseline's results in place of etcd's, so that one summary serves both."""
+    if not isinstance(data, dict):
+        return data
+    if "baseline" in data:
+        data = data | {"etcd": data["baseline"]}
+    return {name: _replace_etcd_with_baseline(value) for name, value in data.items()}
 
 
 def draw_charts(results: Mapping[str, Json], directory: Path) -> None:

@@ -1,7 +1,7 @@
 """The load generator subprocess, which `LoadGenerator` starts with the arguments `CLIENT ENDPOINT...`.
 
 It reads one JSON request per line from stdin, calls that method on the worker for CLIENT, and prints the result.
-The load is a closed loop: each task or thread sends its next request once the previous one has finished.
+The load is a closed loop: each task sends its next request once the previous one has finished.
 """
 
 import asyncio
@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from benchmarks import Json
-from benchmarks.load.clients import ASYNC_CLIENTS, BLOCKING_CLIENTS
+from benchmarks.load.clients import ASYNC_CLIENTS
 from benchmarks.load.loops import ClientWorkload, ClosedLoop
 
 
@@ -46,27 +46,8 @@ class AsyncWorker:
         await asyncio.gather(*(client.close() for client in self._clients))
 
 
-class BlockingWorker:
-    """Runs workloads in threads that share one blocking client."""
-
-    def __init__(self, client: Any) -> None:
-        self._client = client
-
-    async def run(self, **workload: Any) -> Json:
-        """Run a workload to its end and return the result."""
-        return await asyncio.to_thread(ClosedLoop(ClientWorkload(**workload)).run_threads, self._client)
-
-    async def close(self) -> None:
-        """Close the client."""
-        await asyncio.to_thread(self._client.close)
-
-
 async def _serve(client: str, endpoints: Sequence[str]) -> None:
-    worker: Any
-    if client in BLOCKING_CLIENTS:
-        worker = BlockingWorker(BLOCKING_CLIENTS[client](endpoints))
-    else:
-        worker = AsyncWorker(ASYNC_CLIENTS[client], endpoints)
+    worker = AsyncWorker(ASYNC_CLIENTS[client], endpoints)
     gc.freeze()  # Keep the imported libraries out of garbage collections during measurements.
     try:
         print(json.dumps("ready"), flush=True)

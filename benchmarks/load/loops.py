@@ -6,7 +6,6 @@ import random
 import time
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Any, Final, Literal
 
@@ -64,12 +63,6 @@ class ClosedLoop:
         workers = [self._run_task(client) for client in clients for _ in range(self._workload.in_flight)]
         return self._summarize(sum(await asyncio.gather(*workers)))
 
-    def run_threads(self, client: Any) -> Json:
-        """Run the workload with threads that share one blocking client."""
-        threads = self._workload.in_flight
-        with ThreadPoolExecutor(threads) as pool:
-            return self._summarize(sum(pool.map(self._run_thread, [client] * threads)))
-
     def stop(self) -> None:
         """End the run early."""
         self._deadline = time.perf_counter()
@@ -89,23 +82,6 @@ class ClosedLoop:
             now = time.perf_counter()
             completed += 1
             self._record_latency(start, now)
-        return completed
-
-    def _run_thread(self, client: Any) -> int:
-        completed = 0
-        while (start := time.perf_counter()) < self._deadline:
-            key = KEY_FORMAT % random.randrange(self._workload.keys)
-            try:
-                if self._workload.operation == "put":
-                    client.put(key, self._value)
-                else:
-                    client.get(key)
-            except Exception as error:
-                self._record_error(error)
-                time.sleep(_ERROR_BACKOFF_S)
-                continue
-            completed += 1
-            self._record_latency(start, time.perf_counter())
         return completed
 
     def _record_latency(self, start: float, end: float) -> None:

@@ -1,4 +1,4 @@
-"""Benchmarks that run the same workload against kvstore and etcd, or another build, in alternating rounds.
+"""Benchmarks that run the same workload against kvstore and etcd in alternating rounds.
 
 A *lone* request is the only one in flight.
 """
@@ -10,12 +10,13 @@ from statistics import median
 from typing import Final, Literal
 
 from benchmarks import BenchmarkError, Json
-from benchmarks.clusters import Cluster, EtcdCluster
+from benchmarks.clusters import Cluster
 from benchmarks.harness import Benchmark, Harness, Rounds, Row, Suite, compare_rounds
 from benchmarks.load import workloads
 from benchmarks.load.generator import LoadGenerator
 from benchmarks.packet_loss import private_loopback
 
+_STORES: Final = ("kvstore", "etcd")
 _ROUND_TRIPS_MAX: Final = 1.3
 # Maps each label to a workload and the field of its result to compare.
 _NETWORK_WORKLOADS: Final = {
@@ -30,8 +31,7 @@ _LONE_AT_FOLLOWER: Final = {
 
 
 def _compare_pair(label: str, rounds: Rounds, field: str = "per_second", **target: float | None) -> Row:
-    ours, theirs = rounds.values()
-    return compare_rounds(label, ours, theirs, field, **({} if "baseline" in rounds else target))  # targets are etcd's
+    return compare_rounds(label, rounds["kvstore"], rounds["etcd"], field, **target)
 
 
 def compare_workload(
@@ -39,19 +39,17 @@ def compare_workload(
 ) -> Benchmark:
     """Return a benchmark of both stores' throughput, where kvstore aims for `target_ratio_min` times etcd's."""
     return Benchmark(
-        lambda harness: harness.compare_clusters(harness.shared_pair(), workload),
+        lambda harness: harness.compare_clusters(harness.shared_stores(), workload),
         lambda data: [_compare_pair(label, data, target_ratio_min=target_ratio_min)],
         requires=("etcd",),
     )
 
 
-def _compare_libraries(
-    label: str, operation: Literal["put", "get"], in_flight: int, *, blocking: bool = False, **target: float
-) -> Benchmark:
+def _compare_libraries(label: str, operation: Literal["put", "get"], in_flight: int, **target: float) -> Benchmark:
     """Return a benchmark of each store with its own Python library.
 
-    It compares the median latency if `in_flight` is 1, and the throughput otherwise. `blocking` selects the
-    synchronous libraries instead of the asyncio ones. `target` bounds the desired ratio of kvstore's result to etcd's.
+    It compares the median latency if `in_flight` is 1, and the throughput otherwise. `target` bounds the desired
+    ratio of kvstore's result to etcd's. A baseline is called through this build's client.
     """
 
     def run(harness: Harness, cluster: Cluster, generator: LoadGenerator) -> Json:
@@ -64,14 +62,13 @@ def _compare_libraries(
 
     def measure(harness: Harness) -> Json:
         variants = {}
-        for name, cluster in harness.shared_pair().items():
+        for name, cluster in harness.shared_stores().items():
             harness.write_keys(cluster, harness.settings.keys)
-            client = ("etcd3" if isinstance(cluster, EtcdCluster) else "kvclient-blocking") if blocking else None
-            variants[name] = partial(run, harness, cluster, harness.start_load_generator(cluster, client))
+            variants[name] = partial(run, harness, cluster, harness.start_load_generator(cluster))
         return harness.run_alternating(variants)
 
     field = "p50_ms" if in_flight == 1 else "per_second"
-    requires = ("etcd", "aetcd", "etcd3")
+    requires = ("etcd", "aetcd")
     return Benchmark(measure, lambda data: [_compare_pair(label, data, field, **target)], requires)
 
 
@@ -81,12 +78,12 @@ def _compare_failover(
     def measure(harness: Harness) -> Json:
         if drops_packets:
             harness.enter_context(private_loopback())
-        stores = harness.start_pair()
+        stores = harness.start_stores()
         return harness.compare_clusters(stores, partial(workloads.failover, fault=fault, drops_packets=drops_packets))
 
     def summarize(data: Json) -> Iterator[Row]:
         yield _compare_pair(label, data, "outage_ms", target_ratio_max=target_ratio_max)
-        ours, theirs = (max(result["outage_ms"] for result in rounds) for rounds in data.values())
+        ours, theirs = (max(result["outage_ms"] for result in data[store]) for store in _STORES)
         yield Row(f"Longest of {len(data['kvstore'])} outages", f"{ours:,.0f} ms vs {theirs:,.0f} ms")
 
     return Benchmark(measure, summarize, requires=("etcd",))
@@ -94,7 +91,7 @@ def _compare_failover(
 
 def _compare_with_delay(round_trip_ms: int) -> Benchmark:
     def measure(harness: Harness) -> Json:
-        stores = harness.start_pair(round_trip_ms=round_trip_ms)
+        stores = harness.start_stores(round_trip_ms=round_trip_ms)
         return {label: harness.compare_clusters(stores, load) for label, (load, _) in _NETWORK_WORKLOADS.items()}
 
     def summarize(data: Json) -> Iterator[Row]:
@@ -106,12 +103,12 @@ def _compare_with_delay(round_trip_ms: int) -> Benchmark:
 
 def _compare_round_trips(round_trip_ms: int) -> Benchmark:
     def measure(harness: Harness) -> Json:
-        stores = harness.start_pair(round_trip_ms=round_trip_ms)
+        stores = harness.start_stores(round_trip_ms=round_trip_ms)
         return {name: harness.compare_clusters(stores, load) for name, load in _LONE_AT_FOLLOWER.items()}
 
     def summarize(data: Json) -> Iterator[Row]:
         for name, rounds in data.items():
-            ours, theirs = (median(r["p50_ms"] for r in results) / round_trip_ms for results in rounds.values())
+            ours, theirs = (median(r["p50_ms"] for r in rounds[store]) / round_trip_ms for store in _STORES)
             label = f"Round trips of a lone {name} at a follower, {round_trip_ms} ms between nodes"
             yield Row(label, f"{ours:.2f} vs {theirs:.2f}", f"≤ {_ROUND_TRIPS_MAX}", ours <= _ROUND_TRIPS_MAX)
 
@@ -129,9 +126,6 @@ SUITE: Final = Suite(
         "follower-put": compare_workload("Lone puts at a follower", _LONE_AT_FOLLOWER["put"], target_ratio_min=0.75),
         "follower-get": compare_workload("Lone gets at a follower", _LONE_AT_FOLLOWER["get"], target_ratio_min=0.9),
         "python-put": _compare_libraries("Puts from Python, 256 in flight", "put", in_flight=256, target_ratio_min=3.5),
-        "python-threads": _compare_libraries(
-            "Puts from Python, 32 threads", "put", in_flight=32, blocking=True, target_ratio_min=5
-        ),
         "lone-put": _compare_libraries("Latency of a lone put from Python", "put", in_flight=1, target_ratio_max=1.5),
         "lone-get": _compare_libraries("Latency of a lone get from Python", "get", in_flight=1, target_ratio_max=1.5),
         "txn": compare_workload("Compare-and-put transactions", workloads.transactions, target_ratio_min=1),

@@ -13,7 +13,7 @@ from benchmarks.suites.compare import compare_workload
 
 
 def _measure_footprint(harness: Harness) -> Json:
-    settings, stores = harness.settings, harness.shared_pair()
+    settings, stores = harness.settings, harness.shared_stores()
     data = workloads.default_dataset(settings, settings.large_key_count)
     for cluster in stores.values():
         workloads.run(lambda runner: runner.write_missing_keys(data), cluster, settings)
@@ -81,4 +81,5 @@ SUITE: Final = Suite(
         "keys-1m": _compare_sizes(factor=1, target_ratio_min=0.7),
         "keys-5m": _compare_sizes(factor=5),
     },
+    takes_baseline=True,
 )

@@ -25,7 +25,7 @@ _LABELS: Final = {
 def _measure(harness: Harness) -> Json:
     count = 2 * harness.settings.keys  # ConfigMaps per round: twice the default number of keys in a benchmark
     run_round_by_store = {}
-    for name, cluster in harness.shared_pair().items():
+    for name, cluster in harness.shared_stores().items():
         harness.show_progress(f"starting kube-apiserver on {name}")
         plane = ControlPlane(Path(tempfile.mkdtemp(dir=harness.scratch)))
         harness.callback(plane.stop)  # the harness is an `ExitStack`
@@ -65,4 +65,5 @@ SUITE: Final = Suite(
     "kubernetes",
     "Compare with etcd under a real kube-apiserver.",
     {"apiserver": Benchmark(_measure, _summarize, requires=("etcd", "kube-apiserver"))},
+    takes_baseline=True,
 )

@@ -28,7 +28,7 @@ _CHANGES: Final = {"add": "adding a voter", "follower": "removing a follower", "
 
 
 def _start_clusters(harness: Harness, *, etcd_flags: tuple[str, ...] = ()) -> list[Cluster]:
-    return [harness.start_cluster(), harness.start_cluster(EtcdCluster, flags=etcd_flags)]
+    return [harness.start_cluster(store, flags=etcd_flags if store is EtcdCluster else ()) for store in harness.stores]
 
 
 def _settle(cluster: Cluster, settings: Settings) -> None:
@@ -38,7 +38,7 @@ def _settle(cluster: Cluster, settings: Settings) -> None:
 
 def _measure_changes(harness: Harness) -> Json:
     variants = {c.name: partial(_grow_and_shrink, c, harness.settings) for c in _start_clusters(harness)}
-    # The two stores take turns. The result maps each store's name to a list with one measurement per round.
+    # The stores take turns. The result maps each store's name to a list with one measurement per round.
     return harness.run_alternating(variants, rounds=min(harness.settings.rounds, _ROUNDS_MAX))
 
 
@@ -138,4 +138,5 @@ SUITE: Final = Suite(
         "member-changes": Benchmark(_measure_changes, _summarize_changes, requires=("etcd",)),
         "replacement": Benchmark(_measure_replacement, _summarize_replacement, requires=("etcd",)),
     },
+    takes_baseline=True,
 )

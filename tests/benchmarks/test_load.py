@@ -67,12 +67,6 @@ async def test_request_that_outlasts_the_run_still_gives_a_latency() -> None:
     assert result["p50_ms"] > 0
 
 
-def test_threads_share_a_blocking_client() -> None:
-    keys: list[bytes] = []
-    result = ClosedLoop(replace(WORKLOAD, operation="get")).run_threads(SimpleNamespace(get=keys.append))
-    assert result["completed"] == len(keys) > 0
-
-
 def test_generator_crash_reports_its_log(tmp_path: Path) -> None:
     with pytest.raises(BenchmarkError, match="KeyError: 'no-such-client'"):
         LoadGenerator("no-such-client", [], log_path=tmp_path / "generator.log")

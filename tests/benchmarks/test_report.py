@@ -11,7 +11,8 @@ from click.testing import CliRunner
 from benchmarks import BenchmarkError, report
 from benchmarks.__main__ import main
 from benchmarks.harness import Benchmark, Row, compare_samples
-from benchmarks.suites import connections, scaling
+from benchmarks.settings import Settings
+from benchmarks.suites import connections, keys, scaling
 
 
 def test_targets_apply_to_the_ratio_of_medians() -> None:
@@ -64,21 +65,28 @@ def test_only_full_runs_are_saved(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     assert "| Fake | 7 | 9, **missed** |" in report.PAGE.read_text(encoding="utf-8")
 
 
-def test_runs_against_a_baseline_need_no_etcd_and_are_not_saved(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(report, "RESULTS_DIR", tmp_path)
+def test_patterns_select_benchmarks(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in connections.SUITE.benchmarks:
-        fake = Benchmark(lambda _: {}, lambda _, name=name: [Row("Fake", f"ran {name}.")], requires=("etcd",))
+        fake = Benchmark(lambda _: {}, lambda _, name=name: [Row("Fake", f"ran {name}.")])
         monkeypatch.setitem(connections.SUITE.benchmarks, name, fake)
 
-    result = CliRunner().invoke(
-        main, f"connections --only=*-48 --only=gets-1 --etcd=/missing --baseline={sys.executable}"
-    )
+    result = CliRunner().invoke(main, "connections --only=*-48 --only=gets-1 --quick")
 
     assert result.exit_code == 0
     assert set(re.findall(r"ran (\S+)\.", result.output)) == {"puts-48", "gets-48", "txns-48", "gets-1"}
-    assert report.load_results() == {}
+
+
+def test_baseline_gets_a_column_and_targets_stay_relative_to_etcd(tmp_path: Path) -> None:
+    sizes = {"kvstore": 100e6, "etcd": 400e6, "baseline": 50e6}
+    restarts = {store: [{"restart_ms": ms}] for store, ms in (("kvstore", 30), ("etcd", 10), ("baseline", 60))}
+    run = report.describe_run(Settings(baseline=str(tmp_path / "kv-server")), ["etcd"])
+    data = {"keys": 5, "rss_bytes": sizes, "disk_bytes": sizes, **restarts}
+
+    table = report.format_table(keys.SUITE, {"footprint": run | {"data": data}})
+
+    assert "| 100 MB vs 400 MB: 0.25× | ≤ 0.4× | 2.00× |" in table
+    assert "| 30.0 ms vs 10.0 ms: 3.00× | ≤ 1×, **missed** | 0.50× |" in table
+    assert str(tmp_path) not in str(run), "a saved result must not hold a local path"
 
 
 @pytest.mark.parametrize("arguments", ["connections --only=*-7", f"storage --baseline={sys.executable}"])

@@ -56,16 +56,24 @@ class Explanation(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Observation:
-    """A node just before or after a step. `records` includes those that are not synced."""
+    """A node just before or after a step. `records` includes those not synced, and `members` is by first slot."""
 
     role: Role
     promised: Ballot
     records: tuple[Record, ...]
+    decided_end: int
+    members: dict[int, Configuration]
 
     @classmethod
     def of(cls, node: Node) -> Self:
         pending = (record for write in node.pending_writes for record in write.records)
-        return cls(node.paxos.status().role, node.paxos.latest_promise, (*node.log, *pending))
+        status = node.paxos.status()
+        members = {int(entry.from_slot): entry.configuration for entry in node.paxos.configurations()}
+        return cls(status.role, node.paxos.latest_promise, (*node.log, *pending), status.decided_end, members)
+
+    def is_voter(self, node: int, slot: int) -> bool:
+        """Return whether `node` has a vote in `slot`, which is not yet decided."""
+        return node in self.members[max(first for first in self.members if first <= slot)].voters
 
 
 def name_of(value: Value) -> str:
@@ -134,7 +142,7 @@ class Outcome:
     def _action(self) -> Explanation:
         match self.step:
             case Deliver():
-                return self._receipt(self.step.message, f"node {self.step.sender}")
+                return self._receipt(self.step.message, self.step.sender)
             case Campaign():
                 return Explanation("wants to lead.", Principle.BALLOTS)
             case Sync():
@@ -161,8 +169,8 @@ class Outcome:
     def _has_voted(self) -> bool:
         return any(isinstance(record, AcceptRecord) for record in self.after.records[len(self.before.records) :])
 
-    def _receipt(self, message: object, sender: str) -> Explanation:
-        promised = self.before.promised
+    def _receipt(self, message: object, sender_id: int) -> Explanation:
+        sender, promised = f"node {sender_id}", self.before.promised
         match message:
             case Prepare() | Accept() | Heartbeat() if self._sends(Nack):
                 text = f"rejects {sender}'s ballot {message.ballot}, because it has promised {promised}."
@@ -192,8 +200,7 @@ class Outcome:
             case Accepted() if self.before.role is not Role.LEADER or message.ballot != promised:
                 return Explanation(f"ignores {sender}'s vote: it has given up {message.ballot}.", Principle.MAJORITY)
             case Accepted():
-                text = f"counts {sender}'s vote in {describe_slots(message.start, message.end)}."
-                return Explanation(text, Principle.MAJORITY)
+                return self._count(message, sender_id)
             case Nack():
                 return Explanation(f"hears that {sender} has promised {message.promised}.", Principle.PROMISES)
             case Heartbeat():
@@ -211,6 +218,17 @@ class Outcome:
                 return Explanation(f"tells {sender} what it has decided.", Principle.LEARNING)
             case _:
                 return Explanation(f"hears what {sender} has decided.", Principle.LEARNING)
+
+    def _count(self, message: Accepted, sender: int) -> Explanation:
+        vote = f"node {sender}'s vote in {describe_slots(message.start, message.end)}"
+        undecided = range(max(message.start, self.before.decided_end), message.end)
+        if not undecided:
+            return Explanation(f"no longer needs {vote}: that is decided.", Principle.LEARNING)
+        if not any(self.before.is_voter(sender, slot) for slot in undecided):
+            return Explanation(f"does not count {vote}: that node is only a learner there.", Principle.MEMBERS)
+        if (gap := self.after.decided_end) < message.start:
+            return Explanation(f"counts {vote}, but decides in order, and still waits for slot {gap}.", Principle.GAPS)
+        return Explanation(f"counts {vote}.", Principle.MAJORITY)
 
     def _consequences(self) -> Iterator[Explanation]:
         before, after = self.before, self.after
@@ -236,7 +254,9 @@ class Outcome:
             principle = Principle.GAPS if "no-op" in accepts.values() else Principle.ADOPT
             if any(isinstance(e, Decision) and isinstance(e.value, Configuration) for e in self.events):
                 principle = Principle.MEMBERS
-            yield Explanation(f"It must now propose {proposals}.", principle)
+            adopts = principle is Principle.ADOPT and Rule.ADOPT not in self.off
+            why = ": no vote that it knows of there, its own included, has a higher ballot" if adopts else ""
+            yield Explanation(f"It must now propose {proposals}{why}.", principle)
         if self._sends(CatchUp):
             yield Explanation("It has missed a decision, and asks for it.", Principle.LEARNING)
 

@@ -77,7 +77,9 @@ class Page:
         else:
             moves = expand(lesson.setup, f"{lesson.prelude} {lesson.script}").moves
             at = len(expand(lesson.setup, lesson.prelude).moves)
-        made = moves[: max(0, int(fields.get("at", at)))]
+        if not (position := fields.get("at", str(at))).isdecimal():
+            raise ValueError(f"{position[:40]!r} is not a number of moves")
+        made = moves[: int(position)]
         if setup != self._run.setup or made[: len(self._run.turns)] != self._run.moves:
             self._run = Run(setup)
         self._run.play(made[len(self._run.turns) :])

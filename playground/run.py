@@ -253,7 +253,7 @@ class Run:
             text, principle = f"{text} It {wait} its disk.", Principle.SYNC
         for slot, value in sorted(self._chosen() - chosen_before):
             if not any(value in values[slot : slot + 1] for values in self.decided.values()):
-                text += f" That makes {value} chosen, but no node knows yet."
+                text += f" With its vote, {value} is chosen in slot {slot}, but no node knows yet."
         unreachable = sorted({str(e.node) for e in events if isinstance(e, Deliver) and not self._can_arrive(e)})
         if unreachable:
             text += f" It cannot reach node {' or '.join(unreachable)}."

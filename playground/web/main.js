@@ -153,6 +153,7 @@ async function copyLink() {
 }
 
 function reset() {
+  history.pushState(null, ""); // so that the browser's Back button recovers the run
   const { lesson, nodes, disks } = view.state;
   open(fragmentOf(lesson === "free" ? { lesson, nodes, disks } : { lesson, nodes }));
 }
@@ -181,7 +182,7 @@ function listen() {
   });
   $("#play").addEventListener("click", () => (playTimer === null ? play() : pause()));
   on("#step", "click", step);
-  on("#undo", "click", () => change({ at: view.state.at - 1 }));
+  on("#undo", "click", () => change({ at: Math.max(0, view.state.at - 1) }));
   on("#position", "input", ({ value }) => change({ at: value }));
   on("#history", "click", ({ dataset }) => dataset.at && change({ at: dataset.at }));
   on("#reset", "click", reset);

@@ -81,6 +81,19 @@ def test_moment_of_choice_is_pointed_out_once():
     assert [turn["move"] for turn in turns if "chosen" in turn["text"]] == ["deliver.3.2.Accept"]
 
 
+def test_learner_is_not_said_to_count():
+    turns = view("lesson=reconfiguration&at=999")["turns"]
+    texts = [turn["text"] for turn in turns if "node 4's vote in slot 2" in turn["text"]]
+    assert texts
+    assert not [text for text in texts if "counts" in text]
+
+
+def test_majority_behind_a_gap_is_explained():
+    election = "campaign.1,deliver.1.2.Prepare,deliver.2.1.Promise"
+    votes = "propose.1.red,drop.1.2.Accept,propose.1.blue,deliver.1.2.Accept,deliver.2.1.Accepted"
+    assert "still waits for slot 0" in view(f"moves={election},{votes}")["turns"][-1]["text"]
+
+
 def test_failed_assertion_stops_only_its_node():
     """Node 1 forgets its ballot and uses it again. Node 2 then finds two values with the same ballot."""
     moves = "campaign.1,deliver.1.2.Prepare,deliver.2.1.Promise,propose.1.red,deliver.1.2.Accept,crash.1,restart.1,"

@@ -191,10 +191,11 @@ def reason_node_must_exit(
 
 
 def check_version(configuration: Configuration, node_id: NodeId, version: int) -> str | None:
-    """Return an error message if a node that supports cluster versions up to `version` is too old."""
+    """Return an error message if a node that supports cluster versions up to `version` (0: unstated) is too old."""
     if version < OLDEST_PEER_VERSION:
+        supported = f"version {version}" if version else "only an earlier version"
         return (
-            f"node {node_id} supports version {version}, but this release needs version {OLDEST_PEER_VERSION} of its "
+            f"node {node_id} supports {supported}, but this release needs version {OLDEST_PEER_VERSION} of its "
             "peers; upgrade all nodes together, keeping their data directories"
         )
     if version >= configuration.version:

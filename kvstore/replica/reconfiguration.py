@@ -40,6 +40,7 @@ from kvstore.configuration.changes import (
     next_epoch,
 )
 from kvstore.configuration.member_state import MemberState, publish
+from kvstore.configuration.versions import OLDEST_PEER_VERSION
 from kvstore.paxos.configurations import is_quorum
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.effects import ClusterProgress, MemberReport
@@ -302,6 +303,8 @@ class Coordinator:
         # Each member reports the highest cluster version that it supports.
         started = [progress.reports.get(member) for member in current.storage_ids]
         version = min((0 if report is None else _state(report).version for report in started), default=0)
+        # The commands of this version are in use whoever is absent, and recording that keeps older builds off the log.
+        version = max(version, OLDEST_PEER_VERSION)
         if version > current.version:
             self._paxos.propose(next_epoch(replace(current, version=version)), now)
 

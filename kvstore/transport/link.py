@@ -28,6 +28,7 @@ from typing import Final, cast
 from google.protobuf.message import DecodeError
 from kvproto import paxos_pb2 as pb
 
+from kvstore.configuration.changes import check_version
 from kvstore.net import Spawn
 from kvstore.net.http2.client import ClientCall
 from kvstore.paxos.types import AcceptorId, node_id_of
@@ -383,6 +384,9 @@ class PeerLink:
             return self._handle_rejection(
                 HandshakeRejection(f"{self.address} should be node {expected}, but is node {found}")
             )
+        # An older build accepts a newer one, and would apply its commands without the fields that it does not know.
+        if too_old := check_version(handshake.configuration, node_id_of(self.peer), reply.protocol_version):
+            return self._handle_rejection(HandshakeRejection(too_old))
         return await self._serve(call, handshake)
 
     def _handle_rejection(self, rejection: HandshakeRejection) -> str:

@@ -30,7 +30,14 @@ from kvstore.net.tls import Certificate, TlsCredentials
 from kvstore.paxos.types import AcceptorId, NodeId, node_id_of
 from kvstore.transport import wire
 from kvstore.transport.codec import PeerMessage, decode_messages
-from kvstore.transport.handshake import Channel, Handshake, HandshakeRejection, handshake_from_wire, rejection_to_wire
+from kvstore.transport.handshake import (
+    PROTOCOL_VERSION,
+    Channel,
+    Handshake,
+    HandshakeRejection,
+    handshake_from_wire,
+    rejection_to_wire,
+)
 from kvstore.transport.identity import PeerCertificateChecker
 from kvstore.transport.inbound import CallHandler, InboundConnection, ReplyStream
 from kvstore.transport.snapshots import SnapshotProvider, send_snapshot
@@ -241,7 +248,10 @@ class PeerListener:
             raise CallRejected(Code.UNAVAILABLE, _STILL_STARTING)
         rejection = self._check_handshake(handshake, reply.connection.certificate)
         response = pb.HandshakeReply(
-            accepted=rejection is None, acceptor_id=self._acceptor_id, incarnation=self._incarnation
+            accepted=rejection is None,
+            acceptor_id=self._acceptor_id,
+            incarnation=self._incarnation,
+            protocol_version=PROTOCOL_VERSION,
         )
         if rejection is not None:
             fields = {"address": str(reply.connection), "channel": handshake.channel.value, "reason": rejection.reason}

@@ -511,7 +511,7 @@ class Handshake(_message.Message):
     def __init__(self, protocol_version: _Optional[int] = ..., cluster_id: _Optional[bytes] = ..., acceptor_id: _Optional[int] = ..., storage_id: _Optional[bytes] = ..., incarnation: _Optional[int] = ..., log_sequence: _Optional[int] = ..., to_acceptor_id: _Optional[int] = ..., channel: _Optional[_Union[Channel, str]] = ..., configuration: _Optional[_Union[Configuration, _Mapping]] = ..., address: _Optional[str] = ..., start_id: _Optional[int] = ..., applied_end: _Optional[int] = ..., runs: _Optional[_Iterable[_Union[Run, _Mapping]]] = ..., time_ms: _Optional[int] = ..., release: _Optional[str] = ...) -> None: ...
 
 class HandshakeReply(_message.Message):
-    __slots__ = ("accepted", "reason", "acceptor_id", "incarnation", "log_sequence_seen", "incarnation_seen", "cluster_id", "configuration", "diverged_slot", "applied_end", "runs")
+    __slots__ = ("accepted", "reason", "acceptor_id", "incarnation", "log_sequence_seen", "incarnation_seen", "cluster_id", "configuration", "diverged_slot", "applied_end", "runs", "protocol_version")
     ACCEPTED_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
     ACCEPTOR_ID_FIELD_NUMBER: _ClassVar[int]
@@ -523,6 +523,7 @@ class HandshakeReply(_message.Message):
     DIVERGED_SLOT_FIELD_NUMBER: _ClassVar[int]
     APPLIED_END_FIELD_NUMBER: _ClassVar[int]
     RUNS_FIELD_NUMBER: _ClassVar[int]
+    PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     accepted: bool
     reason: str
     acceptor_id: int
@@ -534,7 +535,8 @@ class HandshakeReply(_message.Message):
     diverged_slot: int
     applied_end: int
     runs: _containers.RepeatedCompositeFieldContainer[Run]
-    def __init__(self, accepted: bool = ..., reason: _Optional[str] = ..., acceptor_id: _Optional[int] = ..., incarnation: _Optional[int] = ..., log_sequence_seen: _Optional[int] = ..., incarnation_seen: _Optional[int] = ..., cluster_id: _Optional[bytes] = ..., configuration: _Optional[_Union[Configuration, _Mapping]] = ..., diverged_slot: _Optional[int] = ..., applied_end: _Optional[int] = ..., runs: _Optional[_Iterable[_Union[Run, _Mapping]]] = ...) -> None: ...
+    protocol_version: int
+    def __init__(self, accepted: bool = ..., reason: _Optional[str] = ..., acceptor_id: _Optional[int] = ..., incarnation: _Optional[int] = ..., log_sequence_seen: _Optional[int] = ..., incarnation_seen: _Optional[int] = ..., cluster_id: _Optional[bytes] = ..., configuration: _Optional[_Union[Configuration, _Mapping]] = ..., diverged_slot: _Optional[int] = ..., applied_end: _Optional[int] = ..., runs: _Optional[_Iterable[_Union[Run, _Mapping]]] = ..., protocol_version: _Optional[int] = ...) -> None: ...
 
 class Frame(_message.Message):
     __slots__ = ("handshake", "messages")

@@ -11,6 +11,7 @@ import pytest
 from kvproto import paxos_pb2 as pb
 from kvproto import paxos_pb2_grpc
 
+from kvstore.transport.handshake import PROTOCOL_VERSION
 from tests.e2e.clusters import kill_simultaneously
 from tests.waiting import WAIT_S, block_until
 
@@ -29,7 +30,9 @@ class Proposer(paxos_pb2_grpc.PeerServicer):
     def Link(self, frames: Iterator[pb.Frame], context: Any) -> Iterator[pb.HandshakeReply]:  # noqa: N802
         with suppress(grpc.RpcError):
             next(frames)
-            yield pb.HandshakeReply(accepted=True, acceptor_id=PROPOSER, incarnation=2)
+            yield pb.HandshakeReply(
+                accepted=True, acceptor_id=PROPOSER, incarnation=2, protocol_version=PROTOCOL_VERSION
+            )
             for frame in frames:
                 self.inbox.extend(frame.messages)
                 yield pb.HandshakeReply()

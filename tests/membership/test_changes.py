@@ -25,7 +25,7 @@ from kvstore.configuration.changes import (
     RemoveMember,
     UpdateMember,
 )
-from kvstore.configuration.versions import LATEST_CLUSTER_VERSION
+from kvstore.configuration.versions import LATEST_CLUSTER_VERSION, OLDEST_PEER_VERSION
 from kvstore.membership.join import JoinFailed
 from kvstore.paxos.messages import Accept, Decided
 from kvstore.paxos.types import NODE_ID_MAX, Configuration, Noop, Slot
@@ -329,6 +329,7 @@ def set_supported_version(node: Machine, version: int) -> None:
 def test_cluster_version_rises_with_the_last_upgrade_and_excludes_older_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     old, new = LATEST_CLUSTER_VERSION - 1, LATEST_CLUSTER_VERSION
     monkeypatch.setattr("kvstore.configuration.changes.OLDEST_PEER_VERSION", old)
+    monkeypatch.setattr("kvstore.replica.reconfiguration.OLDEST_PEER_VERSION", old)
     monkeypatch.setattr("kvstore.sim.engine.addresses.ClusterInfo", partial(ClusterInfo, version=old))
     cluster = Cluster(start=False)
     nodes = [cluster[1], cluster[2], cluster[3]]
@@ -345,7 +346,16 @@ def test_cluster_version_rises_with_the_last_upgrade_and_excludes_older_nodes(mo
         cluster.add_node(4, version=old)
 
 
+def test_absent_member_does_not_hold_the_version_below_that_of_every_peer(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvstore.sim.engine.addresses.ClusterInfo", partial(ClusterInfo, version=6))
+    cluster = Cluster(start=False)
+    cluster[1].start()
+    cluster[2].start()
+    cluster.run_for(5.0)
+    assert [configuration_of(cluster[node]).version for node in (1, 2)] == [OLDEST_PEER_VERSION] * 2
+
+
 def test_formats_change_only_with_the_cluster_version() -> None:
     """If this fails, raise `LATEST_CLUSTER_VERSION` and use the new format only once the cluster has reached it."""
     field_counts = [len(message.DESCRIPTOR.fields) for message in (Entry, PeerMessage, WireConfiguration)]
-    assert (LATEST_CLUSTER_VERSION, FORMAT_VERSION, field_counts) == (8, 11, [20, 23, 11])
+    assert (LATEST_CLUSTER_VERSION, FORMAT_VERSION, field_counts) == (9, 11, [20, 23, 11])

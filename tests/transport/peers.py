@@ -254,5 +254,6 @@ async def fake_peer(script: PeerScript) -> AsyncIterator[str]:
         await server.stop(0)
 
 
-def handshake_accepted_reply(acceptor_id: int = LISTENER_ID) -> bytes:
-    return pb.HandshakeReply(accepted=True, acceptor_id=acceptor_id, incarnation=1).SerializeToString()
+def handshake_accepted_reply(acceptor_id: int = LISTENER_ID, *, version: int = LATEST_CLUSTER_VERSION) -> bytes:
+    reply = pb.HandshakeReply(accepted=True, acceptor_id=acceptor_id, incarnation=1, protocol_version=version)
+    return reply.SerializeToString()

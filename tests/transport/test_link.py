@@ -150,6 +150,20 @@ async def test_dialer_rejects_wrong_node_id() -> None:
     assert [raw for raw in frames if raw is not EOF] == []
 
 
+@pytest.mark.parametrize(("version", "supported"), [(0, "only an earlier version"), (8, "version 8")])
+async def test_nothing_is_sent_to_an_older_build_that_accepts_the_handshake(version: int, supported: str) -> None:
+    async def older_build(context: Any) -> None:
+        await context.read()
+        await context.write(handshake_accepted_reply(version=version))
+        await context.read()
+
+    async with fake_peer(older_build) as address, running_link(address) as dialer:
+        dialer.send_numbered_messages(1)
+        await until(lambda: dialer.rejections or dialer.events)
+        assert (dialer.events, dialer.link.bytes_sent) == ([], 0)
+        assert dialer.rejections[0].startswith(f"node 1 supports {supported}, but this release needs version 9")
+
+
 async def _reply_with_garbage(context: Any) -> None:
     await context.read()
     await context.write(b"\xff\xff")

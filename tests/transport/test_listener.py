@@ -21,7 +21,7 @@ from kvstore.net.listener import ConnectionLimits
 from kvstore.paxos.types import AcceptorId
 from kvstore.transport import listener as listener_module
 from kvstore.transport.codec import encode
-from kvstore.transport.handshake import Channel
+from kvstore.transport.handshake import PROTOCOL_VERSION, Channel
 from kvstore.transport.wire import EOF, HELLO_METHOD, encode_frame
 from tests.transport.peers import (
     CLUSTER_ID,
@@ -53,7 +53,9 @@ async def assert_still_serving(receiver: Receiver, address: str) -> None:
 
 async def test_messages_are_delivered_in_order_with_sender() -> None:
     async with running_listener() as (receiver, address), raw_link_call(address) as call:
-        assert await send_handshake(call) == pb.HandshakeReply(accepted=True, acceptor_id=LISTENER_ID, incarnation=1)
+        assert await send_handshake(call) == pb.HandshakeReply(
+            accepted=True, acceptor_id=LISTENER_ID, incarnation=1, protocol_version=PROTOCOL_VERSION
+        )
         await call.write(encode_frame([encode(numbered_message(1)), encode(numbered_message(2))]))
         await call.write(encode_frame([encode(numbered_message(3))]))
         await call.done_writing()

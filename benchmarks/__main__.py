@@ -3,6 +3,7 @@
 import sys
 import tempfile
 import time
+from collections.abc import Callable
 from dataclasses import replace
 from fnmatch import fnmatchcase
 from pathlib import Path
@@ -12,9 +13,9 @@ from kvclient import KvError
 from rich.console import Console
 from rich.markdown import Markdown
 
-from benchmarks import BenchmarkError, report
-from benchmarks.harness import Harness, SharedClusters, Suite
-from benchmarks.settings import FULL, QUICK
+from benchmarks import BenchmarkError, Json, report
+from benchmarks.harness import Benchmark, Harness, SharedClusters, Suite
+from benchmarks.settings import FULL, QUICK, Settings
 from benchmarks.suites import SUITES
 from kvstore.devcluster.base import ClusterError
 
@@ -41,6 +42,25 @@ def _select(suite: Suite, patterns: tuple[str, ...]) -> list[str]:
     return [name for name in suite.benchmarks if any(fnmatchcase(name, pattern) for pattern in patterns)]
 
 
+def _run(
+    benchmark: Benchmark,
+    settings: Settings,
+    scratch: Path,
+    shared: SharedClusters,
+    show_progress: Callable[[str], None],
+) -> Json:
+    """Run a benchmark, on the baseline too if there is one, and return the contents of its result file."""
+    if not benchmark.takes_baseline:
+        settings = replace(settings, baseline="")
+    result = report.describe_run(settings, benchmark.requires)
+    with Harness(settings, scratch, shared, show_progress=show_progress) as harness:
+        result["data"] = benchmark.measure(harness)
+    if settings.baseline and "etcd" not in benchmark.requires:  # a comparison with etcd had it as a third store
+        with Harness(settings, scratch, shared, show_progress=show_progress, is_baseline=True) as harness:
+            result["baseline_data"] = benchmark.measure(harness)
+    return result
+
+
 def _add_suite_command(suite: Suite) -> None:
     @main.command(suite.name, help=suite.description)
     @click.option(
@@ -64,15 +84,11 @@ def _add_suite_command(suite: Suite) -> None:
     @click.option(
         "--baseline",
         type=click.Path(exists=True, dir_okay=False, executable=True),
-        hidden=not suite.takes_baseline,
         help="Also measure this kv-server, which is installed in a clone at another commit.",
     )
     def run_suite(
         *, only: tuple[str, ...], quick: bool, rounds: int | None, scratch: Path | None, etcd: str, baseline: str | None
     ) -> None:
-        if baseline and not suite.takes_baseline:
-            suites = ", ".join(each.name for each in SUITES if each.takes_baseline)
-            raise click.UsageError(f"the suite {suite.name} takes no --baseline; these do: {suites}")
         console = Console(width=None if sys.stdout.isatty() else 180, markup=False)
         settings = QUICK if quick else FULL
         settings = replace(settings, rounds=rounds or settings.rounds, etcd=etcd, baseline=baseline or "")
@@ -84,20 +100,18 @@ def _add_suite_command(suite: Suite) -> None:
                 if missing := benchmark.missing_requirements(settings):
                     console.print(f"skipping {name}: install {', '.join(missing)}", style="yellow")
                     continue
+                if baseline and not benchmark.takes_baseline:
+                    console.print(f"{name} imports what it measures; run it in the baseline's clone to compare")
                 try:
-                    with (
-                        console.status(name) as status,
-                        Harness(settings, Path(directory), shared, show_progress=status.update) as harness,
-                    ):
-                        data = benchmark.measure(harness)
+                    with console.status(name) as status:
+                        results[name] = _run(benchmark, settings, Path(directory), shared, status.update)
                 except (BenchmarkError, ClusterError, KvError) as error:
                     console.print(f"{name} failed: {error}", style="red")
                     shared.close()  # The next benchmark starts new clusters.
                     continue
-                results[name] = {**report.describe_run(settings, benchmark.requires), "data": data}
                 if not quick:
                     report.save_result(name, results[name])
-                values = "; ".join(row.value for row in benchmark.summarize(data))
+                values = "; ".join(row.value for row in benchmark.summarize(results[name]["data"]))
                 console.print(f"{name} ({time.monotonic() - start:.0f} s): {values}")
         if results:
             console.print(Markdown(report.format_table(suite, results)))

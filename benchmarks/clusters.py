@@ -215,14 +215,14 @@ class Cluster(ABC):
 
 
 class KvStoreCluster(Cluster):
-    """kvstore with default settings. `module` is the server's main module."""
+    """kvstore with default settings. `command` replaces this build's `kv-server`."""
 
     name = "kvstore"
     async_library = "kvclient"
 
-    def __init__(self, directory: Path, *, module: str = "kvstore.cli.server", **options: Any) -> None:
+    def __init__(self, directory: Path, *, command: list[str] | None = None, **options: Any) -> None:
         super().__init__(directory, **options)
-        self._program = [sys.executable, "-m", module]
+        self._program = command or [sys.executable, "-m", "kvstore.cli.server"]
         peers = ",".join(f"{i}={self._peer_address(i)}" for i in self.node_ids)
         self._membership_flags = {i: ["--peers", peers] for i in self.node_ids}
 
@@ -256,20 +256,16 @@ class KvStoreCluster(Cluster):
 
 
 class BaselineCluster(KvStoreCluster):
-    """Another build of kvstore. `program` is its `kv-server`."""
+    """Another build of kvstore."""
 
     name = "baseline"
-
-    def __init__(self, directory: Path, *, program: str, **options: Any) -> None:
-        super().__init__(directory, **options)
-        self._program = [program]
 
 
 class SecureKvStoreCluster(KvStoreCluster):
     """kvstore with mutual TLS on both ports and access control. The load comes from a user who is not root."""
 
-    def __init__(self, directory: Path) -> None:
-        super().__init__(directory, flags=("--certs-dir", str(directory / "certs")))
+    def __init__(self, directory: Path, **options: Any) -> None:
+        super().__init__(directory, flags=("--certs-dir", str(directory / "certs")), **options)
         certs = ensure_certificates(directory / "certs", nodes=self.node_ids, users=("root", "app"))
         root, app = certs.client("root"), certs.client("app")
         self._credentials = {"ca_cert": certs.ca.cert, "cert": root.cert, "key": root.key}

@@ -32,7 +32,7 @@ class SharedClusters(ExitStack):
 
     def __init__(self) -> None:
         super().__init__()
-        self.by_type: dict[type[Cluster], Cluster] = {}
+        self.running: dict[tuple[type[Cluster], bool], Cluster] = {}  # by type and the harness's `is_baseline`
 
 
 class Harness(ExitStack):
@@ -43,16 +43,24 @@ class Harness(ExitStack):
         scratch: Directory for data and logs, on the disk to be measured.
         shared: Clusters to reuse. The caller stops them.
         show_progress: Called with a description of each step.
+        is_baseline: Whether the baseline's programs run in place of this build's.
     """
 
     def __init__(
-        self, settings: Settings, scratch: Path, shared: SharedClusters, *, show_progress: Callable[[str], None]
+        self,
+        settings: Settings,
+        scratch: Path,
+        shared: SharedClusters,
+        *,
+        show_progress: Callable[[str], None],
+        is_baseline: bool = False,
     ) -> None:
         super().__init__()
         self.settings = settings
         self.scratch = scratch
         self._shared = shared
         self.show_progress = show_progress
+        self.is_baseline = is_baseline
 
     def start_cluster(self, cluster_type: type[Cluster] = KvStoreCluster, **options: Any) -> Cluster:
         """Start an empty cluster and wait until it serves requests. `options` go to its constructor."""
@@ -60,11 +68,11 @@ class Harness(ExitStack):
 
     def shared_cluster(self, cluster_type: type[Cluster]) -> Cluster:
         """Return a cluster that is shared with the other benchmarks of the suite, starting it on first use."""
-        clusters = self._shared.by_type
-        if cluster_type not in clusters:
-            clusters[cluster_type] = self._start(self._shared, cluster_type, {})
-            self._shared.callback(clusters.pop, cluster_type)
-        return clusters[cluster_type]
+        clusters, key = self._shared.running, (cluster_type, self.is_baseline)
+        if key not in clusters:
+            clusters[key] = self._start(self._shared, cluster_type, {})
+            self._shared.callback(clusters.pop, key)
+        return clusters[key]
 
     def start_stores(self, **options: Any) -> dict[str, Cluster]:
         """Start a cluster of each of `stores`, and return them by name."""
@@ -82,18 +90,18 @@ class Harness(ExitStack):
     def _start(self, owner: ExitStack, cluster_type: type[Cluster], options: Json) -> Cluster:
         if issubclass(cluster_type, EtcdCluster):
             options["program"] = self.settings.etcd
-        elif issubclass(cluster_type, BaselineCluster):
-            options["program"] = self.settings.baseline
+        elif self.is_baseline or issubclass(cluster_type, BaselineCluster):
+            options["command"] = [self.settings.baseline]
         cluster = cluster_type(Path(owner.enter_context(tempfile.TemporaryDirectory(dir=self.scratch))), **options)
         owner.callback(cluster.stop)
         cluster.start()
         cluster.wait_serving()
         return cluster
 
-    def start_load_generator(self, cluster: Cluster, client: str | None = None) -> LoadGenerator:
-        """Start a load generator that uses the library named `client`, by default the store's asyncio client."""
+    def start_load_generator(self, cluster: Cluster) -> LoadGenerator:
+        """Start a load generator that uses the store's asyncio client."""
         log_path = Path(tempfile.mkdtemp(dir=self.scratch)) / "generator.log"
-        generator = LoadGenerator(client or cluster.async_library, cluster.endpoints_leader_first(), log_path=log_path)
+        generator = LoadGenerator(cluster.async_library, cluster.endpoints_leader_first(), log_path=log_path)
         self.callback(generator.close)
         return generator
 
@@ -157,11 +165,13 @@ class Benchmark:
         measure: Runs the benchmark and returns its raw data.
         summarize: Converts the raw data to table rows.
         requires: Programs and Python packages that must be installed.
+        takes_baseline: False if it imports the code that it measures, so that another build's programs cannot stand in.
     """
 
     measure: Callable[[Harness], Json]
     summarize: Callable[[Json], Iterable[Row]]
     requires: tuple[str, ...] = ()
+    takes_baseline: bool = True
 
     def missing_requirements(self, settings: Settings) -> list[str]:
         """Return the requirements that are not installed."""
@@ -170,15 +180,11 @@ class Benchmark:
 
 @dataclass(frozen=True, slots=True)
 class Suite:
-    """A group of benchmarks, keyed by the names of their result files.
-
-    `takes_baseline` says that those that compare with etcd can measure another build in the same rounds.
-    """
+    """A group of benchmarks, keyed by the names of their result files."""
 
     name: str
     description: str
     benchmarks: Mapping[str, Benchmark]
-    takes_baseline: bool = False
 
 
 def find_version(name: str, settings: Settings) -> str | None:

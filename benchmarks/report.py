@@ -21,7 +21,7 @@ from typing import Any, Final
 import psutil
 
 from benchmarks import ROOT, BenchmarkError, Json
-from benchmarks.harness import Row, Suite, find_version
+from benchmarks.harness import Benchmark, Row, Suite, find_version
 from benchmarks.settings import Settings
 from benchmarks.suites import SUITES, compare, connections, keys
 
@@ -144,10 +144,9 @@ def format_table(suite: Suite, results: Mapping[str, Json]) -> str:
             if "etcd" in benchmark.requires:
                 runs.add(f"with etcd {result['versions']['etcd']}")
             against_baseline = []
-            if "baseline" in result and "etcd" in benchmark.requires:
+            if "baseline" in result:
                 runs.add(f"with the baseline `{result['baseline']}`")
-                rows = benchmark.summarize(_replace_etcd_with_baseline(result["data"]))
-                against_baseline = [row.value.rpartition(": ")[2] for row in rows]  # the ratio alone, if there is one
+                against_baseline = _format_baseline(benchmark, result)
             for index, row in enumerate(benchmark.summarize(result["data"])):
                 target = row.target + ("" if row.meets_target else ", **missed**")
                 ratio = against_baseline[index] if against_baseline else ""
@@ -157,6 +156,14 @@ def format_table(suite: Suite, results: Mapping[str, Json]) -> str:
     columns = [column for column in zip(*table, strict=True) if any(column[2:])]  # keep those with data rows
     lines = [f"| {' | '.join(cells)} |" for cells in zip(*columns, strict=True)]
     return "\n".join([*lines, "", f"Measured {', '.join(sorted(runs))}."])
+
+
+def _format_baseline(benchmark: Benchmark, result: Json) -> list[str]:
+    """Return a cell for each row: the ratio to the baseline if it ran in the same rounds, or else its own result."""
+    if "baseline_data" in result:
+        return [f"was {row.value}" for row in benchmark.summarize(result["baseline_data"])]
+    rows = benchmark.summarize(_replace_etcd_with_baseline(result["data"]))
+    return [row.value.rpartition(": ")[2] if row.times_better > 0 else row.value for row in rows]
 
 
 def _replace_etcd_with_baseline(data: Any) -> Any:

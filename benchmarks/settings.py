@@ -12,7 +12,7 @@ class Settings:
 
     Attributes:
         etcd: The etcd program to compare with.
-        baseline: The `kv-server` program of another build. If set, comparisons measure it as well as etcd.
+        baseline: The `kv-server` program of another build. If set, that build is measured too.
         rounds: Repetitions of each workload.
         seconds: Measured time per round.
         warmup_s: Unmeasured time at the start of each round.

@@ -10,7 +10,7 @@ from typing import Any, Final
 from kvclient import Put
 
 from benchmarks import Json
-from benchmarks.clusters import Cluster, EtcdCluster, KvStoreCluster
+from benchmarks.clusters import BaselineCluster, Cluster, EtcdCluster, KvStoreCluster
 from benchmarks.isolation import floods
 from kvstore.net.ports import HOST
 from kvstore.net.tls.authority import ensure_certificates
@@ -73,6 +73,10 @@ class PasswordKvStoreCluster(KvStoreCluster, PasswordCluster):
 
     def _tls_flags(self, _node_id: int) -> list[str]:
         return ["--certs-dir", str(self.certs.path), "--client-cert-auth=false"]
+
+
+class PasswordBaselineCluster(BaselineCluster, PasswordKvStoreCluster):
+    """Another build of kvstore, set up in the same way."""
 
 
 class PasswordEtcdCluster(EtcdCluster, PasswordCluster):

@@ -227,7 +227,7 @@ SUITE: Final = Suite(
     {
         "leases": Benchmark(_measure_leases, _summarize_leases),
         "compaction": Benchmark(_measure_compaction, _summarize_compaction),
-        "queue": Benchmark(_measure_queue, _summarize_queue),
-        "idle-workers": Benchmark(_measure_idle_workers, _summarize_idle_workers),
+        "queue": Benchmark(_measure_queue, _summarize_queue, takes_baseline=False),
+        "idle-workers": Benchmark(_measure_idle_workers, _summarize_idle_workers, takes_baseline=False),
     },
 )

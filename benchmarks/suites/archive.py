@@ -33,6 +33,9 @@ class _Admin:
 
     def __init__(self, harness: Harness) -> None:
         self._harness = harness
+        self._program = [sys.executable, "-m", "kvstore.cli.admin"]
+        if harness.is_baseline:
+            self._program = [str(Path(harness.settings.baseline).with_name("kv-admin"))]
         self._store = ObjectStore(self._new_directory())
         harness.callback(self._store.kill)
         self._store.start()
@@ -63,7 +66,7 @@ class _Admin:
         return Path(self._harness.enter_context(tempfile.TemporaryDirectory(dir=self._harness.scratch)))
 
     def _start(self, *arguments: str) -> "subprocess.Popen[bytes]":
-        command, environment = [sys.executable, "-m", "kvstore.cli.admin", *arguments], self._store.environment
+        command, environment = [*self._program, *arguments], self._store.environment
         process = subprocess.Popen(
             command, env=os.environ | environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
         )

@@ -147,7 +147,6 @@ SUITE: Final = Suite(
         "lease-grant": compare_workload("Lease grants", workloads.lease_grants, target_ratio_min=1),
         "large-put": compare_workload("Puts of 100 kB", workloads.large_puts, target_ratio_min=0.85),
     },
-    takes_baseline=True,
 )
 NETWORK_SUITE: Final = Suite(
     "network",
@@ -157,7 +156,6 @@ NETWORK_SUITE: Final = Suite(
         "delay-20ms": _compare_with_delay(round_trip_ms=20),
         "follower-40ms": _compare_round_trips(round_trip_ms=40),
     },
-    takes_baseline=True,
 )
 FAILOVER_SUITE: Final = Suite(
     "failover",
@@ -169,5 +167,4 @@ FAILOVER_SUITE: Final = Suite(
             "Write outage, leader's host vanished", signal.SIGSTOP, target_ratio_max=0.4, drops_packets=True
         ),
     },
-    takes_baseline=True,
 )

@@ -30,5 +30,4 @@ SUITE: Final = Suite(
         for name, (label, workload, targets) in WORKLOADS.items()
         for connections, target in zip(COUNTS, targets, strict=True)
     },
-    takes_baseline=True,
 )

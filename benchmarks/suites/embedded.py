@@ -57,7 +57,7 @@ def _compare(label: str, *, ours: Operation, theirs: Operation, target_ratio_max
     def summarize(data: Json) -> Iterator[Row]:
         yield compare_rounds(label, data["kvstore"], data["redis"], "mean_ms", target_ratio_max=target_ratio_max)
 
-    return Benchmark(measure, summarize, requires=("redis-server", "redis"))
+    return Benchmark(measure, summarize, requires=("redis-server", "redis"), takes_baseline=False)
 
 
 def _lock_and_unlock(client: Any) -> None:

@@ -7,7 +7,12 @@ from typing import Final, cast
 from benchmarks import Json
 from benchmarks.harness import MB, Benchmark, Harness, Row, Suite
 from benchmarks.isolation import bystander
-from benchmarks.isolation.clusters import PasswordCluster, PasswordEtcdCluster, PasswordKvStoreCluster
+from benchmarks.isolation.clusters import (
+    PasswordBaselineCluster,
+    PasswordCluster,
+    PasswordEtcdCluster,
+    PasswordKvStoreCluster,
+)
 from benchmarks.isolation.floods import FLOODS
 
 _P99_TARGET_MS: Final = 250
@@ -22,7 +27,8 @@ _FAILURES: Final = {
 
 def _measure(flood: str, harness: Harness) -> Json:
     results, flood_s = {}, harness.settings.flood_s
-    for store in (PasswordKvStoreCluster, PasswordEtcdCluster):
+    baselines = [PasswordBaselineCluster] if harness.settings.baseline else []
+    for store in (PasswordKvStoreCluster, *baselines, PasswordEtcdCluster):
         harness.show_progress(f"{flood}: {store.name}")
         cluster = cast("PasswordCluster", harness.shared_cluster(store))
         results[store.name] = bystander.measure(cluster, flood, quiet_s=flood_s / 6, flood_s=flood_s)

@@ -81,5 +81,4 @@ SUITE: Final = Suite(
         "keys-1m": _compare_sizes(factor=1, target_ratio_min=0.7),
         "keys-5m": _compare_sizes(factor=5),
     },
-    takes_baseline=True,
 )

@@ -65,5 +65,4 @@ SUITE: Final = Suite(
     "kubernetes",
     "Compare with etcd under a real kube-apiserver.",
     {"apiserver": Benchmark(_measure, _summarize, requires=("etcd", "kube-apiserver"))},
-    takes_baseline=True,
 )

@@ -138,5 +138,4 @@ SUITE: Final = Suite(
         "member-changes": Benchmark(_measure_changes, _summarize_changes, requires=("etcd",)),
         "replacement": Benchmark(_measure_replacement, _summarize_replacement, requires=("etcd",)),
     },
-    takes_baseline=True,
 )

@@ -5,6 +5,7 @@ Each node has two SQLite files: acceptor.db, the Paxos log, and state.db, the ke
 """
 
 import sqlite3
+import sys
 import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
@@ -154,10 +155,10 @@ def _measure_high_water(harness: Harness) -> Json:
 
     A node records in that file where its log ends, so that it can detect a rollback: the loss of the latest records.
     """
+    never_updates_file = [sys.executable, "-m", "benchmarks.no_high_water"]
     generators = {
         "with": harness.start_load_generator(harness.start_cluster()),
-        # These nodes run a variant of the server that never updates the file.
-        "without": harness.start_load_generator(harness.start_cluster(module="benchmarks.no_high_water")),
+        "without": harness.start_load_generator(harness.start_cluster(command=never_updates_file)),
     }
     # Run the same puts on both clusters in turn. Use extra rounds, because a single round is too noisy.
     return harness.run_on_each_generator(
@@ -217,7 +218,7 @@ SUITE: Final = Suite(
         "snapshot": Benchmark(_measure_snapshot, _summarize_snapshot),
         "catch-up": Benchmark(_measure_catch_up, _summarize_catch_up),
         "scrub": Benchmark(_measure_scrub, _summarize_scrub),
-        "stamps": Benchmark(_measure_stamps, _summarize_stamps),
-        "high-water": Benchmark(_measure_high_water, _summarize_high_water),
+        "stamps": Benchmark(_measure_stamps, _summarize_stamps, takes_baseline=False),
+        "high-water": Benchmark(_measure_high_water, _summarize_high_water, takes_baseline=False),
     },
 )

@@ -89,9 +89,27 @@ def test_baseline_gets_a_column_and_targets_stay_relative_to_etcd(tmp_path: Path
     assert str(tmp_path) not in str(run), "a saved result must not hold a local path"
 
 
-@pytest.mark.parametrize("arguments", ["connections --only=*-7", f"storage --baseline={sys.executable}"])
-def test_options_that_would_have_no_effect_are_refused(arguments: str) -> None:
-    assert CliRunner().invoke(main, arguments).exit_code == 2
+def test_baseline_that_ran_separately_shows_its_own_result(tmp_path: Path) -> None:
+    run = report.describe_run(Settings(baseline=str(tmp_path / "kv-server")), [])
+    result = run | {"data": {"percent": {"1": 2}}, "baseline_data": {"percent": {"1": 4}}}
+
+    assert "| 2.0% of a core | ≤ 3% | was 4.0% of a core |" in report.format_table(scaling.SUITE, {"idle": result})
+
+
+@pytest.mark.slow
+def test_benchmark_without_etcd_runs_again_on_the_baseline(tmp_path: Path) -> None:
+    server, starts = tmp_path / "kv-server", tmp_path / "starts"
+    server.write_text(f'#!/bin/sh\necho started >> "{starts}"\nexec "{sys.executable}" -m kvstore.cli.server "$@"\n')
+    server.chmod(0o755)
+
+    result = CliRunner().invoke(main, ["scaling", "--only=commits", "--quick", f"--baseline={server}"])
+
+    assert re.search(r"was \d", result.output), result.output
+    assert starts.read_text().count("started") == 3
+
+
+def test_pattern_that_matches_nothing_is_refused() -> None:
+    assert CliRunner().invoke(main, "connections --only=*-7").exit_code == 2
 
 
 def test_missing_programs_are_reported() -> None:

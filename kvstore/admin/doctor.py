@@ -69,6 +69,7 @@ def examine(status: EndpointStatus, tls: SSLContext | None, *, timeout_s: float)
 
 def diagnose(nodes: Sequence[NodeReport], members: Sequence[Member]) -> Iterator[Finding]:
     """Yield the problems of the cluster, then those of each node."""
+    yield from _compare_state_hashes(nodes)
     voters = [member for member in members if member.role in ("leader", "voter")]
     if voters and sum(voter.is_reachable is not False for voter in voters) <= len(voters) // 2 + 1:
         yield Finding("the cluster cannot survive the loss of another voter", "keep at least three voters running")
@@ -112,6 +113,21 @@ def describe_largest_prefixes(client: Client) -> str:
         return f"to see which keys take the space, run kv-client usage as root, with a long --timeout ({error})"
     lines = (f"{to_printable(u.prefix)}: {u.live_bytes:,} bytes live, {u.history_bytes:,} of history" for u in largest)
     return "\n  ".join(("the largest prefixes, which kv-client usage PREFIX breaks down:", *lines))
+
+
+def _compare_state_hashes(nodes: Sequence[NodeReport]) -> Iterator[Finding]:
+    """Compare the nodes that are at the same slot. A quiet cluster may take months to reach its own next check."""
+    by_slot: dict[int, dict[int, str]] = defaultdict(dict)
+    for node in nodes:
+        if state_hash := int(node.value("kvstore_state_hash")):
+            by_slot[int(node.value("etcd_server_proposals_applied_total"))][node.member_id] = f"{state_hash:08x}"
+    for slot, hashes in by_slot.items():
+        if len(set(hashes.values())) > 1:
+            yield Finding(
+                f"the state hash at slot {slot} differs: {_list_by_node(hashes)}",
+                "if all ENDPOINTS are of one cluster, stop the node that differs from a majority, run kv-admin rebuild "
+                "on its data directory, and start it",
+            )
 
 
 def _is_endpoint_of(member: Member, node: NodeReport) -> bool:

@@ -53,13 +53,12 @@ def failpoint(name: str) -> None:
             os.kill(os.getpid(), signal.SIGKILL)
 
 
-def with_failpoints(action: Callable[_P, None], before: str, *after: str) -> Callable[_P, None]:
+def with_failpoints(action: Callable[_P, None], before: str, after: str = "") -> Callable[_P, None]:
     """Return `action` between failpoints. Unless some are armed by now, that is `action` itself, and costs nothing."""
 
     def guarded(*args: _P.args, **kwargs: _P.kwargs) -> None:
         failpoint(before)
         action(*args, **kwargs)
-        for name in after:
-            failpoint(name)
+        failpoint(after)
 
     return guarded if _remaining_hits else action

@@ -51,6 +51,38 @@ def test_authentication_without_peer_tls_is_found(mode, is_enabled, count):
     assert str(list(findings)).count("peers use no TLS") == count
 
 
+def test_state_hashes_of_different_slots_are_not_compared():
+    def report(node_id, slot):
+        samples = [Sample("etcd_server_proposals_applied_total", {}, slot), Sample("kvstore_state_hash", {}, node_id)]
+        return NodeReport(f"a:{node_id}", member_id=node_id, leader=1, samples=samples)
+
+    (finding,) = diagnose([report(1, slot=7), report(2, slot=8), report(3, slot=7)], [])
+    assert finding.problem == "the state hash at slot 7 differs: 00000001 on node 1, 00000003 on node 3"
+
+
+@pytest.mark.slow
+def test_diverged_node_of_a_quiet_cluster_is_found_and_the_remedy_works(tmp_path):
+    fault = "from kvstore.state.state_hash import StateHash\nStateHash.add_time = lambda *_: None\n"
+    (tmp_path / "sitecustomize.py").write_text(fault)
+    with run_cluster(tmp_path / "cluster") as cluster:
+
+        def differing_hashes():
+            cluster.wait_settled()
+            arguments = ["doctor", *map(cluster.endpoint, (1, 2, 3)), "--timeout=60"]
+            output = CliRunner().invoke(cli, arguments, catch_exceptions=False).output
+            return re.findall(r"([0-9a-f]{8}) on node", output)
+
+        cluster.restart(3, environment={"PYTHONPATH": str(tmp_path)})
+        with connect(cluster, 1) as client:
+            retry(lambda: client.put("key", "value"))
+        block_until(lambda: len(hashes := differing_hashes()) == 3 and hashes[0] == hashes[1] != hashes[2])
+
+        cluster.kill(3)
+        assert CliRunner().invoke(cli, ["rebuild", str(cluster.node_dir(3))]).exit_code == 0
+        cluster.restart(3)
+        assert not differing_hashes()
+
+
 @pytest.mark.kv_cluster(nodes=1, quota_backend_bytes=1 << 20)
 def test_largest_prefix_is_named_but_not_saved(kv_cluster, kv_client, tmp_path):
     arguments = ["doctor", *kv_cluster.endpoints, f"--bundle={tmp_path / 'bundle'}", "--timeout=60"]

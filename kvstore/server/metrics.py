@@ -139,7 +139,11 @@ class NodeMetrics(Collector):
             # Despite their names, these two are gauges in etcd too.
             ("etcd_server_proposals_committed_total", "Log entries known to be committed.", status.decided_end),
             ("etcd_server_proposals_applied_total", "Log entries applied.", node.store.applied_end),
-            ("kvstore_state_hash", "First 32 bits of the state hash.", int.from_bytes(node.store.state_hash[:4], "big")),
+            (
+                "kvstore_state_hash",
+                "First 32 bits of the state hash.",
+                int.from_bytes(node.store.state_hash[:4], "big"),
+            ),
             ("etcd_server_proposals_pending", "Writes waiting for their result.", replica.writes.pending_count),
             ("kvstore_cluster_voters", "Voting members of the cluster.", len(node.configuration().voters)),
             ("kvstore_paxos_ballot_round", "Round of the promised ballot, like a Raft term.", status.promised.round),

@@ -93,6 +93,8 @@ def _add_suite_command(suite: Suite) -> None:
         settings = QUICK if quick else FULL
         settings = replace(settings, rounds=rounds or settings.rounds, etcd=etcd, baseline=baseline or "")
         names, results = _select(suite, only), {}
+        if baseline and not any(suite.benchmarks[name].takes_baseline for name in names):
+            raise click.UsageError(f"--baseline has no effect on {', '.join(names)}; run that in the baseline's clone")
         # `shared` keeps clusters running, so that a benchmark can reuse the data of the previous one.
         with tempfile.TemporaryDirectory(prefix="kv-bench-", dir=scratch) as directory, SharedClusters() as shared:
             for name in names:

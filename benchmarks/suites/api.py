@@ -181,10 +181,9 @@ def _summarize_queue(data: Json) -> Iterator[Row]:
     ratio = data["long"] / data["short"]
     result = f"{data['long']:,.0f} jobs/s, {ratio:.2f}× the rate when short"
     yield Row(f"Queue of {data['backlog']:,} jobs with 32 workers", result, target="≥ 0.5×", meets_target=ratio >= 0.5)
-    if "puts" in data:
-        ratio = data["short"] / data["puts"]
-        result = f"{data['short']:,.0f} jobs/s, {ratio:.2f}× the rate of puts"
-        yield Row("32 threads that put, take and finish jobs", result, target="≥ 0.25×", meets_target=ratio >= 0.25)
+    ratio = data["short"] / data["puts"]
+    result = f"{data['short']:,.0f} jobs/s, {ratio:.2f}× the rate of puts"
+    yield Row("32 threads that put, take and finish jobs", result, target="≥ 0.25×", meets_target=ratio >= 0.25)
 
 
 def _measure_idle_workers(harness: Harness) -> Json:

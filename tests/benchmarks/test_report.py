@@ -108,8 +108,9 @@ def test_benchmark_without_etcd_runs_again_on_the_baseline(tmp_path: Path) -> No
     assert starts.read_text().count("started") == 3
 
 
-def test_pattern_that_matches_nothing_is_refused() -> None:
-    assert CliRunner().invoke(main, "connections --only=*-7").exit_code == 2
+@pytest.mark.parametrize("arguments", ["connections --only=*-7", f"embedded --quick --baseline={sys.executable}"])
+def test_options_that_would_have_no_effect_are_refused(arguments: str) -> None:
+    assert CliRunner().invoke(main, arguments).exit_code == 2
 
 
 def test_missing_programs_are_reported() -> None:

@@ -8,6 +8,7 @@ import asyncio
 import selectors
 import socket
 import ssl
+import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from typing import NamedTuple
@@ -56,7 +57,8 @@ class Entrance(NamedTuple):
 def cluster(tmp_path_factory) -> Iterator[PlaintextPeerCluster]:
     flags = ("--max-client-memory-bytes", str(MEMORY_LIMIT))
     directory = tmp_path_factory.mktemp("search")
-    cluster = PlaintextPeerCluster(directory, nodes=1, module="tests.e2e.measured_server", flags=flags)
+    command = [sys.executable, "-m", "tests.e2e.measured_server"]
+    cluster = PlaintextPeerCluster(directory, nodes=1, command=command, flags=flags)
     try:
         cluster.start()
         yield cluster

@@ -1,8 +1,11 @@
 """Smoke runs of every benchmark at tiny sizes, and the calculations behind their results."""
 
 import json
+import sys
+from dataclasses import replace
 from pathlib import Path
 
+import psutil
 import pytest
 from kvclient import Client
 from kvproto.etcd.rpc_pb2 import PutRequest
@@ -66,6 +69,17 @@ def test_workloads_accept_right_and_reject_wrong_responses(tmp_path: Path) -> No
                 workloads.run(workload, cluster, TINY)
         with pytest.raises(BenchmarkError, match="key is not provided"):
             workloads.run(lambda runner: runner.channels[0].call("KV/Put", PutRequest()), cluster, TINY)
+
+
+@pytest.mark.slow
+@pytest.mark.e2e
+def test_each_build_gets_its_own_shared_cluster(tmp_path: Path) -> None:
+    settings = replace(TINY, baseline=str(Path(sys.executable).with_name("kv-server")))
+    with SharedClusters() as shared:
+        for is_baseline in (False, True):
+            with Harness(settings, tmp_path, shared, show_progress=print, is_baseline=is_baseline) as harness:
+                server = psutil.Process(harness.shared_cluster(KvStoreCluster).pid(1))
+                assert (settings.baseline in server.cmdline()) == is_baseline
 
 
 def test_saturation_is_the_lowest_concurrency_near_the_peak() -> None:

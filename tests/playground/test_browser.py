@@ -138,6 +138,15 @@ def test_invalid_link_is_reported_and_the_page_still_works(page):
     expect(page.get_by_role("alert")).to_be_hidden()
 
 
+def test_back_button_recovers_a_run_after_reset(page):
+    role = node(page, 1).locator(".role")
+    press(node(page, 1), "Campaign")
+    press(page, "Reset")
+    expect(role).to_have_text("follower")
+    page.go_back()
+    expect(role).to_have_text("candidate")
+
+
 def test_loading_shows_progress_and_then_a_failure(browser, url):
     with page_failing_on_errors(browser) as page:
         # A Pyodide that keeps starting until the test makes it fail.

@@ -5,6 +5,7 @@ from functools import partial
 from typing import Final, cast
 
 from benchmarks import Json
+from benchmarks.clusters import Cluster
 from benchmarks.harness import MB, Benchmark, Harness, Row, Suite
 from benchmarks.isolation import bystander
 from benchmarks.isolation.clusters import (
@@ -28,7 +29,8 @@ _FAILURES: Final = {
 def _measure(flood: str, harness: Harness) -> Json:
     results, flood_s = {}, harness.settings.flood_s
     baselines = [PasswordBaselineCluster] if harness.settings.baseline else []
-    for store in (PasswordKvStoreCluster, *baselines, PasswordEtcdCluster):
+    stores: list[type[Cluster]] = [PasswordKvStoreCluster, *baselines, PasswordEtcdCluster]
+    for store in stores:
         harness.show_progress(f"{flood}: {store.name}")
         cluster = cast("PasswordCluster", harness.shared_cluster(store))
         results[store.name] = bystander.measure(cluster, flood, quiet_s=flood_s / 6, flood_s=flood_s)

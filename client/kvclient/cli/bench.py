@@ -16,7 +16,7 @@ from typing import Any, Final
 import click
 
 from kvclient.async_client import AsyncClient
-from kvclient.cli.common import ExitCode, Settings, print_error
+from kvclient.cli.common import ExitCode, Settings, fail
 from kvclient.cli.render import print_table, progress_bars
 from kvclient.errors import KvError
 from kvclient.transaction import Compare, Put
@@ -187,9 +187,9 @@ _count_option = partial(click.option, show_default=True, metavar="N")
     metavar="S",
     help="Duration in seconds.",
 )
-@click.pass_context
+@click.pass_obj
 def bench(
-    ctx: click.Context, kind: str, *, conns: int, inflight: int, value_size: int, keys: int, duration: float
+    settings: Settings, kind: str, *, conns: int, inflight: int, value_size: int, keys: int, duration: float
 ) -> None:
     """Measure throughput and latency.
 
@@ -202,7 +202,6 @@ def bench(
       kv-client bench put --inflight 256
       kv-client -o json bench mixed --conns 4 --value-size 1024 --duration 30
     """
-    settings: Settings = ctx.obj
     settings.connect()  # called only so that any password prompt comes before the progress bars
     workload = Workload(
         kind=kind,
@@ -222,8 +221,7 @@ def bench(
     else:
         _print(report)
     if report.errors:
-        print_error(f"errors: {_format_errors(report)}; last error: {report.last_error}")
-        ctx.exit(ExitCode.FAILED)
+        fail(ExitCode.FAILED, f"errors: {_format_errors(report)}; last error: {report.last_error}")
 
 
 async def _run(workload: Workload, report: Report) -> None:

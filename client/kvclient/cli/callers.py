@@ -7,7 +7,7 @@ from typing import Any
 import click
 
 from kvclient.cli import render
-from kvclient.cli.common import ExitCode, Settings, print_error
+from kvclient.cli.common import Settings, fail_on_errors
 from kvclient.results import EndpointCallers
 
 
@@ -16,8 +16,8 @@ from kvclient.results import EndpointCallers
 @click.option(
     "--seconds", type=click.FloatRange(0.01, 3600), default=1.0, show_default=True, help="How long to measure."
 )
-@click.pass_context
-def callers(ctx: click.Context, *, sort: str, seconds: float) -> None:
+@click.pass_obj
+def callers(settings: Settings, *, sort: str, seconds: float) -> None:
     """Show which callers use the most time and memory on each endpoint, and which are being slowed.
 
     A caller is a user, or a host while authentication is disabled. All who have not logged in on a port count as one
@@ -31,7 +31,6 @@ def callers(ctx: click.Context, *, sort: str, seconds: float) -> None:
       kv-client --endpoints 10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379 callers
       kv-client -o json callers --sort memory
     """
-    settings: Settings = ctx.obj
     maintenance = settings.connect().maintenance
     before, started_at = maintenance.callers(), time.monotonic()
     time.sleep(seconds)
@@ -39,10 +38,7 @@ def callers(ctx: click.Context, *, sort: str, seconds: float) -> None:
     elapsed_s = time.monotonic() - started_at
     reports = [_report(old, new, elapsed_s, sort) for old, new in zip(before, after, strict=True)]
     render.print_callers(reports, settings.output)
-    if errors := [report["error"] for report in reports if "error" in report]:
-        for error in errors:
-            print_error(error)
-        ctx.exit(ExitCode.FAILED)
+    fail_on_errors(report.get("error") for report in reports)
 
 
 def _report(before: EndpointCallers, after: EndpointCallers, elapsed_s: float, sort: str) -> dict[str, Any]:

@@ -22,14 +22,16 @@ from kvclient.cli.common import (
     Settings,
     check_key,
     check_non_negative,
+    fail,
+    fail_on_errors,
     parse_endpoints_option,
     parse_lease_id,
     parse_timeout_option,
     parse_ttl,
     preview,
-    print_error,
     revision_option,
     run_command,
+    until_interrupted,
 )
 from kvclient.cli.coordination import group, queue
 from kvclient.cli.credentials import CredentialOptions, credential_options
@@ -150,9 +152,9 @@ def put(settings: Settings, key: bytes, value: bytes, *, lease_id: int | None, t
 @revision_option("Revision to read at; 0 for the latest.")
 @click.option("--keys-only", is_flag=True, help="Print keys without their values.")
 @click.option("--serializable", is_flag=True, help="Read the endpoint's local state, which may be stale.")
-@click.pass_context
+@click.pass_obj
 def get(
-    ctx: click.Context, key: bytes, *, prefix: bool, limit: int, rev: Moment, keys_only: bool, serializable: bool
+    settings: Settings, key: bytes, *, prefix: bool, limit: int, rev: Moment, keys_only: bool, serializable: bool
 ) -> None:
     """Print the value of KEY.
 
@@ -168,7 +170,6 @@ def get(
       kv-client get greeting --rev 2026-12-24T09:00:00Z
     """
     check_key(key, prefix=prefix)
-    settings: Settings = ctx.obj
     client = settings.connect()
     if prefix:
         result = client.get(key, prefix=True, limit=limit, revision=rev, keys_only=keys_only, serializable=serializable)
@@ -178,8 +179,7 @@ def get(
         )
     render.print_range(result, settings.output, keys=prefix or keys_only, values=not keys_only)
     if not prefix and not result.kvs:
-        print_error(f"key not found: {preview(key)}")
-        ctx.exit(ExitCode.NEGATIVE_RESULT)
+        fail(ExitCode.NEGATIVE_RESULT, f"key not found: {preview(key)}")
 
 
 @main.command(name="del")
@@ -201,8 +201,8 @@ def delete(settings: Settings, key: bytes, *, prefix: bool) -> None:
 @click.argument("key", type=BYTES)
 @click.argument("values", type=BYTES, nargs=-1, required=True, metavar="[OLD] NEW")
 @click.option("--absent", is_flag=True, help="Require that KEY does not exist. Omit OLD.")
-@click.pass_context
-def cas(ctx: click.Context, key: bytes, values: tuple[bytes, ...], *, absent: bool) -> None:
+@click.pass_obj
+def cas(settings: Settings, key: bytes, values: tuple[bytes, ...], *, absent: bool) -> None:
     """Compare and swap: set KEY to NEW if its value is OLD.
 
     Prints OK on success. Otherwise reports the current value on standard error and exits with 1.
@@ -213,20 +213,16 @@ def cas(ctx: click.Context, key: bytes, values: tuple[bytes, ...], *, absent: bo
       kv-client cas --absent leader alice
     """
     if len(values) != (1 if absent else 2):
-        raise click.UsageError(
-            "--absent takes KEY NEW" if absent else "cas takes KEY OLD NEW, or --absent KEY NEW", ctx
-        )
-    settings: Settings = ctx.obj
+        raise click.UsageError("--absent takes KEY NEW" if absent else "cas takes KEY OLD NEW, or --absent KEY NEW")
     condition = Compare.absent(key) if absent else Compare.value(key) == values[0]
     result = settings.connect().txn().when(condition).then(Put(key, values[-1])).otherwise(Get(key)).commit()
     render.print_cas(result, settings.output)
     if not result.succeeded:
         match result.results:
             case (RangeResult(kvs=(current, *_)),):
-                print_error(f"comparison failed: {preview(key)} is {preview(current.value)}")
+                fail(ExitCode.NEGATIVE_RESULT, f"comparison failed: {preview(key)} is {preview(current.value)}")
             case _:
-                print_error(f"key not found: {preview(key)}")
-        ctx.exit(ExitCode.NEGATIVE_RESULT)
+                fail(ExitCode.NEGATIVE_RESULT, f"key not found: {preview(key)}")
 
 
 @main.command()
@@ -273,9 +269,9 @@ def txn(settings: Settings, file: BinaryIO) -> None:
 @PREFIX_OPTION
 @revision_option("First revision to report; 0 for new changes only.")
 @click.option("--prev-kv", is_flag=True, help="Also print the previous value.")
-@click.pass_context
+@click.pass_obj
 def watch(
-    ctx: click.Context, key: bytes, command: tuple[bytes, ...], *, prefix: bool, rev: Moment, prev_kv: bool
+    settings: Settings, key: bytes, command: tuple[bytes, ...], *, prefix: bool, rev: Moment, prev_kv: bool
 ) -> None:
     """Print changes to KEY until interrupted.
 
@@ -293,17 +289,13 @@ def watch(
       kv-client watch --prefix config/ -- sh -c 'echo "$KV_EVENT_KEY changed" && systemctl reload web'
     """
     check_key(key, prefix=prefix)
-    settings: Settings = ctx.obj
     client = settings.connect()
-    with client.watch(key, prefix=prefix, start_revision=rev, prev_kv=prev_kv) as events:
-        try:
-            for event in events:
-                if not command:
-                    render.print_event(event, settings.output, prev_kv=prev_kv)
-                elif code := run_command(command, _event_environment(event), stdin=event.value or b""):
-                    ctx.exit(code)
-        except KeyboardInterrupt:
-            ctx.exit(ExitCode.INTERRUPTED)  # the normal way to stop, so print no error
+    with client.watch(key, prefix=prefix, start_revision=rev, prev_kv=prev_kv) as events, until_interrupted():
+        for event in events:
+            if not command:
+                render.print_event(event, settings.output, prev_kv=prev_kv)
+            elif code := run_command(command, _event_environment(event), stdin=event.value or b""):
+                sys.exit(code)
 
 
 def _event_environment(event: Event) -> dict[str, bytes]:
@@ -336,8 +328,8 @@ def incr(settings: Settings, key: bytes, by: int, ttl: int | None) -> None:
 
 
 @main.command()
-@click.pass_context
-def status(ctx: click.Context) -> None:
+@click.pass_obj
+def status(settings: Settings) -> None:
     """Print the status of each endpoint.
 
     Exits with 3 if any endpoint does not respond.
@@ -347,14 +339,9 @@ def status(ctx: click.Context) -> None:
       kv-client --endpoints 10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379 status
       kv-client -o json status
     """
-    settings: Settings = ctx.obj
     statuses = settings.connect().status()
     render.print_statuses(statuses, settings.output)
-    errors = [status.error for status in statuses if status.error is not None]
-    for error in errors:
-        print_error(str(error))
-    if errors:
-        ctx.exit(ExitCode.FAILED)
+    fail_on_errors(status.error for status in statuses)
 
 
 _ADMINISTRATION = (alarm, auth, callers, compaction, hashkv, member, move_leader, role, usage, user)

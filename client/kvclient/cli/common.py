@@ -7,7 +7,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -19,7 +19,7 @@ import click
 from kvclient._endpoints import parse_endpoints
 from kvclient._retry import validate_timeout
 from kvclient.cli.credentials import CredentialOptions
-from kvclient.errors import KvError, UnknownOutcome
+from kvclient.errors import KvError, NotAcquired, QueueEmpty, UnknownOutcome
 from kvclient.history import Moment, parse_moment
 from kvclient.keys import to_printable
 from kvclient.lease import LeaseHolder
@@ -80,15 +80,15 @@ class ErrorHandlingGroup(click.Group):
             code = super().main(args, prog_name, complete_var, standalone_mode=False, **extra)
         except click.UsageError as error:
             if isinstance(error, click.NoSuchOption) and self._has_option(error.option_name):
-                _fail(ExitCode.USAGE, f"{error.option_name} must come before the command (see kv-client --help)")
+                fail(ExitCode.USAGE, f"{error.option_name} must come before the command (see kv-client --help)")
             command_path = error.ctx.command_path if error.ctx is not None else "kv-client"
             is_number = isinstance(error, click.NoSuchOption) and error.option_name[1:].isdigit()
             hint = " Write -- before a negative number" if is_number else ""
-            _fail(ExitCode.USAGE, f"{error.format_message()}{hint} (see {command_path} --help)")
+            fail(ExitCode.USAGE, f"{error.format_message()}{hint} (see {command_path} --help)")
         except click.ClickException as error:
-            _fail(ExitCode.USAGE, error.format_message())
+            fail(ExitCode.USAGE, error.format_message())
         except click.Abort:  # an interrupt before the command began
-            _fail(ExitCode.INTERRUPTED, "interrupted")
+            fail(ExitCode.INTERRUPTED, "interrupted")
         sys.exit(code)
 
     def invoke(self, ctx: click.Context) -> Any:
@@ -96,20 +96,22 @@ class ErrorHandlingGroup(click.Group):
         try:
             return super().invoke(ctx)
         except UnknownOutcome as error:
-            _fail(ExitCode.UNKNOWN_OUTCOME, str(error))
+            fail(ExitCode.UNKNOWN_OUTCOME, str(error))
+        except (NotAcquired, QueueEmpty) as error:
+            fail(ExitCode.NEGATIVE_RESULT, error.message)
         except KvError as error:
-            _fail(ExitCode.FAILED, str(error))
+            fail(ExitCode.FAILED, str(error))
         except KeyboardInterrupt:
             if sys.stderr.isatty():
                 click.echo(err=True)  # start a new line after the terminal's ^C
-            _fail(ExitCode.INTERRUPTED, "interrupted; the outcome of any in-flight write is unknown")
+            fail(ExitCode.INTERRUPTED, "interrupted; the outcome of any in-flight write is unknown")
         except UnicodeError:
-            _fail(ExitCode.USAGE, "names and passwords must be valid UTF-8")
+            fail(ExitCode.USAGE, "names and passwords must be valid UTF-8")
         except BrokenPipeError:
             exit_after_broken_pipe()
         except OSError as error:  # commands handle input errors themselves, so this is an output error
             _silence_stdout()
-            _fail(ExitCode.FAILED, f"cannot write to standard output: {error.strerror}")
+            fail(ExitCode.FAILED, f"cannot write to standard output: {error.strerror}")
 
     def _has_option(self, option: str) -> bool:
         return any(option in param.opts for param in self.params)
@@ -137,9 +139,18 @@ def parse_timeout_option(ctx: click.Context, param: click.Parameter, value: floa
         raise click.BadParameter(str(error), ctx=ctx, param=param) from None
 
 
-def _fail(code: ExitCode, text: str) -> NoReturn:
+def fail(code: ExitCode, text: str) -> NoReturn:
+    """Print an error and exit."""
     print_error(text)
     sys.exit(code)
+
+
+def fail_on_errors(errors: Iterable[KvError | str | None]) -> None:
+    """Print the error of each endpoint that has one, and exit if there was any."""
+    if texts := [str(error) for error in errors if error is not None]:
+        for text in texts:
+            print_error(text)
+        sys.exit(ExitCode.FAILED)
 
 
 def exit_after_broken_pipe() -> NoReturn:
@@ -201,6 +212,15 @@ def preview(raw: bytes) -> str:
     """Format a key or value for an error message, truncating it if it is long."""
     text = to_printable(raw[:PREVIEW_BYTES_MAX])
     return text if len(raw) <= PREVIEW_BYTES_MAX else f"{text}... ({len(raw)} bytes)"
+
+
+@contextmanager
+def until_interrupted() -> Iterator[None]:
+    """Exit without a message after an interrupt, for a command that is normally stopped that way."""
+    try:
+        yield
+    except KeyboardInterrupt:
+        sys.exit(ExitCode.INTERRUPTED)
 
 
 class Terminated(KeyboardInterrupt):

@@ -9,9 +9,17 @@ from typing import Any, Final
 import click
 
 from kvclient.cli import render
-from kvclient.cli.common import BYTES, ExitCode, Settings, print_error, raise_on_sigterm, run_command
+from kvclient.cli.common import (
+    BYTES,
+    ExitCode,
+    Settings,
+    fail,
+    raise_on_sigterm,
+    run_command,
+    until_interrupted,
+)
 from kvclient.cli.leases import TTL_OPTION, WAIT_OPTION, check_name
-from kvclient.errors import DeadlineExceeded, QueueEmpty
+from kvclient.errors import DeadlineExceeded
 from kvclient.work_queue import DEFAULT_ATTEMPTS, DEFAULT_BACKOFF_S
 
 NAME_ARGUMENT: Final = click.argument("name", type=BYTES, callback=check_name)
@@ -72,9 +80,9 @@ def put_job(settings: Settings, name: bytes, value: bytes, *, delay: float, uniq
 @click.option("--time-limit", type=float, metavar="SECONDS", help="Stop COMMAND and fail the job after this time.")
 @TTL_OPTION
 @WAIT_OPTION
-@click.pass_context
+@click.pass_obj
 def get_job(
-    ctx: click.Context, /, name: bytes, command: tuple[bytes, ...], *, wait: float | None, **options: Any
+    settings: Settings, /, name: bytes, command: tuple[bytes, ...], *, wait: float | None, **options: Any
 ) -> None:
     """Take the oldest job from the queue NAME, and run COMMAND with its value on standard input.
 
@@ -88,30 +96,25 @@ def get_job(
       kv-client queue get --wait 0 thumbnails
       while :; do kv-client queue get thumbnails -- xargs ./resize; done
     """
-    settings: Settings = ctx.obj
     code, limit_s = 0, options["time_limit"]
-    try:
-        with _as_usage_error(), raise_on_sigterm(), settings.connect().queue(name, **options).get(timeout=wait) as job:
-            if not command:
-                render.print_job(job.job_id, job.value, settings.output)
-                return
-            environment = {"KV_JOB_ID": b"%d" % job.job_id, "KV_JOB_ATTEMPT": b"%d" % job.attempt}
-            try:
-                code = run_command(command, environment, stdin=job.value, lock=job, as_group=bool(limit_s))
-            except click.UsageError:  # the fault of this worker, not of the job
-                job.release()
-                raise
-            if limit_s and not job.is_held:
-                job.fail(f"exceeded the time limit of {limit_s:g} s")
-                code = code or ExitCode.FAILED
-            elif code:
-                job.fail(f"exit code {code}")
-    except QueueEmpty as error:
-        print_error(error.message)
-        code = ExitCode.NEGATIVE_RESULT
-    except KeyboardInterrupt:
-        code = ExitCode.INTERRUPTED
-    ctx.exit(code)
+    with _as_usage_error():
+        jobs = settings.connect().queue(name, **options)
+    with until_interrupted(), raise_on_sigterm(), jobs.get(timeout=wait) as job:
+        if not command:
+            render.print_job(job.job_id, job.value, settings.output)
+            return
+        environment = {"KV_JOB_ID": b"%d" % job.job_id, "KV_JOB_ATTEMPT": b"%d" % job.attempt}
+        try:
+            code = run_command(command, environment, stdin=job.value, lock=job, as_group=bool(limit_s))
+        except click.UsageError:  # the fault of this worker, not of the job
+            job.release()
+            raise
+        if limit_s and not job.is_held:
+            job.fail(f"exceeded the time limit of {limit_s:g} s")
+            code = code or ExitCode.FAILED
+        elif code:
+            job.fail(f"exit code {code}")
+    sys.exit(code)
 
 
 @queue.command()
@@ -193,37 +196,34 @@ def schedules(settings: Settings, name: bytes) -> None:
 @queue.command()
 @NAME_ARGUMENT
 @click.argument("schedule")
-@click.pass_context
-def unschedule(ctx: click.Context, name: bytes, schedule: str) -> None:
+@click.pass_obj
+def unschedule(settings: Settings, name: bytes, schedule: str) -> None:
     """Remove SCHEDULE from the queue NAME. Exits with 1 if there is no such schedule.
 
     \b
     Example:
       kv-client queue unschedule mail nightly
     """
-    if not ctx.obj.connect().queue(name).unschedule(schedule):
-        print_error(f"no schedule has the name {schedule!r}")
-        ctx.exit(ExitCode.NEGATIVE_RESULT)
-    render.print_ok(ctx.obj.output)
+    if not settings.connect().queue(name).unschedule(schedule):
+        fail(ExitCode.NEGATIVE_RESULT, f"no schedule has the name {schedule!r}")
+    render.print_ok(settings.output)
 
 
 @queue.command()
 @NAME_ARGUMENT
 @click.argument("job_id", type=click.IntRange(0, 2**64 - 1), metavar="ID")
 @click.option("--discard", is_flag=True, help="Delete the job instead.")
-@click.pass_context
-def retry(ctx: click.Context, name: bytes, job_id: int, *, discard: bool) -> None:
+@click.pass_obj
+def retry(settings: Settings, name: bytes, job_id: int, *, discard: bool) -> None:
     """Return a job that was set aside to the queue. Exits with 1 if there is no such job.
 
     \b
     Example:
       kv-client queue retry thumbnails 17
     """
-    settings: Settings = ctx.obj
     jobs = settings.connect().queue(name)
     if not (jobs.discard if discard else jobs.retry)(job_id):
-        print_error(f"no failed job has the id {job_id}")
-        ctx.exit(ExitCode.NEGATIVE_RESULT)
+        fail(ExitCode.NEGATIVE_RESULT, f"no failed job has the id {job_id}")
     render.print_ok(settings.output)
 
 
@@ -245,9 +245,9 @@ def group() -> None:
 @click.option("--id", "member_id", metavar="ID", help="The member's id, without a slash.  [default: random]")
 @click.option("--barrier", type=click.IntRange(min=1), metavar="N", help="Run COMMAND only once there are N members.")
 @TTL_OPTION
-@click.pass_context
+@click.pass_obj
 def join(
-    ctx: click.Context,
+    settings: Settings,
     name: bytes,
     data: bytes,
     command: tuple[bytes, ...],
@@ -267,60 +267,51 @@ def join(
       kv-client group join web 10.0.0.7:8080 -- ./server
     """
     if member_id and "/" in member_id:
-        raise click.UsageError(f"--id {member_id!r} contains '/', which separates the names of nested groups", ctx)
-    settings: Settings = ctx.obj
+        raise click.UsageError(f"--id {member_id!r} contains '/', which separates the names of nested groups")
     members, code = settings.connect().group(name, ttl), 0
-    try:
-        with raise_on_sigterm(), members.join(data, member_id=member_id) as member:
-            if barrier:
-                members.wait_for(barrier)
-            if command:
-                code = run_command(command, {"KV_MEMBER_ID": member.member_id.encode()}, lock=member)
-            else:
-                click.echo(member.member_id)
-                member.wait_until_lost()
-    except KeyboardInterrupt:
-        code = ExitCode.INTERRUPTED
-    ctx.exit(code)
+    with until_interrupted(), raise_on_sigterm(), members.join(data, member_id=member_id) as member:
+        if barrier:
+            members.wait_for(barrier)
+        if command:
+            code = run_command(command, {"KV_MEMBER_ID": member.member_id.encode()}, lock=member)
+        else:
+            click.echo(member.member_id)
+            member.wait_until_lost()
+    sys.exit(code)
 
 
 @group.command(name="list")
 @NAME_ARGUMENT
 @click.option("--watch", is_flag=True, help="Print the members again after each change, following an empty line.")
-@click.pass_context
-def list_(ctx: click.Context, name: bytes, *, watch: bool) -> None:
+@click.pass_obj
+def list_(settings: Settings, name: bytes, *, watch: bool) -> None:
     """Print the id and data of each member of the group NAME.
 
     \b
     Example:
       kv-client group list web
     """
-    settings: Settings = ctx.obj
     named = settings.connect().group(name)
-    try:
+    with until_interrupted():
         for index, members in enumerate(named.watch() if watch else [named.members()]):
             if index and settings.output != "json":
                 click.echo()
             render.print_by_id(members, settings.output)
-    except KeyboardInterrupt:
-        ctx.exit(ExitCode.INTERRUPTED)
 
 
 @group.command(name="wait")
 @NAME_ARGUMENT
 @click.argument("count", type=click.IntRange(min=0))
 @WAIT_OPTION
-@click.pass_context
-def wait_for(ctx: click.Context, name: bytes, count: int, *, wait: float | None) -> None:
+@click.pass_obj
+def wait_for(settings: Settings, name: bytes, count: int, *, wait: float | None) -> None:
     """Wait until the group NAME has COUNT members, and print them. Exits with 1 if it has fewer after --wait.
 
     \b
     Example:
       kv-client group wait web 3 --wait 60
     """
-    settings: Settings = ctx.obj
     try:
         render.print_by_id(settings.connect().group(name).wait_for(count, timeout=wait), settings.output)
     except DeadlineExceeded as error:
-        print_error(error.message)
-        ctx.exit(ExitCode.NEGATIVE_RESULT)
+        fail(ExitCode.NEGATIVE_RESULT, error.message)

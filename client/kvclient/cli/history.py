@@ -10,7 +10,15 @@ from typing import Any
 import click
 
 from kvclient.cli import render
-from kvclient.cli.common import BYTES, PREFIX_OPTION, ExitCode, Settings, check_key, preview, print_error
+from kvclient.cli.common import (
+    BYTES,
+    PREFIX_OPTION,
+    ExitCode,
+    Settings,
+    check_key,
+    fail,
+    preview,
+)
 from kvclient.history import Difference, Moment, Rollback, format_time, parse_moment
 from kvclient.keys import to_printable
 from kvclient.results import KeyValue
@@ -23,8 +31,8 @@ _MATCHED_LINES_MAX = 5000  # difflib takes quadratic time
 @click.argument("key", type=BYTES)
 @PREFIX_OPTION
 @click.option("--since", type=parse_moment, metavar="MOMENT", help="Show only the changes after this moment.")
-@click.pass_context
-def history(ctx: click.Context, key: bytes, *, prefix: bool, since: Moment | None) -> None:
+@click.pass_obj
+def history(settings: Settings, key: bytes, *, prefix: bool, since: Moment | None) -> None:
     """Print the retained changes of KEY, oldest first.
 
     Each line has the revision, the time, the author, PUT or DELETE, the key and the value, separated by tabs and with
@@ -38,7 +46,6 @@ def history(ctx: click.Context, key: bytes, *, prefix: bool, since: Moment | Non
       kv-client -o table history --prefix app/ --since 2h
     """
     check_key(key, prefix=prefix)
-    settings: Settings = ctx.obj
     rows, is_empty = [], True
     for event in settings.connect().history(key, prefix=prefix, since=since):
         is_empty = False
@@ -55,8 +62,7 @@ def history(ctx: click.Context, key: bytes, *, prefix: bool, since: Moment | Non
     if rows:
         render.print_table(("revision", "time", "author", "event", "key", "value"), rows)
     if is_empty:
-        print_error(f"no retained changes: {preview(key)}")
-        ctx.exit(ExitCode.NEGATIVE_RESULT)
+        fail(ExitCode.NEGATIVE_RESULT, f"no retained changes: {preview(key)}")
 
 
 @click.command()
@@ -89,8 +95,8 @@ def diff(settings: Settings, key: bytes, *, prefix: bool, since: Moment, until: 
 @click.option("--to", type=parse_moment, required=True, metavar="MOMENT", help="The moment whose values to restore.")
 @click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")
 @click.option("--dry-run", is_flag=True, help="Show the changes and check that they are allowed, but write nothing.")
-@click.pass_context
-def rollback(ctx: click.Context, key: bytes, *, prefix: bool, to: Moment, yes: bool, dry_run: bool) -> None:
+@click.pass_obj
+def rollback(settings: Settings, key: bytes, *, prefix: bool, to: Moment, yes: bool, dry_run: bool) -> None:
     """Restore KEY to its value at an earlier moment.
 
     Shows the changes and asks, then writes them in one transaction. Keys with a lease are left alone. Exits with 1 if
@@ -104,10 +110,9 @@ def rollback(ctx: click.Context, key: bytes, *, prefix: bool, to: Moment, yes: b
       kv-client -o json rollback --prefix app/ --to 17 --dry-run
     """
     check_key(key, prefix=prefix)
-    settings: Settings = ctx.obj
     is_json = settings.output == "json"
     if is_json and not (yes or dry_run):
-        raise click.UsageError("with JSON output, pass --yes or --dry-run", ctx)
+        raise click.UsageError("with JSON output, pass --yes or --dry-run")
     client = settings.connect()
     plan = client.rollback(key, to, prefix=prefix, dry_run=True)
     if not is_json:
@@ -116,8 +121,7 @@ def rollback(ctx: click.Context, key: bytes, *, prefix: bool, to: Moment, yes: b
             click.echo(f"left alone because of its lease: {to_printable(leased)}")
     if plan.differences and not dry_run:
         if not yes and not _confirm(f"Roll back {len(plan.differences)} key(s) to revision {plan.to}?"):
-            print_error("nothing was rolled back; answer y, or pass --yes")
-            ctx.exit(ExitCode.NEGATIVE_RESULT)
+            fail(ExitCode.NEGATIVE_RESULT, "nothing was rolled back; answer y, or pass --yes")
         plan = client.rollback(key, plan.to, prefix=prefix, unchanged_since=plan.base_revision)
     _print_outcome(plan, is_json=is_json, prefix=prefix)
 

@@ -1,5 +1,6 @@
 """The `kv-client lease`, `lock` and `elect` commands."""
 
+import sys
 import time
 from typing import Final
 
@@ -11,14 +12,14 @@ from kvclient.cli.common import (
     BYTES,
     ExitCode,
     Settings,
+    fail,
     parse_lease_id,
     parse_ttl,
-    print_error,
     raise_on_sigterm,
     run_command,
+    until_interrupted,
 )
 from kvclient.concurrency import Lock
-from kvclient.errors import NotAcquired
 from kvclient.lease import DEFAULT_TTL_S
 
 TTL_OPTION: Final = click.option(
@@ -87,8 +88,8 @@ def revoke(settings: Settings, lease_id: int) -> None:
 @lease.command()
 @click.argument("lease_id", type=parse_lease_id, metavar="ID")
 @click.option("--keys", is_flag=True, help="Also print the attached keys.")
-@click.pass_context
-def timetolive(ctx: click.Context, lease_id: int, *, keys: bool) -> None:
+@click.pass_obj
+def timetolive(settings: Settings, lease_id: int, *, keys: bool) -> None:
     """Print the remaining TTL of a lease in seconds.
 
     Exits with 1 if the lease does not exist.
@@ -97,12 +98,10 @@ def timetolive(ctx: click.Context, lease_id: int, *, keys: bool) -> None:
     Example:
       kv-client lease timetolive 694d8a1f0c3e --keys
     """
-    settings: Settings = ctx.obj
     status = settings.connect().get_lease(lease_id, keys=keys)
     if status is None:
-        _exit_not_found(ctx, lease_id)
-    else:
-        render.print_time_to_live(status, settings.output)
+        fail(ExitCode.NEGATIVE_RESULT, f"lease not found: {lease_id:x}")
+    render.print_time_to_live(status, settings.output)
 
 
 @lease.command(name="list")
@@ -120,8 +119,8 @@ def list_(settings: Settings) -> None:
 @lease.command(name="keep-alive")
 @click.argument("lease_id", type=parse_lease_id, metavar="ID")
 @click.option("--once", is_flag=True, help="Renew the lease once and exit.")
-@click.pass_context
-def keep_alive(ctx: click.Context, lease_id: int, *, once: bool) -> None:
+@click.pass_obj
+def keep_alive(settings: Settings, lease_id: int, *, once: bool) -> None:
     """Renew a lease until interrupted.
 
     Exits with 1 if the lease does not exist, expires or is revoked.
@@ -131,23 +130,15 @@ def keep_alive(ctx: click.Context, lease_id: int, *, once: bool) -> None:
       kv-client lease keep-alive 694d8a1f0c3e
       kv-client lease keep-alive --once 694d8a1f0c3e
     """
-    settings: Settings = ctx.obj
     timeout_s = settings.timeout_s
     client = settings.connect()
-    try:
+    with until_interrupted():
         while ttl_s := client.renew_lease(lease_id, timeout=timeout_s):
             if once:
                 return
             timeout_s = max(settings.timeout_s, ttl_s * 2 / 3)  # keep retrying for as long as the lease can last
             time.sleep(ttl_s / 3)
-    except KeyboardInterrupt:
-        ctx.exit(ExitCode.INTERRUPTED)
-    _exit_not_found(ctx, lease_id)
-
-
-def _exit_not_found(ctx: click.Context, lease_id: int) -> None:
-    print_error(f"lease not found: {lease_id:x}")
-    ctx.exit(ExitCode.NEGATIVE_RESULT)
+    fail(ExitCode.NEGATIVE_RESULT, f"lease not found: {lease_id:x}")
 
 
 @click.command()
@@ -155,8 +146,8 @@ def _exit_not_found(ctx: click.Context, lease_id: int) -> None:
 @click.argument("command", type=BYTES, nargs=-1, metavar="[-- COMMAND...]")
 @TTL_OPTION
 @WAIT_OPTION
-@click.pass_context
-def lock(ctx: click.Context, name: bytes, command: tuple[bytes, ...], *, ttl: int, wait: float | None) -> None:
+@click.pass_obj
+def lock(settings: Settings, name: bytes, command: tuple[bytes, ...], *, ttl: int, wait: float | None) -> None:
     """Run COMMAND while holding the lock NAME.
 
     Without COMMAND, prints the lock's key and holds the lock until interrupted. The lock is compatible with etcdctl.
@@ -172,10 +163,9 @@ def lock(ctx: click.Context, name: bytes, command: tuple[bytes, ...], *, ttl: in
       kv-client lock nightly-report -- ./report.sh
       kv-client lock --wait 0 backup -- sh -c 'tar c data | upload --token "$KV_FENCING_TOKEN"'
     """
-    settings: Settings = ctx.obj
     client = settings.connect()
-    with raise_on_sigterm():
-        _run_with_lock(ctx, client.lock(name, ttl, timeout=wait), command)
+    with until_interrupted(), raise_on_sigterm():
+        _run_with_lock(client.lock(name, ttl, timeout=wait), command)
 
 
 @click.command()
@@ -189,9 +179,9 @@ def lock(ctx: click.Context, name: bytes, command: tuple[bytes, ...], *, ttl: in
 )
 @TTL_OPTION
 @WAIT_OPTION
-@click.pass_context
+@click.pass_obj
 def elect(
-    ctx: click.Context,
+    settings: Settings,
     name: bytes,
     value: bytes | None,
     command: tuple[bytes, ...],
@@ -212,34 +202,24 @@ def elect(
       kv-client elect --listen scheduler
     """
     if listen == (value is not None):
-        raise click.UsageError("elect takes NAME VALUE, or --listen NAME", ctx)
-    settings: Settings = ctx.obj
+        raise click.UsageError("elect takes NAME VALUE, or --listen NAME")
     client = settings.connect()
-    with raise_on_sigterm():
+    with until_interrupted(), raise_on_sigterm():
         election = client.election(name, ttl)
         if value is not None:
-            _run_with_lock(ctx, election.campaign(value, timeout=wait), command)
-            return
-        try:
+            _run_with_lock(election.campaign(value, timeout=wait), command)
+        else:
             for leader in election.observe():
                 render.print_leader(leader, settings.output)
-        except KeyboardInterrupt:
-            ctx.exit(ExitCode.INTERRUPTED)
 
 
-def _run_with_lock(ctx: click.Context, named_lock: Lock, command: tuple[bytes, ...]) -> None:
+def _run_with_lock(named_lock: Lock, command: tuple[bytes, ...]) -> None:
     code = 0
-    try:
-        with named_lock:
-            if command:
-                environment = {"KV_FENCING_TOKEN": b"%d" % named_lock.fencing_token, "KV_LOCK_KEY": named_lock.key}
-                code = run_command(command, environment, lock=named_lock)
-            else:
-                click.echo(named_lock.key)
-                named_lock.wait_until_lost()
-    except NotAcquired as error:
-        print_error(error.message)
-        code = ExitCode.NEGATIVE_RESULT
-    except KeyboardInterrupt:
-        code = ExitCode.INTERRUPTED
-    ctx.exit(code)
+    with named_lock:
+        if command:
+            environment = {"KV_FENCING_TOKEN": b"%d" % named_lock.fencing_token, "KV_LOCK_KEY": named_lock.key}
+            code = run_command(command, environment, lock=named_lock)
+        else:
+            click.echo(named_lock.key)
+            named_lock.wait_until_lost()
+    sys.exit(code)

@@ -3,7 +3,14 @@
 import click
 
 from kvclient.cli import render
-from kvclient.cli.common import BYTES, ExitCode, Settings, print_error, revision_option
+from kvclient.cli.common import (
+    BYTES,
+    ExitCode,
+    Settings,
+    fail,
+    fail_on_errors,
+    revision_option,
+)
 from kvclient.history import Moment, parse_moment
 
 
@@ -80,8 +87,8 @@ def disarm(settings: Settings) -> None:
 
 @click.command()
 @revision_option("Hash the history up to this revision; 0 for the latest.")
-@click.pass_context
-def hashkv(ctx: click.Context, *, rev: Moment) -> None:
+@click.pass_obj
+def hashkv(settings: Settings, *, rev: Moment) -> None:
     """Print and compare each endpoint's key history hash.
 
     Exits with 1 if hashes with the same compact revision differ, or with 3 if an endpoint fails.
@@ -90,18 +97,12 @@ def hashkv(ctx: click.Context, *, rev: Moment) -> None:
     Example:
       kv-client --endpoints 10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379 hashkv
     """
-    settings: Settings = ctx.obj
     hashes = settings.connect().maintenance.hash_kv(rev)
     render.print_hashes(hashes, settings.output)
-    for item in hashes:
-        if item.error is not None:
-            print_error(str(item.error))
-    if any(item.error is not None for item in hashes):
-        ctx.exit(ExitCode.FAILED)
+    fail_on_errors(item.error for item in hashes)
     hash_by_compact_revision: dict[int, int] = {}
     if any(hash_by_compact_revision.setdefault(item.compact_revision, item.hash) != item.hash for item in hashes):
-        print_error("the hashes differ: at least one node has corrupt data")
-        ctx.exit(ExitCode.NEGATIVE_RESULT)
+        fail(ExitCode.NEGATIVE_RESULT, "the hashes differ: at least one node has corrupt data")
 
 
 @click.command(name="move-leader")

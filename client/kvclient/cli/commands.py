@@ -7,13 +7,15 @@ import click
 
 from kvclient import __version__
 from kvclient._context import DEFAULT_TIMEOUT_S
-from kvclient._endpoints import DEFAULT_ENDPOINT
+from kvclient._endpoints import DEFAULT_ENDPOINT, parse_endpoints
+from kvclient._retry import validate_timeout
 from kvclient.cli import render
 from kvclient.cli.auth import auth, role, user
 from kvclient.cli.bench import bench
 from kvclient.cli.callers import callers
 from kvclient.cli.common import (
     BYTES,
+    COMMAND_ARGUMENT,
     INT64_MAX,
     OUTPUT_FORMATS,
     PREFIX_OPTION,
@@ -21,12 +23,10 @@ from kvclient.cli.common import (
     ExitCode,
     Settings,
     check_key,
-    check_non_negative,
+    checked_by,
     fail,
     fail_on_errors,
-    parse_endpoints_option,
     parse_lease_id,
-    parse_timeout_option,
     parse_ttl,
     preview,
     revision_option,
@@ -78,7 +78,7 @@ from kvclient.transaction import Compare, Get, Put
     show_default=True,
     show_envvar=True,
     metavar="A,B,C",
-    callback=parse_endpoints_option,
+    callback=checked_by(parse_endpoints),
     help="Comma-separated server addresses (host:port or https://host:port), tried in order.",
 )
 @click.option(
@@ -89,7 +89,7 @@ from kvclient.transaction import Compare, Get, Put
     show_default=True,
     show_envvar=True,
     metavar="S",
-    callback=parse_timeout_option,
+    callback=checked_by(validate_timeout),
     help="Time limit per request in seconds, including retries.",
 )
 @click.option(
@@ -147,7 +147,7 @@ def put(settings: Settings, key: bytes, value: bytes, *, lease_id: int | None, t
 @click.argument("key", type=BYTES)
 @PREFIX_OPTION
 @click.option(
-    "--limit", type=int, default=0, metavar="N", callback=check_non_negative, help="Maximum keys; 0 for no limit."
+    "--limit", type=click.IntRange(0, INT64_MAX), default=0, metavar="N", help="Maximum keys; 0 for no limit."
 )
 @revision_option("Revision to read at; 0 for the latest.")
 @click.option("--keys-only", is_flag=True, help="Print keys without their values.")
@@ -265,7 +265,7 @@ def txn(settings: Settings, file: BinaryIO) -> None:
 
 @main.command()
 @click.argument("key", type=BYTES)
-@click.argument("command", type=BYTES, nargs=-1, metavar="[-- COMMAND...]")
+@COMMAND_ARGUMENT
 @PREFIX_OPTION
 @revision_option("First revision to report; 0 for new changes only.")
 @click.option("--prev-kv", is_flag=True, help="Also print the previous value.")

@@ -16,8 +16,6 @@ from typing import Any, Final, NoReturn
 
 import click
 
-from kvclient._endpoints import parse_endpoints
-from kvclient._retry import validate_timeout
 from kvclient.cli.credentials import CredentialOptions
 from kvclient.errors import KvError, NotAcquired, QueueEmpty, UnknownOutcome
 from kvclient.history import Moment, parse_moment
@@ -122,21 +120,17 @@ def print_error(text: str) -> None:
     click.echo(f"kv-client: {' '.join(text.split())}", err=True)
 
 
-def parse_endpoints_option(ctx: click.Context, param: click.Parameter, value: str) -> str:
-    """Validate `--endpoints` (a click callback)."""
-    try:
-        parse_endpoints(value)
-    except ValueError as error:
-        raise click.BadParameter(str(error), ctx=ctx, param=param) from None
-    return value
+def checked_by(check: Callable[[Any], object]) -> Callable[[click.Context, click.Parameter, Any], Any]:
+    """Return a callback that reports the ValueError of `check`. As a type, click 8.1 would print the value instead."""
 
+    def callback(_ctx: click.Context, _param: click.Parameter, value: Any) -> Any:
+        try:
+            check(value)
+        except ValueError as error:
+            raise click.BadParameter(str(error)) from None
+        return value
 
-def parse_timeout_option(ctx: click.Context, param: click.Parameter, value: float) -> float:
-    """Validate `--timeout` (a click callback)."""
-    try:
-        return validate_timeout(value)
-    except ValueError as error:
-        raise click.BadParameter(str(error), ctx=ctx, param=param) from None
+    return callback
 
 
 def fail(code: ExitCode, text: str) -> NoReturn:
@@ -182,14 +176,8 @@ def parse_ttl(value: str | int) -> int:
     return int(click.IntRange(1, INT64_MAX)(value))
 
 
-def check_non_negative(ctx: click.Context, param: click.Parameter, value: int) -> int:
-    """Validate that an option is a non-negative int64 (a click callback)."""
-    if not 0 <= value <= INT64_MAX:
-        raise click.BadParameter(f"{value} is not between 0 and {INT64_MAX}", ctx=ctx, param=param)
-    return value
-
-
 PREFIX_OPTION: Final = click.option("--prefix", is_flag=True, help="Treat KEY as a prefix; '' matches all keys.")
+COMMAND_ARGUMENT: Final = click.argument("command", type=BYTES, nargs=-1, metavar="[-- COMMAND...]")
 
 
 def check_key(key: bytes, *, prefix: bool) -> None:

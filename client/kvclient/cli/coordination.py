@@ -4,13 +4,14 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import asdict
-from typing import Any, Final
+from typing import Any
 
 import click
 
 from kvclient.cli import render
 from kvclient.cli.common import (
     BYTES,
+    COMMAND_ARGUMENT,
     ExitCode,
     Settings,
     fail,
@@ -18,12 +19,9 @@ from kvclient.cli.common import (
     run_command,
     until_interrupted,
 )
-from kvclient.cli.leases import TTL_OPTION, WAIT_OPTION, check_name
+from kvclient.cli.leases import NAME_ARGUMENT, TTL_OPTION, WAIT_OPTION
 from kvclient.errors import DeadlineExceeded
 from kvclient.work_queue import DEFAULT_ATTEMPTS, DEFAULT_BACKOFF_S
-
-NAME_ARGUMENT: Final = click.argument("name", type=BYTES, callback=check_name)
-COMMAND_ARGUMENT: Final = click.argument("command", type=BYTES, nargs=-1, metavar="[-- COMMAND...]")
 
 
 @contextmanager

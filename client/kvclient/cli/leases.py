@@ -10,6 +10,7 @@ from kvclient.arguments import to_wait_s
 from kvclient.cli import render
 from kvclient.cli.common import (
     BYTES,
+    COMMAND_ARGUMENT,
     ExitCode,
     Settings,
     fail,
@@ -43,6 +44,9 @@ def check_name(ctx: click.Context, param: click.Parameter, name: bytes) -> bytes
     if not name:
         raise click.BadParameter("the name is empty", ctx=ctx, param=param)
     return name
+
+
+NAME_ARGUMENT: Final = click.argument("name", type=BYTES, callback=check_name)
 
 
 @click.group(no_args_is_help=False)
@@ -142,8 +146,8 @@ def keep_alive(settings: Settings, lease_id: int, *, once: bool) -> None:
 
 
 @click.command()
-@click.argument("name", type=BYTES, callback=check_name)
-@click.argument("command", type=BYTES, nargs=-1, metavar="[-- COMMAND...]")
+@NAME_ARGUMENT
+@COMMAND_ARGUMENT
 @TTL_OPTION
 @WAIT_OPTION
 @click.pass_obj
@@ -169,9 +173,9 @@ def lock(settings: Settings, name: bytes, command: tuple[bytes, ...], *, ttl: in
 
 
 @click.command()
-@click.argument("name", type=BYTES, callback=check_name)
+@NAME_ARGUMENT
 @click.argument("value", type=BYTES, required=False)
-@click.argument("command", type=BYTES, nargs=-1, metavar="[-- COMMAND...]")
+@COMMAND_ARGUMENT
 @click.option(
     "--listen",
     is_flag=True,

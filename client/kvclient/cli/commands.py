@@ -29,6 +29,8 @@ from kvclient.cli.common import (
     parse_lease_id,
     parse_ttl,
     preview,
+    read_input,
+    read_value,
     revision_option,
     run_command,
     until_interrupted,
@@ -138,8 +140,7 @@ def put(settings: Settings, key: bytes, value: bytes, *, lease_id: int | None, t
     """
     if lease_id and ttl:
         raise click.UsageError("--lease and --ttl are mutually exclusive")
-    if value == b"-":
-        value = _read_input(None if sys.stdin is None else sys.stdin.buffer)
+    value = read_value(value)
     render.print_put(settings.connect().put(key, value, lease=lease_id, ttl=ttl), settings.output)
 
 
@@ -256,7 +257,7 @@ def txn(settings: Settings, file: BinaryIO) -> None:
       END
     """
     try:
-        parsed = parse_transaction(_read_input(file))
+        parsed = parse_transaction(read_input(file))
     except TxnSyntaxError as error:
         raise click.UsageError(str(error)) from None
     transaction = settings.connect().txn().when(*parsed.comparisons).then(*parsed.success).otherwise(*parsed.failure)
@@ -347,12 +348,3 @@ def status(settings: Settings) -> None:
 _ADMINISTRATION = (alarm, auth, callers, compaction, hashkv, member, move_leader, role, usage, user)
 for command in (bench, diff, elect, export, group, history, import_, lease, lock, queue, rollback, *_ADMINISTRATION):
     main.add_command(command)
-
-
-def _read_input(file: BinaryIO | None) -> bytes:
-    if file is None:
-        raise click.UsageError("standard input is closed")
-    try:
-        return file.read()
-    except OSError as error:
-        raise click.UsageError(f"cannot read the input: {error.strerror}") from None

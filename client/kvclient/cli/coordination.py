@@ -16,6 +16,7 @@ from kvclient.cli.common import (
     Settings,
     fail,
     raise_on_sigterm,
+    read_value,
     run_command,
     until_interrupted,
 )
@@ -56,7 +57,7 @@ def put_job(settings: Settings, name: bytes, value: bytes, *, delay: float, uniq
     Example:
       kv-client queue put thumbnails cat.jpg
     """
-    value = sys.stdin.buffer.read() if value == b"-" else value
+    value = read_value(value)
     with _as_usage_error():
         render.print_number(
             "id", settings.connect().queue(name).put(value, delay=delay, unique=unique), settings.output

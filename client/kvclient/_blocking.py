@@ -8,8 +8,11 @@ The API reference is built from the source text, so `docs/config/derived_methods
 import inspect
 import operator
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from contextlib import suppress
 from functools import partial
 from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, get_args
+
+from kvclient.errors import ClientClosed
 
 P = ParamSpec("P")
 A = TypeVar("A")
@@ -31,6 +34,26 @@ class Blocking(Generic[A]):
     def __init__(self, inner: A, run: Runner) -> None:
         self._inner = inner
         self._run = run
+
+
+class _Closable(Protocol[A_co]):
+    async def __anext__(self) -> A_co: ...
+    async def close(self) -> None: ...
+
+
+class BlockingIterator(Blocking[_Closable[T]], Iterator[T]):
+    """Base class of the blocking twins of async iterators."""
+
+    def __next__(self) -> T:
+        try:
+            return self._run(self._inner.__anext__())
+        except StopAsyncIteration:
+            raise StopIteration from None
+
+    def close(self) -> None:
+        """End the iteration, waking any thread that is waiting for the next item."""
+        with suppress(ClientClosed):
+            self._run(self._inner.close())
 
 
 class _Twin(Protocol[A_co]):

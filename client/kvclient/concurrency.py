@@ -11,7 +11,7 @@ The keys of the lock NAME/part lie in the range of the lock NAME. etcd's clients
 import asyncio
 import math
 import os
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import suppress
 from functools import partial
 from types import EllipsisType
@@ -19,7 +19,7 @@ from typing import Any, Self, TypeVar
 
 from kvproto.etcd import rpc_pb2 as rpc
 
-from kvclient._blocking import Blocking, blocking, documented_by, wrapping
+from kvclient._blocking import Blocking, BlockingIterator, blocking, documented_by, wrapping
 from kvclient._calls import TXN_METHOD, Call, grant_operation, range_, strip_namespace, transaction
 from kvclient._connection import ConnectionManager
 from kvclient._context import remaining_s
@@ -425,7 +425,7 @@ class AsyncLeadership(AsyncLock):
         raise keep_alive.lease_lost_error()
 
 
-class AsyncLeaderObserver:
+class AsyncLeaderObserver(AsyncIterator[KeyValue | None]):
     """An async iterator over an election's leaders. It runs until closed or garbage collected."""
 
     def __init__(self, connections: ConnectionManager, key_range: KeyRange, *, namespace: bytes) -> None:
@@ -437,9 +437,6 @@ class AsyncLeaderObserver:
         self._has_yielded = False
         self._is_closed = False
         self._leader: KeyValue | None = None
-
-    def __aiter__(self) -> Self:
-        return self
 
     async def __anext__(self) -> KeyValue | None:
         while not self._is_closed:
@@ -481,27 +478,8 @@ class Leadership(Lock):
     proclaim = blocking(AsyncLeadership.proclaim)
 
 
-class LeaderObserver(Blocking[AsyncLeaderObserver]):
+class LeaderObserver(BlockingIterator[KeyValue | None]):
     """An iterator over an election's leaders. It runs until closed or garbage collected."""
-
-    def __iter__(self) -> Self:
-        return self
-
-    def __next__(self) -> KeyValue | None:
-        found, leader = self._run(self._next())
-        if not found:
-            raise StopIteration
-        return leader
-
-    def close(self) -> None:
-        """End the iteration, waking any thread that is waiting for the next leader."""
-        with suppress(ClientClosed):
-            self._run(self._inner.close())
-
-    async def _next(self) -> tuple[bool, KeyValue | None]:
-        async for leader in self._inner:
-            return True, leader
-        return False, None
 
 
 class Election(Blocking[AsyncElection]):

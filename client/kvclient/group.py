@@ -4,12 +4,12 @@ import asyncio
 import logging
 import secrets
 import threading
-from collections.abc import Generator
+from collections.abc import AsyncIterator, Generator
 from contextlib import suppress
 from typing import Any, Final, Generic, Self
 
 from kvclient import _calls
-from kvclient._blocking import Blocking, blocking, documented_by, wrapping
+from kvclient._blocking import Blocking, BlockingIterator, blocking, documented_by, wrapping
 from kvclient._connection import ConnectionManager
 from kvclient.arguments import Duration, to_wait_s
 from kvclient.concurrency import reserved_range
@@ -229,7 +229,7 @@ class AsyncGroupMember(AsyncLeaseHolder):
         await super()._release()
 
 
-class AsyncGroupWatch(Generic[V]):
+class AsyncGroupWatch(AsyncIterator[dict[str, V]], Generic[V]):
     """The asyncio version of `GroupWatch`."""
 
     def __init__(self, group: AsyncGroup[V], *, revision: int) -> None:
@@ -238,9 +238,6 @@ class AsyncGroupWatch(Generic[V]):
         self._members: dict[str, V] = {}
         self._watch: AsyncWatch | None = None
         self._is_closed = False
-
-    def __aiter__(self) -> Self:
-        return self
 
     async def __anext__(self) -> dict[str, V]:
         while not self._is_closed:
@@ -276,24 +273,8 @@ class AsyncGroupWatch(Generic[V]):
             await self._watch.close()
 
 
-class GroupWatch(Blocking[AsyncGroupWatch[V]]):
+class GroupWatch(BlockingIterator[dict[str, V]]):
     """An iterator over a group's members, returned by `Group.watch`. It runs until closed or garbage collected."""
-
-    def __iter__(self) -> Self:
-        return self
-
-    def __next__(self) -> dict[str, V]:
-        if (members := self._run(self._next())) is None:
-            raise StopIteration
-        return members
-
-    def close(self) -> None:
-        """End the iteration, waking any thread that is waiting for a change."""
-        with suppress(ClientClosed):
-            self._run(self._inner.close())
-
-    async def _next(self) -> dict[str, V] | None:
-        return await anext(self._inner, None)
 
 
 class Group(Blocking[AsyncGroup[V]]):

@@ -9,7 +9,7 @@ import os
 import re
 import weakref
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import suppress
 from copy import copy
 from typing import Final, Generic, NamedTuple, Self
@@ -17,7 +17,7 @@ from typing import Final, Generic, NamedTuple, Self
 from google.protobuf.message import DecodeError
 from kvproto.etcd import rpc_pb2 as rpc
 
-from kvclient._blocking import Blocking, documented_by
+from kvclient._blocking import BlockingIterator, documented_by
 from kvclient._calls import REQUIRE_LEADER, parse_key_value, range_, status
 from kvclient._connection import ConnectionManager
 from kvclient._context import remaining_s
@@ -386,7 +386,7 @@ class _WatchTask:
             await self._batch_consumed.wait()
 
 
-class AsyncWatch(Generic[V]):
+class AsyncWatch(AsyncIterator[Event[V]], Generic[V]):
     """The asyncio version of `Watch`, returned by `AsyncClient.watch`.
 
     Example:
@@ -425,9 +425,6 @@ class AsyncWatch(Generic[V]):
 
     async def __aexit__(self, *exc_info: object) -> None:
         await self.close()
-
-    def __aiter__(self) -> Self:
-        return self
 
     async def __anext__(self) -> Event[V]:
         event = await self.next()
@@ -486,7 +483,7 @@ class AsyncWatch(Generic[V]):
         return None if event is None else decode_event(self._values, event)
 
 
-class Watch(Blocking[AsyncWatch[V]]):
+class Watch(BlockingIterator[Event[V]]):
     """An iterator over changes in revision order, returned by `Client.watch`.
 
         with client.watch("config/", prefix=True) as watch:
@@ -497,6 +494,8 @@ class Watch(Blocking[AsyncWatch[V]]):
     events, until it is closed or garbage collected. Iteration raises the same errors as `next`. Only one thread may
     read at a time.
     """
+
+    _inner: AsyncWatch[V]
 
     @property
     @documented_by(AsyncWatch.revision)
@@ -510,23 +509,12 @@ class Watch(Blocking[AsyncWatch[V]]):
     def __exit__(self, *exc_info: object) -> None:
         self.close()
 
-    def __iter__(self) -> Self:
-        return self
-
     def __next__(self) -> Event[V]:
-        event = self.next()
-        if event is None:
-            raise StopIteration
-        return event
+        return self._inner.next_nowait() or super().__next__()
 
     @documented_by(AsyncWatch.next)
     def next(self, *, timeout: Duration | None = None) -> Event[V] | None:
         return self._inner.next_nowait() or self._run(self._inner.next(timeout=timeout))
-
-    def close(self) -> None:
-        """Cancel the watch, waking any thread that is waiting for an event."""
-        with suppress(ClientClosed):
-            self._run(self._inner.close())
 
 
 def _cancel_threadsafe(loop: asyncio.AbstractEventLoop, task: _WatchTask) -> None:

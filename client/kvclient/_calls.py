@@ -4,7 +4,7 @@ The same `Call` can be sent as a unary RPC or on kvstore's own streaming RPC, wh
 """
 
 import secrets
-from collections.abc import Callable, Iterable, Iterator, Mapping, MutableSequence
+from collections.abc import Callable, Iterator, Mapping, MutableSequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final, Generic, TypedDict, TypeVar, Unpack, assert_never
@@ -94,6 +94,13 @@ def get(key: Text, *, revision: int, serializable: bool) -> Call[KeyValue | None
     request.revision = revision
     request.serializable = serializable
     return _range_call(request, parse_get)
+
+
+def get_many(keys: list[bytes], namespace: bytes, *, revision: int, serializable: bool) -> Call[TxnResult]:
+    reads = (rpc.RangeRequest(key=key, revision=revision, serializable=serializable) for key in keys)
+    request = rpc.TxnRequest(success=[rpc.RequestOp(request_range=read) for read in reads])
+    parse = partial(_parse_txn, namespace)
+    return Call(TXN_METHOD, request, rpc.TxnResponse, parse, is_read=True, needs_leader=not serializable)
 
 
 class RangeOptions(TypedDict, total=False):
@@ -387,37 +394,6 @@ def parse_key_value(message: rpc.KeyValue) -> KeyValue:
         version=message.version,
         lease=message.lease,
     )
-
-
-class MultiGet:
-    """Reads many keys at one revision, in as few transactions as a server accepts by default.
-
-    Attributes:
-        kvs: The result for each key that has been read so far.
-    """
-
-    def __init__(self, keys: Iterable[Text], namespace: bytes, *, revision: int, serializable: bool) -> None:
-        if isinstance(keys, str | bytes):
-            raise TypeError(f"keys must be a collection of keys, not the single key {keys!r}")
-        self.kvs: list[KeyValue | None] = []
-        self._keys = [namespace + to_bytes(key) for key in keys]
-        self._namespace = namespace
-        self._revision = revision
-        self._serializable = serializable
-
-    def next_call(self) -> Call[TxnResult] | None:
-        """Return the request for the next keys, or None once all have been read."""
-        if not (keys := self._keys[len(self.kvs) : len(self.kvs) + TXN_OPERATIONS_MAX]):
-            return None
-        reads = (rpc.RangeRequest(key=key, revision=self._revision, serializable=self._serializable) for key in keys)
-        request = rpc.TxnRequest(success=[rpc.RequestOp(request_range=read) for read in reads])
-        parse = partial(_parse_txn, self._namespace)
-        return Call(TXN_METHOD, request, rpc.TxnResponse, parse, is_read=True, needs_leader=not self._serializable)
-
-    def consume(self, result: TxnResult) -> None:
-        """Record the response to `next_call`."""
-        self._revision = self._revision or result.revision
-        self.kvs += [next(iter(read), None) for read in result.results if isinstance(read, RangeResult)]
 
 
 class Scan:

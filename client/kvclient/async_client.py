@@ -13,7 +13,7 @@ from os import PathLike
 from typing import Any, Generic, Literal, Self, TypeVar, Unpack, cast, overload
 
 from kvclient import _calls, _counter
-from kvclient._calls import Call, MultiGet, RangeOptions, Scan, grant_call, revoke_call
+from kvclient._calls import Call, RangeOptions, Scan, grant_call, revoke_call
 from kvclient._clock import monotonic
 from kvclient._connection import ConnectionManager, Dispatcher
 from kvclient._context import DEFAULT_TIMEOUT_S, ClientContext, remaining_s
@@ -228,12 +228,18 @@ class AsyncClient(Generic[V]):
 
         The other arguments and the errors are those of `get`. Each 128 keys take one request.
         """
+        if isinstance(keys, str | bytes):
+            raise TypeError(f"keys must be a collection of keys, not the single key {keys!r}")
         revision, timeout = await self._resolve(revision, timeout)
-        reads = MultiGet(keys, self.prefix, revision=revision, serializable=serializable)
+        stored_keys, kvs = [self._key(key) for key in keys], []
         deadline = monotonic() + self._context.timeout_or_default(timeout)
-        while call := reads.next_call():
-            reads.consume(await self._run(call, remaining_s(deadline, monotonic())))
-        return [None if kv is None else decode_kv(self._values, kv) for kv in reads.kvs]
+        for start in range(0, len(stored_keys), _calls.TXN_OPERATIONS_MAX):
+            batch = stored_keys[start : start + _calls.TXN_OPERATIONS_MAX]
+            call = _calls.get_many(batch, self.prefix, revision=revision, serializable=serializable)
+            result = await self._run(call, remaining_s(deadline, monotonic()))
+            revision = revision or result.revision
+            kvs += [next(iter(read), None) for read in result.results if isinstance(read, RangeResult)]
+        return [None if kv is None else decode_kv(self._values, kv) for kv in kvs]
 
     async def range(
         self,

@@ -170,14 +170,15 @@ def test_invalid_argument_is_named(kv, options, error):
 def test_get_many_keeps_the_order_and_one_revision(kv, monkeypatch):
     for key in ("0", "299"):
         kv.put(key, "old")
-    consume = kvclient._calls.MultiGet.consume
+    run = kvclient.AsyncClient._run
     with Client(kv.endpoints, timeout=WAIT_S) as writer:
 
-        def consume_then_write(reads, result):
-            consume(reads, result)
+        async def run_then_write(*arguments):
+            result = await run(*arguments)
             writer.put(kv.prefix + b"299", "new")
+            return result
 
-        monkeypatch.setattr(kvclient._calls.MultiGet, "consume", consume_then_write)
+        monkeypatch.setattr(kvclient.AsyncClient, "_run", run_then_write)
         found = kv.get_many(map(str, range(300)))
     assert [entry and (entry.key, entry.value) for entry in found] == [(b"0", b"old"), *[None] * 298, (b"299", b"old")]
     assert kv.get_many([]) == []

@@ -9,6 +9,7 @@ from typing import Any, BinaryIO, Final, cast
 
 import click
 
+from kvclient._calls import TXN_OPERATIONS_MAX
 from kvclient.cli.common import BYTES, Settings, preview, print_error, revision_option
 from kvclient.cli.render import progress_bars
 from kvclient.history import Moment
@@ -16,8 +17,7 @@ from kvclient.keys import to_bytes
 from kvclient.results import KeyValue
 from kvclient.transaction import Put
 
-OPERATIONS_MAX: Final = 128  # etcd's default --max-txn-ops
-TRANSACTION_BYTES_MAX: Final = 1 << 20
+TXN_BYTES_MAX: Final = 1 << 20
 
 
 class LineError(ValueError):
@@ -107,7 +107,7 @@ def batch_puts(puts: Iterable[Put]) -> Iterator[list[Put]]:
     for put in puts:
         key = to_bytes(put.key)
         put_bytes = len(put.key) + len(put.value)
-        if batch and (key in batch or len(batch) == OPERATIONS_MAX or batch_bytes + put_bytes > TRANSACTION_BYTES_MAX):
+        if batch and (key in batch or len(batch) == TXN_OPERATIONS_MAX or batch_bytes + put_bytes > TXN_BYTES_MAX):
             yield list(batch.values())
             batch, batch_bytes = {}, 0
         batch[key] = put

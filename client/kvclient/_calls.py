@@ -89,7 +89,7 @@ class Call(Generic[T]):
 # Reads
 
 
-def get(key: Text, *, revision: int, serializable: bool) -> Call[KeyValue | None]:
+def get(key: Text, *, revision: int = 0, serializable: bool = False) -> Call[KeyValue | None]:
     request = _range_request(single_key(key))
     request.revision = revision
     request.serializable = serializable

@@ -259,18 +259,13 @@ class RetryState:
         self._is_idempotent = is_idempotent
         self._is_read = is_read
         self._endpoints = endpoints
-        self._index = first_index % len(endpoints)
+        self.preferred_endpoint_index = first_index % len(endpoints)  # also for the client's next call
         self.deadline = now + timeout_s
         self._rng = rng
         self._failure_count = 0
         self._started_at = now
         self._failure_to_report: Failure | None = None
         self._unknown_outcome: KvError | None = None  # set once an attempt of an idempotent write may have been applied
-
-    @property
-    def preferred_endpoint_index(self) -> int:
-        """The index of the endpoint that the client's next call should try first."""
-        return self._index
 
     def first_attempt(self) -> Attempt:
         return self._attempt(backoff_s=0.0, now=self._started_at)
@@ -279,7 +274,7 @@ class RetryState:
         """Return the next attempt, or raise a `KvError` if no retry is allowed or no time is left."""
         decision = decide_retry(failure, is_read=self._is_read)
         if decision.switch_endpoint:
-            self._index = (self._index + 1) % len(self._endpoints)
+            self.preferred_endpoint_index = (self.preferred_endpoint_index + 1) % len(self._endpoints)
         self._failure_count += 1
         tried_all = self._failure_count >= len(self._endpoints)
         was_closed = failure.cause is Cause.CLIENT_CLOSED
@@ -299,4 +294,4 @@ class RetryState:
         remaining_s = self.deadline - now - backoff_s
         untried = max(1, len(self._endpoints) - self._failure_count)
         timeout_s = remaining_s / untried if self._is_read or self._is_idempotent else remaining_s
-        return Attempt(endpoint=self._endpoints[self._index], backoff_s=backoff_s, timeout_s=timeout_s)
+        return Attempt(self._endpoints[self.preferred_endpoint_index], backoff_s=backoff_s, timeout_s=timeout_s)

@@ -404,7 +404,7 @@ class AsyncClient(Generic[V]):
         while not (await self._run(swap(old), remaining_s(deadline, monotonic()))).succeeded:
             if expected is None or has_one_encoding(self._values):
                 return False
-            kv = await self._run(_calls.get(key, revision=0, serializable=False), remaining_s(deadline, monotonic()))
+            kv = await self._run(_calls.get(key), remaining_s(deadline, monotonic()))
             if kv is None or not holds_value(self._values, kv, expected):
                 return False
             old = kv.value
@@ -688,12 +688,7 @@ class AsyncClient(Generic[V]):
             ttl: Seconds until a member that has died is dropped.
         """
         return AsyncGroup(
-            self._connections,
-            name,
-            ttl_s=to_lease_ttl_s(ttl),
-            timeout_s=self._context.timeout_s,
-            namespace=self.prefix,
-            values=self._values,
+            self._connections, name, ttl_s=to_lease_ttl_s(ttl), namespace=self.prefix, values=self._values
         )
 
     def queue(
@@ -792,14 +787,8 @@ class AsyncClient(Generic[V]):
         return decode_range(self._values, await self._run(call, timeout), keys_only=options.get("keys_only", False))
 
     def _history(self, key: Text, timeout: Duration | None, *, prefix: bool) -> History[V]:
-        timeout_s = self._context.timeout_or_default(timeout)
         return History(
-            self._connections,
-            to_bytes(key),
-            prefix=prefix,
-            namespace=self.prefix,
-            values=self._values,
-            timeout_s=timeout_s,
+            self._connections, key, prefix=prefix, namespace=self.prefix, values=self._values, timeout=timeout
         )
 
     def _key(self, key: Text) -> bytes:

@@ -32,19 +32,12 @@ class AsyncGroup(Generic[V]):
     """The asyncio version of `Group`, returned by `AsyncClient.group`."""
 
     def __init__(
-        self,
-        connections: ConnectionManager,
-        name: Text,
-        *,
-        ttl_s: Duration,
-        timeout_s: float,
-        namespace: bytes,
-        values: Codec[V],
+        self, connections: ConnectionManager, name: Text, *, ttl_s: int, namespace: bytes, values: Codec[V]
     ) -> None:
         self._connections = connections
         self._range = reserved_range(name, namespace)
         self._ttl_s = ttl_s
-        self._timeout_s = timeout_s
+        self._timeout_s = connections.context.timeout_s
         self._values = values
         # The members that have joined through this object and have yet to `wait_for`, with their thread or task.
         self._arrivals: dict[AsyncGroupMember, object] = {}
@@ -176,7 +169,7 @@ class AsyncGroupMember(AsyncLeaseHolder):
             return
         self._loss = None
         try:
-            lease_id = (await self._start_lease(self._timeout_s)).lease_id
+            lease_id = (await self._start_lease()).lease_id
             call = _calls.put(self._key, self._data, lease_id)
             self._revision = (await self._connections.run_unary(call, self._timeout_s, is_idempotent=True)).revision
             self._rejoiner = self._connections.spawn(self._rejoin_when_lost())
@@ -204,12 +197,12 @@ class AsyncGroupMember(AsyncLeaseHolder):
         """Put the key on a new lease, retrying until that succeeds. Return False if it belongs to another member."""
         while True:
             try:
-                call = _calls.get(self._key, revision=0, serializable=False)
+                call = _calls.get(self._key)
                 kv = await self._connections.run_unary(call, self._timeout_s)
                 if kv is not None and kv.lease not in own_leases:
                     return False
                 if not self.is_held:
-                    await self._start_lease(self._timeout_s)
+                    await self._start_lease()
                 own_leases.add(self.lease_id)
                 is_unchanged = Compare.mod(self._key) == (kv.mod_revision if kv else 0)
                 txn = TransactionBuilder[Any]().when(is_unchanged).then(Put(self._key, self._data, self.lease_id))

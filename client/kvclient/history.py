@@ -30,7 +30,7 @@ from kvclient.errors import (
     RollbackTooLarge,
     Unsupported,
 )
-from kvclient.keys import KeyRange, prefix_range, single_key, to_printable
+from kvclient.keys import KeyRange, Text, prefix_range, single_key, to_bytes, to_printable
 from kvclient.results import Event, KeyValue, TxnResult, V
 from kvclient.transaction import Compare, Delete, Put, TransactionBuilder
 from kvclient.values import BYTES, Codec, decode_kv
@@ -70,8 +70,7 @@ async def to_revision(connections: ConnectionManager, moment: Moment, timeout: D
     """Look up the revision of a time. A revision is returned unchecked, and 0 keeps its meaning."""
     if isinstance(moment := parse_moment(moment) if isinstance(moment, str) else moment, int):
         return moment
-    timeout_s = connections.context.timeout_or_default(timeout)
-    history = History(connections, b"", prefix=True, namespace=b"", values=BYTES, timeout_s=timeout_s)
+    history = History(connections, b"", prefix=True, namespace=b"", values=BYTES, timeout=timeout)
     return await history.revision_at(moment)
 
 
@@ -138,25 +137,25 @@ class Rollback:
 
 
 class History(Generic[V]):
-    """One call of `Client.history`, `Client.diff` or `Client.rollback`. `timeout_s` applies to each of its requests."""
+    """One call of `Client.history`, `Client.diff` or `Client.rollback`. `timeout` applies to each of its requests."""
 
     def __init__(
         self,
         connections: ConnectionManager,
-        key: bytes,
+        key: Text,
         *,
         prefix: bool,
         namespace: bytes,
         values: Codec[V],
-        timeout_s: float,
+        timeout: Duration | None,
     ) -> None:
         self._connections = connections
-        self._key = namespace + key
+        self._key = namespace + to_bytes(key)
         self._keys = prefix_range(self._key) if prefix else single_key(self._key)
         self._name = f"{'keys under' if prefix else 'the key'} '{to_printable(self._key)}'"
         self._namespace = namespace
         self._values = values
-        self._timeout_s = timeout_s
+        self._timeout_s = connections.context.timeout_or_default(timeout)
         self._next_revision = 0  # of `next_page`
         self._last_revision = 0
 

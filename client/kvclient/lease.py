@@ -353,7 +353,7 @@ class AsyncLeaseHolder:
             RuntimeError: If the lease is already held.
             KvError: If a request fails.
         """
-        await self._start_lease(self._timeout_s)
+        await self._start_lease()
         return True
 
     async def release(self) -> None:
@@ -370,11 +370,11 @@ class AsyncLeaseHolder:
         keep_alive = self._require_keep_alive()
         return keep_alive.lease_lost_error() if keep_alive.is_lost else None
 
-    async def _start_lease(self, timeout_s: float) -> KeepAlive:
+    async def _start_lease(self) -> KeepAlive:
         if self._keep_alive is not None and self._keep_alive.is_held:
             raise RuntimeError("the lease has already been acquired")
         self._keep_alive = keep_alive = KeepAlive(self._connections, ttl_s=self._ttl_s)
-        await keep_alive.start(timeout_s)
+        await keep_alive.start(self._timeout_s)
         return keep_alive
 
     def _require_keep_alive(self) -> KeepAlive:

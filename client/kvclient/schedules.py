@@ -164,7 +164,7 @@ class Scheduler:
 
     async def _begin(self, key: bytes) -> tuple[KeyValue | None, TransactionBuilder[bytes]]:
         """Read a key, and start a transaction that requires it to be unchanged."""
-        kv = await self._connections.run(_calls.get(self._prefix + key, revision=0, serializable=False), None)
+        kv = await self._connections.run(_calls.get(self._prefix + key), None)
         return kv, TransactionBuilder(self._prefix).when(Compare.mod(key) == (kv.mod_revision if kv else 0))
 
     async def _commit(self, txn: TransactionBuilder[bytes], timers: list[bytes]) -> bool:

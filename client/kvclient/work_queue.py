@@ -155,9 +155,7 @@ class AsyncQueue(Generic[V]):
         revision = (await self._on_loop(self._scheduler.stats())).header.revision
         for number, text in (await self._on_loop(self._connections.read_prefix(prefix + b"failed/", revision))).items():
             if len(number) == 19 and number.isdigit():
-                kv = await self._run(
-                    _calls.get(key := prefix + b"values/" + number, revision=revision, serializable=False)
-                )
+                kv = await self._run(_calls.get(key := prefix + b"values/" + number, revision=revision))
                 attempts, error = entry.groups() if (entry := _ENTRY.match(text)) else (b"0", b"")
                 stored = self._values, key, kv.value if kv else text  # as it was stored before cluster version 8
                 jobs[int(number)] = FailedJob(int(attempts), error.decode(errors="replace"), stored)

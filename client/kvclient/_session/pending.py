@@ -130,7 +130,7 @@ class PendingCall:
         if self.unary_call is not None:
             return self.unary_call
         if self.kind is Kind.GET:
-            return _calls.get(self.key, revision=0, serializable=False)
+            return _calls.get(self.key)
         return _calls.put(self.key, self.value)
 
 

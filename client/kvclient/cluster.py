@@ -1,6 +1,6 @@
 """Membership changes through etcd's Cluster service: add, promote, update and remove members."""
 
-from typing import Final
+from typing import Any
 
 from google.protobuf.message import Message
 from kvproto.etcd import rpc_pb2 as rpc
@@ -13,17 +13,11 @@ from kvclient.results import Member
 
 __all__ = ["AsyncCluster", "Cluster"]
 
-_SERVICE: Final = "/etcdserverpb.Cluster"
-
 
 def _to_url(address: str, connections: ConnectionManager) -> str:
     """Add a missing scheme, on the assumption that peers use TLS if clients do."""
     scheme = "https" if connections.context.uses_tls else "http"
     return address if "://" in address else f"{scheme}://{address}"
-
-
-def _parse_added(response: rpc.MemberAddResponse) -> Member:
-    return parse_member(response.member)
 
 
 class AsyncCluster:
@@ -48,10 +42,7 @@ class AsyncCluster:
         """
         url = _to_url(peer_address, self._connections)
         request = rpc.MemberAddRequest(peerURLs=[url], isLearner=learner, ID=member_id)
-        method = f"{_SERVICE}/MemberAdd"
-        # `wants_error_details` asks the server to append the specific cause to etcd's fixed error messages.
-        call = Call(method, request, rpc.MemberAddResponse, _parse_added, is_read=False, wants_error_details=True)
-        return await self._connections.run_unary(call, timeout)
+        return parse_member((await self._change("MemberAdd", request, timeout)).member)
 
     async def promote_member(self, member_id: int, *, timeout: Duration | None = None) -> None:
         """Make a learner a voter.
@@ -60,7 +51,7 @@ class AsyncCluster:
             NotFound: If there is no such member.
             FailedPrecondition: If the member already votes or has not caught up.
         """
-        await self._change("MemberPromote", rpc.MemberPromoteRequest(ID=member_id), rpc.MemberPromoteResponse, timeout)
+        await self._change("MemberPromote", rpc.MemberPromoteRequest(ID=member_id), timeout)
 
     async def update_member(self, member_id: int, peer_address: str, *, timeout: Duration | None = None) -> None:
         """Change the address at which other members reach a member. Restart its node on that address afterwards.
@@ -75,7 +66,7 @@ class AsyncCluster:
         """
         url = _to_url(peer_address, self._connections)
         request = rpc.MemberUpdateRequest(ID=member_id, peerURLs=[url])
-        await self._change("MemberUpdate", request, rpc.MemberUpdateResponse, timeout)
+        await self._change("MemberUpdate", request, timeout)
 
     async def remove_member(self, member_id: int, *, timeout: Duration | None = None) -> None:
         """Remove a member. Its node exits, after transferring leadership if it is the leader.
@@ -84,15 +75,12 @@ class AsyncCluster:
             NotFound: If there is no such member.
             FailedPrecondition: If the member is the last voter.
         """
-        await self._change("MemberRemove", rpc.MemberRemoveRequest(ID=member_id), rpc.MemberRemoveResponse, timeout)
+        await self._change("MemberRemove", rpc.MemberRemoveRequest(ID=member_id), timeout)
 
-    async def _change(
-        self, name: str, request: Message, response_class: type[Message], timeout: Duration | None
-    ) -> None:
-        call = Call(
-            f"{_SERVICE}/{name}", request, response_class, lambda _: None, is_read=False, wants_error_details=True
-        )
-        await self._connections.run_unary(call, timeout)
+    async def _change(self, name: str, request: Message, timeout: Duration | None) -> Any:
+        method, response_class = f"/etcdserverpb.Cluster/{name}", getattr(rpc, f"{name}Response")
+        call = Call(method, request, response_class, lambda response: response, is_read=False, wants_error_details=True)
+        return await self._connections.run_unary(call, timeout)
 
 
 class Cluster(Blocking[AsyncCluster]):

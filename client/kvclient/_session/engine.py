@@ -199,10 +199,10 @@ class SessionEngine:
 
     def is_drained(self, now: float) -> bool:
         """Return whether a paused stream has no unfinished call in flight or has exceeded the drain timeout."""
-        if self._window.is_drained_or_timed_out(now):
-            return True
+        if not self._window.is_paused:
+            return False
         in_flight = (*self._writes.by_sequence.values(), *self._reads.by_sequence.values())
-        return self._window.is_paused and not any(call.state is _SENT for call in in_flight)
+        return now >= self._window.drain_deadline or not any(call.state is _SENT for call in in_flight)
 
     def disconnect_reason(self, now: float) -> DisconnectReason | None:
         """Return a reason to close the stream, if any. The caller must then close it and call `on_stream_lost`."""

@@ -31,10 +31,10 @@ class SendWindow:
     """
 
     __slots__ = (
-        "_drain_deadline",
         "_stall_timeout_s",
         "bytes_in_flight",
         "bytes_max",
+        "drain_deadline",
         "is_open",
         "last_activity_at",
         "requests_in_flight",
@@ -43,7 +43,7 @@ class SendWindow:
 
     def __init__(self) -> None:
         self._stall_timeout_s = math.inf
-        self._drain_deadline = math.inf
+        self.drain_deadline = math.inf
         self.is_open = False
         self.requests_max = 0
         self.bytes_max = 0
@@ -65,7 +65,7 @@ class SendWindow:
         """Reset the window after the stream has ended."""
         self.is_open = False
         self.requests_in_flight = self.bytes_in_flight = 0
-        self._drain_deadline = math.inf
+        self.drain_deadline = math.inf
 
     def remove(self, call: PendingCall) -> None:
         """Stop counting a call whose response has arrived."""
@@ -74,21 +74,17 @@ class SendWindow:
 
     def pause(self, now: float) -> None:
         """Block new requests and start the drain timeout, unless already paused."""
-        if self._drain_deadline == math.inf:
-            self._drain_deadline = now + DRAIN_TIMEOUT_S
+        if self.drain_deadline == math.inf:
+            self.drain_deadline = now + DRAIN_TIMEOUT_S
 
     def resume(self) -> None:
         """Allow new requests again."""
-        self._drain_deadline = math.inf
+        self.drain_deadline = math.inf
 
     @property
     def is_paused(self) -> bool:
         """Whether new requests are blocked."""
-        return self._drain_deadline < math.inf
-
-    def is_drained_or_timed_out(self, now: float) -> bool:
-        """Return whether the window is paused and is either empty or past the drain timeout."""
-        return self.is_paused and (not self.requests_in_flight or now >= self._drain_deadline)
+        return self.drain_deadline < math.inf
 
     def is_stalled(self, now: float) -> bool:
         """Return whether requests are in flight and the stall timeout has passed."""
@@ -99,7 +95,7 @@ class SendWindow:
         if not self.is_open:
             return math.inf
         stall_at = self.last_activity_at + self._stall_timeout_s if self.requests_in_flight else math.inf
-        return min(stall_at, self._drain_deadline)
+        return min(stall_at, self.drain_deadline)
 
 
 class InFlightReads:

@@ -141,7 +141,7 @@ def put(settings: Settings, key: bytes, value: bytes, *, lease_id: int | None, t
     if lease_id and ttl:
         raise click.UsageError("--lease and --ttl are mutually exclusive")
     value = read_value(value)
-    render.print_put(settings.connect().put(key, value, lease=lease_id, ttl=ttl), settings.output)
+    render.print_ok(settings.output, revision=settings.connect().put(key, value, lease=lease_id, ttl=ttl).revision)
 
 
 @main.command()

@@ -41,6 +41,7 @@ KEY_COLUMNS = ("key", "value", "version", "created", "modified", "lease")
 STATUS_COLUMNS = ("endpoint", "id", "leader", "ballot", "decided", "applied", "size", "version", "release")
 ALARM_COLUMNS = ("id", "alarm")
 HASH_COLUMNS = ("endpoint", "hash", "revision", "compacted")
+_HASH_FIELDS = ("endpoint", "hash", "revision", "compact_revision")
 CALLER_COLUMNS = ("endpoint", "caller", "kind", "connections", "time", "memory", "waiting", "slowed", "cut off")
 # "lag" is the number of log entries (slots) by which a member is behind the leader.
 MEMBER_COLUMNS = ("id", "name", "role", "reachable", "lag", "peers", "clients", "release")
@@ -75,11 +76,6 @@ def print_table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
     if not console.is_terminal:
         console.width = PIPE_WIDTH
     console.print(table)
-
-
-def print_put(result: PutResult, output: str | None) -> None:
-    """Print OK for a put."""
-    _print_result(output, _result_json(result), b"OK")
 
 
 def print_number(field: str, value: int, output: str | None) -> None:
@@ -149,7 +145,7 @@ def print_txn(result: TxnResult, output: str | None) -> None:
     for item in result.results:
         match item:
             case PutResult():
-                print_put(item, None)
+                print_ok(None)
             case DeleteResult():
                 print_delete(item, None)
             case RangeResult():
@@ -231,21 +227,16 @@ def event_json(event: Event) -> dict[str, Any]:
 
 
 def print_event(event: Event, output: str | None, *, prev_kv: bool) -> None:
-    """Print a watch event and flush, so that a pipe's reader sees it immediately."""
-    if output == "json":
-        _print_json(event_json(event))
-    else:
-        lines = [event_type(event).encode(), event.key, event.value or b""]
-        if prev_kv:
-            lines.append(b"" if event.prev_kv is None else event.prev_kv.value)
-        click.echo(b"\n".join(lines))
-    sys.stdout.flush()
+    """Print a watch event. `click.echo` flushes, so a pipe's reader sees it immediately."""
+    lines = [event_type(event).encode(), event.key, event.value or b""]
+    if prev_kv:
+        lines.append(b"" if event.prev_kv is None else event.prev_kv.value)
+    _print_result(output, event_json(event), b"\n".join(lines))
 
 
 def print_leader(leader: KeyValue | None, output: str | None) -> None:
     """Print an election leader's value, or an empty line if there is no leader."""
     _print_result(output, None if leader is None else kv_json(leader), b"" if leader is None else leader.value)
-    sys.stdout.flush()
 
 
 def print_grant(status: LeaseStatus, output: str | None) -> None:
@@ -275,7 +266,9 @@ def print_alarms(active: Sequence[Alarm], output: str | None) -> None:
 
 def print_hashes(results: Sequence[EndpointHash], output: str | None) -> None:
     """Print one hash row per endpoint, with dashes for an endpoint that failed."""
-    _print_rows(output, [_hash_json(result) for result in results], HASH_COLUMNS, list(map(_hash_row, results)))
+    documents = [_hash_json(result) for result in results]
+    rows = [[str(document.get(field, "-")) for field in _HASH_FIELDS] for document in documents]
+    _print_rows(output, documents, HASH_COLUMNS, rows)
 
 
 def print_usage(results: Sequence[PrefixUsage], output: str | None) -> None:
@@ -353,12 +346,6 @@ def _member_row(member: Member) -> list[str]:
         ",".join(member.client_urls) or "-",
         member.release or "-",
     ]
-
-
-def _hash_row(result: EndpointHash) -> list[str]:
-    if result.error is not None:
-        return [result.endpoint, *["-"] * (len(HASH_COLUMNS) - 1)]
-    return [result.endpoint, str(result.hash), str(result.revision), str(result.compact_revision)]
 
 
 def _format_size(size_bytes: int) -> str:
@@ -461,12 +448,7 @@ def _lease_json(lease: LeaseStatus) -> dict[str, Any]:
 def _hash_json(result: EndpointHash) -> dict[str, Any]:
     if result.error is not None:
         return {"endpoint": result.endpoint, "error": result.error.message or result.error.code.phrase}
-    return {
-        "endpoint": result.endpoint,
-        "hash": result.hash,
-        "revision": result.revision,
-        "compact_revision": result.compact_revision,
-    }
+    return {field: getattr(result, field) for field in _HASH_FIELDS}
 
 
 def _base64(raw: bytes) -> str:

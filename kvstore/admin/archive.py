@@ -91,7 +91,9 @@ class File(NamedTuple):
 
     def digest(self, content: bytes) -> bytes:
         """Return the checksum that ends a segment. It covers the name too."""
-        return hashlib.sha256(self.name.encode() + content).digest()
+        checksum = hashlib.sha256(self.name.encode())
+        checksum.update(content)  # joining the two would copy several megabytes
+        return checksum.digest()
 
 
 def list_files(location: Location) -> dict[File, Version]:
@@ -107,10 +109,11 @@ def list_files(location: Location) -> dict[File, Version]:
 
 def read_segment(location: Location, file: File, cluster_id: int) -> LogReadResponse:
     """Read a segment or a start of a cluster (0 for any), or raise `UnusableBackup` or `StorageUnavailable`."""
-    content = location.read(file.name)
-    if content is None or file.digest(content[:-_DIGEST_BYTES]) != content[-_DIGEST_BYTES:]:
+    content = location.read(file.name) or b""
+    content, digest = content[:-_DIGEST_BYTES], content[-_DIGEST_BYTES:]
+    if file.digest(content) != digest:
         raise UnusableBackup(f"{location.describe(file.name)} is missing, truncated or altered")
-    segment = LogReadResponse.FromString(content[:-_DIGEST_BYTES])
+    segment = LogReadResponse.FromString(content)
     if cluster_id not in (0, segment.header.cluster_id):
         raise UnusableBackup(f"{location.describe(file.name)} is from cluster {segment.header.cluster_id:x}")
     return segment

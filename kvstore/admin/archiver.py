@@ -291,7 +291,9 @@ class Archiver(Collector):
                     logger.error("gap after %s: all nodes have truncated their logs; taking a new base", last.moment)
                     self._reconcile_at = -inf
                 end = page.applied_end
-                return self._write(File(end, end, page.header.revision, page.time_ms, "start"), page)
+                start = File(end, end, page.header.revision, page.time_ms, "start")
+                self._write(start, page)
+                return _Tip(start, page)
             segment.ClearField("runs")
             segment.MergeFrom(page)
             size_bytes += page.ByteSize()
@@ -301,18 +303,19 @@ class Archiver(Collector):
         if not segment.values:
             return _Tip(last, page)
         if end >= page.applied_end:
-            return self._write(File(first, end, page.header.revision, page.time_ms, "log"), segment)
-        time_ms = max(last.time_ms, *map(batch_time_ms, segment.values))
-        return self._write(File(first, end, last.revision, time_ms, "log"), segment)
+            file = File(first, end, page.header.revision, page.time_ms, "log")
+        else:
+            file = File(first, end, last.revision, max(last.time_ms, *map(batch_time_ms, segment.values)), "log")
+        self._write(file, segment)
+        return _Tip(file, page)  # the segment would stay in memory while the next one is built
 
-    def _write(self, file: File, segment: LogReadResponse) -> _Tip:
+    def _write(self, file: File, segment: LogReadResponse) -> None:
         run = last_run_below(runs_of(segment), file.end)  # one is enough to identify the history
         segment.ClearField("runs")
         if run is not None:
             segment.runs.add(first_slot=run.first_slot, digest=run.digest)
         content = segment.SerializeToString()
         self._location.write(file.name, content + file.digest(content))
-        return _Tip(file, segment)
 
     # Reconciling
 

@@ -29,7 +29,7 @@ from kvclient._session.pending import OVERHEAD_BYTES, PIPELINED_BYTES_MAX, Pendi
 from kvclient._session.pipeline import Pipeline, StreamUnsupported
 from kvclient._update import Contention
 from kvclient.arguments import Duration
-from kvclient.errors import ClientClosed, Code, FailedPrecondition, KvError
+from kvclient.errors import ClientClosed, Code, FailedPrecondition, KvError, RequestRejected
 from kvclient.keys import prefix_range
 from kvclient.results import EndpointStatus
 
@@ -223,18 +223,26 @@ class ConnectionManager:
             return ttl_s
 
     async def _run_with_separate_grants(self, call: Call[T], timeout_s: Duration | None, *, is_idempotent: bool) -> T:
-        """Grant a transaction's leases first, as etcd needs, and revoke unused ones. After an error they expire."""
+        """Grant a transaction's leases first, as etcd needs, and revoke those that are known to be unused."""
         deadline, txn = monotonic() + self.context.timeout_or_default(timeout_s), TxnRequest()
         txn.CopyFrom(cast("TxnRequest", call.request))
         success, failure = _calls.pop_grants(txn.success), _calls.pop_grants(txn.failure)
-        for lease_id, ttl_s in (success | failure).items():
-            await self.grant_lease(lease_id, ttl_s, remaining_s(deadline, monotonic()))
         plain = Call(call.method, txn, TxnResponse, lambda reply: (reply.succeeded, call.parse(reply)), is_read=False)
-        succeeded, result = await self.run_unary(plain, remaining_s(deadline, monotonic()), is_idempotent=is_idempotent)
-        if not is_idempotent:  # otherwise an earlier attempt may have run the other branch
-            for lease_id in (success | failure).keys() - (success if succeeded else failure):
-                with suppress(KvError):
-                    await self.run_unary(_calls.revoke_call(lease_id), remaining_s(deadline, monotonic()))
+        leases, unused = success | failure, set[int]()
+        try:
+            for lease_id, ttl_s in leases.items():
+                await self.grant_lease(lease_id, ttl_s, remaining_s(deadline, monotonic()))
+            left_s = remaining_s(deadline, monotonic())
+            succeeded, result = await self.run_unary(plain, left_s, is_idempotent=is_idempotent)
+            unused = leases.keys() - (success if succeeded else failure)
+        except RequestRejected:
+            unused = set(leases)
+            raise
+        finally:
+            if not is_idempotent:  # otherwise an earlier attempt may have used them
+                for lease_id in unused:
+                    with suppress(KvError):
+                        await self.run_unary(_calls.revoke_call(lease_id), remaining_s(deadline, monotonic()))
         return result
 
     async def read_prefix(self, prefix: bytes, revision: int = 0) -> dict[bytes, bytes]:

@@ -7,7 +7,7 @@ import asyncio
 import time
 
 import pytest
-from kvclient import AsyncClient, Event, LeaseLost, NotFound, Put
+from kvclient import AsyncClient, Event, LeaseLost, NotFound, Put, RequestRejected
 from kvclient.lease import CancelScope, LeaseDeadline
 
 from tests.frontend.helpers import serve
@@ -136,6 +136,21 @@ def test_compare_and_swap_with_ttl(client):
     assert item.value == b"grace"
     assert client.get_lease(item.lease).granted_ttl_s == 60
     assert len(client.list_leases()) == 2, "each swap obtains a lease, and only the failed swap revokes it"
+
+
+@pytest.mark.parametrize(
+    "puts",
+    [
+        pytest.param([Put("a", bytes(5 << 20), ttl=600)], id="too large"),
+        pytest.param([Put("a", "1", ttl=600), Put("a", "2", ttl=700)], id="duplicate key"),
+        pytest.param([Put("a", "1", ttl=600), Put("b", "2", lease=404)], id="unknown lease"),
+        pytest.param([Put("a", "1", ttl=600), Put("b", "2", ttl=9_000_000_007)], id="second TTL too long"),
+    ],
+)
+def test_rejected_write_with_a_ttl_leaves_no_lease(client, puts):
+    with pytest.raises(RequestRejected):
+        client.txn().then(*puts).commit()
+    assert client.list_leases() == ()
 
 
 def test_transaction_put_with_lease(client):

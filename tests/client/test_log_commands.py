@@ -5,6 +5,8 @@ import asyncio
 import pytest
 from kvclient import AsyncClient, Compare, InvalidArgument, Put, PutResult, UnknownOutcome
 from kvclient._connection import ConnectionManager
+from kvclient._retry import Failure
+from kvclient.errors import Code
 
 from kvstore.state.store import Store
 
@@ -84,6 +86,20 @@ async def test_lock_keeps_its_lease_if_each_unary_request_arrives_twice(virtual_
     monkeypatch.setattr(ConnectionManager, "_send", send_twice)
     async with AsyncClient(virtual_cluster.endpoints, pipelined=False) as client, client.lock("job") as lock:
         assert (await client.get(lock.key)).mod_revision == lock.fencing_token
+
+
+async def test_unary_write_with_a_ttl_keeps_its_lease_if_the_response_is_lost(virtual_cluster, monkeypatch):
+    send = ConnectionManager._send
+
+    async def lose_the_response(connections, call, attempt, **options):
+        response = await send(connections, call, attempt, **options)
+        return Failure(Code.UNAVAILABLE, "reset", attempt.endpoint) if call.method.endswith("/Txn") else response
+
+    monkeypatch.setattr(ConnectionManager, "_send", lose_the_response)
+    async with AsyncClient(virtual_cluster.endpoints, pipelined=False) as client:
+        with pytest.raises(UnknownOutcome):
+            await client.put("k", "v", ttl=TTL_S)
+        assert await client.get("k") is not None
 
 
 @pytest.mark.kv_cluster(nodes=3)

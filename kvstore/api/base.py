@@ -323,9 +323,9 @@ class Service:
                 if (steps := check()) is not None:
                     await run_in_slices(steps, context.account)
                 return
-            except RequestRejected as error:
+            except RequestRejected:
                 if is_last_attempt or self._backend.status().leader is None:
-                    raise ApiError.from_rejection(error) from None
+                    raise
             await self._with_deadline(self._backend.wait_for_read_index(), context)
 
     async def wait_for_read_index(self, context: Context) -> None:
@@ -341,13 +341,10 @@ class Service:
 
     def _check_policy(self, context: Context) -> None:
         """Raise `ApiError` unless the local state still lets the caller use the method."""
-        try:
-            if context.policy is Policy.ROOT:
-                self._backend.store.auth.check_root(context.credential)
-            elif context.policy is not Policy.PUBLIC:
-                self._backend.store.auth.permissions(context.credential)  # raises without a valid login
-        except RequestRejected as error:
-            raise ApiError.from_rejection(error) from None
+        if context.policy is Policy.ROOT:
+            self._backend.store.auth.check_root(context.credential)
+        elif context.policy is not Policy.PUBLIC:
+            self._backend.store.auth.permissions(context.credential)  # raises without a valid login
 
     async def _delete_compacted_rows(self, context: Context) -> None:
         """Delete all compacted rows, yielding to other requests and waiting for the reads that need those rows."""

@@ -6,27 +6,13 @@ failed with UNAVAILABLE is safe to retry.
 
 from kvproto.status import Code
 
-from kvstore.state.errors import RequestRejected
+from kvstore.state.errors import ApiError as ApiError  # noqa: PLC0414 - part of this module's interface
 from kvstore.state.results import Rejection
 
 STEPPED_ASIDE = "this node has stepped aside: "
 """Precedes the reason in messages."""
 STEPPED_ASIDE_TAG = "stepped_aside: "
 """Precedes the reason in `StatusResponse.errors`. Like etcd's `alarm:` there, it is for programs, and cannot change."""
-
-
-class ApiError(Exception):
-    """A failed call, with the gRPC status code and message that the client receives."""
-
-    def __init__(self, code: Code, message: str) -> None:
-        super().__init__(message)
-        self.code = code
-        self.message = message
-
-    @classmethod
-    def from_rejection(cls, error: RequestRejected) -> "ApiError":
-        """Convert a rejection by the state machine, keeping its code and message."""
-        return cls(error.code, error.message)
 
 
 class TimedOut(ApiError):

@@ -16,7 +16,6 @@ from kvstore.api.base import Service
 from kvstore.api.errors import ApiError
 from kvstore.api.method import Context
 from kvstore.api.pacing import run_in_slices
-from kvstore.state.errors import RequestRejected
 
 _CHANGES_MAX: Final = 1000
 
@@ -33,10 +32,7 @@ class HistoryService(Service):
         if not request.serializable:
             await self.wait_for_read_index(context)
         store, changes = self._backend.store, [(change.key, change.revision) for change in request.changes]
-        try:
-            stamps = await run_in_slices(store.stamps_in_steps(context.credential, changes), context.account)
-        except RequestRejected as error:
-            raise ApiError.from_rejection(error) from None
+        stamps = await run_in_slices(store.stamps_in_steps(context.credential, changes), context.account)
         response = StampListResponse(header={"revision": store.revision}, stamps=[stamp._asdict() for stamp in stamps])
         return self._fill_header(response)
 
@@ -62,10 +58,7 @@ class HistoryService(Service):
         await self._check_leader_and_cluster_id(context)
         await self.wait_for_read_index(context)
         store = self._backend.store
-        try:
-            found = await run_in_slices(store.usage_in_steps(request.prefix), context.account)
-        except RequestRejected as error:
-            raise ApiError.from_rejection(error) from None
+        found = await run_in_slices(store.usage_in_steps(request.prefix), context.account)
         response = UsageResponse(header={"revision": store.revision})
         for name, (keys, live_bytes, history_bytes) in sorted(found.items(), key=lambda item: -sum(item[1][1:])):
             response.prefixes.add(prefix=name, keys=keys, live_bytes=live_bytes, history_bytes=history_bytes)

@@ -13,7 +13,6 @@ calls that arrive together to `write_batch` or `get_batch`. A batch is not a tra
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
 from functools import partial
 from typing import Any, Final, TypeVar, cast
 
@@ -122,11 +121,10 @@ class KvService(Service):
 
     async def _range(self, read: Callable[[RangeRequest], Resumable[T]], request: RangeRequest, context: Context) -> T:
         await self._check_leader_and_cluster_id(context)
-        with _as_api_error():
-            check_range(request)
-            if not request.serializable:
-                await self.wait_for_read_index(context)
-            return await self.read(read, request, context)
+        check_range(request)
+        if not request.serializable:
+            await self.wait_for_read_index(context)
+        return await self.read(read, request, context)
 
     async def put(self, request: PutRequest, context: Context) -> PutResponse:
         """Write a key."""
@@ -142,15 +140,14 @@ class KvService(Service):
 
     async def _execute(self, request: Any, response_class: type[ResponseT], context: Context) -> ResponseT:
         await self._check_leader_and_cluster_id(context)
-        with _as_api_error():
-            self.check_write(request, may_bypass_log=True)
-            if context.account.is_slice_over():  # checking the largest transactions takes many slices' time
-                await asyncio.sleep(0)
-            if type(request) is TxnRequest and txn_is_readonly(request):
-                if not _is_serializable(request):
-                    await self.wait_for_read_index(context)
-                return cast("ResponseT", self._fill_header(await self.read(self.read_txn_in_steps, request, context)))
-            extra_units = await self.reject_if_too_expensive(request, context)
+        self.check_write(request, may_bypass_log=True)
+        if context.account.is_slice_over():  # checking the largest transactions takes many slices' time
+            await asyncio.sleep(0)
+        if type(request) is TxnRequest and txn_is_readonly(request):
+            if not _is_serializable(request):
+                await self.wait_for_read_index(context)
+            return cast("ResponseT", self._fill_header(await self.read(self.read_txn_in_steps, request, context)))
+        extra_units = await self.reject_if_too_expensive(request, context)
         return await self._write(self._entry(request), response_class, context, extra_units=extra_units)
 
     def is_cheap_write(self, request: Message) -> bool:
@@ -198,7 +195,7 @@ class KvService(Service):
         keys, account = [request.key for request in gets], context.account
         for index, result in enumerate(self.get_all(keys, context.credential, as_records=True)):
             if isinstance(result, RequestRejected):
-                yield ApiError.from_rejection(result)
+                yield result
             elif index and len(result[0]) > _LARGE_VALUE_BYTES and (account.is_slice_over() or not account.has_room()):
                 return  # this and the rest get their chance to wait
             else:
@@ -350,14 +347,6 @@ class KvService(Service):
 def is_plain_get(request: RangeRequest) -> bool:
     """Return whether the request reads one key and sets no option but a limit, which Kubernetes always sends."""
     return bool(request.key) and len(request.ListFields()) == 1 + bool(request.limit)
-
-
-@contextmanager
-def _as_api_error() -> Iterator[None]:
-    try:
-        yield
-    except RequestRejected as error:
-        raise ApiError.from_rejection(error) from None
 
 
 def _is_serializable(request: TxnRequest) -> bool:

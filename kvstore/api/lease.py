@@ -25,11 +25,9 @@ from kvproto.etcd.rpc_pb2 import (
 )
 
 from kvstore.api.base import Service
-from kvstore.api.errors import ApiError
 from kvstore.api.method import Context
 from kvstore.callers import Account
 from kvstore.state.auth import PermissionDenied
-from kvstore.state.errors import RequestRejected
 from kvstore.state.leases import PAGE_LEASES
 from kvstore.state.resumable import Resumable
 
@@ -129,12 +127,9 @@ class LeaseService(Service):
         """Return a lease's remaining time. As in etcd, an unknown lease yields a TTL of -1 and no error."""
         await self._check_leader_and_cluster_id(context)
         await self.wait_for_read_index(context)
-        try:
-            # The pacer interleaves the steps of `_describe` with other requests. If the responses being built use too
-            # much memory in total, the pacer discards this one and calls `_describe` again later.
-            return self._fill_header(await self.pacer.run(lambda: self._describe(request, context), context.account))
-        except RequestRejected as error:
-            raise ApiError.from_rejection(error) from None
+        # The pacer interleaves the steps of `_describe` with other requests. If the responses being built use too
+        # much memory in total, the pacer discards this one and calls `_describe` again later.
+        return self._fill_header(await self.pacer.run(lambda: self._describe(request, context), context.account))
 
     def _describe(self, request: LeaseTimeToLiveRequest, context: Context) -> Resumable[LeaseTimeToLiveResponse]:
         store = self._backend.store
@@ -155,10 +150,7 @@ class LeaseService(Service):
         """List all leases, ordered by expiry. As in etcd, the caller needs read permission for all their keys."""
         await self._check_leader_and_cluster_id(context)
         await self.wait_for_read_index(context)
-        try:
-            response = await self.pacer.run(self._list, context.account)
-        except RequestRejected as error:
-            raise ApiError.from_rejection(error) from None
+        response = await self.pacer.run(self._list, context.account)
         if self._backend.store.auth.is_enabled:
             await self._authorize_or_catch_up_and_retry(
                 lambda: self._check_lease_permissions((each.ID for each in response.leases), context, read=True),

@@ -37,7 +37,6 @@ from kvstore.api.errors import STEPPED_ASIDE_TAG, ApiError, NoLeader, SnapshotFa
 from kvstore.api.method import Context
 from kvstore.api.pacing import run_in_slices
 from kvstore.paxos.types import node_id_of
-from kvstore.state.errors import RequestRejected
 from kvstore.system.release import RELEASE
 
 ETCD_API_VERSION = "3.6.0"
@@ -155,14 +154,11 @@ class MaintenanceService(Service):
         await self._delete_compacted_rows(context)  # the hash covers all stored rows; nodes delete at their own pace
         self._check_policy(context)
         store = self._backend.store
-        try:
-            scan = store.begin_hash_kv(request.revision)
-            response = HashKVResponse(compact_revision=scan.compacted_revision, hash_revision=scan.hashed_revision)
-            response.header.revision = store.revision
-            with store.pin(scan.compacted_revision):
-                response.hash = await run_in_slices(store.hash_kv_in_steps(scan), context.account)
-        except RequestRejected as error:
-            raise ApiError.from_rejection(error) from None
+        scan = store.begin_hash_kv(request.revision)
+        response = HashKVResponse(compact_revision=scan.compacted_revision, hash_revision=scan.hashed_revision)
+        response.header.revision = store.revision
+        with store.pin(scan.compacted_revision):
+            response.hash = await run_in_slices(store.hash_kv_in_steps(scan), context.account)
         return self._fill_header(response)
 
     async def snapshot(

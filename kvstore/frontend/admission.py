@@ -126,7 +126,7 @@ class Dispatcher:
             # A batch of the session stream may hold many transactions.
             items_max = max(_ITEMS_MAX, size // _ITEM_BYTES_MIN) if method.request_class is ClientBatch else _ITEMS_MAX
             if has_more_items(method.request_class.DESCRIPTOR, data, items_max):
-                raise ApiError.from_rejection(TooManyOperations())
+                raise TooManyOperations
             # Two bytes can become an object of 150. Protobuf does not report what it allocates, and counting the
             # objects would take far longer than parsing them, but the time of the parse gives an upper bound.
             started_at = time.thread_time()
@@ -204,7 +204,7 @@ def must_wait_to_parse(method: Method, data: bytes, encoding: str, account: Acco
 def check_anonymous_size(account: Account, size: int) -> None:
     """Raise `ApiError` if the caller has not logged in and a request of `size` bytes is too large for that."""
     if size > ANONYMOUS_MESSAGE_BYTES_MAX and account.is_anonymous:
-        raise ApiError.from_rejection(RequestTooLarge())
+        raise RequestTooLarge
 
 
 def malformed(error: DecodeError) -> ApiError:

@@ -9,14 +9,22 @@ import sqlite3
 from kvproto.status import Code
 
 
-class RequestRejected(Exception):
-    """Base of the errors that a client receives as gRPC status `code` with `message`."""
+class ApiError(Exception):
+    """A failed call, with the gRPC status code and message that the client receives."""
+
+    def __init__(self, code: Code, message: str) -> None:
+        super().__init__(message)
+        self.code = code
+        self.message = message
+
+
+class RequestRejected(ApiError):
+    """Base of the errors that follow from a request and the state alone, rather than from a node's condition."""
 
     code: Code = Code.INVALID_ARGUMENT
-    message: str
 
     def __init__(self) -> None:
-        super().__init__(self.message)
+        super().__init__(self.code, self.message)
 
 
 class KeyNotProvided(RequestRejected):

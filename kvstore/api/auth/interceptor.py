@@ -143,11 +143,9 @@ class AuthInterceptor(Service):
                         self._backend.store.auth.check_root(context.credential)
                     yield response
                     del response  # or an idle stream would keep it, uncounted
-        except (ApiError, AccessDenied) as error:
+        except ApiError as error:
             if _is_denial(error):
                 context.audit_denial(error.message)
-            if isinstance(error, AccessDenied):
-                raise ApiError.from_rejection(error) from None
             raise
 
     async def _while_authenticated(self, requests: AsyncIterator[Any], context: Context) -> AsyncIterator[Any]:
@@ -232,4 +230,4 @@ def _is_denial(error: object) -> bool:
 
 
 def _outcome(error: object) -> str:
-    return error.message if isinstance(error, ApiError | AccessDenied) else "unknown"
+    return error.message if isinstance(error, ApiError) else "unknown"

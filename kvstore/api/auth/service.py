@@ -4,8 +4,6 @@ Changes go through the log, with passwords replaced by their hashes. Queries are
 `ApiError`.
 """
 
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from dataclasses import replace
 from typing import Any, Final
 
@@ -21,7 +19,7 @@ from kvstore.api.base import Service
 from kvstore.api.errors import ApiError
 from kvstore.api.method import Context
 from kvstore.state.auth import ROOT, Auth, AuthRejected, InvalidToken, User
-from kvstore.state.errors import RequestRejected, RequestTooLarge
+from kvstore.state.errors import RequestTooLarge
 from kvstore.state.permissions import ROOT_GRANT
 
 REQUEST_BYTES_MAX: Final = 16 << 10
@@ -59,7 +57,7 @@ class AuthService(Service):
             await self._backend.wait_for_read_index()
             auth = self._backend.store.auth
             if not auth.is_enabled:
-                raise ApiError.from_rejection(AuthRejected("authentication is not enabled"))
+                raise AuthRejected("authentication is not enabled")
             user = auth.users.get(request.name)
             is_correct = await self._passwords.verify(None if user is None else user.password_hash, request.password)
         if user is None or not is_correct:
@@ -94,27 +92,27 @@ class AuthService(Service):
 
     async def status(self, _request: rpc.AuthStatusRequest, context: Context) -> rpc.AuthStatusResponse:
         """Report whether authentication is enabled."""
-        async with self._current_auth_state(context) as auth:
-            return rpc.AuthStatusResponse(header=self._header(), enabled=auth.is_enabled, authRevision=auth.revision)
+        auth = await self._current_auth_state(context)
+        return rpc.AuthStatusResponse(header=self._header(), enabled=auth.is_enabled, authRevision=auth.revision)
 
     async def user_get(self, request: rpc.AuthUserGetRequest, context: Context) -> rpc.AuthUserGetResponse:
         """Return a user's roles, to root or to that user."""
-        async with self._current_auth_state(context) as auth:
-            if (caller := auth.user_with_credential(context.credential)) is None or caller.name != request.name:
-                auth.check_root(context.credential)
-            return rpc.AuthUserGetResponse(header=self._header(), roles=auth.user(request.name).roles)
+        auth = await self._current_auth_state(context)
+        if (caller := auth.user_with_credential(context.credential)) is None or caller.name != request.name:
+            auth.check_root(context.credential)
+        return rpc.AuthUserGetResponse(header=self._header(), roles=auth.user(request.name).roles)
 
     async def user_list(self, _request: rpc.AuthUserListRequest, context: Context) -> rpc.AuthUserListResponse:
         """List the users by name."""
-        async with self._current_auth_state(context) as auth:
-            return rpc.AuthUserListResponse(header=self._header(), users=sorted(auth.users))
+        auth = await self._current_auth_state(context)
+        return rpc.AuthUserListResponse(header=self._header(), users=sorted(auth.users))
 
     async def role_get(self, request: rpc.AuthRoleGetRequest, context: Context) -> rpc.AuthRoleGetResponse:
         """Return a role's permissions, to root or to a user that has the role."""
-        async with self._current_auth_state(context) as auth:
-            if (caller := auth.user_with_credential(context.credential)) is None or request.role not in caller.roles:
-                auth.check_root(context.credential)
-            grants = auth.role(request.role)
+        auth = await self._current_auth_state(context)
+        if (caller := auth.user_with_credential(context.credential)) is None or request.role not in caller.roles:
+            auth.check_root(context.credential)
+        grants = auth.role(request.role)
         response = rpc.AuthRoleGetResponse(header=self._header())
         for key, range_end, kind in [ROOT_GRANT] if request.role == ROOT else grants:
             response.perm.add(key=key, range_end=range_end, permType=kind)
@@ -122,18 +120,13 @@ class AuthService(Service):
 
     async def role_list(self, _request: rpc.AuthRoleListRequest, context: Context) -> rpc.AuthRoleListResponse:
         """List the roles by name."""
-        async with self._current_auth_state(context) as auth:
-            return rpc.AuthRoleListResponse(header=self._header(), roles=sorted(auth.roles))
+        auth = await self._current_auth_state(context)
+        return rpc.AuthRoleListResponse(header=self._header(), roles=sorted(auth.roles))
 
-    @asynccontextmanager
-    async def _current_auth_state(self, context: Context) -> AsyncIterator[Auth]:
-        """Yield the up-to-date auth state, and convert its errors to `ApiError`."""
+    async def _current_auth_state(self, context: Context) -> Auth:
         await self._check_leader_and_cluster_id(context)
         await self.wait_for_read_index(context)
-        try:
-            yield self._backend.store.auth
-        except RequestRejected as error:
-            raise ApiError.from_rejection(error) from None
+        return self._backend.store.auth
 
     def _header(self) -> rpc.ResponseHeader:
         return rpc.ResponseHeader(revision=self._backend.store.revision, **self._backend.header_fields()._asdict())
@@ -141,4 +134,4 @@ class AuthService(Service):
 
 def _check_size(request: Message) -> None:
     if request.ByteSize() > REQUEST_BYTES_MAX:
-        raise ApiError.from_rejection(RequestTooLarge())
+        raise RequestTooLarge

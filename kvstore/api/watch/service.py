@@ -112,7 +112,7 @@ class WatchService(Service):
                 if call.stream.cancel_forbidden(auth.permissions(call.context.credential).readable, _DENIED_REASON):
                     call.context.audit_denial(PermissionDenied.message)
             except AccessDenied as error:
-                call.fail(ApiError.from_rejection(error))
+                call.fail(error)
 
     def _on_applied(self) -> None:
         if not self._is_idle:

@@ -199,10 +199,7 @@ class Service:
         return NoLeaderMonitor(self._backend, waits_for_election=True)
 
     async def _check_leader_and_cluster_id(self, context: Context) -> None:
-        """Check that there is a leader and that the cluster id matches, if the call's gRPC metadata asks for that.
-
-        Handlers call this before validating the request.
-        """
+        """Check that there is a leader and that the cluster id matches, if the call's gRPC metadata asks for that."""
         if context.requires_leader and self._backend.status().leader is None:
             await self._wait_for_election(context)
         if expected := context.cluster_id:

@@ -78,7 +78,6 @@ class ClusterService(Service):
 
     async def member_list(self, request: MemberListRequest, context: Context) -> MemberListResponse:
         """List members by id. One that has published nothing yet has no name; etcdctl shows it as unstarted."""
-        await self._check_leader_and_cluster_id(context)
         if request.linearizable:
             await self.wait_for_read_index(context)
         elif self._may_lack_names():
@@ -101,7 +100,6 @@ class ClusterService(Service):
         Raises:
             ApiError: If the request is invalid, or the change is refused or times out.
         """
-        await self._check_leader_and_cluster_id(context)
         address = _parse_peer_urls(request.peerURLs, self._scheme, context)
         if request.ID > NODE_ID_MAX:
             raise ApiError(Code.INVALID_ARGUMENT, f"kvstore: member id {request.ID} is above {NODE_ID_MAX}")
@@ -111,20 +109,17 @@ class ClusterService(Service):
 
     async def member_remove(self, request: MemberRemoveRequest, context: Context) -> MemberRemoveResponse:
         """Remove a member. Its node exits, after transferring leadership if it is the leader."""
-        await self._check_leader_and_cluster_id(context)
         members = await self._change(RemoveMember(_parse_member_id(request.ID, context)), context)
         return self._fill_header(MemberRemoveResponse(members=members))
 
     async def member_update(self, request: MemberUpdateRequest, context: Context) -> MemberUpdateResponse:
         """Change a member's peer address. Established connections stay open."""
-        await self._check_leader_and_cluster_id(context)
         address = _parse_peer_urls(request.peerURLs, self._scheme, context)
         members = await self._change(UpdateMember(_parse_member_id(request.ID, context), address), context)
         return self._fill_header(MemberUpdateResponse(members=members))
 
     async def member_promote(self, request: MemberPromoteRequest, context: Context) -> MemberPromoteResponse:
         """Turn a learner that has caught up into a voter."""
-        await self._check_leader_and_cluster_id(context)
         members = await self._change(PromoteMember(_parse_member_id(request.ID, context)), context)
         return self._fill_header(MemberPromoteResponse(members=members))
 

@@ -143,8 +143,6 @@ class WaitQueues(Service):
         Raises:
             KeyDeleted: If the key is deleted during the wait, for example because its lease expires.
         """
-        # The call's metadata may require a particular cluster id, or that the cluster has a Paxos leader.
-        await self._check_leader_and_cluster_id(context)
         await self._require_permission(_queue_range(name), context)
         while self._cleanups_by_caller[context.account.caller] >= CLEANUPS_MAX:  # noqa: ASYNC110 - rare, and no event
             await asyncio.sleep(_DEQUEUE_RETRY_S)

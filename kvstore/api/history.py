@@ -28,7 +28,6 @@ class HistoryService(Service):
         if len(request.changes) > _CHANGES_MAX:
             message = f"asked for {len(request.changes)} stamps; ask for at most {_CHANGES_MAX} at a time"
             raise ApiError(Code.INVALID_ARGUMENT, message)
-        await self._check_leader_and_cluster_id(context)
         if not request.serializable:
             await self.wait_for_read_index(context)
         store, changes = self._backend.store, [(change.key, change.revision) for change in request.changes]
@@ -38,7 +37,6 @@ class HistoryService(Service):
 
     async def revision_at(self, request: RevisionAtRequest, context: Context) -> RevisionAtResponse:
         """Return the revision that was current at a time, and the span for which that is known."""
-        await self._check_leader_and_cluster_id(context)
         await self.wait_for_read_index(context)
         store, now_ms = self._backend.store, self._backend.time_ms()
         time_ms = min(request.time_ms + now_ms * request.is_relative, 2**63 - 1)
@@ -55,7 +53,6 @@ class HistoryService(Service):
 
     async def usage(self, request: UsageRequest, context: Context) -> UsageResponse:
         """Return the keys and bytes under each longer prefix, largest first."""
-        await self._check_leader_and_cluster_id(context)
         await self.wait_for_read_index(context)
         store = self._backend.store
         found = await run_in_slices(store.usage_in_steps(request.prefix), context.account)

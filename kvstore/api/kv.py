@@ -4,9 +4,6 @@ Every write passes `KvService.check_write` before it is proposed, so an invalid 
 read-only transactions bypass the log: they wait for the leader's read index, unless they are serializable, and then
 read the local state with `KvService.read`, or with `KvService.get_all` if they name single keys without options.
 
-Handlers raise `ApiError`. They first enforce the call's gRPC metadata, with which a client can require a leader or a
-particular cluster id.
-
 A task, a deadline and a wake-up per call would cost more than a small request. The gRPC server therefore passes cheap
 calls that arrive together to `write_batch` or `get_batch`. A batch is not a transaction: each has its own outcome.
 """
@@ -120,7 +117,6 @@ class KvService(Service):
         yield RangeStreamResponse(range_response=self._fill_header(page))
 
     async def _range(self, read: Callable[[RangeRequest], Resumable[T]], request: RangeRequest, context: Context) -> T:
-        await self._check_leader_and_cluster_id(context)
         check_range(request)
         if not request.serializable:
             await self.wait_for_read_index(context)
@@ -139,7 +135,6 @@ class KvService(Service):
         return await self._execute(request, TxnResponse, context)
 
     async def _execute(self, request: Any, response_class: type[ResponseT], context: Context) -> ResponseT:
-        await self._check_leader_and_cluster_id(context)
         self.check_write(request, may_bypass_log=True)
         if context.account.is_slice_over():  # checking the largest transactions takes many slices' time
             await asyncio.sleep(0)
@@ -164,7 +159,6 @@ class KvService(Service):
 
     async def write_batch(self, requests: Sequence[Any], context: Context) -> BatchResponses:
         """Replicate cheap writes of one type: puts, deletes, transactions, or the grants or revocations of leases."""
-        await self._check_leader_and_cluster_id(context)
         merged = merge_puts(requests)
         entries = list(map(self._entry, requests)) if merged is None else [merged]
         results = await self._with_deadline(self._write_all(entries, len(requests), context), context)
@@ -182,7 +176,6 @@ class KvService(Service):
 
     async def get_batch(self, gets: Sequence[RangeRequest], context: Context) -> BatchResponses:
         """Read all keys after waiting once for the local state to reach the leader's read index."""
-        await self._check_leader_and_cluster_id(context)
         await self.wait_for_read_index(context)
         if context.account.scheduler.is_short:
             await self.wait_to_get(gets[0].key, context.account)
@@ -203,7 +196,6 @@ class KvService(Service):
 
     async def compact(self, request: CompactionRequest, context: Context) -> CompactionResponse:
         """Compact the history. With `physical`, also wait until this node has deleted the old rows."""
-        await self._check_leader_and_cluster_id(context)
         response = await self._write(Entry(compaction=request), CompactionResponse, context)
         if request.physical:
             await self._delete_compacted_rows(context)

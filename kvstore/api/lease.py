@@ -49,12 +49,10 @@ class LeaseService(Service):
 
     async def grant(self, request: LeaseGrantRequest, context: Context) -> LeaseGrantResponse:
         """Grant a lease, with a random id if the request has none."""
-        await self._check_leader_and_cluster_id(context)
         return await self._write(grant_entry(request), LeaseGrantResponse, context)
 
     async def revoke(self, request: LeaseRevokeRequest, context: Context) -> LeaseRevokeResponse:
         """Revoke a lease and delete its keys."""
-        await self._check_leader_and_cluster_id(context)
         return await self._write(Entry(lease_revoke=request), LeaseRevokeResponse, context)
 
     async def keep_alive(
@@ -68,7 +66,6 @@ class LeaseService(Service):
         Yields:
             One response per request, with a TTL of 0 if the lease is gone.
         """
-        await self._check_leader_and_cluster_id(context)
         # A client that sends etcd's require-leader metadata wants its stream to fail when the node has no leader.
         leader_guard = self._no_leader_monitor.fail_if_leaderless if context.requires_leader else nullcontext
         batches = _batch_requests(requests, context.account)
@@ -125,7 +122,6 @@ class LeaseService(Service):
 
     async def time_to_live(self, request: LeaseTimeToLiveRequest, context: Context) -> LeaseTimeToLiveResponse:
         """Return a lease's remaining time. As in etcd, an unknown lease yields a TTL of -1 and no error."""
-        await self._check_leader_and_cluster_id(context)
         await self.wait_for_read_index(context)
         # The pacer interleaves the steps of `_describe` with other requests. If the responses being built use too
         # much memory in total, the pacer discards this one and calls `_describe` again later.
@@ -148,7 +144,6 @@ class LeaseService(Service):
 
     async def leases(self, _request: LeaseLeasesRequest, context: Context) -> LeaseLeasesResponse:
         """List all leases, ordered by expiry. As in etcd, the caller needs read permission for all their keys."""
-        await self._check_leader_and_cluster_id(context)
         await self.wait_for_read_index(context)
         response = await self.pacer.run(self._list, context.account)
         if self._backend.store.auth.is_enabled:

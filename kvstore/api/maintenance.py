@@ -67,7 +67,6 @@ class MaintenanceService(Service):
 
     async def status(self, request: StatusRequest, context: Context) -> StatusResponse:
         """Return the local status, which needs no leader. Paxos slots are reported as Raft indexes."""
-        await self._check_leader_and_cluster_id(context)
         status = self._backend.status()
         store = self._backend.store
         response = StatusResponse(
@@ -109,7 +108,6 @@ class MaintenanceService(Service):
 
     async def alarm(self, request: AlarmRequest, context: Context) -> AlarmResponse:
         """Activate, deactivate or list alarms."""
-        await self._check_leader_and_cluster_id(context)
         if request.action != AlarmRequest.GET:
             return await self._write(Entry(alarm=request), AlarmResponse, context)
         # Listing bypasses the log, because `etcdctl endpoint health` lists the alarms each time it runs.
@@ -125,13 +123,12 @@ class MaintenanceService(Service):
         """Do nothing, because the node vacuums its database incrementally in the background."""
         return DefragmentResponse()
 
-    async def downgrade(self, request: DowngradeRequest, context: Context) -> DowngradeResponse:
+    async def downgrade(self, request: DowngradeRequest, _context: Context) -> DowngradeResponse:
         """Refuse with etcd's errors, because no version of etcd can read this cluster's data.
 
         Raises:
             ApiError: Always.
         """
-        await self._check_leader_and_cluster_id(context)
         if request.action == DowngradeRequest.CANCEL:
             raise ApiError(Code.FAILED_PRECONDITION, "etcdserver: no inflight downgrade job")
         if not re.fullmatch(r"\d+\.\d+(\.\d+)?", request.version):
@@ -140,7 +137,6 @@ class MaintenanceService(Service):
 
     async def hash(self, _request: HashRequest, context: Context) -> HashResponse:
         """Return the state hash, which is equal on all nodes that have applied the same slots."""
-        await self._check_leader_and_cluster_id(context)
         await self._wait_for_slot_boundary()
         self._check_policy(context)
         store = self._backend.store
@@ -150,7 +146,6 @@ class MaintenanceService(Service):
 
     async def hash_kv(self, request: HashKVRequest, context: Context) -> HashKVResponse:
         """Hash the key history up to a revision. Hashes are comparable if their compact revisions are equal."""
-        await self._check_leader_and_cluster_id(context)
         await self._delete_compacted_rows(context)  # the hash covers all stored rows; nodes delete at their own pace
         self._check_policy(context)
         store = self._backend.store
@@ -165,7 +160,6 @@ class MaintenanceService(Service):
         self, _requests: AsyncIterator[SnapshotRequest], context: Context
     ) -> AsyncIterator[SnapshotResponse]:
         """Stream a backup that includes at least the header's revision. `remaining_bytes` is an estimate."""
-        await self._check_leader_and_cluster_id(context)
         await self._catch_up(context)
         store, trailer = self._backend.store, BackupTrailer()
         revision, remaining = store.revision, store.size_in_use_bytes()
@@ -180,7 +174,6 @@ class MaintenanceService(Service):
 
     async def read_log(self, request: LogReadRequest, context: Context) -> LogReadResponse:
         """Return a page of the log. A node that is cut off fails, so that an archiver moves on to another."""
-        await self._check_leader_and_cluster_id(context)
         await self.wait_for_read_index(context)
         page = await self._with_deadline(self._backend.read_log(request.first_slot), context)
         self._check_policy(context)  # the page can end beyond the read index
@@ -192,7 +185,6 @@ class MaintenanceService(Service):
         Raises:
             ApiError: If this node is not the leader, the target is not a voter, or the transfer times out.
         """
-        await self._check_leader_and_cluster_id(context)
         leader = self._backend.status().leader
         if leader != self._backend.header_fields().member_id:
             raise ApiError(Code.FAILED_PRECONDITION, "etcdserver: not leader")

@@ -36,7 +36,6 @@ class QueueService(Service):
 
     async def stats(self, request: QueueRequest, context: Context) -> QueueStatsResponse:
         """Count the jobs in each state."""
-        await self._check_leader_and_cluster_id(context)
         await self.wait_for_read_index(context)
         await self._authorize(request.name, context)
         name, index, now_ms = request.name, self._backend.store.key_index, self._now_ms()
@@ -54,7 +53,6 @@ class QueueService(Service):
 
     async def wait(self, request: QueueRequest, context: Context) -> QueueWaitResponse:
         """Wait until a job or schedule is due that no earlier caller has been offered."""
-        await self._check_leader_and_cluster_id(context)
         await self.wait_for_read_index(context)
         await self._authorize(name := request.name, context)
         start, end = list_range(name, min(TIMED_LISTS)).start, list_range(name, max(TIMED_LISTS)).end

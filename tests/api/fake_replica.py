@@ -15,6 +15,7 @@ from kvproto.session_pb2 import Leader
 
 from kvstore.api import ApiError, Context, Method, all_methods
 from kvstore.api.backend import HeaderFields, NodeLimits, NodeStatus, SessionResultsCallback
+from kvstore.api.method import Handler
 from kvstore.configuration.changes import Change, ChangeOutcome, MemberProgress, Refusal, next_configuration
 from kvstore.configuration.versions import LATEST_CLUSTER_VERSION
 from kvstore.paxos.types import Configuration
@@ -219,3 +220,10 @@ class FakeReplica:
 def etcd_methods(replica: FakeReplica) -> dict[str, Method]:
     """Return only the methods that etcd has too, by gRPC path."""
     return {path: method for path, method in all_methods(replica).items() if not path.startswith("/kvstore.")}
+
+
+def kv_handler(replica: FakeReplica, name: str) -> Handler:
+    """Return a unary handler of the KV service, such as "put", behind the checks that all calls pass."""
+    handler = all_methods(replica)[f"/etcdserverpb.KV/{name.title().replace('_', '')}"].handler
+    assert handler is not None
+    return handler

@@ -12,16 +12,17 @@ import pytest
 from kvproto.etcd.rpc_pb2 import WatchCreateRequest
 from kvproto.session_pb2 import Read
 
-from kvstore.api import Context, base, pacing
+from kvstore.api import Context, all_methods, base, pacing
 from kvstore.api.base import Deadlines
 from kvstore.api.concurrency import watch_events
-from kvstore.api.errors import NoLeader, TimedOut
+from kvstore.api.errors import ClusterIdMismatch, NoLeader, TimedOut
 from kvstore.api.kv import KvService
 from kvstore.api.watch import WatchService
 from kvstore.callers.accounts import SLICE_S, Scheduler
 from kvstore.state.mvcc import ranges
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT
-from tests.api.fake_replica import FakeReplica
+from tests.api.fake_replica import FakeReplica, kv_handler
+from tests.api.helpers import stream_of
 from tests.api.session.client import open_session
 from tests.state.helpers import entry, get, put, txn
 from tests.waiting import start_task
@@ -94,7 +95,7 @@ async def test_calls_and_streams_outlast_an_election(monkeypatch):
     replica.election_grace_s = 600
     replica.change_leadership(has_leader=False)
     new_watch = await start_task(anext(streams[1]))
-    call = await start_task(KvService(replica).put(put(b"a"), context))
+    call = await start_task(kv_handler(replica, "put")(put(b"a"), context))
     done, _ = await asyncio.wait((old_watch, new_watch, call), timeout=0.02)
     assert not done
 
@@ -115,11 +116,13 @@ async def test_calls_and_streams_outlast_an_election(monkeypatch):
     ],
     ids=["grace period", "deadline", "fail fast"],
 )
-def test_wait_for_a_leader_is_bounded(grace_s, context, replica):
+async def test_wait_for_a_leader_is_bounded(grace_s, context, replica):
     replica.has_leader, replica.election_grace_s = False, grace_s
+    handler = kv_handler(replica, "put")
+    listeners = list(replica.leader_listeners)
     with pytest.raises(NoLeader):
-        asyncio.run(asyncio.wait_for(KvService(replica).put(put(b"a"), context), 60))
-    assert (replica.proposed, replica.leader_listeners) == ([], [])
+        await asyncio.wait_for(handler(put(b"a"), context), 60)
+    assert (replica.proposed, replica.leader_listeners) == ([], listeners)
 
 
 async def test_concurrent_reads_share_one_budget_per_iteration(replica):
@@ -187,3 +190,17 @@ async def test_queued_session_reads_all_complete(monkeypatch):
         while len(counts) < 6:
             counts += [len(response.range.kvs) for response in (await client.receive()).reads]
         assert counts == [9] * 6
+
+
+async def test_every_method_rejects_a_call_for_another_cluster(replica):
+    for method in all_methods(replica).values():
+        request, context = method.request_class(), Context(metadata=[("kvstore-cluster-id", "c2")])
+        if method.handler is None:
+            call = anext(method.stream_handler(stream_of(request), context))
+        else:
+            call = method.handler(request, context)
+        with pytest.raises(ClusterIdMismatch):
+            await call
+        if method.batch_handler is not None:
+            (response,) = await method.batch_handler.handle([request], context)
+            assert isinstance(response, ClusterIdMismatch)

@@ -12,7 +12,7 @@ from kvstore.api import Context
 from kvstore.api.backend import NodeLimits
 from kvstore.api.kv import KvService
 from kvstore.state.limits import REQUEST_BYTES_MAX
-from tests.api.fake_replica import REQUIRE_LEADER, FakeReplica, header
+from tests.api.fake_replica import REQUIRE_LEADER, FakeReplica, header, kv_handler
 from tests.api.helpers import api_error
 from tests.state.helpers import compact, delete, get, put, txn
 
@@ -196,7 +196,7 @@ SAMPLE_CALLS = [("range", get(b"a")), ("put", put(b"a")), ("delete_range", delet
 async def test_require_leader_fails_without_leader(method, request_, replica):
     replica.has_leader = False
 
-    assert await api_error(getattr(KvService(replica), method)(request_, REQUIRE_LEADER)) == (
+    assert await api_error(kv_handler(replica, method)(request_, REQUIRE_LEADER)) == (
         Code.UNAVAILABLE,
         "etcdserver: no leader",
     )
@@ -206,8 +206,8 @@ async def test_require_leader_fails_without_leader(method, request_, replica):
 
 
 @pytest.mark.parametrize(("method", "request_"), SAMPLE_CALLS)
-def test_require_leader_succeeds_with_leader(method, request_):
-    asyncio.run(getattr(KvService(FakeReplica()), method)(request_, REQUIRE_LEADER))
+async def test_require_leader_succeeds_with_leader(method, request_):
+    await kv_handler(FakeReplica(), method)(request_, REQUIRE_LEADER)
 
 
 @pytest.mark.parametrize("metadata", [(), (("hasleader", "false"),), (("hasleader", "no"), ("hasleader", "true"))])

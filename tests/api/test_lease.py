@@ -24,7 +24,7 @@ from kvproto.status import Code
 from kvstore.api import ApiError, Context
 from kvstore.api import lease as lease_service
 from kvstore.api.lease import LeaseService
-from tests.api.fake_replica import REQUIRE_LEADER, FakeReplica, header
+from tests.api.fake_replica import REQUIRE_LEADER, FakeReplica, etcd_methods, header
 from tests.api.helpers import api_error
 from tests.state.helpers import grant, put, revoke
 from tests.waiting import start_task, until
@@ -126,8 +126,9 @@ async def test_leader_loss_ends_only_require_leader_streams(replica):
 
 async def test_require_leader_stream_is_rejected_without_leader(replica):
     replica.has_leader = False
+    keep_alive = etcd_methods(replica)["/etcdserverpb.Lease/LeaseKeepAlive"].stream_handler
     with pytest.raises(ApiError, match="etcdserver: no leader"):
-        await anext(LeaseService(replica).keep_alive(renewals(7), REQUIRE_LEADER))
+        await anext(keep_alive(renewals(7), REQUIRE_LEADER))
 
 
 async def test_renewal_timeout_ends_stream(replica):

@@ -3,6 +3,8 @@
 It sets `Context.credential`, the number that stands for the caller (see `kvstore.state.auth`), and `Context.policy`,
 which `Service.wait_for_read_index` enforces again on up-to-date state. Permissions for keys are checked later, against
 the very state that a request reads or changes.
+
+It also enforces the gRPC metadata with which a client requires a leader or a particular cluster id.
 """
 
 from collections.abc import AsyncIterator, Sequence
@@ -100,6 +102,7 @@ class AuthInterceptor(Service):
         try:
             await self._enforce_policy(policy, context)
             is_audited = policy is Policy.ROOT or type(request) is rpc.AuthenticateRequest
+            await self._check_leader_and_cluster_id(context)
             response = await method.handler(request, context)
         except BaseException as error:
             if is_audited or _is_denial(error):
@@ -113,6 +116,7 @@ class AuthInterceptor(Service):
         assert method.batch_handler is not None
         try:
             await self._enforce_policy(method.policy, context)
+            await self._check_leader_and_cluster_id(context)
             responses = await method.batch_handler.handle(requests, context)
         except ApiError as error:
             responses = iter([error] * len(requests))
@@ -136,6 +140,7 @@ class AuthInterceptor(Service):
             await self._enforce_policy(method.policy, context)
             if needs_root:
                 self._record(method, context, "started")
+            await self._check_leader_and_cluster_id(context)
             responses = method.stream_handler(self._while_authenticated(requests, context), context)
             async with aclosing(responses):  # type: ignore[type-var] # handlers are generators
                 async for response in responses:

@@ -39,7 +39,6 @@ class AuthService(Service):
     async def authenticate(self, request: rpc.AuthenticateRequest, context: Context) -> rpc.AuthenticateResponse:
         """Exchange a user name and password for a token."""
         _check_size(request)
-        await self._check_leader_and_cluster_id(context)
         user = await self._with_deadline(self._verify_login(request, context), context)
         try:
             # A caller's `credential` is the id that identifies it in permission checks. Each new password gets a new
@@ -66,7 +65,6 @@ class AuthService(Service):
 
     async def change(self, request: Any, context: Context) -> Message:
         """Serve any method that changes users or roles, or that enables or disables authentication."""
-        await self._check_leader_and_cluster_id(context)
         _check_size(request)
         if isinstance(request, rpc.AuthUserAddRequest | rpc.AuthUserChangePasswordRequest):
             await self._with_deadline(self._hash_password(request, context), context)
@@ -124,7 +122,6 @@ class AuthService(Service):
         return rpc.AuthRoleListResponse(header=self._header(), roles=sorted(auth.roles))
 
     async def _current_auth_state(self, context: Context) -> Auth:
-        await self._check_leader_and_cluster_id(context)
         await self.wait_for_read_index(context)
         return self._backend.store.auth
 

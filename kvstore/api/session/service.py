@@ -47,7 +47,6 @@ class SessionService(KvService):
         Raises:
             ApiError: If the client violates the protocol, or the session cannot be opened or resumed.
         """
-        await self._check_leader_and_cluster_id(context)
         first = await anext(batches, None)
         if first is None:
             return

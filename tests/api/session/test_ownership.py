@@ -10,9 +10,8 @@ from kvproto.command_pb2 import Entry, ExpireRetrySessions, OpenRetrySession
 from kvproto.status import Code
 
 from kvstore.api import ApiError, Context
-from kvstore.api.kv import KvService
 from kvstore.api.session import SessionService
-from tests.api.fake_replica import FakeReplica
+from tests.api.fake_replica import FakeReplica, kv_handler
 from tests.api.session.client import SessionClient, session_client
 from tests.state.helpers import put
 from tests.waiting import until
@@ -94,5 +93,5 @@ async def test_resume_ends_the_previous_stream():
 @pytest.mark.parametrize(("value", "error"), [("c2", "changed from c2 to c1"), ("xyz", "must be hexadecimal")])
 async def test_unary_write_for_another_cluster_is_not_proposed(value, error, replica):
     with pytest.raises(ApiError, match=error):
-        await KvService(replica).put(put(b"key"), Context(metadata=[("kvstore-cluster-id", value)]))
+        await kv_handler(replica, "put")(put(b"key"), Context(metadata=[("kvstore-cluster-id", value)]))
     assert not replica.proposed

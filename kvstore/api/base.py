@@ -357,6 +357,9 @@ class Service:
         while not await run_in_slices(try_to_delete_all(), context.account):  # noqa: ASYNC110 - there is no event
             await asyncio.sleep(_GC_RETRY_S)
 
+    def _header(self) -> ResponseHeader:
+        return ResponseHeader(revision=self._backend.store.revision, **self._backend.header_fields()._asdict())
+
     def _fill_header(self, response: ResponseT) -> ResponseT:
         """Add the node's fields to the top-level header. As in etcd, nested headers carry only a revision."""
         header = response.header

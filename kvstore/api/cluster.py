@@ -90,9 +90,7 @@ class ClusterService(Service):
             members = await self._detailed_members(context)
         else:
             members = self._members(self._backend.configuration())
-        response = MemberListResponse(members=members)
-        response.header.revision = self._backend.store.revision
-        return self._fill_header(response)
+        return MemberListResponse(header=self._header(), members=members)
 
     async def member_add(self, request: MemberAddRequest, context: Context) -> MemberAddResponse:
         """Add a member, whose node is started afterwards.

@@ -32,8 +32,7 @@ class HistoryService(Service):
             await self.wait_for_read_index(context)
         store, changes = self._backend.store, [(change.key, change.revision) for change in request.changes]
         stamps = await run_in_slices(store.stamps_in_steps(context.credential, changes), context.account)
-        response = StampListResponse(header={"revision": store.revision}, stamps=[stamp._asdict() for stamp in stamps])
-        return self._fill_header(response)
+        return StampListResponse(header=self._header(), stamps=[stamp._asdict() for stamp in stamps])
 
     async def revision_at(self, request: RevisionAtRequest, context: Context) -> RevisionAtResponse:
         """Return the revision that was current at a time, and the span for which that is known."""
@@ -41,22 +40,21 @@ class HistoryService(Service):
         store, now_ms = self._backend.store, self._backend.time_ms()
         time_ms = min(request.time_ms + now_ms * request.is_relative, 2**63 - 1)
         now_ms = max(now_ms, store.stamps.time_ms)  # the leader's clock may be a little ahead
-        response = RevisionAtResponse(
-            header={"revision": store.revision},
+        return RevisionAtResponse(
+            header=self._header(),
             revision=store.stamps.revision_at(time_ms) if time_ms <= now_ms else None,
             time_ms=time_ms,
             oldest_revision=max(store.compacted_revision, 1),
             oldest_time_ms=store.stamps.oldest_time_ms(),
             now_ms=now_ms,
         )
-        return self._fill_header(response)
 
     async def usage(self, request: UsageRequest, context: Context) -> UsageResponse:
         """Return the keys and bytes under each longer prefix, largest first."""
         await self.wait_for_read_index(context)
         store = self._backend.store
         found = await run_in_slices(store.usage_in_steps(request.prefix), context.account)
-        response = UsageResponse(header={"revision": store.revision})
+        response = UsageResponse(header=self._header())
         for name, (keys, live_bytes, history_bytes) in sorted(found.items(), key=lambda item: -sum(item[1][1:])):
             response.prefixes.add(prefix=name, keys=keys, live_bytes=live_bytes, history_bytes=history_bytes)
-        return self._fill_header(response)
+        return response

@@ -70,6 +70,7 @@ class MaintenanceService(Service):
         status = self._backend.status()
         store = self._backend.store
         response = StatusResponse(
+            header=self._header(),
             version=ETCD_API_VERSION,
             dbSize=store.size_bytes(),
             dbSizeInUse=store.size_in_use_bytes(),
@@ -87,8 +88,6 @@ class MaintenanceService(Service):
         for alarm in store.alarms.all():  # in etcd's format, including the trailing space
             member = f"memberID:{alarm.memberID} " if alarm.memberID else ""
             response.errors.append(f"{member}alarm:{AlarmType.Name(alarm.alarm)} ")
-        response.header.revision = store.revision
-        self._fill_header(response)
         response.raftTerm = response.header.raft_term
         if request.with_release:
             response.release = RELEASE
@@ -112,12 +111,11 @@ class MaintenanceService(Service):
             return await self._write(Entry(alarm=request), AlarmResponse, context)
         # Listing bypasses the log, because `etcdctl endpoint health` lists the alarms each time it runs.
         await self.wait_for_read_index(context)
-        response = AlarmResponse()
+        response = AlarmResponse(header=self._header())
         for alarm in self._backend.store.alarms.all():
             if request.memberID in (0, alarm.memberID) and request.alarm in (AlarmType.NONE, alarm.alarm):
                 response.alarms.append(alarm)
-        response.header.revision = self._backend.store.revision
-        return self._fill_header(response)
+        return response
 
     async def defragment(self, _request: DefragmentRequest, _context: Context) -> DefragmentResponse:
         """Do nothing, because the node vacuums its database incrementally in the background."""
@@ -139,10 +137,7 @@ class MaintenanceService(Service):
         """Return the state hash, which is equal on all nodes that have applied the same slots."""
         await self._wait_for_slot_boundary()
         self._check_policy(context)
-        store = self._backend.store
-        response = HashResponse(hash=int.from_bytes(store.state_hash[:4], "big"))
-        response.header.revision = store.revision
-        return self._fill_header(response)
+        return HashResponse(header=self._header(), hash=int.from_bytes(self._backend.store.state_hash[:4], "big"))
 
     async def hash_kv(self, request: HashKVRequest, context: Context) -> HashKVResponse:
         """Hash the key history up to a revision. Hashes are comparable if their compact revisions are equal."""

@@ -125,9 +125,6 @@ class AuthService(Service):
         await self.wait_for_read_index(context)
         return self._backend.store.auth
 
-    def _header(self) -> rpc.ResponseHeader:
-        return rpc.ResponseHeader(revision=self._backend.store.revision, **self._backend.header_fields()._asdict())
-
 
 def _check_size(request: Message) -> None:
     if request.ByteSize() > REQUEST_BYTES_MAX:

@@ -61,6 +61,28 @@ class NodeStatus:
     """Why the node has stepped aside, if it has."""
 
 
+class Listeners:
+    """Callbacks, which are notified in the order in which they were added."""
+
+    def __init__(self) -> None:
+        self._callbacks: dict[object, Callable[[], None]] = {}
+
+    def add(self, callback: Callable[[], None]) -> Callable[[], None]:
+        """Subscribe, and return a function that unsubscribes."""
+        key = object()
+        self._callbacks[key] = callback
+
+        def unsubscribe() -> None:
+            self._callbacks.pop(key, None)
+
+        return unsubscribe
+
+    def notify(self) -> None:
+        """Call the subscribers."""
+        for callback in list(self._callbacks.values()):
+            callback()
+
+
 class StateBackend(Protocol):
     """The read-only part of `Backend`, which is all that watch delivery needs."""
 

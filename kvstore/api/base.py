@@ -13,7 +13,7 @@ from typing import Final, Protocol, TypeVar
 from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import ResponseHeader, TxnRequest
 
-from kvstore.api.backend import Backend
+from kvstore.api.backend import Backend, Listeners
 from kvstore.api.errors import (
     ApiError,
     ClusterIdMismatch,
@@ -121,15 +121,9 @@ class NoLeaderMonitor:
         self._waits_for_election = waits_for_election
         self._backend = backend
         self._timer: asyncio.TimerHandle | None = None
-        self._subscribers: dict[object, Callable[[], object]] = {}
+        self.listeners = Listeners()  # notified each time `is_leaderless` becomes True
         backend.add_leader_listener(self._on_leadership_change)
         self._on_leadership_change()
-
-    def subscribe(self, callback: Callable[[], object]) -> Callable[[], object]:
-        """Call `callback` each time `is_leaderless` becomes True. Return a function that unsubscribes."""
-        key = object()
-        self._subscribers[key] = callback
-        return lambda: self._subscribers.pop(key, None)
 
     @contextmanager
     def fail_if_leaderless(self) -> Iterator[None]:
@@ -144,7 +138,7 @@ class NoLeaderMonitor:
             nonlocal is_interrupted
             is_interrupted = task.cancel()
 
-        unsubscribe = self.subscribe(interrupt)
+        unsubscribe = self.listeners.add(interrupt)
         try:
             yield
         except asyncio.CancelledError:
@@ -168,8 +162,7 @@ class NoLeaderMonitor:
     def _on_timeout(self) -> None:
         self._timer = None
         self.is_leaderless = True
-        for callback in list(self._subscribers.values()):
-            callback()
+        self.listeners.notify()
 
 
 class _Response(Protocol):

@@ -23,7 +23,7 @@ from kvproto.etcd.rpc_pb2 import NOSPACE
 from kvproto.log_pb2 import LogReadResponse
 from kvproto.session_pb2 import Leader
 
-from kvstore.api.backend import HeaderFields, NodeLimits, NodeStatus
+from kvstore.api.backend import HeaderFields, Listeners, NodeLimits, NodeStatus
 from kvstore.api.errors import (
     LeaderTransferTimedOut,
     Quarantined,
@@ -76,24 +76,6 @@ _BACKUPS_MAX = 8  # each holds a few frames in memory
 _ELECTION_GRACE_TIMEOUTS = 3
 
 
-class _Listeners:
-    def __init__(self) -> None:
-        self._callbacks: dict[object, Callable[[], None]] = {}
-
-    def add(self, callback: Callable[[], None]) -> Callable[[], None]:
-        key = object()
-        self._callbacks[key] = callback
-
-        def unsubscribe() -> None:
-            self._callbacks.pop(key, None)
-
-        return unsubscribe
-
-    def notify(self) -> None:
-        for callback in list(self._callbacks.values()):
-            callback()
-
-
 class Node(ClientRequests):
     """Runs a replica on the event loop. Implements `kvstore.api.backend.Backend`, which documents the methods.
 
@@ -111,6 +93,8 @@ class Node(ClientRequests):
         corruption: Why the node is quarantined, or None if it is not.
         dropped_messages: Number of peer messages dropped because the inbox was full.
         health: The node's impairments, and whether it has stepped aside.
+        health_listeners: Notified when an impairment begins or ends, or the node steps aside or comes back.
+        membership_listeners: Notified after each new configuration.
         leader_changes: Number of elections whose winner this node has seen.
     """
 
@@ -159,10 +143,10 @@ class Node(ClientRequests):
         self._notified_applied_end = replica.store.applied_end
         self._stopping = False
         self._leadership_changed = asyncio.Event()
-        self._leader_listeners = _Listeners()
-        self._membership_listeners = _Listeners()
-        self._apply_listeners = _Listeners()
-        self._health_listeners = _Listeners()
+        self._leader_listeners = Listeners()
+        self.membership_listeners = Listeners()
+        self._apply_listeners = Listeners()
+        self.health_listeners = Listeners()
         self._notify_apply_listeners = with_failpoints(self._apply_listeners.notify, "apply.after")
         self._send = with_failpoints(self._send_to_peers, "send.before", "send.after")
         self._has_nospace_alarm = False
@@ -253,10 +237,6 @@ class Node(ClientRequests):
         """Call `callback` after each leadership change. Return a function that unsubscribes."""
         return self._leader_listeners.add(callback)
 
-    def add_membership_listener(self, callback: Callable[[], None]) -> Callable[[], None]:
-        """Call `callback` after each new configuration. Return a function that unsubscribes."""
-        return self._membership_listeners.add(callback)
-
     def add_apply_listener(self, callback: Callable[[], None]) -> Callable[[], None]:
         """Call `callback` after each iteration that applies slots. Return a function that unsubscribes."""
         return self._apply_listeners.add(callback)
@@ -266,10 +246,6 @@ class Node(ClientRequests):
     def set_impairment(self, impairment: Impairment, reason: str | None) -> None:
         """Step aside for `reason` if the cluster can spare this node, or with None come back. See `Health`."""
         self.replica.health.set_impairment(impairment, reason)
-
-    def add_health_listener(self, callback: Callable[[], None]) -> Callable[[], None]:
-        """Call `callback` when an impairment begins or ends, or the node steps aside or comes back."""
-        return self._health_listeners.add(callback)
 
     def _report_health(self) -> None:
         before, health = self.health, self.replica.health.status
@@ -281,7 +257,7 @@ class Node(ClientRequests):
                 logger.warning("impaired, but still needed as leader or voter", extra={"reason": health.reason})
             else:
                 logger.info("no longer impaired")
-            self._health_listeners.notify()
+            self.health_listeners.notify()
         had_alarm, self._has_nospace_alarm = (
             self._has_nospace_alarm,
             any(each.alarm == NOSPACE for each in self.store.alarms.all()),
@@ -536,7 +512,7 @@ class Node(ClientRequests):
             "cluster_version": configuration.version,
         }
         logger.info("membership changed", extra=fields)
-        self._membership_listeners.notify()
+        self.membership_listeners.notify()
 
     def _handle_leadership_change(self, change: LeadershipChanged) -> None:
         if change.role is Role.LEADER:

@@ -263,8 +263,8 @@ class Server(PeerHandler):
         self._metrics.register(NodeMetrics(node, log, transport))
         self._run_until_stop(self._restart_when_quarantined(node), name="quarantine")
         node.add_leader_listener(self._on_leader_change)
-        node.add_health_listener(self._update_serving)
-        node.add_membership_listener(lambda: self._on_membership_change(node))
+        node.health_listeners.add(self._update_serving)
+        node.membership_listeners.add(lambda: self._on_membership_change(node))
         self._inform_write_window(node)
         self._cleanup.push_async_callback(self._stop_node)
         self._cleanup.push_async_callback(lambda: frontend.stop(grace_s=self._grace_s(_CLIENT_GRACE_S)))
@@ -376,7 +376,7 @@ class Server(PeerHandler):
 
         node.add_apply_listener(on_applied)
         node.add_leader_listener(window.forget_latency)
-        node.add_membership_listener(window.forget_latency)
+        node.membership_listeners.add(window.forget_latency)
 
     def _run_until_stop(self, work: Coroutine[Any, Any, None], *, name: str) -> None:
         """Run `work` in a supervised task that is cancelled when the server stops."""

@@ -66,7 +66,7 @@ class SessionService(KvService):
         )
         self._backend.attach_session(session, stream.on_results)
         remove_leader_listener = self._backend.add_leader_listener(stream.on_leadership_change)
-        unsubscribe = self.leader_monitor.subscribe(stream.reject_unproposed_writes)
+        unsubscribe = self.leader_monitor.listeners.add(stream.reject_unproposed_writes)
         reader = self._readers[session] = context.account.spawn(stream.receive(batches))
         # Wake `stream.responses` when the reader ends, so that the response stream ends or fails too.
         reader.add_done_callback(lambda _: stream.buffer.wake_sender())

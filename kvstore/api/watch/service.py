@@ -64,7 +64,7 @@ class WatchService(Service):
         reader.add_done_callback(call.on_reader_done)
         unsubscribe = None
         if context.requires_leader:
-            unsubscribe = self._no_leader_monitor.subscribe(lambda: call.fail(NoLeader()))
+            unsubscribe = self._no_leader_monitor.listeners.add(lambda: call.fail(NoLeader()))
         try:
             while (responses := await call.next_responses()) is not None:
                 yield tuple(responses)

@@ -8,22 +8,15 @@ A slot can have several records. A `LEARN` record holds a value that a peer repo
 """
 
 from array import array
-from collections.abc import Callable, Iterator
-from typing import TypeAlias
+from collections.abc import Iterator
 
-from kvstore.paxos.durability import AcceptedValue
-from kvstore.paxos.messages import DecidedEntry
 from kvstore.paxos.types import Slot
-from kvstore.storage.errors import MissingRecord
 from kvstore.storage.high_water import HighWaterMark
-from kvstore.storage.records import LEARN, LogRow, TruncatedPrefix, decode_value, verify_checksum
-from kvstore.storage.types import Identity, RecoveredLog
+from kvstore.storage.records import LogRow, TruncatedPrefix
+from kvstore.storage.types import Identity
 
 _BLOCK_SLOTS = 1024
 _EMPTY_BLOCK = array("q", [0]) * _BLOCK_SLOTS
-
-RowReader: TypeAlias = Callable[[int], LogRow | None]
-"""Returns the unverified row with the given sequence number, or None."""
 
 
 class SlotIndex:
@@ -115,36 +108,6 @@ class LogIndex:
             first_slot=self.truncated_prefix.first_slot,
         )
 
-    # Reading
-
-    def recover(self, *, from_slot: Slot, read: RowReader) -> RecoveredLog:
-        """Implement `AcceptorLog.recover`, verifying each row that is read."""
-        accepted = {}
-        for slot, sequence in self.slots.items(from_slot=from_slot):
-            row, value = _verify_slot_record(read(sequence), sequence, slot)
-            accepted[slot] = AcceptedValue(row.ballot, decode_value(value), learned=row.kind == LEARN)
-        return RecoveredLog(
-            promised=self.promised,
-            accepted=accepted,
-            first_slot=self.truncated_prefix.first_slot,
-            log_end=self.slots.end,
-        )
-
-    def read_decided(self, start: Slot, end: Slot, *, bytes_max: int, read: RowReader) -> tuple[DecidedEntry, ...]:
-        """Implement `AcceptorLog.read_decided`, verifying each row that is read."""
-        entries: list[DecidedEntry] = []
-        size = 0
-        for slot in map(Slot, range(start, end)):
-            sequence = self.slots.get(slot)
-            if not sequence:
-                break
-            row, value = _verify_slot_record(read(sequence), sequence, slot)
-            size += len(value)
-            if entries and size > bytes_max:
-                break
-            entries.append(DecidedEntry(slot, row.ballot, decode_value(value)))
-        return tuple(entries)
-
     # Truncation
 
     def last_deletable_sequence(self, *, first_slot: Slot, durable_mark_sequence: int) -> int:
@@ -174,12 +137,3 @@ class LogIndex:
         """Make the log start after `truncated_prefix`."""
         self.truncated_prefix = truncated_prefix
         self.slots.truncate(truncated_prefix.first_slot)
-
-
-def _verify_slot_record(row: LogRow | None, sequence: int, slot: Slot) -> tuple[LogRow, bytes]:
-    if row is None:
-        raise MissingRecord(sequence, found=None)
-    verify_checksum(row)
-    assert row.slot == slot, f"record {sequence} has slot {row.slot} but is indexed under slot {slot}"
-    assert row.value is not None, f"record {sequence} of slot {slot} has no value"
-    return row, row.value

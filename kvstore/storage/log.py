@@ -8,7 +8,7 @@ reported as decided, so storing it is not a vote. A *commit* here is one atomic 
 from abc import ABC, abstractmethod
 from dataclasses import replace
 
-from kvstore.paxos.durability import LogWrite
+from kvstore.paxos.durability import AcceptedValue, LogWrite
 from kvstore.paxos.messages import DecidedEntry
 from kvstore.paxos.types import (
     AcceptorId,
@@ -16,10 +16,10 @@ from kvstore.paxos.types import (
     Slot,
     make_acceptor_id,
 )
-from kvstore.storage.errors import WrongCluster
+from kvstore.storage.errors import MissingRecord, WrongCluster
 from kvstore.storage.index import LogIndex
 from kvstore.storage.meta import LogMetadata
-from kvstore.storage.records import LogRow
+from kvstore.storage.records import LEARN, LogRow, decode_value, verify_checksum
 from kvstore.storage.types import ClusterInfo, Identity, LogStats, RecoveredLog, ReplacedLog
 
 
@@ -69,14 +69,34 @@ class AcceptorLog(ABC):
 
     def recover(self, *, from_slot: Slot) -> RecoveredLog:
         """Return the acceptor state, with the values of the slots ≥ `from_slot`."""
-        return self._index.recover(from_slot=from_slot, read=self._read)
+        accepted = {}
+        for slot, sequence in self._index.slots.items(from_slot=from_slot):
+            row, value = self._read_verified(sequence, slot)
+            accepted[slot] = AcceptedValue(row.ballot, decode_value(value), learned=row.kind == LEARN)
+        return RecoveredLog(
+            promised=self._index.promised,
+            accepted=accepted,
+            first_slot=self._index.truncated_prefix.first_slot,
+            log_end=self._index.slots.end,
+        )
 
     def read_decided(self, start: Slot, end: Slot, *, bytes_max: int) -> tuple[DecidedEntry, ...]:
         """Return the latest record of each slot in [start, end), which the caller must know to be decided.
 
         Reading stops at a slot without a record or at `bytes_max`. The first entry is returned regardless of its size.
         """
-        return self._index.read_decided(start, end, bytes_max=bytes_max, read=self._read)
+        entries: list[DecidedEntry] = []
+        size = 0
+        for slot in map(Slot, range(start, end)):
+            sequence = self._index.slots.get(slot)
+            if not sequence:
+                break
+            row, value = self._read_verified(sequence, slot)
+            size += len(value)
+            if entries and size > bytes_max:
+                break
+            entries.append(DecidedEntry(slot, row.ballot, decode_value(value)))
+        return tuple(entries)
 
     @abstractmethod
     def truncate(self, *, first_slot: Slot) -> None:
@@ -122,6 +142,14 @@ class AcceptorLog(ABC):
     @abstractmethod
     def close(self) -> None:
         """Close the log. Idempotent."""
+
+    def _read_verified(self, sequence: int, slot: Slot) -> tuple[LogRow, bytes]:
+        if (row := self._read(sequence)) is None:
+            raise MissingRecord(sequence, found=None)
+        verify_checksum(row)
+        assert row.slot == slot, f"record {sequence} has slot {row.slot} but is indexed under slot {slot}"
+        assert row.value is not None, f"record {sequence} of slot {slot} has no value"
+        return row, row.value
 
     @abstractmethod
     def _read(self, sequence: int) -> LogRow | None:

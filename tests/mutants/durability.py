@@ -18,6 +18,7 @@ from kvstore.replica.maintenance import MaintenanceScheduler
 from kvstore.replica.replica import Replica
 from kvstore.state.store import Store
 from kvstore.storage.index import LogIndex
+from kvstore.storage.log import AcceptorLog
 from tests.mutants.mutant import Edit, Mutant
 
 MUTANTS: Final = (
@@ -87,12 +88,12 @@ MUTANTS: Final = (
     ),
     Mutant(
         "recovers a vote as a learned value",
-        Edit(LogIndex.recover, "learned=row.kind == LEARN", "learned=True"),
+        Edit(AcceptorLog.recover, "learned=row.kind == LEARN", "learned=True"),
         test="tests/storage/test_contract.py::test_records_survive_restart",
     ),
     Mutant(
         "recovers a learned value as a vote",
-        Edit(LogIndex.recover, "learned=row.kind == LEARN", "learned=False"),
+        Edit(AcceptorLog.recover, "learned=row.kind == LEARN", "learned=False"),
         test="tests/storage/test_contract.py::test_latest_record_of_slot_wins",
     ),
     Mutant(

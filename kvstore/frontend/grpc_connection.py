@@ -168,7 +168,6 @@ class GrpcConnection(Http2Socket[_StreamCall]):
 
     def idle_since(self) -> float | None:
         """Return the loop time of the last request, or None while a call is running or a response is unsent."""
-        assert self._transport is not None
         is_busy = self.handlers or self._connection.unsent_response_bytes or self._transport.get_write_buffer_size()
         return None if is_busy else self._last_request_at
 

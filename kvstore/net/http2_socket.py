@@ -62,12 +62,13 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
     calls `flush_soon` after producing output.
     """
 
+    _transport: asyncio.Transport  # set by `connection_made`, which precedes every other call
+
     def __init__(self, connection: ServerConnection, on_closed: Callable[[], None]) -> None:
         self._connection = connection
         self._calls = connection.calls
         self._on_closed = on_closed
         self._loop = asyncio.get_running_loop()
-        self._transport: asyncio.Transport | None = None
         self.account = UNMETERED  # until `connection_made`
         self._streams: dict[int, StreamT] = {}
         self._is_write_buffer_full = False
@@ -85,19 +86,16 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
     async def wait_closed(self, *, timeout_s: float) -> None:
         """Wait for the socket to close, and abort the connection after `timeout_s`."""
         await asyncio.wait((self._close_waiter,), timeout=timeout_s)
-        if self._transport is not None:
-            self._transport.abort()
+        self._transport.abort()
         await asyncio.wait((self._close_waiter,))
 
     def abort(self) -> None:
         """Close immediately, discarding buffered output."""
-        assert self._transport is not None
         self._connection.close()
         self._transport.abort()
 
     def evict(self, reason: str) -> None:
         """End the calls with `reason`, and send a GOAWAY that tells the other side which calls are safe to retry."""
-        assert self._transport is not None
         if not self._connection.closed:
             self._calls.end_all(Code.UNAVAILABLE, reason)
             self._connection.close(text=reason)
@@ -126,7 +124,6 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
 
     def count_buffers(self) -> None:
         """Update the account. The socket's write buffer counts only while it is full."""
-        assert self._transport is not None
         if not (account := self.account).is_closed:
             unsent_bytes = self._transport.get_write_buffer_size() if self._is_write_buffer_full else 0
             size = self._connection.held_bytes + self.call_bytes + unsent_bytes
@@ -141,7 +138,6 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
 
     def pause_writing(self) -> None:
         """Pause reading and all response streams, because the write buffer is full."""
-        assert self._transport is not None
         if not self._transport.is_closing():
             self._transport.pause_reading()
         for stream in self._streams.values():
@@ -151,7 +147,6 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
 
     def resume_writing(self) -> None:
         """Resume reading and all response streams."""
-        assert self._transport is not None
         if not self._transport.is_closing():
             self._transport.resume_reading()
         self._is_write_buffer_full = False
@@ -194,7 +189,6 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
     def flush(self) -> None:
         """Write the output to the socket now."""
         self._flush_scheduled = False
-        assert self._transport is not None
         is_open = not self._connection.closed
         if self._has_backlog and (self._transport.is_closing() or (self._is_write_buffer_full and is_open)):
             for stream in self._streams.values():

@@ -104,10 +104,8 @@ class InboundConnection(Http2Socket[ReplyStream]):
         self._next_ack_at = inf
         self._last_checked_stream_id = 0
         self._calls_without_message: set[int] = set()  # as of the last idle check
-        self._idle_timer: asyncio.TimerHandle | None = None
 
     def __str__(self) -> str:
-        assert self._transport is not None
         host, port, *_ = self._transport.get_extra_info("peername") or ("unknown", 0)
         return f"{host}:{port}"
 
@@ -135,7 +133,7 @@ class InboundConnection(Http2Socket[ReplyStream]):
 
     def data_received(self, data: bytes) -> None:
         """Acknowledge incoming bytes if due, and dispatch the events that they complete."""
-        if not self._calls.last_stream_id and self._transport is not None:  # no call has been opened yet
+        if not self._calls.last_stream_id:  # no call has been opened yet
             warn_if_tls_on_plaintext_port(data, self._transport)
         now = self._loop.time()
         if acknowledges := now >= self._next_ack_at and self._ack_stream_id in self._handlers:
@@ -169,8 +167,7 @@ class InboundConnection(Http2Socket[ReplyStream]):
 
     def connection_lost(self, error: Exception | None) -> None:
         """End all open calls."""
-        if self._idle_timer is not None:
-            self._idle_timer.cancel()
+        self._idle_timer.cancel()
         for stream_id in list(self._handlers):
             self._remove_call(stream_id)
         super().connection_lost(error)

@@ -12,7 +12,9 @@ import math
 import re
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
+from string import punctuation
 from typing import Final, NamedTuple
+from urllib.parse import quote
 
 from hpack import Decoder, Encoder, HPACKError, NeverIndexedHeaderTuple, OversizedHeaderListError
 from hpack.table import HeaderTable
@@ -44,6 +46,7 @@ _MANY_RESIZES: Final = re.compile(rb"(?:[\x20-\x3e]|\x3f[\x80-\xff]*[\x00-\x7f])
 DISABLE_DYNAMIC_TABLE: Final = b"\x20"
 """A dynamic table size update to zero."""
 
+_UNESCAPED: Final = punctuation.replace("%", " ")  # a status text keeps all printable ASCII but "%"
 _encoder: Final = Encoder()
 
 
@@ -214,23 +217,10 @@ def trailers_block(status: int, text: str) -> bytes:
     """Encode the trailers that carry a gRPC status."""
     fields = [("grpc-status", str(status))]
     if text:
-        fields.append(("grpc-message", _percent_encode(text)))
+        fields.append(("grpc-message", quote(text, safe=_UNESCAPED)))
     return encode_header_block(*fields)
 
 
 def status_block(http_status: int) -> bytes:
     """Encode a plain HTTP response status."""
     return encode_header_block((":status", str(http_status)))
-
-
-@lru_cache(maxsize=256)
-def trailers_only_block(status: int, text: str) -> bytes:
-    """Encode gRPC's Trailers-Only response, for a call that ends without a message."""
-    return RESPONSE_HEADERS + trailers_block(status, text)
-
-
-def _percent_encode(text: str) -> str:
-    """Escape "%" (0x25) and every byte that is not printable ASCII."""
-    return "".join(
-        chr(byte) if 0x20 <= byte <= 0x7E and byte != 0x25 else f"%{byte:02X}" for byte in text.encode("utf-8")
-    )

@@ -27,7 +27,6 @@ from kvstore.net.http2.headers import (
     RESPONSE_HEADERS,
     status_block,
     trailers_block,
-    trailers_only_block,
 )
 from kvstore.net.http2.stream import MESSAGE_PREFIX_BYTES, ResponseData, Stream
 
@@ -172,11 +171,10 @@ class Sender:
 
     def end(self, stream_id: int, stream: Stream, status: int, text: str) -> bool:
         """Send the trailers. Return False if they have to wait for queued data."""
-        if stream.headers_sent:
-            stream.trailers = trailers_block(status, text)
-        else:
+        stream.trailers = trailers_block(status, text)
+        if not stream.headers_sent:  # gRPC's Trailers-Only response, for a call that ends without a message
             stream.headers_sent = True
-            stream.trailers = trailers_only_block(status, text)
+            stream.trailers = RESPONSE_HEADERS + stream.trailers
         return self._end_if_drained(stream_id, stream)
 
     def send_http_error(self, stream_id: int, stream: Stream, http_status: int) -> None:

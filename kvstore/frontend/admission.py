@@ -23,7 +23,6 @@ from kvstore.api.metrics import Measurement, RequestMetrics
 from kvstore.callers import Account
 from kvstore.frontend.item_count import has_more_items, is_repeated
 from kvstore.net.http2 import CallRejected, Compressed
-from kvstore.net.tls import client_common_name
 from kvstore.net.unix import host_and_port
 from kvstore.state.errors import RequestTooLarge, StateCorrupt, TooManyOperations
 from kvstore.state.limits import REQUEST_BYTES_MAX, SMALL_COMMAND_BYTES, TXN_TOTAL_OPERATIONS_MAX
@@ -221,9 +220,8 @@ def is_flat(descriptor: Any) -> bool:
 def identify_caller(transport: asyncio.BaseTransport) -> Caller:
     """Return a client's address, its certificate's common name, and whether the certificate also allows server use."""
     host, port = host_and_port(transport.get_extra_info("peername"))
-    return Caller(
-        f"{host}:{port}", client_common_name(transport) or "", bool(transport.get_extra_info("has_server_certificate"))
-    )
+    common_name = transport.get_extra_info("common_name") or ""  # set only if the port treats it as a user name
+    return Caller(f"{host}:{port}", common_name, bool(transport.get_extra_info("has_server_certificate")))
 
 
 class FrontendMetrics(Collector):

@@ -2,7 +2,7 @@
 
 from kvstore.net.tls.certificate import Certificate, CertificateCheck
 from kvstore.net.tls.config import CertsDirectory, TlsConfig, TlsConfigError
-from kvstore.net.tls.connection import TlsError, TlsTransport, client_common_name, warn_if_tls_on_plaintext_port
+from kvstore.net.tls.connection import TlsError, TlsTransport, warn_if_tls_on_plaintext_port
 from kvstore.net.tls.credentials import TlsCredentials
 
 __all__ = [
@@ -14,6 +14,5 @@ __all__ = [
     "TlsCredentials",
     "TlsError",
     "TlsTransport",
-    "client_common_name",
     "warn_if_tls_on_plaintext_port",
 ]

@@ -28,11 +28,6 @@ class TlsError(ConnectionError):
     """A TLS connection failed. The message names the cause in one line."""
 
 
-def client_common_name(transport: asyncio.BaseTransport) -> str | None:
-    """Return the common name (CN) of the verified client certificate, if the port treats it as a user name."""
-    return cast("str | None", transport.get_extra_info("common_name"))
-
-
 def warn_if_tls_on_plaintext_port(first_bytes: bytes, transport: asyncio.BaseTransport) -> None:
     """Log the mistake if the first bytes on a plaintext connection begin a TLS handshake."""
     if first_bytes.startswith(_HANDSHAKE_RECORD):

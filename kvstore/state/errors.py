@@ -189,26 +189,20 @@ class MemberNotFound(RequestRejected):
 
 
 class FutureRevision(RequestRejected):
-    """The `required` revision is newer than the `current` one."""
+    """The requested revision is newer than the current one."""
 
     code = Code.OUT_OF_RANGE
     message = "etcdserver: mvcc: required revision is a future revision"
 
-    def __init__(self, *, required: int, current: int) -> None:
-        super().__init__()
-        self.required = required
-        self.current = current
-
 
 class Compacted(RequestRejected):
-    """The `required` revision is older than `first_revision`, the oldest readable one."""
+    """The requested revision is older than `first_revision`, the oldest readable one."""
 
     code = Code.OUT_OF_RANGE
     message = "etcdserver: mvcc: required revision has been compacted"
 
-    def __init__(self, *, required: int, first_revision: int) -> None:
+    def __init__(self, *, first_revision: int) -> None:
         super().__init__()
-        self.required = required
         self.first_revision = first_revision
 
 

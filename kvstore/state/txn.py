@@ -315,7 +315,7 @@ def _operations(plan: Plan) -> Iterator[Operation]:
 def _check_revision(keyspace: Keyspace, revision: int) -> None:
     """Match etcd, where a transaction treats revisions below -1 as compacted, and -1 too after any compaction."""
     if revision < -1 or (revision == -1 and keyspace.compacted_revision):
-        raise Compacted(required=revision, first_revision=keyspace.compacted_revision)
+        raise Compacted(first_revision=keyspace.compacted_revision)
     keyspace.check_readable(revision, current=keyspace.revision)
 
 

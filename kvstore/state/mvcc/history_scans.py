@@ -43,7 +43,7 @@ class ChangeReader:
         keyspace = self._keyspace
         # Compacted changes stay readable until they are collected, so an up-to-date watcher never misses any.
         if from_revision < self._gc.first_intact_revision:
-            raise Compacted(required=from_revision, first_revision=keyspace.compacted_revision)
+            raise Compacted(first_revision=keyspace.compacted_revision)
         if from_revision > keyspace.revision:
             return []
         changes: list[Change] = []
@@ -121,7 +121,7 @@ class KvHash:
 
     def __init__(self, keyspace: Keyspace, revision: int) -> None:
         if 0 < revision <= keyspace.compacted_revision:
-            raise Compacted(required=revision, first_revision=keyspace.compacted_revision + 1)
+            raise Compacted(first_revision=keyspace.compacted_revision + 1)
         keyspace.check_readable(revision, current=keyspace.revision)
         self.hashed_revision = revision if revision > 0 else keyspace.revision
         self.compacted_revision = keyspace.compacted_revision

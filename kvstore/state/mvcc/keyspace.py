@@ -73,9 +73,9 @@ class Keyspace:
     def check_readable(self, revision: int, *, current: int) -> None:
         """Raise `FutureRevision` or `Compacted` unless `revision` is readable. Zero or less means `current`."""
         if revision > current:
-            raise FutureRevision(required=revision, current=current)
+            raise FutureRevision
         if 0 < revision < self.compacted_revision:
-            raise Compacted(required=revision, first_revision=self.compacted_revision)
+            raise Compacted(first_revision=self.compacted_revision)
 
     def compact(self, revision: int) -> None:
         """Make history older than `revision` unreadable. Garbage collection deletes the rows later.
@@ -85,9 +85,9 @@ class Keyspace:
             FutureRevision: If `revision` is newer than the current revision.
         """
         if revision <= self.compacted_revision:
-            raise Compacted(required=revision, first_revision=self.compacted_revision)
+            raise Compacted(first_revision=self.compacted_revision)
         if revision > self.revision:
-            raise FutureRevision(required=revision, current=self.revision)
+            raise FutureRevision
         self.compacted_revision = revision
         self._hash.add_event("compacted", revision)
 

@@ -51,7 +51,8 @@ from kvstore.replica.messages import (
     RenewLeasesReply,
     ReplicaMessage,
 )
-from kvstore.transport.wire import SQLITE_INTEGER_MAX, MalformedMessage, field_prefix
+from kvstore.system.varint import field_prefix
+from kvstore.transport.wire import SQLITE_INTEGER_MAX, MalformedMessage
 
 PeerMessage = Message | ReplicaMessage
 

@@ -4,13 +4,14 @@ Nodes exchange messages on `Link` streams, and identify each other with the unar
 A *frame* here is one gRPC message of the `Link` stream, holding a batch of peer messages. It is not an HTTP/2 frame.
 """
 
-from collections.abc import Iterable, Sequence
-from functools import lru_cache
+from collections.abc import Iterable
 from typing import Any, Final
 
 import grpc.aio
 from google.protobuf.message import DecodeError
 from kvproto import paxos_pb2 as pb
+
+from kvstore.system.varint import VARINTS
 
 SERVICE: Final = "kvstore.paxos.v1.Peer"
 LINK_METHOD: Final = f"/{SERVICE}/Link"
@@ -58,7 +59,7 @@ def encode_frame(encoded: Iterable[bytes], *, handshake: pb.Handshake | None = N
     """Build a serialized `Frame` from serialized messages, so that a message for many peers is encoded only once."""
     parts = [] if handshake is None else [pb.Frame(handshake=handshake).SerializeToString()]
     for message in encoded:
-        parts += (_MESSAGES_TAG, _varint(len(message)), message)
+        parts += (_MESSAGES_TAG, VARINTS[len(message)], message)
     return b"".join(parts)
 
 
@@ -68,26 +69,3 @@ def parse_frame(raw: bytes) -> pb.Frame:
         return pb.Frame.FromString(raw)
     except DecodeError as error:
         raise MalformedMessage(f"cannot parse a frame of {len(raw)} bytes: {error}") from error
-
-
-def field_prefix(path: Sequence[int], size: int) -> bytes:
-    """Return the tags and lengths that precede a value of `size` bytes in a nested protobuf field.
-
-    `path` has the field numbers, outermost first.
-    """
-    prefix = b""
-    for number in reversed(path):
-        prefix = _varint(number << 3 | 2) + _varint(len(prefix) + size) + prefix
-    return prefix
-
-
-@lru_cache(maxsize=256)  # most messages have one of a few sizes
-def _varint(number: int) -> bytes:
-    if number <= 0x7F:
-        return number.to_bytes()
-    out = bytearray()
-    while number > 0x7F:
-        out.append(number & 0x7F | 0x80)
-        number >>= 7
-    out.append(number)
-    return bytes(out)

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from benchmarks.isolation import floods, inputs
 from kvstore.net.http2 import frames
 from kvstore.net.http2.frames import frame
-from kvstore.state.mvcc.encoding import varint
+from kvstore.system.varint import varint
 
 CONNECTION_BYTES_MAX = 4 << 20
 _MESSAGE_BYTES_MAX = 1_500_000

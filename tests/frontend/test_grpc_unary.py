@@ -18,7 +18,7 @@ from kvstore.frontend import Frontend
 from kvstore.frontend.admission import MESSAGE_BYTES_MAX
 from kvstore.net.http2.frames import ACK, PING, frame
 from kvstore.state.limits import REQUEST_BYTES_MAX
-from kvstore.state.mvcc.encoding import varint
+from kvstore.system.varint import varint
 from tests.api.fake_replica import header
 from tests.frontend.helpers import HTTP2_HANDSHAKE, Server, assert_serving, connect, fake_method, rpc_error, serve
 from tests.state.helpers import delete, get, put, txn

@@ -17,9 +17,9 @@ from kvstore.callers import Account, Holding
 from kvstore.state.auth import ACCESS_DENIED_MESSAGES
 from kvstore.state.errors import ResponseDropped
 from kvstore.state.limits import ITEM_OVERHEAD_BYTES, SMALL_COMMAND_BYTES
-from kvstore.state.mvcc.encoding import varint
 from kvstore.state.put_batch import split_result
 from kvstore.state.results import PutBatchResult, Rejection, Result
+from kvstore.system.varint import field_prefix
 
 UNSENT_READ_BYTES_MAX: Final = 8 << 20
 """With this many bytes of unsent responses to reads, further reads wait."""
@@ -61,10 +61,10 @@ class ResponseBuffer:
             return
         parts = [*pairs, response.SerializeToString()]
         size = sum(map(len, parts))
-        prefix = ReadResponse(read_id=read_id).SerializeToString() + _field_prefix(
-            ReadResponse.RANGE_FIELD_NUMBER, size
+        prefix = ReadResponse(read_id=read_id).SerializeToString() + field_prefix(
+            [ReadResponse.RANGE_FIELD_NUMBER], size
         )
-        self._encoded_ranges += (_field_prefix(ServerBatch.READS_FIELD_NUMBER, len(prefix) + size) + prefix, *parts)
+        self._encoded_ranges += (field_prefix([ServerBatch.READS_FIELD_NUMBER], len(prefix) + size) + prefix, *parts)
         self.read_response_bytes += size
 
     def add_read_error(self, read_id: int, rejection: Rejection) -> None:
@@ -149,8 +149,3 @@ class ResponseBuffer:
         error.message = rejection.message
         error.session_expired = rejection.session_expired
         error.outcome_unknown = rejection.outcome_unknown
-
-
-def _field_prefix(field_number: int, size: int) -> bytes:
-    """Encode the protobuf tag and length that precede an embedded message, whose wire type is 2."""
-    return varint(field_number << 3 | 2) + varint(size)

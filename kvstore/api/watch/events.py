@@ -14,9 +14,10 @@ from operator import attrgetter
 from typing import Final, NamedTuple
 
 from kvstore.api.backend import StateBackend
-from kvstore.state.mvcc.encoding import as_prev_kv, varint
+from kvstore.state.mvcc.encoding import as_prev_kv
 from kvstore.state.mvcc.history_table import Change
 from kvstore.state.validation import Interval
+from kvstore.system.varint import varint
 
 _EVENTS_TAG: Final = b"\x5a"  # WatchResponse.events
 _TYPE_DELETE: Final = b"\x08\x01"  # Event.type; PUT is the default and is omitted

@@ -7,30 +7,8 @@ it off without parsing. See https://protobuf.dev/programming-guides/encoding/.
 """
 
 from functools import lru_cache
-from typing import Final
 
-# Varints are looked up 14 bits at a time, which is several times faster than a loop.
-_FINAL_BYTES: Final = [b"%c" % n if n < 128 else b"%c%c" % (n & 127 | 128, n >> 7) for n in range(1 << 14)]
-_CONTINUATION_BYTES: Final = [b"%c%c" % (n & 127 | 128, n >> 7 | 128) for n in range(1 << 14)]
-
-
-def varint(number: int) -> bytes:
-    """Encode a non-negative integer as a protobuf varint."""
-    if number < 1 << 14:
-        return _FINAL_BYTES[number]
-    if number < 1 << 28:
-        return _CONTINUATION_BYTES[number & 0x3FFF] + _FINAL_BYTES[number >> 14]
-    return _CONTINUATION_BYTES[number & 0x3FFF] + varint(number >> 14)
-
-
-class _Varints(dict[int, bytes]):
-    """`varint` as a lookup, which saves the call for numbers that are usually small."""
-
-    def __missing__(self, number: int) -> bytes:
-        return varint(number)
-
-
-_VARINTS: Final = _Varints(enumerate(_FINAL_BYTES[: 1 << 12]))
+from kvstore.system.varint import VARINTS, varint
 
 
 def encode_record(  # noqa: PLR0917 - hot path; keyword arguments are slower
@@ -38,25 +16,25 @@ def encode_record(  # noqa: PLR0917 - hot path; keyword arguments are slower
 ) -> bytes:
     """Encode a key-value pair, or a tombstone if `version` is 0."""
     if not version:
-        encoded = b"".join((b"\x0a", _VARINTS[len(key)], key, b"\x18", varint(revision)))
-        return b"\x12" + _VARINTS[len(encoded)] + encoded
+        encoded = b"".join((b"\x0a", VARINTS[len(key)], key, b"\x18", varint(revision)))
+        return b"\x12" + VARINTS[len(encoded)] + encoded
     encoded_revision = varint(revision)
     # Each field is preceded by its tag byte, `field number << 3 | wire type`. 0x12 is the tag of the whole record.
     fields = (
         b"\x0a",
-        _VARINTS[len(key)],
+        VARINTS[len(key)],
         key,
         b"\x10",
         encoded_revision if create_revision == revision else varint(create_revision),
         b"\x18",
         encoded_revision,
         b"\x20",
-        _VARINTS[version],
+        VARINTS[version],
         _encode_lease(lease) if lease else b"",
-        b"\x2a" + _VARINTS[len(value)] if value else b"",
+        b"\x2a" + VARINTS[len(value)] if value else b"",
     )
     encoded = b"".join(fields)
-    return b"".join((b"\x12", _VARINTS[len(encoded) + len(value)], encoded, value))
+    return b"".join((b"\x12", VARINTS[len(encoded) + len(value)], encoded, value))
 
 
 @lru_cache(maxsize=1024)  # lease ids are long, and many keys share one

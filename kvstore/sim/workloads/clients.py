@@ -197,8 +197,6 @@ class Worker:
             action = self._choose_action()
             if isinstance(action, Range):
                 yield from self._read(action)
-            elif self._session:
-                yield from self._write_in_session(action)
             else:
                 yield from self._write(action)
             if self._rng.random() < 0.1:
@@ -251,38 +249,28 @@ class Worker:
             yield Sleep(self._rng.uniform(0.1, 0.5) * self._timeout_s)
 
     def _write(self, action: Write) -> Script:
-        operation = self._client.record_invocation(action)
+        if self._session:
+            self._sequence += 1
+        session = self._session
+        never_proposed = True
+        operation = self._client.record_invocation(action, session=session, sequence=self._sequence)
         for _ in range(_ATTEMPTS_MAX):
             attempt = self._write_attempt(action)
             reply = yield attempt
             if response := response_of(reply, prev_kv=attempt.prev_kv):
                 self._client.record_return(operation, response)
-                return
-            self._switch_node()
-            if not isinstance(reply, Failed):
-                self._client.record_return(operation, Unknown(str(reply)))
-                return
-            yield Sleep(self._rng.uniform(0.1, 0.5) * self._timeout_s)
-        self._client.record_return(operation, Failed("never proposed"))
-
-    def _write_in_session(self, action: Write) -> Script:
-        self._sequence += 1
-        session, sequence = self._session, self._sequence
-        never_proposed = True
-        operation = self._client.record_invocation(action, session=session, sequence=sequence)
-        for _ in range(_ATTEMPTS_MAX):
-            attempt = self._write_attempt(action, session, sequence)
-            reply = yield attempt
-            if response := response_of(reply, prev_kv=attempt.prev_kv):
-                self._client.record_return(operation, response)
-                if self._rng.random() < 0.1:  # Resend the completed write, which must get the same response.
+                if (
+                    session and self._rng.random() < 0.1
+                ):  # Resend the completed write, which must get the same response.
                     self._switch_node()
-                    yield from self._client.send_and_record(self._write_attempt(action, session, sequence))
+                    yield from self._client.send_and_record(self._write_attempt(action))
                 return
             self._switch_node()
             never_proposed = never_proposed and isinstance(reply, Failed)
-            if isinstance(reply, Rejection):  # The store refused the write, for example because the session expired.
-                self._client.record_return(operation, Unknown(reply.message))
+            # The store may refuse a write, for example because the session expired. Without a session, a retry of a
+            # write that may have been proposed could be applied twice.
+            if isinstance(reply, Rejection) or not (session or never_proposed):
+                self._client.record_return(operation, Unknown(str(reply)))
                 self._session = 0
                 return
             yield Sleep(self._rng.uniform(0.1, 0.5) * self._timeout_s)
@@ -290,10 +278,10 @@ class Worker:
             operation, Failed("never proposed") if never_proposed else Unknown("retries exhausted")
         )
 
-    def _write_attempt(self, action: Write, session: int = 0, sequence: int = 0) -> Attempt:
+    def _write_attempt(self, action: Write) -> Attempt:
         """Build an attempt. About half of the puts do not ask for `prev_kv`, so that both forms are tested."""
         prev_kv = not (isinstance(action, Put) and action.value.endswith((b"0", b"2", b"4", b"6", b"8")))
-        return Attempt(self._node, action, self._timeout_s, session, sequence, prev_kv=prev_kv)
+        return Attempt(self._node, action, self._timeout_s, self._session, self._sequence, prev_kv=prev_kv)
 
 
 def _request(attempt: Attempt) -> Entry | RangeRequest | LeaseKeepAliveRequest | LockRequest | UnlockRequest:
@@ -308,8 +296,6 @@ def _request(attempt: Attempt) -> Entry | RangeRequest | LeaseKeepAliveRequest |
             return Entry(lease_grant=grant)
         case LeaseRevokeRequest() as revoke:
             return Entry(lease_revoke=revoke)
-        case TxnRequest() as txn:
-            return Entry(txn=txn)
         case LeaseKeepAliveRequest() | LockRequest() | UnlockRequest() as request:
             return request
         case action:

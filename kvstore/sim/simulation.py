@@ -193,11 +193,7 @@ class Simulation:
             client.run(worker.script())
         for number in range(1, self.config.lease_holders + 1):
             holder = LeaseHolder(
-                number,
-                self.world.add_client,
-                self.world.lock_checker,
-                keys=self.config.keys,
-                timeout_s=timeout_s * self._rng.uniform(0.3, 2.0),
+                number, self.world, keys=self.config.keys, timeout_s=timeout_s * self._rng.uniform(0.3, 2.0)
             )
             self._workers += holder.clients
             holder.run()
@@ -208,21 +204,11 @@ class Simulation:
         self._start_watcher("watcher2", KEY_PREFIX + b"0", range_end=b"")
 
     def _start_watcher(self, name: str, key: bytes, *, range_end: bytes) -> None:
-        world = self.world
-        watcher = Watcher(
-            name,
-            key=key,
-            range_end=range_end,
-            nodes=lambda: self._healed_members() if self.healed_nodes else world.machine_ids,
-            call_server=lambda machine_id, action: world.machines[machine_id].call_watch_server(action),
-            scheduler=world.scheduler,
-            tracker=world.invariant_tracker,
-            rng=world.rng(f"watcher {name}"),
-            latency_s=world.config.latency_s,
-            reconnect_interval_max_s=2 * world.config.election_timeout_s,
-            history_is_compacted=world.config.compaction_retention_s is not None,
-        )
-        world.watchers.append(watcher)
+        def nodes() -> tuple[MachineId, ...]:
+            return self._healed_members() if self.healed_nodes else self.world.machine_ids
+
+        watcher = Watcher(name, self.world, key=key, range_end=range_end, nodes=nodes)
+        self.world.watchers.append(watcher)
         watcher.connect()
 
     def _heal(self) -> None:

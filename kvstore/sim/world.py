@@ -154,7 +154,7 @@ class World:
         self.serializable_reads: list[SerializableRead] = []
         self.watchers: list[Watcher] = []
         self.lock_checker = LockChecker(self.invariant_tracker, bounded_drift=bool(config.clock_drift))
-        self._call_ids = count(1)
+        self.call_ids = count(1)
 
     def _create_machine(self, machine_id: MachineId, cluster: ClusterInfo, disk_rng: Random) -> Machine:
         disk = SimulatedDisk(
@@ -299,19 +299,7 @@ class World:
 
     def add_client(self, name: str) -> Client:
         """Add a client, which is idle until `Client.run`."""
-        client = Client(
-            name=name,
-            nodes=self.machine_ids,
-            rng=self.rng(f"client {name}"),
-            scheduler=self.scheduler,
-            trace=self.trace,
-            recorder=self.recorder,
-            link=self.client_link,
-            next_call_id=lambda: next(self._call_ids),
-            deliver=lambda call: self.machines[call.node].call(call),
-            cancel=lambda call: self.machines[call.node].cancel(call),
-            serializable_reads=self.serializable_reads,
-        )
+        client = Client(name, self)
         self.clients.append(client)
         return client
 

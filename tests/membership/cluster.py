@@ -142,7 +142,7 @@ class Cluster(World):
 
     def start_write(self, entry: Entry) -> list[Reply]:
         leader, replies = self.wait_for_leader(), []
-        leader.call(Call(next(self._unique_ids), leader.id, entry, replies.append))
+        leader.call(Call(entry, replies.append))
         return replies
 
     def write(self, entry: Entry) -> Reply:

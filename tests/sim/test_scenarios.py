@@ -182,8 +182,8 @@ def test_batched_puts_expire_with_their_lease_after_a_failover() -> None:
     leader = wait_for_election(world)
     node, replies = any_follower(world), []
     puts = {"keys": [b"leased", b"permanent"], "values": [b"1", b"2"], "leases": [7, 0]}
-    for call_id, entry in enumerate((Entry(lease_grant={"ID": 7, "TTL": 2}), Entry(put_batch=puts)), start=1):
-        world.machines[node].call(Call(call_id, node, entry, respond=replies.append))
+    for entry in (Entry(lease_grant={"ID": 7, "TTL": 2}), Entry(put_batch=puts)):
+        world.machines[node].call(Call(entry, respond=replies.append))
     wait(world, lambda: len(replies) == 2)
     assert world.machines[node].store.key_index.key_count == 2
     world.crash(leader)
@@ -206,9 +206,9 @@ def test_entry_carries_the_rules_under_which_every_replica_applies_it() -> None:
         (Entry(txn=txn, txn_operations_max=200), 2, []),
         (Entry(alarm=alarm), 2, [AlarmMember(alarm="NOSPACE")]),
     )
-    for call_id, (entry, revision, alarms) in enumerate(steps, start=1):
+    for entry, revision, alarms in steps:
         replies.clear()
-        world.machines[node].call(Call(call_id, node, entry, respond=replies.append))
+        world.machines[node].call(Call(entry, respond=replies.append))
         wait(world, lambda: bool(replies))
         wait_until_caught_up(world)
         for machine in world.machines.values():

@@ -8,20 +8,8 @@ def test_quiet_watch_fails_over_after_a_compaction() -> None:
     world = start_world(compaction_retention_s=0.5)
     leader = wait_for_election(world)
     nodes = [any_follower(world)]
-    watcher = Watcher(
-        "quiet",
-        key=b"quiet/",
-        range_end=b"quiet0",
-        nodes=lambda: nodes,
-        call_server=lambda machine_id, action: world.machines[machine_id].call_watch_server(action),
-        scheduler=world.scheduler,
-        tracker=world.invariant_tracker,
-        rng=world.rng("watcher"),
-        latency_s=world.config.latency_s,
-        reconnect_interval_max_s=1000.0,
-        history_is_compacted=True,
-        slow_read_chance=0.0,
-    )
+    watcher = Watcher("quiet", world, key=b"quiet/", range_end=b"quiet0", nodes=lambda: nodes, slow_read_chance=0.0)
+    watcher.reconnect_interval_max_s = 1000.0
     world.watchers.append(watcher)
     watcher.connect()
     for number in range(5):

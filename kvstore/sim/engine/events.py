@@ -78,8 +78,6 @@ class Attempt:
 class Call:
     """An `Attempt` as its node receives it. `respond` is called at most once."""
 
-    id: int
-    node: MachineId
     request: Entry | RangeRequest | LeaseKeepAliveRequest | LockRequest | UnlockRequest
     respond: Callable[[Reply], None]
 

@@ -8,22 +8,25 @@ A worker without a session retries only writes that definitely failed. A worker 
 number at any node, and sometimes resends a completed write to check that it is applied only once.
 """
 
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator
 from dataclasses import dataclass
 from itertools import count
 from random import Random
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from kvproto.command_pb2 import Entry, OpenRetrySession
 from kvproto.etcd.lock_pb2 import LockRequest, UnlockRequest
 from kvproto.etcd.rpc_pb2 import LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, RangeRequest, TxnRequest
 
-from kvstore.sim.engine.events import Attempt, Call, ClientCalled, ClientReturned, MachineId, Reply, Trace
+from kvstore.sim.engine.events import Attempt, Call, ClientCalled, ClientReturned, MachineId, Reply
 from kvstore.sim.engine.scheduler import Scheduler
-from kvstore.sim.linearizability.history import Failed, Outcome, Recorder, Unknown
+from kvstore.sim.linearizability.history import Failed, Outcome, Unknown
 from kvstore.sim.linearizability.model import Action, CompareAndSwap, Delete, Put, Range, Response, Write, prefix_end
 from kvstore.sim.workloads.actions import entry_of, range_request, response_of
 from kvstore.state.results import Rejection, RetrySessionOpened
+
+if TYPE_CHECKING:
+    from kvstore.sim.world import World
 
 KEY_PREFIX: Final = b"k/"
 _ATTEMPTS_MAX: Final = 6
@@ -65,28 +68,23 @@ class ClientLink:
         self._scheduler.after(self._latency_s * (0.5 + self._rng.random()), deliver)
 
 
-@dataclass(slots=True)
 class Client:
     """Runs one script. Setting `stopping` asks the script to finish, and `done` is set when it has."""
 
-    name: str
-    nodes: Sequence[MachineId]
-    rng: Random
-    scheduler: Scheduler
-    trace: Trace
-    recorder: Recorder
-    link: ClientLink
-    next_call_id: Callable[[], int]
-    deliver: Callable[[Call], None]
-    """Hands a `Call`, which holds an attempt's request and the callback for its reply, to the node."""
-    cancel: Callable[[Call], None]
-    serializable_reads: list[SerializableRead]
-    stopping: bool = False
-    done: bool = False
-    completed_operations: int = 0
-    """Number of operations that got a response."""
-    _script: Script | None = None
-    _call: Call | None = None
+    def __init__(self, name: str, world: "World") -> None:
+        self.name = name
+        self.rng = world.rng(f"client {name}")
+        self.stopping = False
+        self.done = False
+        self.completed_operations = 0
+        """Number of operations that got a response."""
+        self._world = world
+        self._script: Script | None = None
+        self._call: Call | None = None
+
+    def any_node(self) -> MachineId:
+        """Choose a machine at random."""
+        return self.rng.choice(self._world.machine_ids)
 
     def run(self, script: Script) -> None:
         """Start a script."""
@@ -95,14 +93,14 @@ class Client:
 
     def record_invocation(self, action: Action, *, session: int = 0, sequence: int = 0) -> int:
         """Record an invocation in the history and return its operation id."""
-        return self.recorder.record_invocation(
-            self.name, action, at=self.scheduler.now, session=session, sequence=sequence
+        return self._world.recorder.record_invocation(
+            self.name, action, at=self._world.scheduler.now, session=session, sequence=sequence
         )
 
     def record_return(self, operation: int, outcome: Outcome) -> None:
         """Record the outcome of an operation."""
         self.completed_operations += isinstance(outcome, Response)
-        self.recorder.record_return(operation, outcome, at=self.scheduler.now)
+        self._world.recorder.record_return(operation, outcome, at=self._world.scheduler.now)
 
     def send_and_record(self, attempt: Attempt) -> Generator[Attempt, Reply | None, Reply | None]:
         """Send a request once, record it for the checkers if it reads or writes keys, and return the reply."""
@@ -114,7 +112,7 @@ class Client:
         else:
             reply = yield attempt
             if isinstance(action, Range) and (response := response_of(reply)):
-                self.serializable_reads.append(SerializableRead(attempt.node, action, response))
+                self._world.serializable_reads.append(SerializableRead(attempt.node, action, response))
         return reply
 
     def _advance(self, reply: Reply | None) -> None:
@@ -125,35 +123,30 @@ class Client:
             self.done = True
             return
         if isinstance(step, Sleep):
-            self.scheduler.after(step.seconds, lambda: self._advance(None))
+            self._world.scheduler.after(step.seconds, lambda: self._advance(None))
         else:
             self._attempt(step)
 
     def _attempt(self, attempt: Attempt) -> None:
-        call = Call(
-            self.next_call_id(),
-            attempt.node,
-            _request(attempt),
-            lambda reply: self.link.send(lambda: self._on_reply(call, attempt, reply)),
-        )
-        self._call = call
-        self.trace.emit(ClientCalled(self.scheduler.now, self.name, call.id, attempt))
-        self.link.send(lambda: self.deliver(call))
-        self.scheduler.after(attempt.timeout_s, lambda: self._on_timeout(call, attempt))
+        world, link = self._world, self._world.client_link
+        machine, call_id = world.machines[attempt.node], next(world.call_ids)
 
-    def _on_reply(self, call: Call, attempt: Attempt, reply: Reply) -> None:
-        if self._call is not call:
-            return
-        self._call = None
-        outcome = response_of(reply, prev_kv=attempt.prev_kv) or reply
-        self.trace.emit(ClientReturned(self.scheduler.now, self.name, call.id, attempt.node, outcome))
-        self._advance(reply)
+        def on_reply(reply: Reply) -> None:
+            if self._call is call:
+                self._call = None
+                outcome = response_of(reply, prev_kv=attempt.prev_kv) or reply
+                world.trace.emit(ClientReturned(world.scheduler.now, self.name, call_id, attempt.node, outcome))
+                self._advance(reply)
 
-    def _on_timeout(self, call: Call, attempt: Attempt) -> None:
-        if self._call is not call:
-            return
-        self.link.send(lambda: self.cancel(call))
-        self._on_reply(call, attempt, Unknown("timed out"))
+        def on_timeout() -> None:
+            if self._call is call:
+                link.send(lambda: machine.cancel(call))
+                on_reply(Unknown("timed out"))
+
+        self._call = call = Call(_request(attempt), lambda reply: link.send(lambda: on_reply(reply)))
+        world.trace.emit(ClientCalled(world.scheduler.now, self.name, call_id, attempt))
+        link.send(lambda: machine.call(call))
+        world.scheduler.after(attempt.timeout_s, on_timeout)
 
 
 def write_until_success(client: Client, node: MachineId, *, timeout_s: float) -> Script:
@@ -175,7 +168,7 @@ class Worker:
         self._keys = keys
         self._think_time_s = think_time_s
         self._timeout_s = timeout_s
-        self._node = self._rng.choice(client.nodes)
+        self._node = client.any_node()
         self._session = 0
         self._sequence = 0
         self._values_written = 0
@@ -233,7 +226,7 @@ class Worker:
         return f"{self._client.name}.{self._values_written}".encode()
 
     def _switch_node(self) -> None:
-        self._node = self._rng.choice(self._client.nodes)
+        self._node = self._client.any_node()
 
     def _read(self, action: Range) -> Script:
         serializable = self._rng.random() < 0.2

@@ -29,7 +29,7 @@ def use_queue(client: Client, *, timeout_s: float) -> Script:
         step.duration_ms = rng.choice((0, int(1000 * timeout_s)))
         count = RequestOp(request_increment=IncrementOp(key=b"steps", delta=1))
         txn = TxnRequest(success=[RequestOp(request_queue=step), count])
-        reply = yield Attempt(rng.choice(client.nodes), txn, timeout_s)
+        reply = yield Attempt(client.any_node(), txn, timeout_s)
         if isinstance(reply, TxnResponse):
             has_job = action == "RENEW" or reply.responses[0].response_queue.attempt > 0
         elif isinstance(reply, Rejection):

@@ -7,7 +7,6 @@ A revoke or unlock with an unknown outcome may still take effect later. The hold
 that the late request cannot affect its next lease or lock.
 """
 
-from collections.abc import Callable
 from typing import Final
 
 from kvproto.etcd.lock_pb2 import LockRequest, LockResponse, UnlockRequest
@@ -21,11 +20,11 @@ from kvproto.etcd.rpc_pb2 import (
     TxnResponse,
 )
 
-from kvstore.sim.checkers.leases import LockChecker
-from kvstore.sim.engine.events import LOCK_NAME, Attempt, MachineId
+from kvstore.sim.engine.events import LOCK_NAME, Attempt
 from kvstore.sim.linearizability.history import Unknown
 from kvstore.sim.linearizability.model import Put
-from kvstore.sim.workloads.clients import KEY_PREFIX, Client, Script, Sleep
+from kvstore.sim.workloads.clients import KEY_PREFIX, Script, Sleep
+from kvstore.sim.world import World
 from kvstore.state.leases import lifetime_ms
 
 LEASE_TTL_S: Final = 2
@@ -40,26 +39,17 @@ class LeaseHolder:
 
     Args:
         holder_id: Distinguishes this holder's client names, keys and lease ids.
-        add_client: Creates a client, given its name.
-        lock_checker: Is told when the holder acquires and releases the lock.
         keys: Number of keys to choose from.
         timeout_s: Time limit of a request.
     """
 
-    def __init__(
-        self,
-        holder_id: int,
-        add_client: Callable[[str], Client],
-        lock_checker: LockChecker,
-        *,
-        keys: int,
-        timeout_s: float,
-    ) -> None:
+    def __init__(self, holder_id: int, world: World, *, keys: int, timeout_s: float) -> None:
         self._holder_id = holder_id
-        self._owner = add_client(f"holder{holder_id}")
-        self._renewer = add_client(f"keeper{holder_id}")
+        self._owner = world.add_client(f"holder{holder_id}")
+        self._renewer = world.add_client(f"keeper{holder_id}")
         self.clients = self._owner, self._renewer
-        self._lock_checker = lock_checker
+        self._lock_checker = world.lock_checker
+        self._scheduler = world.scheduler
         self._rng = self._owner.rng
         self._keys = keys
         self._timeout_s = timeout_s
@@ -83,8 +73,8 @@ class LeaseHolder:
             request = LeaseGrantRequest(ID=self._first_lease_id + self._rng.randrange(_LEASE_IDS), TTL=LEASE_TTL_S)
             put = {"key": b"ttl/%d" % request.ID, "lease": request.ID}
             txn = TxnRequest(success=[{"request_lease_grant": request}, {"request_put": put}])  # as kvclient grants
-            requested_at = self._owner.scheduler.now
-            reply = yield Attempt(self._any_node(self._owner), txn if request.ID % 2 else request, self._timeout_s)
+            requested_at = self._scheduler.now
+            reply = yield Attempt(self._owner.any_node(), txn if request.ID % 2 else request, self._timeout_s)
             if not isinstance(reply, LeaseGrantResponse | TxnResponse):
                 continue
             self._lease, self._renewed_at = request.ID, requested_at
@@ -97,24 +87,24 @@ class LeaseHolder:
             lease, self._lease = self._lease, 0
             self._lock_checker.on_release(self._owner.name)
             if lease and self._rng.random() < 0.3:
-                reply = yield Attempt(self._any_node(self._owner), LeaseRevokeRequest(ID=lease), self._timeout_s)
+                reply = yield Attempt(self._owner.any_node(), LeaseRevokeRequest(ID=lease), self._timeout_s)
                 if isinstance(reply, Unknown):
                     self._switch_lease_ids()
 
     def _hold_lock(self) -> Script:
         """Try to acquire the lock. Sometimes leave it locked until the lease ends."""
         request = LockRequest(name=LOCK_NAME, lease=self._lease)
-        response = yield Attempt(self._any_node(self._owner), request, LEASE_TTL_S)
+        response = yield Attempt(self._owner.any_node(), request, LEASE_TTL_S)
         if not isinstance(response, LockResponse):
             return
         # `until` is the earliest time at which the lease can expire. The lock is held until then or its release.
         self._lock_checker.on_acquire(
-            self._owner.name, response, now=self._owner.scheduler.now, until=self._renewed_at + LEASE_TTL_S
+            self._owner.name, response, now=self._scheduler.now, until=self._renewed_at + LEASE_TTL_S
         )
         yield Sleep(self._rng.expovariate(1 / _MEAN_PAUSE_S))
         if self._rng.random() < 0.7:
             self._lock_checker.on_release(self._owner.name)
-            reply = yield Attempt(self._any_node(self._owner), UnlockRequest(key=response.key), self._timeout_s)
+            reply = yield Attempt(self._owner.any_node(), UnlockRequest(key=response.key), self._timeout_s)
             if isinstance(reply, Unknown):
                 self._lease = 0
                 self._switch_lease_ids()
@@ -129,7 +119,7 @@ class LeaseHolder:
             key += b"/of%d" % self._holder_id
         self._values_written += 1
         action = Put(KEY_PREFIX + key, f"{self._owner.name}.{self._values_written}".encode(), self._lease)
-        yield from self._owner.send_and_record(Attempt(self._any_node(self._owner), action, self._timeout_s))
+        yield from self._owner.send_and_record(Attempt(self._owner.any_node(), action, self._timeout_s))
 
     def _keep_alive(self) -> Script:
         while True:
@@ -138,24 +128,19 @@ class LeaseHolder:
                 return
             if not self._lease:
                 continue
-            lease, requested_at = self._lease, self._renewer.scheduler.now
-            reply = yield Attempt(self._any_node(self._renewer), LeaseKeepAliveRequest(ID=lease), self._timeout_s)
+            lease, requested_at = self._lease, self._scheduler.now
+            reply = yield Attempt(self._renewer.any_node(), LeaseKeepAliveRequest(ID=lease), self._timeout_s)
             if not isinstance(reply, LeaseKeepAliveResponse) or lease != self._lease:
                 continue
             if reply.TTL:
                 self._renewed_at = requested_at
-                self._lock_checker.on_renew(
-                    self._owner.name, now=self._renewer.scheduler.now, until=requested_at + LEASE_TTL_S
-                )
+                self._lock_checker.on_renew(self._owner.name, now=self._scheduler.now, until=requested_at + LEASE_TTL_S)
             else:
                 self._lease = 0
 
     def _next_renewal_delay_s(self) -> float:
-        rng, now = self._renewer.rng, self._renewer.scheduler.now
+        rng, now = self._renewer.rng, self._scheduler.now
         near_expiry = self._renewed_at + lifetime_ms(LEASE_TTL_S) / 1000 + rng.uniform(-0.005, 0.01)
         if self._lease and near_expiry > now and rng.random() < 0.5:
             return near_expiry - now
         return rng.uniform(0.1, 0.6) * LEASE_TTL_S
-
-    def _any_node(self, client: Client) -> MachineId:
-        return client.rng.choice(client.nodes)

@@ -6,17 +6,18 @@ must receive every event exactly once and in order, except for revisions that th
 
 from collections.abc import Callable, Iterable, Sequence
 from random import Random
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from kvproto.etcd.rpc_pb2 import Event, WatchCreateRequest, WatchResponse
 
 from kvstore.api.backend import HeaderFields
 from kvstore.api.watch.events import WatchLimits
 from kvstore.api.watch.hub import WatchHub, WatchStream
-from kvstore.sim.checkers.invariants import InvariantTracker
 from kvstore.sim.engine.events import MachineId
-from kvstore.sim.engine.scheduler import Scheduler
 from kvstore.state.store import Store
+
+if TYPE_CHECKING:
+    from kvstore.sim.world import World
 
 
 class WatchEvent(NamedTuple):
@@ -62,51 +63,39 @@ class WatchServer:
             self.hub.step()
 
 
-CallServer = Callable[[MachineId, Callable[[WatchServer], None]], None]
-"""Runs an operation on a node's watch server, if the node is running."""
-
-
 class Watcher:
     """Watches [key, range_end) from the first revision.
 
     Args:
         nodes: Returns the nodes to choose from.
-        reconnect_interval_max_s: The longest time between reconnects.
-        history_is_compacted: Whether the cluster compacts its history.
     """
 
     def __init__(
         self,
         name: str,
+        world: "World",
         *,
         key: bytes,
         range_end: bytes,
         nodes: Callable[[], Sequence[MachineId]],
-        call_server: CallServer,
-        scheduler: Scheduler,
-        tracker: InvariantTracker,
-        rng: Random,
-        latency_s: float,
-        reconnect_interval_max_s: float,
-        history_is_compacted: bool,
         slow_read_chance: float = 0.1,
     ) -> None:
         self.name = name
+        self._rng = world.rng(f"watcher {name}")
         self._nodes = nodes
-        self.reconnect_interval_max_s = reconnect_interval_max_s
+        self.reconnect_interval_max_s = 2 * world.config.election_timeout_s  # the longest time between reconnects
         self.revision = 0  # the revision up to which all events have been received or reported as compacted
         self.events: list[WatchEvent] = []
         self.missed: list[range] = []
         """Revisions that were compacted before they were delivered."""
         self._request = WatchCreateRequest(
-            key=key, range_end=range_end, prev_kv=True, fragment=rng.random() < 0.5, progress_notify=True
+            key=key, range_end=range_end, prev_kv=True, fragment=self._rng.random() < 0.5, progress_notify=True
         )
-        self._call_server = call_server
-        self._scheduler = scheduler
-        self._tracker = tracker
-        self._rng = rng
-        self._latency_s = latency_s
-        self._history_is_compacted = history_is_compacted
+        self._machines = world.machines
+        self._scheduler = world.scheduler
+        self._tracker = world.invariant_tracker
+        self._latency_s = world.config.latency_s
+        self._history_is_compacted = world.config.compaction_retention_s is not None
         self._slow_read_chance = slow_read_chance
         self._connection = 0  # counts reconnects, so that responses to an earlier stream are ignored
         self._node = 0
@@ -193,7 +182,7 @@ class Watcher:
 
     def _send(self, action: Callable[[WatchServer], None]) -> None:
         node = self._node
-        self._scheduler.after(self._latency_s, lambda: self._call_server(node, action))
+        self._scheduler.after(self._latency_s, lambda: self._machines[node].call_watch_server(action))
 
 
 def _decode_event(event: Event) -> WatchEvent:

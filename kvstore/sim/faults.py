@@ -6,7 +6,6 @@ the plan to find the faults that matter.
 
 import enum
 import itertools
-from collections.abc import Callable
 from dataclasses import dataclass, replace
 from random import Random
 from typing import Final
@@ -158,35 +157,6 @@ class Fault:
         if self.failpoint:
             parts.append(self.failpoint)
         return f"{', '.join(parts)} until {self.until:.3f}"
-
-
-class Failpoint:
-    """Triggers a crash at one of `FAILPOINTS`, the named points in a node's loop iteration."""
-
-    def __init__(self) -> None:
-        self._point: str | None = None
-        self._hits_left = 0
-        self._then: Callable[[], None] = lambda: None
-
-    def arm(self, point: str, hits: int, then: Callable[[], None]) -> None:
-        """Trigger when `point` has been reached `hits` times. `then` runs after the crash."""
-        assert point in FAILPOINTS, f"unknown failpoint {point}"
-        assert hits >= 1, f"hits must be positive, got {hits}"
-        self._point, self._hits_left, self._then = point, hits, then
-
-    def disarm(self) -> None:
-        """Cancel `arm`."""
-        self._point = None
-
-    def hit(self, point: str) -> Callable[[], None] | None:
-        """Count a hit of `point`. Return the `then` callback if the process must crash, else None."""
-        if self._point != point:
-            return None
-        self._hits_left -= 1
-        if self._hits_left:
-            return None
-        self._point = None
-        return self._then
 
 
 def draw_plan(

@@ -50,9 +50,10 @@ from kvstore.sim.engine.peer_calls import (
     run_in_simulated_thread,
     wait_for_callback,
 )
-from kvstore.sim.engine.process import NodeSettings, ReceivedMessage, SimulatedProcess
+from kvstore.sim.engine.process import Failpoint, NodeSettings, ReceivedMessage, SimulatedProcess
 from kvstore.sim.engine.scheduler import Clock, Scheduler
 from kvstore.sim.engine.state_file import StateFile
+from kvstore.sim.faults import FAILPOINTS
 from kvstore.sim.linearizability.history import Failed, Unknown
 from kvstore.sim.workloads.watchers import WatchServer
 from kvstore.snapshot.install import SnapshotFetcher
@@ -389,12 +390,14 @@ class Machine:
 
     def crash_at_failpoint(self, point: str, hits: int, *, then: Callable[[], None]) -> None:
         """Crash when the failpoint `point` has been reached `hits` times, and then call `then`."""
-        self.process.failpoint.arm(point, hits, then)
+        assert point in FAILPOINTS, f"unknown failpoint {point}"
+        assert hits >= 1, f"hits must be positive, got {hits}"
+        self.process.failpoint = Failpoint(point, hits, then)
 
     def disarm_failpoint(self) -> None:
         """Cancel `crash_at_failpoint`."""
         if self._process is not None:
-            self._process.failpoint.disarm()
+            self._process.failpoint = None
 
     def pause(self) -> None:
         """Suspend the process, like SIGSTOP. Time passes and its inbox fills."""

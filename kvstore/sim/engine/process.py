@@ -50,7 +50,6 @@ from kvstore.sim.engine.events import (
 from kvstore.sim.engine.instrumented import InstrumentedPaxos, InstrumentedStore
 from kvstore.sim.engine.scheduler import SimulatedEventLoop
 from kvstore.sim.engine.services import SimulatedNode
-from kvstore.sim.faults import Failpoint
 from kvstore.sim.workloads.watchers import WatchServer
 from kvstore.state.limits import StateLimits
 from kvstore.storage.memory_log import MemoryAcceptorLog
@@ -87,6 +86,15 @@ class NodeSettings:
     thrifty_leader: bool = False
     monitors_hosts: bool = False
     wall_clock_start_s: float | None = None
+
+
+@dataclass(slots=True)
+class Failpoint:
+    """A crash that occurs when `point` has been reached `hits_left` more times. `then` runs after it."""
+
+    point: str
+    hits_left: int
+    then: Callable[[], None]
 
 
 class _Killed(BaseException):
@@ -155,7 +163,7 @@ class SimulatedProcess:
         self.peer_machines = machines_of_peers(self.log)
         self.peer_acceptors: dict[MachineId, AcceptorId] = {}
         """The acceptor that was last connected on each machine."""
-        self.failpoint = Failpoint()
+        self.failpoint: Failpoint | None = None
         self._ended = False
         self.is_paused = False
         self.inbox: deque[ReceivedMessage | Callable[[float], object]] = deque()
@@ -425,10 +433,12 @@ class SimulatedProcess:
 
     def _hit_failpoint(self, point: str) -> None:
         """Crash if a fault has been set to trigger at this named place, and then run that fault's callback."""
-        after_crash = self.failpoint.hit(point)
-        if after_crash is not None:
+        if (failpoint := self.failpoint) is None or failpoint.point != point:
+            return
+        failpoint.hits_left -= 1
+        if failpoint.hits_left == 0:
             self._machine.kill(f"at {point}")
-            after_crash()
+            failpoint.then()
             raise _Killed
 
     # Hooks for the checkers

@@ -6,9 +6,10 @@
 import asyncio
 import heapq
 import math
+from asyncio import Handle
 from collections import deque
 from collections.abc import Callable, Coroutine
-from contextvars import Context, copy_context
+from contextvars import Context
 from random import Random
 from typing import Any, cast
 
@@ -108,27 +109,6 @@ def vary_clock_rate(
     scheduler.after(delay_s, lambda: vary_clock_rate(scheduler, rng, set_rate, drift=drift, period_s=period_s))
 
 
-class _Handle:
-    """A cancellable callback. Unlike `asyncio.Handle`, it propagates exceptions."""
-
-    __slots__ = ("_args", "_callback", "_context")
-
-    def __init__(self, callback: Callable[..., object], args: tuple[object, ...], context: Context | None) -> None:
-        self._callback: Callable[..., object] | None = callback
-        self._args = args
-        self._context = context or copy_context()
-
-    def cancel(self) -> None:
-        self._callback = None
-
-    def cancelled(self) -> bool:
-        return self._callback is None
-
-    def run(self) -> None:
-        if self._callback is not None:
-            self._context.run(self._callback, *self._args)
-
-
 class SimulatedEventLoop:
     """The part of `asyncio.AbstractEventLoop` that tasks, futures and timers need, for one run of a process.
 
@@ -140,7 +120,7 @@ class SimulatedEventLoop:
         self._scheduler = scheduler
         self._clock = clock
         self._post = post
-        self._ready: deque[_Handle] = deque()
+        self._ready: deque[Handle] = deque()
 
     def run_ready(self) -> None:
         """Run callbacks until none is ready."""
@@ -150,7 +130,8 @@ class SimulatedEventLoop:
         asyncio._set_running_loop(self._as_asyncio)  # noqa: SLF001
         try:
             while self._ready:
-                self._ready.popleft().run()
+                if not (handle := self._ready.popleft()).cancelled():
+                    handle._run()  # noqa: SLF001
         finally:
             asyncio._set_running_loop(outer_loop)  # noqa: SLF001
 
@@ -170,23 +151,23 @@ class SimulatedEventLoop:
         """Create a task on this loop."""
         return asyncio.Task(coroutine, loop=self._as_asyncio, **options)
 
-    def call_soon(self, callback: Callable[..., object], *args: object, context: Context | None = None) -> _Handle:
+    def call_soon(self, callback: Callable[..., object], *args: object, context: Context | None = None) -> Handle:
         """Run `callback` in the next `run_ready`."""
-        handle = _Handle(callback, args, context)
+        handle = Handle(callback, args, self._as_asyncio, context)
         self._ready.append(handle)
         return handle
 
     def call_later(
         self, delay_s: float, callback: Callable[..., object], *args: object, context: Context | None = None
-    ) -> _Handle:
+    ) -> Handle:
         """Run `callback` after `delay_s` on the node's clock."""
         return self.call_at(self.time() + delay_s, callback, *args, context=context)
 
     def call_at(
         self, when: float, callback: Callable[..., object], *args: object, context: Context | None = None
-    ) -> _Handle:
+    ) -> Handle:
         """Run `callback` when the node's clock reads `when`."""
-        handle = _Handle(callback, args, context)
+        handle = Handle(callback, args, self._as_asyncio, context)
 
         def fire() -> None:
             if not handle.cancelled():
@@ -196,7 +177,9 @@ class SimulatedEventLoop:
         return handle
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
-        """Ignore reports of unfinished tasks, which an aborted run leaves behind."""
+        """Propagate a callback's exception. Ignore reports of unfinished tasks, which an aborted run leaves behind."""
+        if "handle" in context:
+            raise context["exception"]
 
     @property
     def _as_asyncio(self) -> asyncio.AbstractEventLoop:

@@ -31,16 +31,38 @@ from kvstore.state.results import Rejection, Result, RetrySessionOpened
 T = TypeVar("T")
 
 
-class CheckedRequests(ClientRequests):
-    """The backend of a simulated node. It reports to `checker` what it is asked, and what it answers."""
+class SimulatedNode(ClientRequests):
+    """Serves each call in a task, in place of the server's gRPC services. `wake` schedules a loop iteration.
 
-    def __init__(self, machine_id: MachineId, replica: Replica, checker: StateChecker) -> None:
+    It is also the services' backend, and reports to `checker` what it is asked and what it answers.
+    """
+
+    def __init__(
+        self,
+        machine_id: MachineId,
+        replica: Replica,
+        checker: StateChecker,
+        loop: SimulatedEventLoop,
+        wake: Callable[[], None],
+    ) -> None:
         super().__init__(replica)
         self.store = replica.store
         self.limits = NodeLimits()
         self._machine_id = machine_id
         self._checker = checker
         self._apply_listeners: list[Callable[[], None]] = []
+        self._loop = loop
+        self._wake = wake
+        backend = cast("Backend", self)
+        kv = KvService(backend)
+        self._locks = LockService(kv, WaitQueues(backend, kv, LeaseService(backend), WatchService(backend)))
+        self._tasks: dict[Hashable, asyncio.Task[Any]] = {}
+        self._responders: dict[Hashable, Callable[[Any], None]] = {}  # of the calls that a client still waits for
+        self._session_writes: dict[tuple[int, int], asyncio.Future[Result]] = {}  # by (session, sequence number)
+        self._notified_applied_end = self.store.applied_end
+        self._has_ended = False
+
+    # The backend
 
     async def write_all(self, entries: Sequence[Entry]) -> Sequence[Result]:
         """Replicate one entry. Simulated clients and the lock service send no more at a time."""
@@ -80,30 +102,6 @@ class CheckedRequests(ClientRequests):
         """Call `listener` after slots have been applied. Return a function that unsubscribes."""
         self._apply_listeners.append(listener)
         return lambda: self._apply_listeners.remove(listener)
-
-
-class SimulatedNode(CheckedRequests):
-    """Serves each call in a task, in place of the server's gRPC services. `wake` schedules a loop iteration."""
-
-    def __init__(
-        self,
-        machine_id: MachineId,
-        replica: Replica,
-        checker: StateChecker,
-        loop: SimulatedEventLoop,
-        wake: Callable[[], None],
-    ) -> None:
-        super().__init__(machine_id, replica, checker)
-        self._loop = loop
-        self._wake = wake
-        backend = cast("Backend", self)
-        kv = KvService(backend)
-        self._locks = LockService(kv, WaitQueues(backend, kv, LeaseService(backend), WatchService(backend)))
-        self._tasks: dict[Hashable, asyncio.Task[Any]] = {}
-        self._responders: dict[Hashable, Callable[[Any], None]] = {}  # of the calls that a client still waits for
-        self._session_writes: dict[tuple[int, int], asyncio.Future[Result]] = {}  # by (session, sequence number)
-        self._notified_applied_end = self.store.applied_end
-        self._has_ended = False
 
     # Calls
 

@@ -256,7 +256,7 @@ class Nemesis:
         # Each peer stores the number of the last record that it knows this node's log to have. A directory rollback
         # must restore a log that ends before all of those records, so that every peer can detect the rollback.
         last_record_known_to_peers = min(
-            0 if other.acceptor_id in lost else other.disk.last_record_number_reported_by(machine.acceptor_id)
+            0 if other.acceptor_id in lost else other.disk.files.last_record_number_reported_by(machine.acceptor_id)
             for other in others
         )
         corruptor = _CORRUPTORS.get(fault.kind) or partial(

@@ -38,7 +38,7 @@ def fork(world: World, *, writes_before: int, writes_after: int, commit_s: float
     for node in new:
         world.crash(node)
     machine = world.machines[middle]
-    log_files, state = machine.disk._files, machine.state_file.connection.serialize()
+    log_files, state = machine.disk.files, machine.state_file.connection.serialize()
     log = copy.deepcopy((log_files._disk.meta, log_files._disk.records, log_files._high_water.mark))
     world.restart(middle)
     for _ in range(writes_before):

@@ -150,7 +150,7 @@ def test_slots_missing_from_log_reach_peers_as_snapshot() -> None:
     world.restart(old)
     world.run_for(world.config.recovery_timeout_s)  # long enough for the majority to recover
     world.heal()
-    assert world.machines[old].disk.first_slot == end  # its log now starts after the missing slots
+    assert world.machines[old].disk.files.first_slot == end  # its log now starts after the missing slots
     wait_until_caught_up(world)
     assert [read(world, node_id, b"k") for node_id in world.machine_ids] == [b"9"] * 3
 
@@ -162,7 +162,7 @@ def test_restart_truncates_log_after_crash_during_snapshot_install() -> None:
     world.isolate(lagging)
     for number in range(200):
         write(world, leader, b"k", b"%d" % number)
-    assert world.machines[leader].disk.first_slot > world.state_checker.applied_end(lagging)
+    assert world.machines[leader].disk.files.first_slot > world.state_checker.applied_end(lagging)
     world.heal()
     machine = world.machines[lagging]
     # Crash after the snapshot is installed, just before the log is truncated.
@@ -170,9 +170,9 @@ def test_restart_truncates_log_after_crash_during_snapshot_install() -> None:
     wait(world, lambda: not machine.is_up)
     assert world.trace.counts["SnapshotInstalled"] == 1
     end = world.state_checker.applied_end(lagging)
-    assert machine.disk.first_slot < end
+    assert machine.disk.files.first_slot < end
     world.restart(lagging)
-    assert machine.disk.first_slot == end
+    assert machine.disk.files.first_slot == end
     wait_until_caught_up(world)
     world.check_histories()
 

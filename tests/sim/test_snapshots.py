@@ -131,7 +131,7 @@ def test_follower_that_catches_up_from_a_log_during_a_download_keeps_its_own(hea
     wait_until_caught_up(world)
     write_keys(world, b"new", [0])
     world.run_for(world.config.recovery_timeout_s)  # long enough for the download to end
-    assert (installs(world), machine.disk.first_slot) == (0, 0)
+    assert (installs(world), machine.disk.files.first_slot) == (0, 0)
     check_caught_up(world, lagging, b"new")
 
 
@@ -182,11 +182,11 @@ def test_stalled_receiver_stops_holding_the_senders_history_and_log() -> None:
     end, version = sender.store.applied_end, sender.store.history_version
     world.pause(lagging)
     write_keys(world, b"new")
-    assert sender.disk.first_slot <= end
+    assert sender.disk.files.first_slot <= end
     world.run_for(31)
     write_keys(world, b"new", [0])
     assert sender.store.history_version > version
-    assert sender.disk.first_slot > end
+    assert sender.disk.files.first_slot > end
 
 
 @pytest.mark.slow
@@ -194,7 +194,7 @@ def test_transfer_that_the_log_outruns_continues_with_a_newer_snapshot() -> None
     world, lagging = start_with_lagging_follower()
     sender = world.machines[begin_slow_transfer(world, lagging, delay_s=2.0)]
     end, installed = sender.store.applied_end, collect_events(world, SnapshotInstalled)
-    while sender.disk.first_slot <= end:  # even a pinned log has a limit
+    while sender.disk.files.first_slot <= end:  # even a pinned log has a limit
         write_keys(world, b"new", [0])
     world.network.clear_fault(SLOW_LINK)
     check_caught_up(world, lagging, b"new")

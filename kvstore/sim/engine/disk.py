@@ -8,7 +8,7 @@ from typing import Final
 
 from kvstore.paxos.acceptor import size_of
 from kvstore.paxos.durability import LogWrite, PromiseRecord
-from kvstore.paxos.types import AcceptorId, NodeId, Slot
+from kvstore.paxos.types import AcceptorId, NodeId
 from kvstore.sim.checkers.consensus import ConsensusChecker
 from kvstore.sim.engine.events import LogReset, LogWriteLost, LogWritePersisted, LogWriteStarted, MachineId, Trace
 from kvstore.sim.engine.log_files import LogFiles
@@ -87,9 +87,9 @@ class SimulatedDisk:
         self._trace = trace
         self._checker = checker
         self._log_write_s = log_write_s
-        self._files = LogFiles(NodeId(machine_id), scheduler)
+        self.files = LogFiles(NodeId(machine_id), scheduler)
         if machine_id in cluster.peers:
-            self._files.bootstrap(cluster)
+            self.files.bootstrap(cluster)
         self._log_generation = 1  # counts the logs that this disk has held
         self.acceptor_id: AcceptorId | None = None
         self.is_rolled_back = False
@@ -111,7 +111,7 @@ class SimulatedDisk:
         try:
             if rollback_reason:
                 raise LogRollbackDetected(rollback_reason)
-            log = self._files.open(self._rng)
+            log = self.files.open(self._rng)
         except StorageError as error:
             if not error.is_corruption:
                 raise
@@ -119,8 +119,8 @@ class SimulatedDisk:
             # The checker verifies that an injected fault really damaged this log.
             self._checker.acceptor_log_checker.on_log_reset(self.acceptor_id)
             self._forget_log()
-            self._files.reset(self._rng)
-            log = self._files.open(self._rng)
+            self.files.reset(self._rng)
+            log = self.files.open(self._rng)
         self._log = log
         return log
 
@@ -136,7 +136,7 @@ class SimulatedDisk:
         """Replace the closed log with an empty directory for the node `node_id`."""
         assert self._log is None, "the log is open"
         self._forget_log()
-        self._files = LogFiles(node_id, self._scheduler)
+        self.files = LogFiles(node_id, self._scheduler)
 
     def _forget_log(self) -> None:
         self._report_log_lost()
@@ -165,16 +165,6 @@ class SimulatedDisk:
         return True
 
     @property
-    def first_slot(self) -> Slot:
-        """The first slot that the log retains."""
-        return self._files.first_slot
-
-    def truncate(self, first_slot: Slot) -> None:
-        """Durably discard the slots below `first_slot`."""
-        assert self._log is not None, "the log is closed"
-        self._files.truncate(self._log, first_slot)
-
-    @property
     def pending_writes(self) -> list[LogWrite]:
         """The writes that have begun and are not durable yet."""
         return [write for write, _ in self._pending]
@@ -193,12 +183,12 @@ class SimulatedDisk:
                 self._trace.emit(LogWriteLost(now, self._machine_id, write, reached_disk))
                 continue
             # The process dies before it updates the high-water mark, a separate file that records where the log ends.
-            self._files.append_without_mark(write)
+            self.files.append_without_mark(write)
             self._trace.emit(LogWritePersisted(now, self._machine_id, write, during_crash=True))
             assert self.acceptor_id is not None
             self._checker.on_durable(self.acceptor_id, write)
         if power_lost:
-            self._files.lose_power(self._rng)
+            self.files.lose_power(self._rng)
         self._pending.clear()
         self.busy_until = 0.0
         self._log = None
@@ -206,14 +196,10 @@ class SimulatedDisk:
     def corrupt(self, corruptor: Callable[[LogFiles, Random], bool], rng: Random) -> bool:
         """Apply a `LogFiles` corruption method to the closed log, and return whether it had an effect."""
         assert self._log is None, "the log is open"
-        corrupted = corruptor(self._files, rng)
+        corrupted = corruptor(self.files, rng)
         if corrupted:
             self._report_log_lost()
         return corrupted
-
-    def last_record_number_reported_by(self, peer: AcceptorId) -> int:
-        """Return the highest log sequence that `peer` has reported for its own log, as stored on this disk, or 0."""
-        return self._files.last_record_number_reported_by(peer)
 
     def _finish(self, log: MemoryAcceptorLog | None, write: LogWrite) -> None:
         if log is not self._log or not self._pending:
@@ -221,7 +207,7 @@ class SimulatedDisk:
         assert log is not None
         durable, on_durable = self._pending.popleft()
         assert durable is write, "writes must complete in order"
-        self._files.append(log, write)
+        self.files.append(log, write)
         self._trace.emit(LogWritePersisted(self._scheduler.now, self._machine_id, write, during_crash=False))
         self._checker.on_durable(log.acceptor_id, write)
         on_durable()

@@ -200,7 +200,7 @@ class Machine:
         else:
             if not self._has_lost_state:  # otherwise only a bug leaves the log without the next slot to apply
                 applied_end = self.state_checker.applied_end(self.id)
-                self.state_checker.check_log_start(self.id, self.disk.first_slot, applied_end=applied_end)
+                self.state_checker.check_log_start(self.id, self.disk.files.first_slot, applied_end=applied_end)
             try:
                 self._run(log)
                 self._has_lost_state = False

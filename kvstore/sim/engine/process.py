@@ -377,7 +377,7 @@ class SimulatedProcess:
                 )
             case TruncateLog(first_slot):
                 self._hit_failpoint("truncate.before")
-                self._disk.truncate(first_slot)
+                self._disk.files.truncate(self.log, first_slot)
             case FetchSnapshot(source):
                 self._machine.on_snapshot_offer(source)
             case MembershipChanged(configuration):

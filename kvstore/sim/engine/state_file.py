@@ -28,7 +28,7 @@ class StateFile:
 
     def erase(self) -> None:
         """Start again with an empty database."""
-        self._reopen(None)
+        self.overwrite(None)
         self._checkpoints.clear()
         self.durable_end = 0
 
@@ -45,7 +45,7 @@ class StateFile:
 
     def replace(self, content: bytes) -> None:
         """Durably replace the database with a snapshot."""
-        self._reopen(content)
+        self.overwrite(content)
         self.on_checkpoint()
 
     def connect(self) -> sqlite3.Connection:
@@ -56,7 +56,7 @@ class StateFile:
         """Roll back the open transaction and reopen the database."""
         if self.connection.in_transaction:
             self.connection.execute("ROLLBACK")
-        self._reopen(self.connection.serialize())
+        self.overwrite(self.connection.serialize())
 
     def lose_power(self) -> None:
         """Reopen the database at the last commit or at a recent checkpoint."""
@@ -67,11 +67,7 @@ class StateFile:
             survivors = (
                 [None, *self._checkpoints] if len(self._checkpoints) < _CHECKPOINTS_KEPT else [*self._checkpoints]
             )
-            self._reopen(self._rng.choice(survivors))
-
-    def overwrite(self, content: bytes) -> None:
-        """Replace the file with a copy while the node is down, as an operator would."""
-        self._reopen(content)
+            self.overwrite(self._rng.choice(survivors))
 
     def rows_from_unapplied_slots(self) -> list[str]:
         """Describe the rows written by slots that, according to the `progress` table, have not been applied."""
@@ -115,7 +111,8 @@ class StateFile:
         store = Store(self.connection, limits)
         return store.applied_end, store.state_hash
 
-    def _reopen(self, content: bytes | None) -> None:
+    def overwrite(self, content: bytes | None) -> None:
+        """Close the database, and open a copy of `content`, or an empty database, in its place."""
         self.connection.close()
         self.connection = open_in_memory(content)
 

@@ -109,7 +109,9 @@ def test_peers_detect_directory_rollback() -> None:
     follower = follower_with_history(world)
     resets = collect_events(world, LogReset)
     sequence = min(
-        world.machines[n].disk.last_record_number_reported_by(follower) for n in world.machine_ids if n != follower
+        world.machines[n].disk.files.last_record_number_reported_by(follower)
+        for n in world.machine_ids
+        if n != follower
     )
     world.crash(follower)
     assert world.machines[follower].disk.corrupt(

@@ -54,7 +54,6 @@ class Nemesis:
         self._stopped = True
         for fault_id in list(self._active):
             self._end(fault_id)
-        self._world.network.clear_all_faults()
         for machine in self._world.machines.values():
             _repair(machine)
 
@@ -350,8 +349,6 @@ def _no_undo() -> None:
 
 
 def _repair(machine: Machine) -> None:
-    machine.disarm_failpoint()
-    machine.disk.slowdowns.clear()
     machine.disk.next_write_fails = False
     machine.disk.next_write_stalls_s = 0.0
     machine.set_clock_rate(1.0)

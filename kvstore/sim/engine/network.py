@@ -298,11 +298,6 @@ class Network:
                     self._dispatch(link, packet)
         self.reconnect()
 
-    def clear_all_faults(self) -> None:
-        """End all link faults."""
-        for fault_id in dict.fromkeys(f for link in self.links.values() for f in link.faults):
-            self.clear_fault(fault_id)
-
     # Connections
 
     def connection(self, sender: MachineId, to: MachineId, *, bulk: bool) -> Connection:

@@ -13,15 +13,16 @@ from kvstore.sim.checkers.consensus import ConsensusChecker
 from kvstore.sim.checkers.invariants import InvariantTracker
 from kvstore.sim.checkers.leases import LockChecker
 from kvstore.sim.checkers.state import StateChecker
+from kvstore.sim.engine.events import LOCK_NAME, grant_in
 from kvstore.sim.linearizability.checker import check
 from kvstore.sim.linearizability.decided_log import Command, NoKeyChange
 from kvstore.sim.linearizability.history import History
-from kvstore.sim.linearizability.model import KeyValue, Model
-from kvstore.sim.workloads.actions import commands_of, expand_put_batches, queue_step_of
+from kvstore.sim.linearizability.model import EndLease, KeyValue, Model, Put, Write
+from kvstore.sim.workloads.actions import action_of, expand_put_batches, queue_step_of
 from kvstore.sim.workloads.clients import SerializableRead
 from kvstore.sim.workloads.watchers import Watcher, WatchEvent
 from kvstore.state.apply import decode_batch
-from kvstore.state.results import CommandResult
+from kvstore.state.results import CommandResult, LeasesExpired, Rejection
 
 
 class PostRunChecker:
@@ -87,13 +88,38 @@ class PostRunChecker:
                         yield step, batch.origin, self._state_checker.results[slot][index]
 
     def _commands_of(self, slot: Slot, value: Value) -> tuple[Command, ...]:
-        """Convert the requests decided in `slot` to commands for the reference model."""
-        return commands_of(
-            value,
-            self._state_checker.results.get(slot, []),
-            is_duplicate=lambda index, entry: self._state_checker.is_duplicate(slot, index, entry),
-            is_node_session=self._state_checker.is_node_session,
-        )
+        """Convert a decided value and its results to model commands.
+
+        A node's own session, which it uses for the writes of clients that have none, does not appear in client
+        histories. The first occurrence of a write in such a session therefore becomes a command without a session, and
+        duplicates become `NoKeyChange`, which the model skips. Lease grants, expiries, revocations and the lock
+        service's writes are marked as having no matching client operation.
+
+        Returns:
+            The commands in apply order. A no-op or a configuration gives one `NoKeyChange` command.
+        """
+        if not isinstance(value, Payload):
+            return (Command(NoKeyChange(repr(value).encode())),)
+        batch = decode_batch(value.data)
+        results = self._state_checker.results.get(slot, [])
+        commands = []
+        for index, (entry, result) in enumerate(zip(expand_put_batches(batch.entries), results, strict=True)):
+            session, sequence, rejected = entry.session, entry.sequence, isinstance(result, Rejection)
+            if isinstance(result, LeasesExpired):
+                commands += [Command(EndLease(lease_id), from_client=False) for lease_id in result.lease_ids]
+            elif not self._state_checker.is_node_session(session):
+                commands.append(Command(action_of(entry), session, sequence, rejected=rejected))
+            elif rejected or self._state_checker.is_duplicate(slot, index, entry):
+                commands.append(Command(NoKeyChange(entry.SerializeToString(deterministic=True))))
+            elif queue_step_of(entry):  # checked by `check_queue`; here it only takes a revision
+                commands.append(Command(Put(b"steps", b""), from_client=False))
+            else:
+                action = action_of(entry)
+                # Simulated clients all compete for one lock, whose keys the lock service writes under this prefix.
+                is_lock_key = isinstance(action, Write) and action.key.startswith(LOCK_NAME + b"/")
+                is_about_lease = isinstance(action, EndLease) or grant_in(entry).ID
+                commands.append(Command(action, from_client=not (is_lock_key or is_about_lease)))
+        return tuple(commands)
 
     def _replay(self) -> Iterator[tuple[Model, tuple[tuple[bytes, KeyValue | None], ...]]]:
         """Yield the model, initially and after each command, with the changed keys and their previous entries."""

@@ -2,15 +2,13 @@
 
 A put batch is one log entry that holds several puts. The checkers receive it as single puts, and so also verify that a
 batch has the same effect as its puts would have one by one.
-
-Each node has a session of its own, which it uses for the writes of clients that have not opened one.
 """
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from itertools import chain
 from typing import Final, assert_never
 
-from kvproto.command_pb2 import CommandBatch, Entry, PutBatch
+from kvproto.command_pb2 import Entry, PutBatch
 from kvproto.etcd.rpc_pb2 import (
     Compare,
     DeleteRangeRequest,
@@ -26,9 +24,8 @@ from kvproto.etcd.rpc_pb2 import (
 )
 from kvproto.etcd.rpc_pb2 import KeyValue as WireKeyValue
 
-from kvstore.paxos.types import Payload, Value
-from kvstore.sim.engine.events import LOCK_NAME, Reply, grant_in
-from kvstore.sim.linearizability.decided_log import Command, NoKeyChange
+from kvstore.sim.engine.events import Reply
+from kvstore.sim.linearizability.decided_log import NoKeyChange
 from kvstore.sim.linearizability.model import (
     Action,
     CompareAndSwap,
@@ -41,7 +38,6 @@ from kvstore.sim.linearizability.model import (
     Write,
 )
 from kvstore.state.put_batch import split_entry
-from kvstore.state.results import CommandResult, LeasesExpired, Rejection
 
 _TARGETS: Final = {
     "value": Compare.VALUE,
@@ -98,51 +94,13 @@ def response_of(result: Reply | None, *, prev_kv: bool = True) -> Response | Non
             return None
 
 
-def commands_of(
-    value: Value,
-    results: list[CommandResult],
-    *,
-    is_duplicate: Callable[[int, Entry], bool],
-    is_node_session: Callable[[int], bool],
-) -> tuple[Command, ...]:
-    """Convert a decided value and its results to model commands.
-
-    Node-owned sessions do not appear in client histories. The first occurrence of a write in such a session therefore
-    becomes a command without a session, and duplicates become `NoKeyChange`, which the model skips. Lease grants,
-    expiries, revocations and the lock service's writes are marked as having no matching client operation.
-
-    Returns:
-        The commands in apply order. A no-op or a configuration gives one `NoKeyChange` command.
-    """
-    if not isinstance(value, Payload):
-        return (Command(NoKeyChange(repr(value).encode())),)
-    batch = CommandBatch.FromString(value.data)
-    commands = []
-    for index, (entry, result) in enumerate(zip(expand_put_batches(batch.entries), results, strict=True)):
-        session, sequence, rejected = entry.session, entry.sequence, isinstance(result, Rejection)
-        if isinstance(result, LeasesExpired):
-            commands += [Command(EndLease(lease_id), from_client=False) for lease_id in result.lease_ids]
-        elif not is_node_session(session):
-            commands.append(Command(_action_of(entry), session, sequence, rejected=rejected))
-        elif rejected or is_duplicate(index, entry):
-            commands.append(Command(NoKeyChange(entry.SerializeToString(deterministic=True))))
-        elif queue_step_of(entry):  # checked by `check_queue`; here it only takes a revision
-            commands.append(Command(Put(b"steps", b""), from_client=False))
-        else:
-            action = _action_of(entry)
-            # Simulated clients all compete for one lock, whose keys the lock service writes under this prefix.
-            is_lock_key = isinstance(action, Write) and action.key.startswith(LOCK_NAME + b"/")
-            is_about_lease = isinstance(action, EndLease) or grant_in(entry).ID
-            commands.append(Command(action, from_client=not (is_lock_key or is_about_lease)))
-    return tuple(commands)
-
-
 def queue_step_of(entry: Entry) -> QueueOp | None:
     """Return the queue operation in a transaction, if it has one."""
     return next((each.request_queue for each in entry.txn.success if each.HasField("request_queue")), None)
 
 
-def _action_of(entry: Entry) -> Action | EndLease | NoKeyChange:
+def action_of(entry: Entry) -> Action | EndLease | NoKeyChange:
+    """Convert a log entry to its effect on the model."""
     match entry.WhichOneof("command"):
         case "put":
             return Put(entry.put.key, entry.put.value, entry.put.lease)

@@ -145,23 +145,17 @@ class Model:
         """Execute `action` and return its response and changes."""
         match action:
             case Put():
-                before = self.select(action.key, b"")
-                changes = (self._put(action.key, action.value, action.lease),)
-                return ApplyResult(Response(self.revision, before), changes)
+                return self._put(action)
             case Range():
                 entries = self.select(action.key, action.range_end)
                 page = entries[: action.limit] if action.limit > 0 else entries
                 return ApplyResult(Response(self.revision, page, len(entries)), ())
             case Delete():
-                before = self.select(action.key, action.range_end)
-                self._delete(before)
-                return ApplyResult(Response(self.revision, before, len(before)), _as_changes(before))
+                return self._delete(self.select(action.key, action.range_end))
             case CompareAndSwap():
                 return self._compare_and_swap(action)
             case EndLease():
-                before = tuple(entry for entry in self.snapshot() if entry.lease == action.lease)
-                self._delete(before)
-                return ApplyResult(Response(self.revision), _as_changes(before))
+                return self._delete(tuple(entry for entry in self.snapshot() if entry.lease == action.lease))
             case _:
                 assert_never(action)
 
@@ -186,26 +180,23 @@ class Model:
         oldest = min(queue, key=lambda entry: entry.create_revision, default=None)
         if actual != action.expected or oldest in before:
             return ApplyResult(Response(self.revision, before, succeeded=False), ())
-        if action.value is not None:
-            changes = (self._put(action.key, action.value),)
-            return ApplyResult(Response(self.revision, before, succeeded=True), changes)
-        self._delete(before)
-        return ApplyResult(Response(self.revision, before, succeeded=True), _as_changes(before))
+        result = self._delete(before) if action.value is None else self._put(Put(action.key, action.value))
+        return ApplyResult(Response(self.revision, before, succeeded=True), result.changes)
 
-    def _put(self, key: bytes, value: bytes, lease: int = 0) -> tuple[bytes, KeyValue | None]:
+    def _put(self, put: Put) -> ApplyResult:
         self.revision += 1
-        before = self._entries.get(key)
-        if before is None:
-            self._set(key, KeyValue(key, value, self.revision, self.revision, 1, lease))
-        else:
-            self._set(key, KeyValue(key, value, before.create_revision, self.revision, before.version + 1, lease))
-        return key, before
+        before = self._entries.get(put.key)
+        created, version = (before.create_revision, before.version + 1) if before else (self.revision, 1)
+        self._set(put.key, KeyValue(put.key, put.value, created, self.revision, version, put.lease))
+        return ApplyResult(Response(self.revision, (before,) if before else ()), ((put.key, before),))
 
-    def _delete(self, entries: tuple[KeyValue, ...]) -> None:
+    def _delete(self, entries: tuple[KeyValue, ...]) -> ApplyResult:
         for entry in entries:
             self._set(entry.key, None)
         if entries:
             self.revision += 1
+        changes = tuple((entry.key, entry) for entry in entries)
+        return ApplyResult(Response(self.revision, entries, len(entries)), changes)
 
     def _set(self, key: bytes, entry: KeyValue | None) -> None:
         if entry is None:
@@ -229,7 +220,3 @@ def prefix_end(prefix: bytes) -> bytes:
     """Return the `range_end` that selects all keys with `prefix`."""
     stem = prefix.rstrip(b"\xff")
     return stem[:-1] + bytes([stem[-1] + 1]) if stem else b"\0"
-
-
-def _as_changes(entries: tuple[KeyValue, ...]) -> tuple[tuple[bytes, KeyValue], ...]:
-    return tuple((entry.key, entry) for entry in entries)

@@ -29,7 +29,6 @@ _TRANSITIONS: Final[dict[MarkKind, tuple[str, tuple[str, ...]]]] = {
     MarkKind.LEADER: ("leader", ("candidate", "leader")),
     MarkKind.CANDIDATE: ("candidate", ("candidate", "leader")),
     MarkKind.FOLLOWER: ("", ("candidate", "leader")),
-    MarkKind.LEADERLESS: ("", ("candidate", "leader")),
     MarkKind.CRASHED: ("down", ("candidate", "leader", "paused", "down")),
     MarkKind.STARTED: ("", ("down",)),
     MarkKind.PAUSED: ("paused", ()),

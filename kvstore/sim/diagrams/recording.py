@@ -72,7 +72,6 @@ class MarkKind(enum.Enum):
     CANDIDATE = enum.auto()
     LEADER = enum.auto()
     FOLLOWER = enum.auto()
-    LEADERLESS = enum.auto()
     CRASHED = enum.auto()
     STARTED = enum.auto()
     PAUSED = enum.auto()
@@ -149,7 +148,7 @@ class Recording:
     """Collects the items of a diagram. Subscribe `record` to the simulator's trace.
 
     Attributes:
-        timeline: Delivered or dropped arrows, faults, and marks that no message caused, in time order.
+        timeline: Delivered or dropped arrows, faults, and marks that no message caused, with their times, in order.
         points: Every mark, and the starts and ends of arrows and faults, in the order in which they are drawn.
         initial_roles: Marks for the nodes that were leader or candidate at `started_at`.
         sent_counts: Number of messages sent, by type.
@@ -164,7 +163,7 @@ class Recording:
         self.arrows: list[Arrow] = []
         self.marks: list[Mark] = []
         self.faults: list[FaultSpan] = []
-        self.timeline: list[Item] = []
+        self.timeline: list[tuple[float, Item]] = []
         self.points: list[TimelinePoint] = []
         self.now = 0.0
         self.started_at = 0.0
@@ -210,7 +209,7 @@ class Recording:
                 self._record_role_change(event)
             case events.FaultBegan():
                 self.faults.append(FaultSpan(event.fault_id, event.kind, event.text, event.at))
-                self.timeline.append(self.faults[-1])
+                self.timeline.append((self.now, self.faults[-1]))
                 self._add_point(self.faults[-1])
             case events.FaultEnded():
                 for span in self.faults:
@@ -305,14 +304,14 @@ class Recording:
         self._add_point(arrow, is_end=True)
         if not drop_reason:
             self._deliveries[arrow.to].append(arrow)
-        self.timeline.append(arrow)
+        self.timeline.append((self.now, arrow))
 
     def _add_client_arrow(self, sender: Participant, to: Participant, text: str) -> None:
         # Client messages have no message id, and are drawn as if they arrived at once.
         arrow = Arrow(0, sender, to, MessageKind.CLIENT, text, detail=text, sent_at=self.now, ended_at=self.now)
         self._add_point(arrow, is_end=True)
         self.arrows.append(arrow)
-        self.timeline.append(arrow)
+        self.timeline.append((self.now, arrow))
 
     def _record_durable(self, node: MachineId, record: Record) -> None:
         match record:
@@ -362,7 +361,7 @@ class Recording:
             case Role.CANDIDATE:  # With a Transfer, the leader asks its successor to campaign.
                 kind, text, triggers = MarkKind.CANDIDATE, f"becomes candidate at {ballot}", (PreVoteReply, Transfer)
             case Role.FOLLOWER if event.leader is None:
-                kind, text, triggers = MarkKind.LEADERLESS, "has no leader", (Prepare, Nack)
+                kind, text, triggers = MarkKind.FOLLOWER, "has no leader", (Prepare, Nack)
             case Role.FOLLOWER:
                 kind, text, triggers = MarkKind.FOLLOWER, f"follows node {event.leader}", (Heartbeat, Accept)
         self._add_mark(event.node, kind, text, self._find_cause(event.node, lambda m: isinstance(m, triggers)), ballot)
@@ -392,4 +391,4 @@ class Recording:
         if cause is not None:
             cause.effects.append(mark)
         else:
-            self.timeline.append(mark)
+            self.timeline.append((self.now, mark))

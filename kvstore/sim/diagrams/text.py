@@ -54,43 +54,35 @@ class TextTrace:
         """Format the new items. Unless `final` is set, hold back those that may still gain effects."""
         timeline = self._recording.timeline
         for index in range(len(self.lines) + self.hidden_heartbeats, len(timeline)):
-            item = timeline[index]
-            if not final and _timestamp(item) > self._recording.now - CAUSE_WINDOW_S:
+            at, item = timeline[index]
+            if not final and at > self._recording.now - CAUSE_WINDOW_S:
                 return
             if isinstance(item, Arrow) and item.is_idle_heartbeat and not self._show_idle_heartbeats:
                 self.hidden_heartbeats += 1
                 continue
-            line = _format_item(item)
+            line = _format_item(at, item)
             self.lines.append(click.unstyle(line))
             if self._echo:
                 click.echo(line)
 
 
-def _format_item(item: Item) -> str:
+def _format_item(at: float, item: Item) -> str:
     match item:
         case Arrow() if item.drop_reason:
-            return _format_line(item, f"{item.sender} ↛ {item.to}", item.text, f"dropped: {item.drop_reason}")
+            return _format_line(at, item, f"{item.sender} ↛ {item.to}", item.text, f"dropped: {item.drop_reason}")
         case Arrow():
             effects = ", ".join(dict.fromkeys(mark.text for mark in item.effects))
-            return _format_line(item, f"{item.sender} → {item.to}", item.text, effects and f"{item.to} {effects}")
+            return _format_line(at, item, f"{item.sender} → {item.to}", item.text, effects and f"{item.to} {effects}")
         case Mark(kind=MarkKind.NOTE):  # commentary that belongs to no node
             return click.style(f"\n{item.text}\n", bold=True)
         case Mark():
-            return _format_line(item, item.node, item.text)
+            return _format_line(at, item, item.node, item.text)
         case FaultSpan():
-            return click.style(_format_line(item, "fault", f"{item.kind}: {item.text}"), fg="red", bold=True)
+            return click.style(_format_line(at, item, "fault", f"{item.kind}: {item.text}"), fg="red", bold=True)
 
 
-def _format_line(item: Item, route: str, text: str, effect: str = "") -> str:
+def _format_line(at: float, item: Item, route: str, text: str, effect: str = "") -> str:
     padding = " " * (_MESSAGE_WIDTH - len(text))
     if isinstance(item, Arrow):
         text = click.style(text, fg=_COLORS[item.kind])
-    return f"{_timestamp(item) * 1000:11.3f}  {route:<{_ROUTE_WIDTH}}  {text}{padding}  {effect}".rstrip()
-
-
-def _timestamp(item: Item) -> float:
-    """Return when a message was delivered or dropped, a state changed, or a fault began."""
-    if isinstance(item, Arrow):
-        assert item.ended_at is not None
-        return item.ended_at
-    return item.at if isinstance(item, Mark) else item.since
+    return f"{at * 1000:11.3f}  {route:<{_ROUTE_WIDTH}}  {text}{padding}  {effect}".rstrip()

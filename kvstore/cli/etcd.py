@@ -20,7 +20,7 @@ import click
 from click.core import ParameterSource
 
 from kvstore.api.maintenance import ETCD_API_VERSION
-from kvstore.cli.etcd_flags import IGNORED, REFUSED, is_enabled, read_config_file, refuse_if_enabled
+from kvstore.cli.etcd_flags import IGNORED, REFUSED, is_enabled, read_config_file
 from kvstore.cli.node_command import HELP_SETTINGS, run_command, run_node
 from kvstore.cli.tls_flags import TlsFlags
 from kvstore.net import is_wildcard
@@ -99,7 +99,9 @@ def build_config(
         ConfigError: If a flag is invalid.
         ClusterMismatch: If the member is to join a cluster that cannot be reached or has not added it.
     """
-    advertised = _parse_single_url(initial_advertise_peer_urls or _PEER_URL, "--initial-advertise-peer-urls")
+    advertised, *others = _parse_urls(initial_advertise_peer_urls or _PEER_URL, "--initial-advertise-peer-urls")
+    if others:
+        raise ConfigError(f"--initial-advertise-peer-urls has {1 + len(others)} URLs; only one is supported")
     members = _parse_members(initial_cluster or f"{name}=http://{advertised}")
     if name not in members:
         raise ConfigError(f"--name {name} is not in --initial-cluster, which lists {', '.join(members)}")
@@ -186,13 +188,6 @@ def _parse_members(text: str) -> dict[str, Address]:
     return dict(sorted(members.items()))
 
 
-def _parse_single_url(text: str, flag: str) -> Address:
-    addresses = _parse_urls(text, flag)
-    if len(addresses) != 1:
-        raise ConfigError(f"{flag} has {len(addresses)} URLs; only one is supported")
-    return addresses[0]
-
-
 def _parse_urls(text: str, flag: str) -> list[Address]:
     """Parse URLs and drop duplicates. 0.0.0.0 and [::] count as equal, since either covers IPv4 and IPv6."""
     addresses = [_parse_url(url, flag) for url in text.split(",")]
@@ -270,8 +265,9 @@ def command(context: click.Context, /, **settings: Any) -> None:
         if settings[f"{prefix}cert_file"] and is_enabled(settings[f"{prefix}auto_tls"] or ""):
             settings[f"{prefix}auto_tls"] = None
             ignored[f"{prefix}auto-tls".replace("_", "-")] = "a certificate is given"
-    for flag in REFUSED:
-        refuse_if_enabled(flag, settings.pop(flag.replace("-", "_")) or "")
+    for flag, remedy in REFUSED.items():
+        if is_enabled(value := settings.pop(flag.replace("-", "_")) or ""):
+            raise ConfigError(f"--{flag} {value} is not supported: {remedy}")
     level, is_json = _LOG_LEVELS[settings.pop("log_level")], settings.pop("log_format") == "json"
     try:
         tls, adjustments = TlsFlags.pop_from(settings), _adjust(settings)

@@ -96,12 +96,6 @@ def is_enabled(value: str) -> bool:
     return value.lower() not in _OFF
 
 
-def refuse_if_enabled(flag: str, value: str) -> None:
-    """Raise `ConfigError` if `value` turns on the feature of a flag in `REFUSED`."""
-    if is_enabled(value):
-        raise ConfigError(f"--{flag} {value} is not supported: {REFUSED[flag]}")
-
-
 def read_config_file(path: Path) -> dict[str, str]:
     """Return the non-empty settings of etcd's YAML or JSON configuration file, as names and values of flags.
 

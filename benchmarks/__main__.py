@@ -1,5 +1,6 @@
 """The benchmark command line: one subcommand per suite, and `render`."""
 
+import subprocess
 import sys
 import tempfile
 import time
@@ -40,6 +41,17 @@ def _select(suite: Suite, patterns: tuple[str, ...]) -> list[str]:
         if not any(fnmatchcase(name, pattern) for name in suite.benchmarks):
             raise click.BadParameter(f"{pattern!r} matches none of {', '.join(suite.benchmarks)}", param_hint="--only")
     return [name for name in suite.benchmarks if any(fnmatchcase(name, pattern) for pattern in patterns)]
+
+
+def _check_same_python(baseline: str) -> None:
+    """Refuse a baseline in an environment with another Python: two builds of one version can differ by a sixth."""
+    if (python := Path(baseline).with_name("python")).exists():
+        version = subprocess.check_output([python.absolute(), "-c", "import sys; print(sys.version)"], text=True)
+        if version.strip() != sys.version:
+            raise click.UsageError(
+                f"the baseline runs on Python {version.strip()}, and this build on {sys.version}; "
+                "run `make clean setup PYTHON=...` with the same one in both clones"
+            )
 
 
 def _run(
@@ -95,6 +107,8 @@ def _add_suite_command(suite: Suite) -> None:
         names, results = _select(suite, only), {}
         if baseline and not any(suite.benchmarks[name].takes_baseline for name in names):
             raise click.UsageError(f"--baseline has no effect on {', '.join(names)}; run that in the baseline's clone")
+        if baseline:
+            _check_same_python(baseline)
         # `shared` keeps clusters running, so that a benchmark can reuse the data of the previous one.
         with tempfile.TemporaryDirectory(prefix="kv-bench-", dir=scratch) as directory, SharedClusters() as shared:
             for name in names:

@@ -113,6 +113,18 @@ def test_options_that_would_have_no_effect_are_refused(arguments: str) -> None:
     assert CliRunner().invoke(main, arguments).exit_code == 2
 
 
+@pytest.mark.parametrize("is_same", [True, False])
+def test_baseline_must_run_on_the_same_python(tmp_path: Path, is_same: bool) -> None:
+    server, python = tmp_path / "kv-server", tmp_path / "python"
+    server.touch(0o755)
+    python.touch(0o755)
+    python.write_text(f'#!/bin/sh\nexec "{sys.executable}" "$@"' if is_same else "#!/bin/sh\necho 3.11.0 other")
+
+    result = CliRunner().invoke(main, ["compare", "--only=put", "--etcd=/missing/etcd", f"--baseline={server}"])
+
+    assert ("install etcd" if is_same else "runs on Python 3.11.0 other") in result.output
+
+
 def test_missing_programs_are_reported() -> None:
     result = CliRunner().invoke(main, "compare --only=put --quick --etcd=/missing/etcd")
     assert result.exit_code == 1

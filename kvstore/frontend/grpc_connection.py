@@ -404,12 +404,13 @@ class GrpcConnection(Http2Socket[_StreamCall]):
     def _start_stream(self, stream_id: int, stream: _StreamCall) -> None:
         """Start the handler once a message or half-close arrives.
 
-        If the server ended the call before that, a grpcio client would lose the call's status.
+        If the server ended the call before that, a grpcio client would lose the call's status. A call whose reset has
+        been parsed already gets no task: the limit on open streams would not bound those (CVE-2023-44487).
         """
         if stream.method is None:
             self._close_stream(stream_id)
             self._calls.end(stream_id, Code.UNIMPLEMENTED, f"unknown method {stream.headers.path}")
-        elif stream_id not in self.handlers:
+        elif stream_id not in self.handlers and stream_id in self._calls.streams:
             work = self._run_stream(stream_id, stream.method, stream)
             self.handlers[stream_id] = self.account.spawn(work, held_bytes=_STREAM_BYTES)
 

@@ -9,10 +9,10 @@ from contextlib import AsyncExitStack
 import pytest
 from kvproto.etcd.rpc_pb2 import WatchRequest
 
-from kvstore.callers import Scheduler
+from kvstore.callers import Account, Scheduler
 from kvstore.frontend import grpc_connection
 from kvstore.net.http2 import Compressed
-from kvstore.net.http2.frames import DATA, END_STREAM, frame
+from kvstore.net.http2.frames import DATA, END_STREAM, PING, RST_STREAM, ErrorCode, frame
 from kvstore.net.listener import CONNECTION_BYTES
 from tests.api.auth.helpers import secured_node
 from tests.frontend.helpers import HTTP2_HANDSHAKE, assert_serving, connect, headers_frame, serve
@@ -43,6 +43,25 @@ async def test_only_a_caller_that_has_logged_in_may_leave_a_call_open(monkeypatc
             anonymous.write(HTTP2_HANDSHAKE + headers_frame("Watch/Watch"))
             await reader.readuntil(b"stayed incomplete for too long")
         assert connections() == 1
+
+
+@pytest.mark.parametrize("method", ["KV/Range", "Watch/Watch", "Lease/LeaseKeepAlive"])
+async def test_call_that_arrives_with_its_reset_starts_no_task(monkeypatch, method):
+    tasks, spawn = [], Account.spawn
+
+    def record(*arguments, **options):
+        tasks.append(spawn(*arguments, **options))
+        return tasks[-1]
+
+    call = headers_frame(method) + frame(DATA, 0, 1, grpc_message(b""))
+    reset = frame(RST_STREAM, 0, 1, ErrorCode.CANCEL.to_bytes(4))
+    async with serve(scheduler=Scheduler(clock=lambda: 0.0)) as server, connect(server) as (reader, writer):
+        writer.write(HTTP2_HANDSHAKE + frame(PING, 0, 0, b"accepted"))  # which takes a task of its own
+        await reader.readuntil(b"accepted")
+        monkeypatch.setattr(Account, "spawn", record)
+        writer.write(call + reset + frame(PING, 0, 0, b"all read"))
+        await reader.readuntil(b"all read")
+        assert not tasks
 
 
 async def test_events_wait_while_their_connection_does_not_read():

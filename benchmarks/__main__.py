@@ -18,7 +18,7 @@ from benchmarks import BenchmarkError, Json, report
 from benchmarks.harness import Benchmark, Harness, SharedClusters, Suite
 from benchmarks.settings import FULL, QUICK, Settings
 from benchmarks.suites import SUITES
-from kvstore.devcluster.base import ClusterError
+from kvstore.testing.devcluster.base import ClusterError
 
 
 @click.group(invoke_without_command=True)

@@ -16,11 +16,11 @@ import psutil
 from kvclient import Client, KvError
 
 from benchmarks import ROOT, BenchmarkError, Json
-from kvstore.devcluster.base import next_node_id
 from kvstore.net.ports import HOST, PORTS_PER_NODE, free_base_port
 from kvstore.net.tls.authority import ensure_certificates
 from kvstore.system import processes
 from kvstore.system.node_output import READY_MESSAGE
+from kvstore.testing.devcluster.base import next_node_id
 
 _START_TIMEOUT_S: Final = 120.0
 _STOP_TIMEOUT_S: Final = 15.0

@@ -4,8 +4,8 @@ After every write to its Paxos log, a node records in that file where the log en
 its latest records.
 """
 
+from kvstore.acceptor_log.high_water import HighWaterFile, HighWaterMark
 from kvstore.cli.server import main
-from kvstore.storage.high_water import HighWaterFile, HighWaterMark
 
 
 def _skip_write(file: HighWaterFile, mark: HighWaterMark) -> None:

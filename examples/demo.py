@@ -12,8 +12,8 @@ from pathlib import Path
 
 from kvclient import Client, KvError
 
-from kvstore.devcluster.cluster import LocalCluster
 from kvstore.net.ports import free_base_port
+from kvstore.testing.devcluster.cluster import LocalCluster
 
 RETRY_TIMEOUT_S = 30.0
 

@@ -23,8 +23,8 @@ from typing import Self, TypeVar
 
 from kvclient import Client, KeyValue, KvError
 
-from kvstore.devcluster.cluster import LocalCluster
 from kvstore.net.ports import free_base_port
+from kvstore.testing.devcluster.cluster import LocalCluster
 
 PREFIX = "fibonacci/"
 COMPUTE_DELAY_S = 0.01  # Slows the workers down, so that the faults happen while they run.

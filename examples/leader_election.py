@@ -27,8 +27,8 @@ from typing import NoReturn, TypeVar
 
 from kvclient import Client, Compare, KeyValue, KvError, Leadership, Put
 
-from kvstore.devcluster.cluster import LocalCluster
 from kvstore.net.ports import free_base_port
+from kvstore.testing.devcluster.cluster import LocalCluster
 
 ELECTION = "scheduler"
 JOURNAL = "journal/"

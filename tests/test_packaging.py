@@ -34,7 +34,7 @@ def test_lock_file_satisfies_the_requirements_and_names_no_index() -> None:
 
 def test_web_pages_are_installed():
     """`make test-versions` runs this against the wheel, which includes only the data files that are declared."""
-    for path in ("frontend/gateway/ui/index.html", "frontend/gateway/ui/main.js"):
+    for path in ("api/frontend/gateway/ui/index.html", "api/frontend/gateway/ui/main.js"):
         assert files("kvstore").joinpath(path).is_file()
 
 

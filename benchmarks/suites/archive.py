@@ -19,7 +19,7 @@ from benchmarks import BenchmarkError, Json
 from benchmarks.clusters import Cluster
 from benchmarks.harness import MB, Benchmark, Harness, Row, Suite
 from benchmarks.object_store import ObjectStore
-from kvstore.storage.directory import open_state_read_only
+from kvstore.acceptor_log.directory import open_state_read_only
 
 _WRITES_PER_S: Final = 1_000
 _LOSS_ROUNDS_MAX: Final = 3

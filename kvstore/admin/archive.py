@@ -21,6 +21,7 @@ from kvclient.history import format_time
 from kvproto.command_pb2 import CommandBatch, Entry
 from kvproto.log_pb2 import LogReadResponse
 
+from kvstore.acceptor_log.records import decode_value
 from kvstore.admin.errors import AdminError, UnusableBackup
 from kvstore.admin.restore import RestoreSummary, restore
 from kvstore.admin.urls import Location, StorageUnavailable, Version, temporary_file
@@ -32,7 +33,6 @@ from kvstore.state.counters import cut_increment
 from kvstore.state.put_batch import split_entry
 from kvstore.state.store import Store
 from kvstore.state.timeline import Run, TimelineTail
-from kvstore.storage.records import decode_value
 
 MANIFEST: Final = "archive.json"
 _NAME: Final = re.compile(r"(\d{16})-(\d{16})-(\d+)-(\d{1,14})\.(base|log|start)")

@@ -16,16 +16,21 @@ from typing import Final
 
 import psutil
 
+from kvstore.acceptor_log.directory import open_state_read_only, pending_replacement
+from kvstore.acceptor_log.errors import StorageError
+from kvstore.acceptor_log.high_water import read_mark
+from kvstore.acceptor_log.meta import LogMetadata, read_meta
+from kvstore.acceptor_log.opening import (
+    check_files_belong_to_same_log,
+    read_rows,
+    verify_identity_against_mark,
+    verify_log,
+)
+from kvstore.acceptor_log.schema import SQLITE_READ_ERRORS, format_sqlite_error
 from kvstore.admin.errors import AdminError, require_file
 from kvstore.state.database.schema import check_format, read_progress
 from kvstore.state.database.verification import Verification, count_steps
 from kvstore.state.errors import StateCorrupt, StateFormatError, StateUnusable, translate_open_error
-from kvstore.storage.directory import open_state_read_only, pending_replacement
-from kvstore.storage.errors import StorageError
-from kvstore.storage.high_water import read_mark
-from kvstore.storage.meta import LogMetadata, read_meta
-from kvstore.storage.opening import check_files_belong_to_same_log, read_rows, verify_identity_against_mark, verify_log
-from kvstore.storage.schema import SQLITE_READ_ERRORS, format_sqlite_error
 from kvstore.system.sqlite import find_page_error
 
 _COPY_ATTEMPTS: Final = 10

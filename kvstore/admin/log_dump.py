@@ -13,11 +13,9 @@ from typing import Any, Final
 
 from google.protobuf.message import Message
 
-from kvstore.paxos.types import Configuration, Noop, Payload, Value
-from kvstore.state.apply import decode_batch
-from kvstore.storage.errors import CorruptLog, MissingRecord, StorageError
-from kvstore.storage.opening import try_read_meta
-from kvstore.storage.records import (
+from kvstore.acceptor_log.errors import CorruptLog, MissingRecord, StorageError
+from kvstore.acceptor_log.opening import try_read_meta
+from kvstore.acceptor_log.records import (
     ACCEPT,
     LEARN,
     PROMISE,
@@ -27,7 +25,9 @@ from kvstore.storage.records import (
     verify_checksum,
     verify_row,
 )
-from kvstore.storage.schema import SQLITE_READ_ERRORS, format_sqlite_error
+from kvstore.acceptor_log.schema import SQLITE_READ_ERRORS, format_sqlite_error
+from kvstore.paxos.types import Configuration, Noop, Payload, Value
+from kvstore.state.apply import decode_batch
 
 _KINDS: Final = {PROMISE: "promise", ACCEPT: "accept", LEARN: "learn"}
 _SELECT: Final = "SELECT * FROM records WHERE sequence"

@@ -19,6 +19,12 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
 
+from kvstore.acceptor_log import SqliteAcceptorLog
+from kvstore.acceptor_log.directory import DataDirectory, open_state_read_only, sync_directory
+from kvstore.acceptor_log.errors import StorageError
+from kvstore.acceptor_log.opening import read_node_id
+from kvstore.acceptor_log.records import decode_value, encode_value
+from kvstore.acceptor_log.types import ClusterInfo
 from kvstore.admin.check import open_verified_log
 from kvstore.admin.errors import AdminError, require_file
 from kvstore.admin.restore import RestoreSummary, restore, write_backup
@@ -29,12 +35,6 @@ from kvstore.state.apply import decode_batch
 from kvstore.state.database.connection import open_state
 from kvstore.state.errors import StateCorrupt, StateUnusable
 from kvstore.state.store import Store
-from kvstore.storage import SqliteAcceptorLog
-from kvstore.storage.directory import DataDirectory, open_state_read_only, sync_directory
-from kvstore.storage.errors import StorageError
-from kvstore.storage.opening import read_node_id
-from kvstore.storage.records import decode_value, encode_value
-from kvstore.storage.types import ClusterInfo
 
 _CLUSTER_ID_BYTES: Final = 8
 _ARCHIVE: Final = "old-cluster"

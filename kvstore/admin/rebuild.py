@@ -2,10 +2,10 @@
 
 from pathlib import Path
 
+from kvstore.acceptor_log.directory import DataDirectory, sync_directory
+from kvstore.acceptor_log.opening import reset_log, try_read_meta
 from kvstore.admin.errors import AdminError, require_file
 from kvstore.paxos.types import node_id_of
-from kvstore.storage.directory import DataDirectory, sync_directory
-from kvstore.storage.opening import reset_log, try_read_meta
 
 
 def reset_acceptor_log(data_dir: Path) -> None:

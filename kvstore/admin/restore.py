@@ -1,7 +1,7 @@
 """Backup files: writing one, and restoring it into a new data directory.
 
-A backup is a snapshot (see `kvstore.snapshot.stream`), padded and followed by its SHA-256, as `etcdctl snapshot save`
-downloads it. A copy of a stopped node's `state.db` can be restored too.
+A backup is a snapshot (see `kvstore.peers.snapshot.stream`), padded and followed by its SHA-256, as
+`etcdctl snapshot save` downloads it. A copy of a stopped node's `state.db` can be restored too.
 
 Every node of a new cluster is restored from the same backup, and the cluster
 gets a new id when it bootstraps. `kvstore.state.restore` explains how the new cluster's first revision is chosen.
@@ -19,9 +19,11 @@ from functools import partial
 from pathlib import Path
 from typing import BinaryIO, Final, NamedTuple
 
+from kvstore.acceptor_log.directory import DataDirectory, open_state_read_only, sync_directory
+from kvstore.acceptor_log.errors import OlderFormat
 from kvstore.admin.errors import AdminError, UnusableBackup
 from kvstore.api.maintenance import BackupTrailer
-from kvstore.snapshot.stream import (
+from kvstore.peers.snapshot.stream import (
     Frame,
     FrameDecoder,
     FrameKind,
@@ -40,8 +42,6 @@ from kvstore.state.restore import describe_restored_backup, prepare_for_restore
 from kvstore.state.store import Store
 from kvstore.state.timeline import Run, last_run_below
 from kvstore.state.validation import Interval
-from kvstore.storage.directory import DataDirectory, open_state_read_only, sync_directory
-from kvstore.storage.errors import OlderFormat
 from kvstore.system import platform
 from kvstore.system.sqlite import SNAPSHOT_MAGIC, find_page_error, is_from_development_build
 

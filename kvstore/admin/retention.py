@@ -5,9 +5,9 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
+from kvstore.acceptor_log.directory import sync_directory
 from kvstore.admin.errors import UnusableBackup
 from kvstore.admin.restore import verify_backup
-from kvstore.storage.directory import sync_directory
 
 _PATTERN: Final = f"kvstore-{'[0-9]' * 8}T{'[0-9]' * 6}Z.db"
 

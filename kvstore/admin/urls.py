@@ -16,8 +16,8 @@ from urllib.parse import unquote
 import fsspec
 from fsspec.implementations.local import LocalFileSystem
 
+from kvstore.acceptor_log.directory import sync_directory
 from kvstore.admin.errors import AdminError
-from kvstore.storage.directory import sync_directory
 from kvstore.system import platform
 
 _UPLOAD_PART_BYTES: Final = 8 << 20

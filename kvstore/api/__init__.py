@@ -1,7 +1,7 @@
 """The client API: etcd's v3 services and the session stream, as async handlers over protobuf messages.
 
 Handlers reach the replica through `Backend` and report failures by raising `ApiError`. They do not depend on a
-transport: `kvstore.frontend` serves the table from `all_methods` over gRPC and JSON.
+transport: `kvstore.api.frontend` serves the table from `all_methods` over gRPC and JSON.
 
 The *session stream* is an extra RPC through which kvclient pipelines requests and retries writes safely.
 """

@@ -12,8 +12,8 @@ from kvproto.command_pb2 import Entry
 from kvproto.log_pb2 import LogReadResponse
 from kvproto.session_pb2 import Leader
 
-from kvstore.configuration.changes import Change, ChangeOutcome
 from kvstore.paxos.types import Configuration
+from kvstore.replica.membership.changes import Change, ChangeOutcome
 from kvstore.state.limits import REQUEST_BYTES_MAX, TXN_OPERATIONS_MAX
 from kvstore.state.results import Result
 from kvstore.state.store import Store

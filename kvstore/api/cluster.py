@@ -32,7 +32,8 @@ from kvstore.api.backend import Backend, NodeStatus
 from kvstore.api.base import Service
 from kvstore.api.errors import ApiError
 from kvstore.api.method import Context
-from kvstore.configuration.changes import (
+from kvstore.paxos.types import NODE_ID_MAX, AcceptorId, Configuration, NodeId, node_id_of
+from kvstore.replica.membership.changes import (
     AddMember,
     Change,
     ChangeOutcome,
@@ -42,7 +43,6 @@ from kvstore.configuration.changes import (
     RemoveMember,
     UpdateMember,
 )
-from kvstore.paxos.types import NODE_ID_MAX, AcceptorId, Configuration, NodeId, node_id_of
 from kvstore.system.release import RELEASE
 
 _DETAILS_TIMEOUT_S: Final = 2.0

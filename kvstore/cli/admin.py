@@ -28,6 +28,8 @@ from rich.markup import escape
 from rich.progress import Progress
 from rich.table import Table
 
+from kvstore.acceptor_log.directory import refuse_older_format
+from kvstore.acceptor_log.errors import StorageError
 from kvstore.admin.archive import Archive
 from kvstore.admin.archiver import Archiver
 from kvstore.admin.check import check_log, check_state, copy_and_verify_log
@@ -44,10 +46,8 @@ from kvstore.admin.urls import Location, fetched, hide_secrets, is_local, saving
 from kvstore.api.auth.root_reset import schedule_root_password_reset
 from kvstore.cli.certs import certs
 from kvstore.cli.exit_status import NegativeResult, ReportingGroup
-from kvstore.configuration.changes import format_nodes
 from kvstore.net.tls import TlsConfigError
-from kvstore.storage.directory import refuse_older_format
-from kvstore.storage.errors import StorageError
+from kvstore.replica.membership.changes import format_nodes
 
 _console: Final = Console(highlight=False, emoji=False, soft_wrap=True)
 _errors: Final = Console(stderr=True, highlight=False, emoji=False)

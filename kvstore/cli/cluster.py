@@ -1,4 +1,4 @@
-"""The `kv-cluster` command: argument parsing and output for `kvstore.devcluster`."""
+"""The `kv-cluster` command: argument parsing and output for `kvstore.testing.devcluster`."""
 
 import shlex
 import signal
@@ -14,10 +14,10 @@ from rich.markup import escape
 from rich.table import Table
 
 from kvstore.cli.exit_status import ReportingGroup
-from kvstore.devcluster.base import ClusterError
-from kvstore.devcluster.cluster import Health, LocalCluster, ProcessState
 from kvstore.net.tls import TlsConfigError
 from kvstore.system.processes import describe_exit, is_alive, reap, send_signal, wait_until
+from kvstore.testing.devcluster.base import ClusterError
+from kvstore.testing.devcluster.cluster import Health, LocalCluster, ProcessState
 
 _STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _POLL_INTERVAL_S: Final = 0.2

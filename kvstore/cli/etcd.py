@@ -19,12 +19,14 @@ from urllib.parse import urlsplit
 import click
 from click.core import ParameterSource
 
+from kvstore.acceptor_log.opening import is_log_unused, read_node_id
 from kvstore.api.maintenance import ETCD_API_VERSION
 from kvstore.cli.etcd_flags import IGNORED, REFUSED, is_enabled, read_config_file
 from kvstore.cli.node_command import HELP_SETTINGS, run_command, run_node
 from kvstore.cli.tls_flags import TlsFlags
 from kvstore.net import is_wildcard
 from kvstore.net.tls import TlsConfig, TlsCredentials
+from kvstore.peers.transport.connector import Connector
 from kvstore.server.config import (
     QUOTA_BYTES,
     REQUEST_BYTES_LIMIT,
@@ -42,8 +44,6 @@ from kvstore.server.process import serve
 from kvstore.server.settings import options
 from kvstore.server.startup import ClusterMismatch, ReplacementNeeded, find_own_node_id
 from kvstore.state.limits import TXN_TOTAL_OPERATIONS_MAX
-from kvstore.storage.opening import is_log_unused, read_node_id
-from kvstore.transport.connector import Connector
 
 logger = logging.getLogger(__name__)
 

@@ -10,12 +10,12 @@ import click
 import uvloop
 from click.core import ParameterSource
 
+from kvstore.acceptor_log.errors import StorageError
 from kvstore.net.tls import TlsConfigError
 from kvstore.server.config import ConfigError
 from kvstore.server.memory import tune_gc_and_malloc
 from kvstore.server.startup import ClusterMismatch
 from kvstore.state.errors import StateUnusable
-from kvstore.storage.errors import StorageError
 from kvstore.system import platform
 from kvstore.system.node_output import JSON_START_ERROR_VARIABLE, encode_start_error
 

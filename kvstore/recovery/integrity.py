@@ -18,11 +18,11 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
+from kvstore.acceptor_log import SqliteAcceptorLog
+from kvstore.acceptor_log.directory import open_state_read_only
 from kvstore.paxos.types import Slot
 from kvstore.state.database.verification import Verification
 from kvstore.state.errors import StateCorrupt, StateFailed
-from kvstore.storage import SqliteAcceptorLog
-from kvstore.storage.directory import open_state_read_only
 from kvstore.system.sqlite import find_page_error
 
 logger = logging.getLogger(__name__)

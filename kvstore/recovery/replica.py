@@ -16,6 +16,20 @@ from pathlib import Path
 from random import Random
 from typing import Final
 
+from kvstore.acceptor_log import SqliteAcceptorLog
+from kvstore.acceptor_log.directory import DataDirectory, open_state_read_only, sync_directory, translate_os_errors
+from kvstore.acceptor_log.errors import (
+    DirectoryUnusable,
+    LogRollbackDetected,
+    StorageError,
+    UnfinishedReset,
+    UnrecoverableLog,
+)
+from kvstore.acceptor_log.log import AcceptorLog
+from kvstore.acceptor_log.meta import LogMetadata
+from kvstore.acceptor_log.opening import reset_log, try_read_meta
+from kvstore.acceptor_log.records import decode_value, encode_value
+from kvstore.acceptor_log.types import RecoveredLog
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.durability import AcceptedValue, EffectiveConfiguration, RecoveredState
 from kvstore.paxos.types import AcceptorId, Configuration, NodeId, PaxosConfig, Payload, Slot
@@ -30,20 +44,6 @@ from kvstore.state.database.connection import open_state
 from kvstore.state.database.tables import MEMBERS
 from kvstore.state.errors import StateCorrupt, StateFailed, StateFormatError
 from kvstore.state.store import Store
-from kvstore.storage import SqliteAcceptorLog
-from kvstore.storage.directory import DataDirectory, open_state_read_only, sync_directory, translate_os_errors
-from kvstore.storage.errors import (
-    DirectoryUnusable,
-    LogRollbackDetected,
-    StorageError,
-    UnfinishedReset,
-    UnrecoverableLog,
-)
-from kvstore.storage.log import AcceptorLog
-from kvstore.storage.meta import LogMetadata
-from kvstore.storage.opening import reset_log, try_read_meta
-from kvstore.storage.records import decode_value, encode_value
-from kvstore.storage.types import RecoveredLog
 from kvstore.system.sqlite import SNAPSHOT_MAGIC
 from kvstore.system.timing import StageTimers
 

@@ -11,7 +11,6 @@ from typing import Final, NamedTuple
 
 from kvproto.command_pb2 import CommandBatch
 
-from kvstore.configuration.member_state import publish
 from kvstore.paxos.configurations import ConfigurationSchedule
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.durability import EffectiveConfiguration
@@ -19,6 +18,7 @@ from kvstore.paxos.effects import DecidedValue
 from kvstore.paxos.types import Configuration, Noop, Payload, Slot, generation_of, node_id_of
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.corruption import CorruptionCheck
+from kvstore.replica.membership.member_state import publish
 from kvstore.replica.reconfiguration import Membership
 from kvstore.replica.writes import Proposals, WritePipeline
 from kvstore.state.apply import decode_batch

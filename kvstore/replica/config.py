@@ -2,10 +2,10 @@
 
 from dataclasses import dataclass
 
-from kvstore.configuration.versions import LATEST_CLUSTER_VERSION
 from kvstore.paxos.types import AcceptorId
 from kvstore.replica.log_truncation import LOG_BYTES_MAX, LOG_SLOTS_MAX
 from kvstore.state.resumable import WORK_PER_ITERATION
+from kvstore.system.versions import LATEST_CLUSTER_VERSION
 
 APPLY_WORK_MAX = 4 * WORK_PER_ITERATION
 """Large enough that a full batch of ordinary writes is applied in one event loop iteration."""

@@ -15,12 +15,12 @@ before this node's next one, so that some leader eventually keeps its ballot. Al
 from math import inf
 from typing import Final
 
-from kvstore.configuration.member_state import Impairment, MemberState, publish
 from kvstore.paxos.configurations import is_quorum
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.effects import ClusterProgress
 from kvstore.paxos.messages import Heartbeat
 from kvstore.paxos.types import AcceptorId
+from kvstore.replica.membership.member_state import Impairment, MemberState, publish
 
 _SUCCESSOR_LAG_SLOTS_MAX: Final = 128  # a successor must fetch the slots that it lacks before it decides any
 _BACKOFF_MAX: Final = 64

@@ -11,11 +11,11 @@ from typing import Final, NamedTuple
 
 from kvproto.command_pb2 import DiskAlarm, Entry
 
-from kvstore.configuration.member_state import Impairment, MemberState
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.effects import ClusterProgress
 from kvstore.paxos.types import node_id_of
 from kvstore.replica.handover import Handover
+from kvstore.replica.membership.member_state import Impairment, MemberState
 from kvstore.state.store import Store
 
 _OUT_OF_DISK: Final = (Impairment.LOW_DISK_SPACE, Impairment.NO_ROOM_FOR_SNAPSHOT)

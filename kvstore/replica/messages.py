@@ -8,8 +8,8 @@ from collections.abc import Mapping
 
 from kvproto.command_pb2 import CommandBatch
 
-from kvstore.configuration.changes import Change, ChangeOutcome
 from kvstore.paxos.types import Ballot, Slot, immutable
+from kvstore.replica.membership.changes import Change, ChangeOutcome
 
 
 @immutable

@@ -24,7 +24,14 @@ from dataclasses import dataclass, replace
 from math import inf
 from typing import Final
 
-from kvstore.configuration.changes import (
+from kvstore.paxos.configurations import is_quorum
+from kvstore.paxos.core import Paxos
+from kvstore.paxos.effects import ClusterProgress, MemberReport
+from kvstore.paxos.types import ZERO_BALLOT, AcceptorId, Configuration, Noop, node_id_of
+from kvstore.replica.config import Overloaded, ReplicaConfig
+from kvstore.replica.handover import best_successor
+from kvstore.replica.leader_requests import LeaderRequests
+from kvstore.replica.membership.changes import (
     CHANGE_IDS_MAX,
     Change,
     ChangeOutcome,
@@ -39,17 +46,10 @@ from kvstore.configuration.changes import (
     next_configuration,
     next_epoch,
 )
-from kvstore.configuration.member_state import MemberState, publish
-from kvstore.configuration.versions import OLDEST_PEER_VERSION
-from kvstore.paxos.configurations import is_quorum
-from kvstore.paxos.core import Paxos
-from kvstore.paxos.effects import ClusterProgress, MemberReport
-from kvstore.paxos.types import ZERO_BALLOT, AcceptorId, Configuration, Noop, node_id_of
-from kvstore.replica.config import Overloaded, ReplicaConfig
-from kvstore.replica.handover import best_successor
-from kvstore.replica.leader_requests import LeaderRequests
+from kvstore.replica.membership.member_state import MemberState, publish
 from kvstore.replica.messages import ChangeReply, ChangeRequest
 from kvstore.replica.steps import MembershipResult
+from kvstore.system.versions import OLDEST_PEER_VERSION
 
 PROMOTION_LAG_SLOTS_MAX: Final = 128
 _REQUESTS_MAX: Final = 1024

@@ -9,11 +9,11 @@ The classes that are created for every request are not frozen, because frozen da
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from kvstore.configuration.changes import ChangeOutcome
 from kvstore.paxos.durability import LogWrite
 from kvstore.paxos.effects import LeadershipChanged, LogRead
 from kvstore.paxos.messages import Envelope, Message
 from kvstore.paxos.types import AcceptorId, Configuration, Slot
+from kvstore.replica.membership.changes import ChangeOutcome
 from kvstore.replica.messages import ReplicaMessage
 from kvstore.replica.write_queue import Write
 from kvstore.state.errors import StateCorrupt

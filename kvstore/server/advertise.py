@@ -8,13 +8,13 @@ from typing import Final
 from kvproto.command_pb2 import Entry, PublishMember
 
 from kvstore.api import ApiError
-from kvstore.configuration.changes import UpdateMember
 from kvstore.net import is_wildcard
 from kvstore.paxos.types import AcceptorId, node_id_of
+from kvstore.peers.transport.transport import PeerTransport
+from kvstore.replica.membership.changes import UpdateMember
 from kvstore.server.config import DEFAULT_PEER, ServerConfig
 from kvstore.server.node import Node
 from kvstore.system.node_output import JOINED_MESSAGE
-from kvstore.transport.transport import PeerTransport
 
 logger = logging.getLogger(__name__)
 

@@ -15,6 +15,7 @@ from typing import Any
 
 import click
 
+from kvstore.acceptor_log.opening import read_node_id, try_read_meta
 from kvstore.api.auth.tokens import TOKEN_TTL_S
 from kvstore.callers import MEMORY_BYTES_MAX
 from kvstore.net import is_wildcard, unix
@@ -25,7 +26,6 @@ from kvstore.replica.log_truncation import LOG_BYTES_MAX, LOG_SLOTS_MAX
 from kvstore.server.logs import LogFormat
 from kvstore.server.settings import ConfigError, pop_fields, setting
 from kvstore.state.limits import REQUEST_BYTES_MAX, TXN_OPERATIONS_MAX, TXN_TOTAL_OPERATIONS_MAX
-from kvstore.storage.opening import read_node_id, try_read_meta
 
 __all__ = ["Address", "ConfigError", "ServerConfig"]
 

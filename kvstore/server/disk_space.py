@@ -1,4 +1,4 @@
-"""Acts on `kvstore.storage.space` in a server: reports low space while the node runs, and waits while it cannot."""
+"""Acts on `kvstore.acceptor_log.space`: reports low space while the node runs, and waits while it cannot."""
 
 import asyncio
 import logging
@@ -6,14 +6,14 @@ from typing import Final
 
 from prometheus_client import CollectorRegistry
 
+from kvstore.acceptor_log.space import DiskSpace
 from kvstore.api.errors import STEPPED_ASIDE
-from kvstore.configuration.member_state import Impairment
+from kvstore.replica.membership.member_state import Impairment
 from kvstore.server.config import ServerConfig
 from kvstore.server.metrics import NodeState, ServerMetrics
 from kvstore.server.node import Node
 from kvstore.server.serving import serving_probes_only
 from kvstore.server.tls import NodeTls
-from kvstore.storage.space import DiskSpace
 from kvstore.system.platform import monotonic_clock
 from kvstore.system.timing import StageTimers
 

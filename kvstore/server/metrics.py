@@ -18,20 +18,20 @@ from kvproto.etcd.rpc_pb2 import CORRUPT, NOSPACE, AlarmType
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from kvstore.acceptor_log import SqliteAcceptorLog
+from kvstore.acceptor_log.space import DiskSpace
 from kvstore.api.maintenance import ETCD_API_VERSION
-from kvstore.configuration.member_state import Impairment
 from kvstore.paxos.types import node_id_of
+from kvstore.peers.transport.handshake import Channel
+from kvstore.peers.transport.transport import PeerTransport
+from kvstore.replica.membership.member_state import Impairment
 from kvstore.replica.replica import Replica
 from kvstore.server.config import ServerConfig
 from kvstore.server.node import Node
 from kvstore.state.store import Store
-from kvstore.storage import SqliteAcceptorLog
-from kvstore.storage.space import DiskSpace
 from kvstore.system.platform import monotonic_clock
 from kvstore.system.release import RELEASE
 from kvstore.system.timing import Histogram, StageTimers, doubling_buckets
-from kvstore.transport.handshake import Channel
-from kvstore.transport.transport import PeerTransport
 
 _LAG_SAMPLE_INTERVAL_S: Final = 0.1
 

@@ -23,19 +23,28 @@ from kvproto.etcd.rpc_pb2 import NOSPACE
 from kvproto.log_pb2 import LogReadResponse
 from kvproto.session_pb2 import Leader
 
+from kvstore.acceptor_log import SqliteAcceptorLog
+from kvstore.acceptor_log.directory import open_state_read_only
+from kvstore.acceptor_log.errors import DiskFull
+from kvstore.acceptor_log.records import encode_value
 from kvstore.api.backend import HeaderFields, Listeners, NodeLimits, NodeStatus
+from kvstore.api.client_requests import ClientRequests
 from kvstore.api.errors import (
     LeaderTransferTimedOut,
     Quarantined,
     SnapshotFailed,
 )
 from kvstore.api.pacing import yield_to_requests
-from kvstore.configuration.member_state import Impairment
 from kvstore.paxos.durability import LogWrite
 from kvstore.paxos.effects import LeadershipChanged, LogRead, Role
 from kvstore.paxos.messages import Decided, Envelope, Message
 from kvstore.paxos.types import AcceptorId, Ballot, Configuration, NodeId, Slot, node_id_of
+from kvstore.peers.snapshot.send import SnapshotSender, between_iterations
+from kvstore.peers.transport.handshake import Channel
+from kvstore.peers.transport.thrifty import ThriftySender
+from kvstore.peers.transport.transport import PeerTransport
 from kvstore.replica.health import HealthStatus
+from kvstore.replica.membership.member_state import Impairment
 from kvstore.replica.messages import ReplicaMessage
 from kvstore.replica.replica import Replica
 from kvstore.replica.steps import (
@@ -50,19 +59,10 @@ from kvstore.replica.steps import (
     StateQuarantined,
     TruncateLog,
 )
-from kvstore.requests import ClientRequests
-from kvstore.snapshot.send import SnapshotSender, between_iterations
 from kvstore.state.errors import StateCorrupt
 from kvstore.state.timeline import RUNS_MAX
-from kvstore.storage import SqliteAcceptorLog
-from kvstore.storage.directory import open_state_read_only
-from kvstore.storage.errors import DiskFull
-from kvstore.storage.records import encode_value
 from kvstore.system.failpoints import failpoint, with_failpoints
 from kvstore.system.platform import monotonic_clock
-from kvstore.transport.handshake import Channel
-from kvstore.transport.thrifty import ThriftySender
-from kvstore.transport.transport import PeerTransport
 
 logger = logging.getLogger(__name__)
 

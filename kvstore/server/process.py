@@ -12,6 +12,7 @@ import sys
 from dataclasses import replace
 from typing import Final, NoReturn
 
+from kvstore.acceptor_log.errors import DiskFull, LogRollbackDetected, StorageError
 from kvstore.net.partitions import Partitions
 from kvstore.recovery.replica import HistoryDiverged
 from kvstore.server.config import ServerConfig
@@ -20,7 +21,6 @@ from kvstore.server.serving import serving_probes_only
 from kvstore.server.startup import ClusterExists, ClusterMismatch, NodeRemoved
 from kvstore.server.tls import NodeTls
 from kvstore.state.errors import StateCorrupt, StateFull, StateUnusable
-from kvstore.storage.errors import DiskFull, LogRollbackDetected, StorageError
 from kvstore.system.owners import EMBEDDED_CONFIG, terminate_when_dismissed, terminate_without_owners
 from kvstore.system.platform import monotonic_clock
 from kvstore.system.release import RELEASE

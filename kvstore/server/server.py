@@ -26,25 +26,37 @@ from kvproto import paxos_pb2 as pb
 from kvproto.etcd.rpc_pb2 import CORRUPT, AlarmMember
 from prometheus_client import CollectorRegistry, ProcessCollector
 
+from kvstore.acceptor_log import SqliteAcceptorLog
+from kvstore.acceptor_log.directory import DATA_FILES, DataDirectory
+from kvstore.acceptor_log.errors import DirectoryUnusable, LogRollbackDetected
+from kvstore.acceptor_log.opening import reassign_unused_log
+from kvstore.acceptor_log.space import DirectoryVolume, DiskSpace
 from kvstore.api import ApiError, all_methods
 from kvstore.api.auth.audit import AuditLog
 from kvstore.api.auth.root_reset import apply_root_password_reset
 from kvstore.api.backend import NodeLimits
 from kvstore.api.callers import CallerMetrics
+from kvstore.api.frontend import Frontend
 from kvstore.api.metrics import RequestMetrics
 from kvstore.callers import Scheduler
-from kvstore.configuration.member_state import Impairment
-from kvstore.frontend import Frontend
-from kvstore.membership.divergence import Divergence
-from kvstore.membership.handshaker import LogHandshaker
-from kvstore.membership.initial_cluster import ClusterBootstrap, ClusterIdentity
-from kvstore.membership.join import make_join_reply, parse_join_request
 from kvstore.net import unix
 from kvstore.net.http2 import CallRejected
 from kvstore.net.ports import check_bind
 from kvstore.net.tls import Certificate
 from kvstore.paxos.effects import Status
 from kvstore.paxos.types import AcceptorId, Configuration, PaxosConfig
+from kvstore.peers.bootstrap.divergence import Divergence
+from kvstore.peers.bootstrap.handshaker import LogHandshaker
+from kvstore.peers.bootstrap.initial_cluster import ClusterBootstrap, ClusterIdentity
+from kvstore.peers.bootstrap.join import make_join_reply, parse_join_request
+from kvstore.peers.snapshot.files import DiskSnapshotFiles
+from kvstore.peers.snapshot.install import SnapshotFetcher, SnapshotFiles
+from kvstore.peers.transport.codec import PeerMessage
+from kvstore.peers.transport.connector import Connector
+from kvstore.peers.transport.handshake import Channel
+from kvstore.peers.transport.host_monitor import HostMonitor
+from kvstore.peers.transport.identity import PeerCertificateChecker
+from kvstore.peers.transport.transport import MessageFilter, PeerHandler, PeerTransport
 from kvstore.recovery.integrity import consume_shutdown_marker, mark_clean_shutdown, scrub, verify_state
 from kvstore.recovery.replica import (
     SnapshotNeeded,
@@ -59,6 +71,7 @@ from kvstore.recovery.replica import (
 )
 from kvstore.replica.cluster_clock import ClusterClock
 from kvstore.replica.config import ReplicaConfig
+from kvstore.replica.membership.member_state import Impairment
 from kvstore.replica.replica import Replica
 from kvstore.server.advertise import announce_ready, publish_peer_address, warn_while_unreachable
 from kvstore.server.config import ConfigError, ServerConfig
@@ -70,27 +83,14 @@ from kvstore.server.serving import NodeFacts, StartStep, bind_client_ports, repo
 from kvstore.server.startup import ClusterMismatch, Startup, membership_error, refusal_to_start_empty
 from kvstore.server.stuck_readers import leave_stuck_readers
 from kvstore.server.tls import NodeTls
-from kvstore.snapshot.files import DiskSnapshotFiles
-from kvstore.snapshot.install import SnapshotFetcher, SnapshotFiles
 from kvstore.state.auth import ROOT
 from kvstore.state.errors import StateCorrupt
 from kvstore.state.restore import bump_revision_after_restore, describe_restored_backup
 from kvstore.state.store import Store
-from kvstore.storage import SqliteAcceptorLog
-from kvstore.storage.directory import DATA_FILES, DataDirectory
-from kvstore.storage.errors import DirectoryUnusable, LogRollbackDetected
-from kvstore.storage.opening import reassign_unused_log
-from kvstore.storage.space import DirectoryVolume, DiskSpace
 from kvstore.system.node_output import READY_MESSAGE
 from kvstore.system.platform import boot_id, monotonic_clock, notify_systemd_ready
 from kvstore.system.release import RELEASE
 from kvstore.system.timing import StageTimers
-from kvstore.transport.codec import PeerMessage
-from kvstore.transport.connector import Connector
-from kvstore.transport.handshake import Channel
-from kvstore.transport.host_monitor import HostMonitor
-from kvstore.transport.identity import PeerCertificateChecker
-from kvstore.transport.transport import MessageFilter, PeerHandler, PeerTransport
 
 logger = logging.getLogger(__name__)
 

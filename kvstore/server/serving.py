@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from prometheus_client import CollectorRegistry
 
-from kvstore.frontend import Frontend, ServingState
+from kvstore.api.frontend import Frontend, ServingState
 from kvstore.replica.health import HealthStatus
 from kvstore.server.config import ConfigError, ServerConfig
 from kvstore.server.tls import NodeTls

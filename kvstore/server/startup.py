@@ -1,7 +1,7 @@
 """How a starting node becomes a member: it bootstraps a new cluster, or joins one and fetches a snapshot.
 
-The decisions are made in `kvstore.membership`. This module makes the network calls and retries them for as long as it
-takes. Every step can be interrupted, and the next start with the same settings continues it.
+The decisions are made in `kvstore.peers.bootstrap`. This module makes the network calls and retries them for as long
+as it takes. Every step can be interrupted, and the next start with the same settings continues it.
 
 With `--auto-join`, an empty node tries to bootstrap, and joins instead as soon as any peer reports a cluster. A peer
 that does not answer might belong to a cluster, so a bootstrap needs every node in `--peers` to answer and to be empty.
@@ -20,9 +20,8 @@ from typing import Final
 from kvproto import paxos_pb2 as pb
 from kvproto.etcd.rpc_pb2 import MemberListRequest, MemberListResponse
 
-from kvstore.configuration.changes import RefusalReason, reason_node_must_exit
-from kvstore.membership.initial_cluster import BootstrapFailure, ClusterBootstrap, bootstrap_cluster
-from kvstore.membership.join import ClusterContact, Joiner, JoinFailed, must_rejoin
+from kvstore.acceptor_log import SqliteAcceptorLog
+from kvstore.acceptor_log.types import ClusterInfo
 from kvstore.paxos.types import (
     DEFAULT_RECONFIG_DELAY_SLOTS,
     AcceptorId,
@@ -31,20 +30,21 @@ from kvstore.paxos.types import (
     Slot,
     node_id_of,
 )
+from kvstore.peers.bootstrap.initial_cluster import BootstrapFailure, ClusterBootstrap, bootstrap_cluster
+from kvstore.peers.bootstrap.join import ClusterContact, Joiner, JoinFailed, must_rejoin
+from kvstore.peers.snapshot.install import SnapshotFetcher, SnapshotFiles
+from kvstore.peers.transport.codec import configuration_from_wire
+from kvstore.peers.transport.connector import Connector
+from kvstore.peers.transport.snapshots import ChunkHandler
+from kvstore.peers.transport.transport import PeerTransport
+from kvstore.peers.transport.wire import IDLE_TIMEOUT_S, JOIN_METHOD
 from kvstore.recovery.replica import load_configurations
+from kvstore.replica.membership.changes import RefusalReason, reason_node_must_exit
 from kvstore.server.config import Address, ServerConfig
 from kvstore.server.serving import StartStep
 from kvstore.server.tls import NodeTls
-from kvstore.snapshot.install import SnapshotFetcher, SnapshotFiles
 from kvstore.state.auth import ACCESS_DENIED_MESSAGES
 from kvstore.state.store import Store
-from kvstore.storage import SqliteAcceptorLog
-from kvstore.storage.types import ClusterInfo
-from kvstore.transport.codec import configuration_from_wire
-from kvstore.transport.connector import Connector
-from kvstore.transport.snapshots import ChunkHandler
-from kvstore.transport.transport import PeerTransport
-from kvstore.transport.wire import IDLE_TIMEOUT_S, JOIN_METHOD
 
 logger = logging.getLogger(__name__)
 

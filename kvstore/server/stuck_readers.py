@@ -12,11 +12,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from kvstore.acceptor_log.schema import clear_scratch_file
+from kvstore.acceptor_log.space import DiskSpace
+from kvstore.peers.snapshot.files import replace_state
+from kvstore.peers.snapshot.send import between_iterations
 from kvstore.server.node import Node
-from kvstore.snapshot.files import replace_state
-from kvstore.snapshot.send import between_iterations
-from kvstore.storage.schema import clear_scratch_file
-from kvstore.storage.space import DiskSpace
 
 logger = logging.getLogger(__name__)
 

@@ -8,8 +8,8 @@ acknowledged. Only the loss of members' disks is limited, because no protocol su
 from itertools import count
 from random import Random
 
-from kvstore.configuration.changes import AddMember, Change, ChangeOutcome, PromoteMember, RemoveMember
 from kvstore.paxos.types import AcceptorId, NodeId, node_id_of
+from kvstore.replica.membership.changes import AddMember, Change, ChangeOutcome, PromoteMember, RemoveMember
 from kvstore.sim.engine.addresses import address_of
 from kvstore.sim.engine.events import MachineId
 from kvstore.sim.engine.machine import Machine

@@ -11,10 +11,11 @@ from itertools import count, permutations, product
 from random import Random
 from typing import Final
 
-from kvstore.configuration.changes import Change, ChangeOutcome
+from kvstore.acceptor_log.types import ClusterInfo
 from kvstore.paxos.effects import Role
 from kvstore.paxos.types import AcceptorId, NodeId, PaxosConfig
 from kvstore.replica.config import APPLY_WORK_MAX, HistoryRetention, ReplicaConfig
+from kvstore.replica.membership.changes import Change, ChangeOutcome
 from kvstore.sim.checkers.consensus import ConsensusChecker
 from kvstore.sim.checkers.invariants import CheckFailed, InvariantTracker, InvariantViolation
 from kvstore.sim.checkers.leases import ClockReadings, LockChecker
@@ -37,7 +38,6 @@ from kvstore.sim.workloads.jobs import check_queue
 from kvstore.sim.workloads.watchers import Watcher
 from kvstore.state.leases import TICK_MS, lifetime_ms
 from kvstore.state.limits import StateLimits
-from kvstore.storage.types import ClusterInfo
 
 _SCRIPTED_FAULT_ID: Final = 0
 """Identifies the link cuts that a scenario makes. The faults of a plan have positive ids."""

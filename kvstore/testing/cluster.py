@@ -8,11 +8,11 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Self
 
-from kvstore.devcluster.base import Cluster, ClusterError
-from kvstore.devcluster.cluster import LocalCluster
 from kvstore.net.partitions import NODES_MAX
 from kvstore.net.ports import free_base_port
 from kvstore.system.owners import hold_directory
+from kvstore.testing.devcluster.base import Cluster, ClusterError
+from kvstore.testing.devcluster.cluster import LocalCluster
 
 __all__ = ["ClusterError", "NodeFailed", "ProcessCluster", "TestCluster"]
 

@@ -13,9 +13,9 @@ from click.testing import CliRunner, Result
 from kvproto.command_pb2 import CommandBatch, Entry
 from kvproto.etcd.rpc_pb2 import PutRequest
 
+from kvstore.acceptor_log.schema import PAGE_BYTES
 from kvstore.cli.admin import cli
-from kvstore.storage.schema import PAGE_BYTES
-from tests.storage.helpers import (
+from tests.acceptor_log.helpers import (
     accept,
     edit_log_row,
     flip_bit,

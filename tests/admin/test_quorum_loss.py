@@ -11,9 +11,9 @@ import pytest
 from click.testing import CliRunner, Result
 from kvclient import Client, ClusterChanged
 
+from kvstore.acceptor_log.errors import DirectoryUnusable
 from kvstore.cli.admin import cli
 from kvstore.recovery.replica import open_log
-from kvstore.storage.errors import DirectoryUnusable
 from tests.waiting import WAIT_S, block_until
 
 

@@ -12,7 +12,7 @@ from kvproto.command_pb2 import CommandBatch, Entry
 
 from kvstore.admin.errors import AdminError, UnusableBackup
 from kvstore.admin.restore import restore, verify_backup, write_backup
-from kvstore.snapshot.stream import FrameDecoder, FrameKind, open_frame
+from kvstore.peers.snapshot.stream import FrameDecoder, FrameKind, open_frame
 from kvstore.state.database import schema
 from kvstore.state.database.connection import open_state
 from kvstore.state.database.tables import META

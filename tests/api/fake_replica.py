@@ -16,12 +16,12 @@ from kvproto.session_pb2 import Leader
 from kvstore.api import ApiError, Context, Method, all_methods
 from kvstore.api.backend import HeaderFields, NodeLimits, NodeStatus, SessionResultsCallback
 from kvstore.api.method import Handler
-from kvstore.configuration.changes import Change, ChangeOutcome, MemberProgress, Refusal, next_configuration
-from kvstore.configuration.versions import LATEST_CLUSTER_VERSION
 from kvstore.paxos.types import Configuration
+from kvstore.replica.membership.changes import Change, ChangeOutcome, MemberProgress, Refusal, next_configuration
 from kvstore.state.auth import INTERNAL_CREDENTIAL
 from kvstore.state.results import Rejection, Result, RetrySessionOpened
 from kvstore.state.store import Store
+from kvstore.system.versions import LATEST_CLUSTER_VERSION
 
 CLUSTER_ID = 0xC1
 REQUIRE_LEADER = Context(metadata=(("user-agent", "test"), ("hasleader", "true")))

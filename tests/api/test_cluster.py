@@ -11,7 +11,7 @@ from kvproto.status import Code
 
 from kvstore.api import ApiError, Context
 from kvstore.api.cluster import ClusterService
-from kvstore.configuration.changes import ChangeOutcome, Refusal, RefusalReason
+from kvstore.replica.membership.changes import ChangeOutcome, Refusal, RefusalReason
 from tests.api.fake_replica import FakeReplica, header, members
 from tests.api.helpers import api_error
 

@@ -24,9 +24,9 @@ from kvproto.session_pb2 import ClientBatch, Read
 
 from benchmarks.isolation.inputs import GZIP, calls, header_block, message, post
 from kvstore.api import Method, all_methods
+from kvstore.api.frontend import Frontend
+from kvstore.api.frontend.gateway.connection import ROUTES
 from kvstore.callers import Scheduler
-from kvstore.frontend import Frontend
-from kvstore.frontend.gateway.connection import ROUTES
 from kvstore.server.memory import process_memory
 from tests.api.fake_replica import FakeReplica
 from tests.state.helpers import entry, get, grant, put, txn

@@ -21,9 +21,9 @@ from kvstore.net.http2.frames import DATA, END_STREAM, frame, window_update
 from kvstore.net.tls import TlsCredentials, TlsTransport
 from kvstore.net.tls.authority import ensure_certificates
 from tests.api.auth.helpers import read_audit_log, secured_node
+from tests.api.frontend.helpers import HTTP2_HANDSHAKE, Server, connect, headers_frame, serve
+from tests.api.frontend.test_batching import http2_client
 from tests.callers.helpers import Node
-from tests.frontend.helpers import HTTP2_HANDSHAKE, Server, connect, headers_frame, serve
-from tests.frontend.test_batching import http2_client
 from tests.state.helpers import entry, get, put, txn
 from tests.virtual.cluster import VirtualCluster
 from tests.waiting import WAIT_S, until

@@ -9,13 +9,13 @@ from contextlib import AsyncExitStack
 import pytest
 from kvproto.etcd.rpc_pb2 import WatchRequest
 
+from kvstore.api.frontend import grpc_connection
 from kvstore.callers import Account, Scheduler
-from kvstore.frontend import grpc_connection
 from kvstore.net.http2 import Compressed
 from kvstore.net.http2.frames import DATA, END_STREAM, PING, RST_STREAM, ErrorCode, frame
 from kvstore.net.listener import CONNECTION_BYTES
 from tests.api.auth.helpers import secured_node
-from tests.frontend.helpers import HTTP2_HANDSHAKE, assert_serving, connect, headers_frame, serve
+from tests.api.frontend.helpers import HTTP2_HANDSHAKE, assert_serving, connect, headers_frame, serve
 from tests.net.http2.helpers import grpc_message
 from tests.state.helpers import get, put
 from tests.waiting import until

@@ -19,7 +19,7 @@ from kvclient.cli.credentials import CredentialOptions
 from kvstore.admin import check
 from kvstore.admin.restore import restore
 from kvstore.cli.admin import cli
-from tests.storage.helpers import flip_bit
+from tests.acceptor_log.helpers import flip_bit
 from tests.virtual.threaded import InProcessCluster
 from tests.waiting import WAIT_S
 

@@ -8,8 +8,8 @@ import pytest
 from click.testing import CliRunner
 
 from kvstore.cli import cluster
-from kvstore.devcluster.cluster import LocalCluster
 from kvstore.net.ports import free_base_port
+from kvstore.testing.devcluster.cluster import LocalCluster
 
 
 def test_up_says_when_an_earlier_secure_still_applies(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -14,7 +14,7 @@ import grpc.aio
 import pytest
 from kvclient import DeadlineExceeded, KvError, Unavailable, UnknownOutcome
 
-from kvstore.frontend import Frontend
+from kvstore.api.frontend import Frontend
 from tests.api.fake_replica import FakeReplica, etcd_methods
 from tests.waiting import WAIT_S
 

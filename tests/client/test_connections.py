@@ -11,7 +11,7 @@ import pytest
 from grpc import StatusCode
 from kvclient import AsyncClient, Client, KvError, _grpc
 
-from kvstore.frontend import Frontend
+from kvstore.api.frontend import Frontend
 from tests.api.fake_replica import etcd_methods
 from tests.client.etcd import etcd
 from tests.client.servers import Reject, api_server, scripted_server, unused_endpoint

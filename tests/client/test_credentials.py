@@ -17,9 +17,9 @@ from kvclient import AsyncClient, AuthenticationFailed, Client, PermissionDenied
 from kvclient._context import ClientContext
 from kvclient._credentials import Credentials
 
-from kvstore.devcluster.cluster import LocalCluster
 from kvstore.net.ports import free_base_port
 from kvstore.net.tls.authority import Authority, ensure_certificates
+from kvstore.testing.devcluster.cluster import LocalCluster
 from tests.client.etcd import etcd
 from tests.client.servers import expect_error_at_deadline, shared_loop, unused_endpoint
 from tests.tcp_proxy import TcpProxy

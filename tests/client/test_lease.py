@@ -10,7 +10,7 @@ import pytest
 from kvclient import AsyncClient, Event, LeaseLost, NotFound, Put, RequestRejected
 from kvclient.lease import CancelScope, LeaseDeadline
 
-from tests.frontend.helpers import serve
+from tests.api.frontend.helpers import serve
 from tests.waiting import until
 
 TTL_S = 2

@@ -13,9 +13,9 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from kvclient import AsyncClient, Client, ClientClosed, KvError, UnknownOutcome
 
+from tests.api.frontend.helpers import serve
 from tests.client.servers import Hang, scripted_server, unused_endpoint
 from tests.client.session.stream_servers import ignore_batch, stream_server
-from tests.frontend.helpers import serve
 from tests.waiting import WAIT_S, block_until, until
 
 
@@ -175,7 +175,7 @@ def test_server_client_and_aetcd_import_together():
         program = f"""
 import {order}
 import kvproto.etcd.rpc_pb2, kvproto.paxos_pb2
-import kvstore.api, kvstore.frontend
+import kvstore.api, kvstore.api.frontend
 from aetcd.rpc import PutRequest
 theirs, ours = PutRequest(key=b"a", value=b"1"), kvproto.etcd.rpc_pb2.PutRequest(key=b"a", value=b"1")
 assert theirs.SerializeToString() == ours.SerializeToString()

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from kvclient import AsyncClient, Client, DeadlineExceeded
 
-from tests.frontend.helpers import serve
+from tests.api.frontend.helpers import serve
 from tests.waiting import WAIT_S
 
 

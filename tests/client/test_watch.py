@@ -17,8 +17,8 @@ from kvclient.keys import prefix_range, single_key
 from kvclient.watch import EventBuffer, WatchCursor
 from kvproto.etcd import rpc_pb2 as rpc
 
+from tests.api.frontend.helpers import serve
 from tests.client.servers import grpc_server
-from tests.frontend.helpers import serve
 from tests.waiting import WAIT_S, block_until
 
 

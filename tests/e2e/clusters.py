@@ -16,10 +16,10 @@ import pytest
 from kvclient import Client, KvError
 from kvproto.etcd import rpc_pb2 as rpc
 
-from kvstore.devcluster.cluster import LocalCluster
 from kvstore.net.ports import free_base_port
 from kvstore.system import failpoints
 from kvstore.system.processes import send_signal
+from kvstore.testing.devcluster.cluster import LocalCluster
 from tests.e2e import fork_server
 from tests.waiting import WAIT_S, block_until
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from kvclient import Client
 
-from kvstore.devcluster.cluster import LocalCluster
+from kvstore.testing.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import (
     SHORT_ELECTION_TIMEOUT,
     SHORT_LOG_RETENTION,

@@ -23,10 +23,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
 
-from kvstore.devcluster.cluster import Health, LocalCluster
 from kvstore.system import processes
 from kvstore.system.failpoints import FAILPOINT_NAMES
 from kvstore.system.processes import wait_until
+from kvstore.testing.devcluster.cluster import Health, LocalCluster
 from tests.e2e.clusters import (
     SHORT_ELECTION_TIMEOUT,
     UNLIMITED_LOG_RETENTION,

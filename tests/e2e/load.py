@@ -15,7 +15,7 @@ from typing import Self
 
 from kvclient import AsyncClient, KvError, Put, UnknownOutcome
 
-from kvstore.devcluster.cluster import LocalCluster
+from kvstore.testing.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import peers_of
 from tests.waiting import WAIT_S, block_until
 

@@ -10,13 +10,13 @@ from kvclient import Put as PutKey
 from kvproto.command_pb2 import CommandBatch, Entry
 from kvproto.etcd import rpc_pb2 as rpc
 
-from kvstore.devcluster.cluster import LocalCluster
+from kvstore.acceptor_log.records import encode_value
 from kvstore.paxos.types import Payload, Value
 from kvstore.sim.linearizability.decided_log import Command, LoggedSlot, NoKeyChange
 from kvstore.sim.linearizability.history import Failed, Outcome, Recorder, Unknown
 from kvstore.sim.linearizability.model import Action, CompareAndSwap, Delete, KeyValue, Put, Range, Response
 from kvstore.sim.workloads.actions import expand_put_batches
-from kvstore.storage.records import encode_value
+from kvstore.testing.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import peers_of
 from tests.e2e.load import Load
 

@@ -5,10 +5,10 @@ from random import Random
 import pytest
 
 from kvstore.admin.check import check_log, check_state
-from kvstore.devcluster.cluster import LocalCluster
 from kvstore.system.processes import wait_until
+from kvstore.testing.devcluster.cluster import LocalCluster
+from tests.acceptor_log.helpers import flip_bit, random_used_offset
 from tests.e2e.clusters import PROMOTED_TO_VOTER, connect, read_local_test_keys, read_output
-from tests.storage.helpers import flip_bit, random_used_offset
 from tests.waiting import WAIT_S
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from kvclient import LeaseLost, Lock
 
-from kvstore.devcluster.cluster import LocalCluster
+from kvstore.testing.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import connect, followers_of
 from tests.e2e.load import WriteLoad
 from tests.e2e.verify import check_writes_and_disks

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 import pytest
 from kvclient import Client
 
-from kvstore.devcluster.cluster import LocalCluster
+from kvstore.testing.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import (
     TEST_KEY_COUNT,
     connect,

@@ -9,7 +9,7 @@ from kvclient import Client, Put, __version__
 from kvclient.history import format_time
 from playwright.sync_api import Error, Page, expect
 
-from kvstore.storage.space import DirectoryVolume, Usage
+from kvstore.acceptor_log.space import DirectoryVolume, Usage
 from tests.browser import chromium, page_failing_on_errors
 from tests.http_client import fetch_status_and_body
 from tests.virtual.threaded import InProcessCluster

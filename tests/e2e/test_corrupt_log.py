@@ -11,7 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.devcluster.cluster import LocalCluster
+from kvstore.testing.devcluster.cluster import LocalCluster
+from tests.acceptor_log.helpers import flip_bit
 from tests.e2e.clusters import (
     PROMOTED_TO_VOTER,
     client_per_node,
@@ -23,7 +24,6 @@ from tests.e2e.clusters import (
     retry,
     wait_for_output,
 )
-from tests.storage.helpers import flip_bit
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 

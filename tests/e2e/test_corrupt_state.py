@@ -9,9 +9,10 @@ from pathlib import Path
 import pytest
 from kvproto.etcd.rpc_pb2 import CORRUPT, AlarmRequest
 
-from kvstore.devcluster.cluster import LocalCluster
 from kvstore.replica.corruption import CHECK_INTERVAL_SLOTS
 from kvstore.state.database.schema import read_progress, write_progress
+from kvstore.testing.devcluster.cluster import LocalCluster
+from tests.acceptor_log.helpers import flip_bit
 from tests.e2e.clusters import (
     TEST_KEY_COUNT,
     connect,
@@ -23,7 +24,6 @@ from tests.e2e.clusters import (
     set_test_keys_to,
     wait_for_output,
 )
-from tests.storage.helpers import flip_bit
 from tests.waiting import block_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]

@@ -9,7 +9,7 @@ import grpc
 import pytest
 from kvproto.etcd.rpc_pb2 import RangeRequest
 
-from kvstore.devcluster.cluster import LocalCluster
+from kvstore.testing.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import (
     PROMOTED_TO_VOTER,
     call_rpc,

@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.devcluster.cluster import LocalCluster
 from kvstore.net.ports import HOST, free_base_port
+from kvstore.testing.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import peers_of
 from tests.e2e.etcdctl import Etcdctl
 from tests.e2e.nodes import ETCD_COMPATIBLE_COMMAND, Node

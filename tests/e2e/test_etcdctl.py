@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from kvstore.devcluster.cluster import LocalCluster
+from kvstore.testing.devcluster.cluster import LocalCluster
 from tests.e2e.etcdctl import Etcdctl
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs("etcdctl")]

@@ -10,7 +10,7 @@ from google.protobuf.json_format import MessageToJson
 from kvclient import Client, Get, Put, ResourceExhausted
 from kvproto.etcd import rpc_pb2 as rpc
 
-from kvstore.devcluster.cluster import LocalCluster
+from kvstore.testing.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import call_rpc, connect, run_cluster
 from tests.http_client import fetch_status_and_body
 from tests.state.helpers import get, put, txn

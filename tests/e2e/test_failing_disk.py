@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.devcluster.cluster import LocalCluster
+from kvstore.testing.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import (
     PROMOTED_TO_VOTER,
     SHORT_ELECTION_TIMEOUT,

@@ -10,7 +10,7 @@ import grpc
 import pytest
 from kvclient import Client, KvError
 
-from kvstore.devcluster.cluster import LocalCluster
+from kvstore.testing.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import (
     connect,
     fill_disk,

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 from kvclient import AsyncClient, KeyValue, KvError
 
-from kvstore.devcluster.cluster import LocalCluster
 from kvstore.sim.linearizability.checker import check
+from kvstore.testing.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import connect, followers_of, peers_of, retry
 from tests.e2e.mixed_load import MixedLoad, to_linearizability_log
 from tests.e2e.verify import check_disks_agree, kill_and_read_disks

@@ -10,7 +10,7 @@ import pytest
 from kvproto.etcd import lock_pb2 as lock
 from kvproto.etcd import rpc_pb2 as rpc
 
-from kvstore.devcluster.cluster import LocalCluster
+from kvstore.testing.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import call_rpc
 from tests.waiting import WAIT_S, until
 

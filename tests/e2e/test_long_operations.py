@@ -9,7 +9,7 @@ import grpc
 import pytest
 from kvproto.etcd import rpc_pb2 as rpc
 
-from kvstore.devcluster.cluster import LocalCluster
+from kvstore.testing.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import call_rpc, client_per_node, status_of
 from tests.e2e.etcdctl import Etcdctl
 from tests.state.helpers import compact, delete, get, grant, put, revoke, txn

@@ -14,7 +14,7 @@ import pytest
 from kvproto.etcd import rpc_pb2 as rpc
 
 import kvstore
-from kvstore.configuration.versions import LATEST_CLUSTER_VERSION
+from kvstore.system.versions import LATEST_CLUSTER_VERSION
 from tests.e2e.clusters import KV_SERVER, crash_at_failpoint
 from tests.e2e.nodes import Node, peer_list
 from tests.waiting import block_until
@@ -251,9 +251,7 @@ def test_joiner_reports_that_peers_cannot_reach_it(nodes: Nodes) -> None:
 @pytest.mark.slow
 def test_rolling_upgrade_then_old_nodes_are_refused(nodes: Nodes, tmp_path: Path) -> None:
     """The test simulates the next release with a copy of the package that has a higher `LATEST_CLUSTER_VERSION`."""
-    versions = (
-        shutil.copytree(Path(kvstore.__file__).parent, tmp_path / "next" / "kvstore") / "configuration/versions.py"
-    )
+    versions = shutil.copytree(Path(kvstore.__file__).parent, tmp_path / "next" / "kvstore") / "system/versions.py"
     versions.write_text(
         versions.read_text().replace(
             f"\nLATEST_CLUSTER_VERSION: Final = {LATEST_CLUSTER_VERSION}",

@@ -12,9 +12,9 @@ from random import Random
 import pytest
 from kvclient import AsyncClient, Client
 
-from kvstore.devcluster.cluster import LocalCluster
 from kvstore.sim.linearizability.model import Put, Response
 from kvstore.system.processes import wait_until
+from kvstore.testing.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import (
     connect,
     crash_at_failpoint,

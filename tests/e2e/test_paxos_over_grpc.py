@@ -11,7 +11,7 @@ import pytest
 from kvproto import paxos_pb2 as pb
 from kvproto import paxos_pb2_grpc
 
-from kvstore.transport.handshake import PROTOCOL_VERSION
+from kvstore.peers.transport.handshake import PROTOCOL_VERSION
 from tests.e2e.clusters import kill_simultaneously
 from tests.waiting import WAIT_S, block_until
 

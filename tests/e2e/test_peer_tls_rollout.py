@@ -12,8 +12,8 @@ from kvclient import Client
 from kvproto import paxos_pb2 as pb
 
 from kvstore.net.tls.authority import Authority
-from kvstore.transport.connector import Connector
-from kvstore.transport.wire import JOIN_METHOD
+from kvstore.peers.transport.connector import Connector
+from kvstore.peers.transport.wire import JOIN_METHOD
 from tests.e2e.nodes import Node, peer_list
 from tests.waiting import WAIT_S, block_until
 

@@ -10,7 +10,7 @@ from random import Random
 
 import pytest
 
-from kvstore.devcluster.cluster import LocalCluster
+from kvstore.testing.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import compile_preload_library, run_cluster
 from tests.e2e.load import WriteLoad
 from tests.e2e.verify import check_writes_and_disks

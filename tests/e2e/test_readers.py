@@ -6,7 +6,7 @@ from contextlib import ExitStack, closing, contextmanager
 
 import pytest
 
-from kvstore.devcluster.cluster import LocalCluster
+from kvstore.testing.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import connect, count_installed_snapshots, get_value, kv_admin, read_output, retry
 from tests.waiting import block_until
 

@@ -21,7 +21,7 @@ from kvclient.cli.common import ExitCode
 from kvproto.session_pb2 import ClientBatch, Open
 
 from kvstore.admin.restore import restore
-from kvstore.devcluster.cluster import LocalCluster
+from kvstore.testing.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import connect, get_value, kv_admin, run_cluster, script_path
 from tests.waiting import WAIT_S, block_until, start_task
 

@@ -16,7 +16,7 @@ from random import Random
 
 import pytest
 
-from kvstore.devcluster.cluster import LocalCluster
+from kvstore.testing.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import (
     SHORT_LOG_RETENTION,
     check_test_keys_on_all_nodes,

@@ -17,8 +17,8 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.devcluster.cluster import LocalCluster
 from kvstore.net.ports import free_base_port
+from kvstore.testing.devcluster.cluster import LocalCluster
 from tests.e2e import fork_server
 from tests.e2e.clusters import KV_SERVER, connect, run_cluster, set_test_keys_to
 from tests.e2e.nodes import ETCD_COMPATIBLE_COMMAND, Node, peer_list

@@ -11,9 +11,9 @@ import sys
 import pytest
 from kvclient import Client
 
-from kvstore.devcluster.cluster import LocalCluster
 from kvstore.net.ports import free_base_port
 from kvstore.net.tls.authority import ensure_certificates
+from kvstore.testing.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import environment_without_kv_settings, script_path
 from tests.e2e.kv_cluster_command import cluster_up
 from tests.waiting import WAIT_S, block_until

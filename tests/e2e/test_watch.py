@@ -10,7 +10,7 @@ import pytest
 from kvclient import Compacted
 from kvproto.etcd.rpc_pb2 import Event, WatchCreateRequest, WatchRequest, WatchResponse
 
-from kvstore.devcluster.cluster import LocalCluster
+from kvstore.testing.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import connect, peers_of, retry
 from tests.e2e.etcdctl import Etcdctl
 from tests.e2e.load import WriteLoad

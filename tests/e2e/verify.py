@@ -15,13 +15,13 @@ import grpc
 from kvproto.command_pb2 import CommandBatch
 from kvproto.etcd import rpc_pb2 as rpc
 
-from kvstore.devcluster.cluster import LocalCluster
+from kvstore.acceptor_log import SqliteAcceptorLog
 from kvstore.paxos.types import NodeId, Payload, Slot, Value
 from kvstore.state.database.connection import open_state
 from kvstore.state.database.schema import read_progress
 from kvstore.state.store import Store
-from kvstore.storage import SqliteAcceptorLog
 from kvstore.system.processes import wait_until
+from kvstore.testing.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import call_rpc, connect, retry, status_of
 from tests.e2e.load import Outcome, Write
 from tests.waiting import WAIT_S

@@ -18,7 +18,7 @@ from kvstore.paxos.learner import Learner
 from kvstore.paxos.phase_one import PhaseOne
 from kvstore.paxos.proposer import Proposer
 from kvstore.paxos.types import Configuration
-from kvstore.transport.thrifty import ThriftySender, _FastestMajority
+from kvstore.peers.transport.thrifty import ThriftySender, _FastestMajority
 from tests.mutants.mutant import Edit, Mutant
 
 MUTANTS: Final = (

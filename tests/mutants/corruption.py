@@ -8,13 +8,13 @@ that it has seen from that peer.
 
 from typing import Final
 
-from kvstore.membership.divergence import Divergence
-from kvstore.membership.handshaker import LogHandshaker
+from kvstore.acceptor_log.opening import verify_files_present, verify_log
+from kvstore.acceptor_log.records import verify_checksum, verify_row
+from kvstore.peers.bootstrap.divergence import Divergence
+from kvstore.peers.bootstrap.handshaker import LogHandshaker
+from kvstore.peers.transport.handshake import verify_handshake
+from kvstore.peers.transport.transport import PeerTransport
 from kvstore.state.timeline import Timeline
-from kvstore.storage.opening import verify_files_present, verify_log
-from kvstore.storage.records import verify_checksum, verify_row
-from kvstore.transport.handshake import verify_handshake
-from kvstore.transport.transport import PeerTransport
 from tests.mutants.mutant import Edit, Mutant
 
 _DIVERGENCE: Final = "tests/sim/test_divergence.py"
@@ -29,7 +29,7 @@ MUTANTS: Final = (
     Mutant(
         "believes a rollback report from another timeline",
         Edit(PeerTransport._handle_rejection, "self._handshaker.find_divergence(rejection.timeline)", "None"),
-        test="tests/transport/test_timelines.py::test_late_rejection_from_another_timeline_does_not_reset_the_log",
+        test="tests/peers/transport/test_timelines.py::test_late_rejection_from_another_timeline_does_not_reset_the_log",
     ),
     Mutant(
         "compares timelines at different slots",
@@ -49,28 +49,28 @@ MUTANTS: Final = (
     Mutant(
         "does not compare timelines again after a new run",
         Edit(PeerTransport.on_applied, "self._handle_divergence(peer, slot)", "pass"),
-        test="tests/transport/test_timelines.py::test_node_that_leaves_the_timeline_notices_at_once",
+        test="tests/peers/transport/test_timelines.py::test_node_that_leaves_the_timeline_notices_at_once",
     ),
     Mutant(
         "takes an overtaken handshake for a rollback",
         Edit(LogHandshaker.verify, "0 if is_same_process else ", ""),
-        test="tests/transport/test_timelines.py::test_only_another_process_can_have_lost_records",
+        test="tests/peers/transport/test_timelines.py::test_only_another_process_can_have_lost_records",
     ),
     Mutant(
         "skips record checksums",
         Edit(verify_checksum, "if computed != row.checksum:", "if False:"),
-        test="tests/storage/test_sqlite_log.py::test_flipped_bit_in_value_is_detected",
+        test="tests/acceptor_log/test_sqlite_log.py::test_flipped_bit_in_value_is_detected",
     ),
     Mutant(
         "skips the hash chain",
         _SKIP_HASH_CHAIN,
-        test="tests/storage/test_sqlite_log.py::test_changed_chain_hash_is_detected",
+        test="tests/acceptor_log/test_sqlite_log.py::test_changed_chain_hash_is_detected",
     ),
     Mutant(
         "ignores a gap in the record sequence",
         Edit(verify_row, "if row.sequence != sequence + 1:", "if False:"),
         _SKIP_HASH_CHAIN,
-        test="tests/storage/test_sqlite_log.py::test_missing_record_is_detected",
+        test="tests/acceptor_log/test_sqlite_log.py::test_missing_record_is_detected",
     ),
     Mutant(
         "ignores the high-water mark",
@@ -78,17 +78,17 @@ MUTANTS: Final = (
         Edit(verify_log, "if hash_at_mark is None:", "if False:"),
         Edit(verify_log, "if hash_at_mark != mark.chain_hash:", "if False:"),
         Edit(verify_log, "index.promised < mark.promised or highest < mark.highest_slot", "False"),
-        test="tests/storage/test_sqlite_log.py::test_lost_tail_is_detected",
+        test="tests/acceptor_log/test_sqlite_log.py::test_lost_tail_is_detected",
     ),
     Mutant(
         "tolerates a missing high-water mark file",
         Edit(verify_files_present, "if mark is None and", "if False and"),
-        test="tests/storage/test_sqlite_log.py::test_deleted_high_water_file_is_detected",
+        test="tests/acceptor_log/test_sqlite_log.py::test_deleted_high_water_file_is_detected",
     ),
     Mutant(
         "treats records beyond the high-water mark as corruption",
         Edit(verify_log, "if index.sequence < mark.sequence:", "if index.sequence != mark.sequence:"),
-        test="tests/storage/test_sqlite_log.py::test_records_beyond_mark_are_kept",
+        test="tests/acceptor_log/test_sqlite_log.py::test_records_beyond_mark_are_kept",
     ),
     Mutant(
         "accepts a peer whose log was rolled back",

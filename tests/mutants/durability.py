@@ -8,6 +8,8 @@ SQLite, not consensus, and the *rows* that it stores are the versions of the key
 
 from typing import Final
 
+from kvstore.acceptor_log.index import LogIndex
+from kvstore.acceptor_log.log import AcceptorLog
 from kvstore.paxos.acceptor import Acceptor
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.durability import DurabilityBarrier
@@ -17,8 +19,6 @@ from kvstore.replica.applier import Applier
 from kvstore.replica.maintenance import MaintenanceScheduler
 from kvstore.replica.replica import Replica
 from kvstore.state.store import Store
-from kvstore.storage.index import LogIndex
-from kvstore.storage.log import AcceptorLog
 from tests.mutants.mutant import Edit, Mutant
 
 MUTANTS: Final = (
@@ -79,22 +79,22 @@ MUTANTS: Final = (
     Mutant(
         "recovers the ballot of a learned value as a promise",
         Edit(LogIndex.add, " and row.implies_promise:", ":"),
-        test="tests/storage/test_contract.py::test_accept_raises_promise_but_learn_does_not",
+        test="tests/acceptor_log/test_contract.py::test_accept_raises_promise_but_learn_does_not",
     ),
     Mutant(
         "recovers the oldest record of a slot",
         Edit(LogIndex.add, "self.slots.set(", "self.slots.get(row.slot) or self.slots.set("),
-        test="tests/storage/test_contract.py::test_latest_record_of_slot_wins",
+        test="tests/acceptor_log/test_contract.py::test_latest_record_of_slot_wins",
     ),
     Mutant(
         "recovers a vote as a learned value",
         Edit(AcceptorLog.recover, "learned=row.kind == LEARN", "learned=True"),
-        test="tests/storage/test_contract.py::test_records_survive_restart",
+        test="tests/acceptor_log/test_contract.py::test_records_survive_restart",
     ),
     Mutant(
         "recovers a learned value as a vote",
         Edit(AcceptorLog.recover, "learned=row.kind == LEARN", "learned=False"),
-        test="tests/storage/test_contract.py::test_latest_record_of_slot_wins",
+        test="tests/acceptor_log/test_contract.py::test_latest_record_of_slot_wins",
     ),
     Mutant(
         "treats all recovered slots as decided",

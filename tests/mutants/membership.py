@@ -10,26 +10,26 @@ durable on a quorum.
 
 from typing import Final
 
-from kvstore.configuration.changes import _add, _drop, _join, _replace_member, reason_node_must_exit
-from kvstore.membership.join import Joiner
+from kvstore.acceptor_log.opening import build_reset_meta
 from kvstore.paxos.configurations import ConfigurationSchedule
 from kvstore.paxos.leader import LeaderState
 from kvstore.paxos.proposer import Proposer
+from kvstore.peers.bootstrap.join import Joiner
+from kvstore.peers.transport.handshake import verify_handshake
+from kvstore.peers.transport.link import PeerLink
 from kvstore.recovery.replica import recover_replica
 from kvstore.replica.applier import Applier
+from kvstore.replica.membership.changes import _add, _drop, _join, _replace_member, reason_node_must_exit
 from kvstore.replica.reconfiguration import Coordinator, Membership, _check_health
-from kvstore.storage.opening import build_reset_meta
-from kvstore.transport.handshake import verify_handshake
-from kvstore.transport.link import PeerLink
 from tests.mutants.mutant import Edit, Mutant
 
-_CHANGES: Final = "tests/membership/test_changes.py"
+_CHANGES: Final = "tests/replica/membership/test_changes.py"
 
 MUTANTS: Final = (
     Mutant(
         "sends the log to an older build",
         Edit(PeerLink._run_stream, "reply.protocol_version", "handshake.version"),
-        test="tests/transport/test_link.py::test_nothing_is_sent_to_an_older_build_that_accepts_the_handshake",
+        test="tests/peers/transport/test_link.py::test_nothing_is_sent_to_an_older_build_that_accepts_the_handshake",
     ),
     Mutant(
         "leaves the cluster at the version of an older build",
@@ -98,14 +98,14 @@ MUTANTS: Final = (
     Mutant(
         "ignores a newer configuration in a handshake",
         Edit(verify_handshake, "newest = handshake.configuration", "pass"),
-        test="tests/membership/test_join.py::test_lagging_node_follows_a_leader_that_it_has_never_heard_of",
+        test="tests/peers/bootstrap/test_join.py::test_lagging_node_follows_a_leader_that_it_has_never_heard_of",
     ),
     Mutant(
         "lets an old disk evict its successor with --auto-join",
         # --auto-join replaces a failed member with the same node id. A member whose log was reset (`must_rejoin`) may
         # not do that, because another disk may already have taken its place.
         Edit(Joiner.__init__, "auto_join and not must_rejoin(log)", "auto_join"),
-        test="tests/membership/test_join.py::test_auto_join_replaces_only_a_failed_member",
+        test="tests/peers/bootstrap/test_join.py::test_auto_join_replaces_only_a_failed_member",
     ),
     Mutant(
         "makes a change that leaves no live quorum",

@@ -7,13 +7,14 @@ A slot that takes long to apply is *suspended* between iterations of the node's 
 
 from typing import Final
 
+from kvstore.api.client_requests import ClientRequests
+from kvstore.peers.transport.link_state import LinkState
 from kvstore.replica.applier import Applier
 from kvstore.replica.leases import LeaseManager
 from kvstore.replica.linearizable_reads import LinearizableReads
 from kvstore.replica.router import Router
 from kvstore.replica.write_queue import WriteQueue
 from kvstore.replica.writes import Proposals, WritePipeline
-from kvstore.requests import ClientRequests
 from kvstore.state import txn
 from kvstore.state.apply import Executor
 from kvstore.state.cost_budget import CostBudget
@@ -24,7 +25,6 @@ from kvstore.state.mvcc.keyspace import Keyspace
 from kvstore.state.retry_sessions import RetrySessions
 from kvstore.state.state_hash import StateHash
 from kvstore.state.store import Store
-from kvstore.transport.link_state import LinkState
 from tests.mutants.mutant import Edit, Mutant
 
 _ORDER_CHECK: Final = "slot == self.applied_end"

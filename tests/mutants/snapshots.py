@@ -2,9 +2,9 @@
 
 from typing import Final
 
-from kvstore.membership.join import ClusterContact
-from kvstore.snapshot.install import SnapshotFetcher
-from kvstore.snapshot.send import SnapshotSender
+from kvstore.peers.bootstrap.join import ClusterContact
+from kvstore.peers.snapshot.install import SnapshotFetcher
+from kvstore.peers.snapshot.send import SnapshotSender
 from kvstore.state.store import Store
 from tests.mutants.mutant import Edit, Mutant
 

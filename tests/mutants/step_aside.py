@@ -2,13 +2,13 @@
 
 from typing import Final
 
+from kvstore.acceptor_log.space import DiskSpace
 from kvstore.paxos.election import Election
 from kvstore.paxos.proposer import Proposer
 from kvstore.replica import quota
 from kvstore.replica.handover import Handover, campaign_delay_s
 from kvstore.replica.health import Health
 from kvstore.replica.quota import Quota
-from kvstore.storage.space import DiskSpace
 from tests.mutants.mutant import Edit, Mutant
 
 _SCENARIOS: Final = "tests/sim/test_step_aside.py"
@@ -49,7 +49,7 @@ MUTANTS: Final = (
     Mutant(
         "restarts on the space that it has just failed with",
         Edit(DiskSpace.on_write_failed, "self._volume.usage().free_bytes + _START_BYTES", "_START_BYTES"),
-        test="tests/storage/test_space.py::test_node_waits_for_more_space_than_it_failed_with",
+        test="tests/acceptor_log/test_space.py::test_node_waits_for_more_space_than_it_failed_with",
     ),
     Mutant(
         "rejects puts until the leader itself has applied the end of NOSPACE",

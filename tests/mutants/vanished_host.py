@@ -3,12 +3,12 @@
 from typing import Final
 
 from kvstore.paxos.follower import Follower
+from kvstore.peers.transport.host_monitor import HostMonitor
 from kvstore.replica.replica import Replica
-from kvstore.transport.host_monitor import HostMonitor
 from tests.mutants.mutant import Edit, Mutant
 
 _SCENARIOS: Final = "tests/sim/test_vanished_host.py"
-_RULES: Final = "tests/transport/test_host_monitor.py"
+_RULES: Final = "tests/peers/transport/test_host_monitor.py"
 
 MUTANTS: Final = (
     Mutant(

@@ -11,6 +11,7 @@ from functools import partial
 from random import Random
 from typing import TypeVar
 
+from kvstore.acceptor_log.memory_log import MemoryAcceptorLog, MemoryDisk
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.durability import AcceptRecord, EffectiveConfiguration, LogWrite, RecoveredState
 from kvstore.paxos.effects import Effects, LogRead, Role
@@ -19,7 +20,6 @@ from kvstore.paxos.types import AcceptorId, Configuration, PaxosConfig, Proposal
 from kvstore.sim.checkers.consensus import ConsensusChecker
 from kvstore.sim.checkers.invariants import InvariantTracker
 from kvstore.sim.engine.instrumented import InstrumentedPaxos
-from kvstore.storage.memory_log import MemoryAcceptorLog, MemoryDisk
 
 T = TypeVar("T")
 

@@ -13,7 +13,7 @@ from kvstore.recovery.integrity import consume_shutdown_marker, mark_clean_shutd
 from kvstore.state.database.connection import open_state
 from kvstore.state.errors import StateCorrupt
 from kvstore.state.store import Store
-from tests.storage.helpers import open_sqlite_acceptor_log
+from tests.acceptor_log.helpers import open_sqlite_acceptor_log
 from tests.waiting import until
 
 

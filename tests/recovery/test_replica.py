@@ -10,7 +10,9 @@ from random import Random
 
 import pytest
 
-from kvstore.configuration.changes import Join, PromoteMember, next_configuration
+from kvstore.acceptor_log import SqliteAcceptorLog
+from kvstore.acceptor_log.errors import UnrecoverableLog
+from kvstore.acceptor_log.types import ClusterInfo
 from kvstore.paxos.types import NodeId, PaxosConfig, Slot
 from kvstore.recovery.replica import (
     SnapshotNeeded,
@@ -21,15 +23,13 @@ from kvstore.recovery.replica import (
     recover_replica,
 )
 from kvstore.replica.config import ReplicaConfig
+from kvstore.replica.membership.changes import Join, PromoteMember, next_configuration
 from kvstore.replica.replica import Replica
 from kvstore.state.database.connection import PAGE_BYTES
 from kvstore.state.database.schema import mark_as_installed_snapshot
 from kvstore.state.errors import StateFailed
 from kvstore.state.store import Store
-from kvstore.storage import SqliteAcceptorLog
-from kvstore.storage.errors import UnrecoverableLog
-from kvstore.storage.types import ClusterInfo
-from tests.storage.helpers import accept, open_sqlite_acceptor_log, write
+from tests.acceptor_log.helpers import accept, open_sqlite_acceptor_log, write
 
 GARBAGE = b"this is no database" * 100
 

@@ -17,6 +17,7 @@ from unittest.mock import Mock
 from kvproto.command_pb2 import CommandBatch, Entry
 from kvproto.etcd.rpc_pb2 import PutRequest, RangeRequest
 
+from kvstore.acceptor_log.memory_log import MemoryAcceptorLog
 from kvstore.paxos.effects import LeadershipChanged, Role
 from kvstore.paxos.messages import Accept, Message
 from kvstore.paxos.types import AcceptorId, NodeId, PaxosConfig, Payload
@@ -51,7 +52,6 @@ from kvstore.sim.engine.state_file import StateFile
 from kvstore.sim.workloads.actions import expand_put_batches
 from kvstore.state.limits import StateLimits
 from kvstore.state.results import Rejection, Result
-from kvstore.storage.memory_log import MemoryAcceptorLog
 
 REQUEST_TO_LEADER_RETRY_S = 0.3
 

@@ -8,13 +8,13 @@ from dataclasses import replace
 
 import pytest
 
+from kvstore.acceptor_log.records import decode_value
 from kvstore.paxos.durability import EffectiveConfiguration
 from kvstore.paxos.effects import LogRead
 from kvstore.paxos.messages import Accept, CatchUp, Decided
 from kvstore.paxos.types import Configuration, NodeId, Noop, Slot
 from kvstore.replica.steps import ReadLog
 from kvstore.state.store import Store
-from kvstore.storage.records import decode_value
 from tests.replica.cluster import Cluster, Member, put
 
 # Leadership transfer

@@ -14,13 +14,13 @@ from pathlib import Path
 import pytest
 from kvproto.etcd.rpc_pb2 import PutRequest
 
+from kvstore.acceptor_log.directory import open_state_read_only
 from kvstore.replica import maintenance
 from kvstore.replica.config import RETAIN_ALL, HistoryRetention, ReplicaConfig
 from kvstore.replica.maintenance import AutoCompactor, CounterSampler, GarbageCollectionScheduler, MaintenanceScheduler
 from kvstore.state.database.connection import open_state
 from kvstore.state.errors import Compacted
 from kvstore.state.store import Store
-from kvstore.storage.directory import open_state_read_only
 from tests.replica.cluster import Cluster, put
 from tests.state.helpers import apply_batches, batch, compact, crash_and_reopen, dump, entry, get, new_store, run, txn
 from tests.state.helpers import put as put_request

@@ -29,7 +29,7 @@ class CallCounter:
             return
         while frame and event in ("call", "c_call"):
             module = frame.f_globals.get("__name__", "")
-            if module.startswith(("kvstore.replica", "kvstore.storage")):
+            if module.startswith(("kvstore.replica", "kvstore.acceptor_log")):
                 self.calls += 1
                 return
             if module.startswith(("kvstore.sim.checkers", SIMULATED_MAIN_LOOP_MODULE)):

@@ -11,10 +11,10 @@ from urllib.request import urlopen
 import pytest
 from kvclient import AsyncClient, Client, Compare, Delete, KvError, Put
 
+from kvstore.acceptor_log import SqliteAcceptorLog
 from kvstore.net.ports import free_base_port
 from kvstore.server.server import Server
 from kvstore.state.store import Store
-from kvstore.storage import SqliteAcceptorLog
 from tests.metrics import scrape
 from tests.server.helpers import node_config
 from tests.virtual.threaded import InProcessCluster

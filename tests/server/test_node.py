@@ -9,12 +9,12 @@ import pytest
 from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import PutRequest, PutResponse, RangeRequest
 
+from kvstore.acceptor_log.errors import DiskFull
 from kvstore.api.errors import ApiError, NoLeader, NotProposed, SnapshotFailed, TooManyRequests
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.messages import Forward
 from kvstore.server.advertise import publish_member
 from kvstore.server.node import _BACKUPS_MAX, Node
-from kvstore.storage.errors import DiskFull
 from tests.virtual.cluster import VirtualCluster
 from tests.waiting import start_task, until
 

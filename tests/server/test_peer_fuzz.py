@@ -1,6 +1,6 @@
 """No request of a non-member on the peer port can stop a node. The port has no TLS here, so every request is parsed.
 
-Members are trusted to follow Paxos. The decoding of their messages is fuzzed in `tests/transport/test_codec.py`.
+Members are trusted to follow Paxos. The decoding of their messages is fuzzed in `tests/peers/transport/test_codec.py`.
 
 The port has four gRPC methods: Link carries the messages between two members, Snapshot downloads a snapshot, Hello
 exchanges node and cluster ids, and Join admits a new node.
@@ -14,9 +14,9 @@ import pytest
 from kvclient import Client
 from kvproto import paxos_pb2 as pb
 
-from kvstore.configuration.versions import LATEST_CLUSTER_VERSION
 from kvstore.net.http2.frames import PREFACE, SETTINGS, frame
-from kvstore.transport import wire
+from kvstore.peers.transport import wire
+from kvstore.system.versions import LATEST_CLUSTER_VERSION
 from tests.fuzzing import mutate, randomize
 from tests.virtual.threaded import InProcessCluster
 from tests.waiting import WAIT_S

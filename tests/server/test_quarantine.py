@@ -30,9 +30,9 @@ from kvstore.server import server as server_module
 from kvstore.server.config import Address, ServerConfig
 from kvstore.server.server import Server
 from kvstore.state.errors import StateCorrupt
+from tests.acceptor_log.helpers import flip_bit
 from tests.metrics import scrape
 from tests.server.helpers import node_config
-from tests.storage.helpers import flip_bit
 from tests.waiting import WAIT_S, start_task, until
 
 KEY, VALUE, LEASE = b"key", b"the stored value", 7

@@ -20,9 +20,9 @@ from kvstore.server.config import Address, ConfigError, ServerConfig
 from kvstore.server.process import serve
 from kvstore.server.server import Server
 from kvstore.system.processes import wait_until
+from tests.acceptor_log.helpers import hide_rows
 from tests.api.auth.helpers import read_audit_log
 from tests.server.helpers import node_config, running_server
-from tests.storage.helpers import hide_rows
 from tests.waiting import WAIT_S
 
 
@@ -94,7 +94,8 @@ def test_log_write_failure_exits_with_status_1(tmp_path: Path) -> None:
     base = free_base_port(nodes=1)
     log = tmp_path / "log"
     program = (
-        "import sys; from kvstore.storage import SqliteAcceptorLog; from kvstore.storage.errors import LogWriteFailed\n"
+        "import sys; from kvstore.acceptor_log import SqliteAcceptorLog\n"
+        "from kvstore.acceptor_log.errors import LogWriteFailed\n"
         "real = SqliteAcceptorLog.append\n"
         "def append(self, write):\n"
         "    if self.stats().commits > 5: raise LogWriteFailed('acceptor.db', reason='the disk is gone')\n"

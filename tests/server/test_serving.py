@@ -4,8 +4,8 @@ from itertools import product
 
 import pytest
 
-from kvstore.configuration.member_state import Impairment
 from kvstore.replica.health import HealthStatus
+from kvstore.replica.membership.member_state import Impairment
 from kvstore.server.serving import NodeFacts, StartStep, serving_state
 
 FETCHING, WAITING = StartStep("fetching a snapshot"), StartStep("waiting for node 2", is_blocked=True)

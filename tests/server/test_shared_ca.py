@@ -9,16 +9,16 @@ import pytest
 from kvclient import Client
 from kvproto import paxos_pb2 as pb
 
-from kvstore.configuration.changes import Join, next_configuration
+from kvstore.acceptor_log.types import STORAGE_ID_BYTES
 from kvstore.net.ports import PORTS_PER_NODE
-from kvstore.storage.types import STORAGE_ID_BYTES
-from kvstore.transport.codec import configuration_from_wire, join_to_wire
-from kvstore.transport.connector import Connector
-from kvstore.transport.snapshots import SnapshotTransferError
-from kvstore.transport.wire import JOIN_METHOD
+from kvstore.peers.transport.codec import configuration_from_wire, join_to_wire
+from kvstore.peers.transport.connector import Connector
+from kvstore.peers.transport.snapshots import SnapshotTransferError
+from kvstore.peers.transport.wire import JOIN_METHOD
+from kvstore.replica.membership.changes import Join, next_configuration
 from tests.net.tls.certificates import issue_for_host, logged_reasons, tls_credentials
-from tests.transport.peers import make_handshake, running_link
-from tests.transport.snapshot_fakes import MemoryDestination
+from tests.peers.transport.peers import make_handshake, running_link
+from tests.peers.transport.snapshot_fakes import MemoryDestination
 from tests.virtual.threaded import InProcessCluster
 from tests.waiting import WAIT_S, until
 

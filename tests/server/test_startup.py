@@ -12,10 +12,10 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.acceptor_log import SqliteAcceptorLog
 from kvstore.net.ports import PORTS_PER_NODE, free_base_port
 from kvstore.server.config import ServerConfig
 from kvstore.server.startup import ClusterExists, ClusterMismatch
-from kvstore.storage import SqliteAcceptorLog
 from tests.server.helpers import node_config, running_server
 from tests.tcp_proxy import TcpProxy
 from tests.virtual.cluster import VirtualCluster

@@ -9,8 +9,8 @@ import statistics
 import pytest
 from kvproto.etcd.rpc_pb2 import RangeResponse
 
-from kvstore.configuration.changes import RemoveMember
 from kvstore.paxos.types import make_acceptor_id
+from kvstore.replica.membership.changes import RemoveMember
 from kvstore.sim import Simulation, SimulationConfig, World
 from kvstore.sim.checkers.membership import MEMBERSHIP_CHANGE_KINDS
 from kvstore.sim.engine.events import ProcessExited

@@ -5,15 +5,15 @@ from collections.abc import Iterable
 import pytest
 from kvproto.etcd.rpc_pb2 import PutResponse
 
-from kvstore.configuration.changes import RemoveMember
+from kvstore.peers.snapshot.install import MARGIN_BYTES
+from kvstore.replica.membership.changes import RemoveMember
 from kvstore.replica.replica import Replica
 from kvstore.sim import World
 from kvstore.sim.engine.disk import FREE_MIN_BYTES
 from kvstore.sim.engine.events import SnapshotInstalled
 from kvstore.sim.engine.machine import Machine, ProcessState
 from kvstore.sim.engine.network import LinkFault
-from kvstore.snapshot.install import MARGIN_BYTES
-from tests.membership.cluster import Cluster
+from tests.replica.membership.cluster import Cluster
 from tests.sim.helpers import (
     any_follower,
     collect_events,

@@ -3,8 +3,8 @@
 import pytest
 from kvproto.etcd.rpc_pb2 import NOSPACE, AlarmMember, DeleteRangeResponse, PutResponse
 
-from kvstore.configuration.member_state import Impairment
 from kvstore.replica.health import HealthStatus
+from kvstore.replica.membership.member_state import Impairment
 from kvstore.sim import World
 from kvstore.sim.engine.events import ProcessStarted
 from kvstore.sim.engine.network import LinkFault

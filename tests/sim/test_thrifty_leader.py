@@ -6,10 +6,10 @@ For each read, the leader confirms its leadership with a round of heartbeats.
 from kvproto.etcd.rpc_pb2 import RangeResponse
 
 from kvstore.paxos.messages import Accept, Heartbeat
+from kvstore.peers.transport.thrifty import DELAY_MAX_S
 from kvstore.sim import World
 from kvstore.sim.engine.events import MessageSent
 from kvstore.sim.linearizability.model import Range
-from kvstore.transport.thrifty import DELAY_MAX_S
 from tests.sim.helpers import collect_events, read, send, start_world, wait, wait_for_election, write
 
 

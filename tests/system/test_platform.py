@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.storage import schema as log_schema
+from kvstore.acceptor_log import schema as log_schema
 from kvstore.system import platform
 from tests.e2e.clusters import connect, read_output, run_cluster
 

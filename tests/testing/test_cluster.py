@@ -11,10 +11,10 @@ import psutil
 import pytest
 from kvclient import Client
 
+from kvstore.acceptor_log import SqliteAcceptorLog
+from kvstore.acceptor_log.errors import DirectoryLocked
 from kvstore.net.ports import is_free
 from kvstore.paxos.types import NodeId
-from kvstore.storage import SqliteAcceptorLog
-from kvstore.storage.errors import DirectoryLocked
 from kvstore.testing.cluster import ClusterError, NodeFailed
 from tests.e2e.clusters import get_value, retry
 from tests.virtual.threaded import InProcessCluster

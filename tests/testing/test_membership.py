@@ -4,8 +4,8 @@ import pytest
 from kvclient import Client, Unavailable
 from kvclient.cluster import Cluster
 
-from kvstore.devcluster.base import next_node_id
 from kvstore.testing.cluster import ClusterError
+from kvstore.testing.devcluster.base import next_node_id
 from tests.waiting import WAIT_S, block_until
 
 

@@ -9,8 +9,8 @@ import psutil
 import pytest
 from kvclient import Client, InvalidArgument, Put
 
-from kvstore.devcluster.cluster import LocalCluster
 from kvstore.testing.cluster import ClusterError, NodeFailed, ProcessCluster
+from kvstore.testing.devcluster.cluster import LocalCluster
 from tests.waiting import block_until
 
 pytest_plugins = "pytester"

@@ -20,12 +20,12 @@ from typing import Any, Self
 
 from kvclient import AsyncClient
 
-from kvstore.devcluster.base import ClusterLayout, next_node_id
 from kvstore.net.partitions import NODES_MAX
 from kvstore.net.ports import free_base_port
 from kvstore.server.config import ServerConfig
 from kvstore.server.node import Node
 from kvstore.server.server import Server
+from kvstore.testing.devcluster.base import ClusterLayout, next_node_id
 from tests.virtual.servers import Servers, server_config
 from tests.waiting import WAIT_S, until
 

@@ -9,10 +9,10 @@ The simulated disk tells the checker whenever a fault corrupts or destroys a log
 from collections.abc import Sequence
 from typing import Final
 
-from kvstore.configuration.changes import ListMembers
 from kvstore.paxos.durability import EffectiveConfiguration
 from kvstore.paxos.messages import Accepted, HeartbeatReply, Promise
 from kvstore.paxos.types import AcceptorId, Configuration, node_id_of
+from kvstore.replica.membership.changes import ListMembers
 from kvstore.sim.checkers.invariants import InvariantTracker
 from kvstore.sim.engine.events import AnyMessage, Event, MachineId, MembershipChangeAnswered, StateCheckpointed
 

@@ -9,11 +9,11 @@ from dataclasses import dataclass, replace
 from random import Random
 from typing import Final
 
-from kvstore.configuration.changes import RemoveMember
 from kvstore.paxos.durability import AcceptRecord, PromiseRecord
 from kvstore.paxos.effects import Role
 from kvstore.paxos.messages import Accept
 from kvstore.paxos.types import NodeId
+from kvstore.replica.membership.changes import RemoveMember
 from kvstore.sim.cli.cluster import ScriptedCluster, config_for_readable_traces
 from kvstore.sim.engine.events import LogWritePersisted, MessageDropped, PhaseBegan
 from kvstore.sim.faults import Fault, FaultKind, draw_plan

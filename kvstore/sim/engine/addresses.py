@@ -3,10 +3,10 @@
 from collections.abc import Mapping
 from random import Random
 
+from kvstore.acceptor_log.memory_log import MemoryAcceptorLog
+from kvstore.acceptor_log.types import STORAGE_ID_BYTES, ClusterInfo
 from kvstore.paxos.types import AcceptorId, NodeId
 from kvstore.sim.engine.events import MachineId
-from kvstore.storage.memory_log import MemoryAcceptorLog
-from kvstore.storage.types import STORAGE_ID_BYTES, ClusterInfo
 
 
 def address_of(machine_id: int) -> str:

@@ -6,6 +6,10 @@ from math import inf
 from random import Random
 from typing import Final
 
+from kvstore.acceptor_log.errors import LogRollbackDetected, StorageError
+from kvstore.acceptor_log.memory_log import MemoryAcceptorLog
+from kvstore.acceptor_log.space import DiskSpace, Usage
+from kvstore.acceptor_log.types import ClusterInfo
 from kvstore.paxos.acceptor import size_of
 from kvstore.paxos.durability import LogWrite, PromiseRecord
 from kvstore.paxos.types import AcceptorId, NodeId
@@ -13,10 +17,6 @@ from kvstore.sim.checkers.consensus import ConsensusChecker
 from kvstore.sim.engine.events import LogReset, LogWriteLost, LogWritePersisted, LogWriteStarted, MachineId, Trace
 from kvstore.sim.engine.log_files import LogFiles
 from kvstore.sim.engine.scheduler import Scheduler
-from kvstore.storage.errors import LogRollbackDetected, StorageError
-from kvstore.storage.memory_log import MemoryAcceptorLog
-from kvstore.storage.space import DiskSpace, Usage
-from kvstore.storage.types import ClusterInfo
 
 FREE_MIN_BYTES: Final = 8 << 20
 """The nodes' `--disk-free-min-mib`."""
@@ -25,7 +25,7 @@ _COMMIT_BYTES: Final = 32 << 10  # a log write takes at least a page of the log,
 
 
 class SimulatedVolume:
-    """The free space of a disk, as a `kvstore.storage.space.Volume`. Only the end of a fault frees any."""
+    """The free space of a disk, as a `kvstore.acceptor_log.space.Volume`. Only the end of a fault frees any."""
 
     def __init__(self) -> None:
         self._free_bytes = _CAPACITY_BYTES

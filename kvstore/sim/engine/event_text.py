@@ -14,10 +14,10 @@ from google.protobuf.message import DecodeError, Message
 from kvproto.command_pb2 import CommandBatch, Entry
 from kvproto.etcd.rpc_pb2 import PutRequest
 
-from kvstore.configuration import changes
 from kvstore.paxos import messages as paxos
 from kvstore.paxos.durability import AcceptRecord, LearnRecord, PromiseRecord
 from kvstore.paxos.types import Ballot, Configuration, Noop, Payload, Slot, node_id_of
+from kvstore.replica.membership import changes
 from kvstore.replica.messages import Forward
 from kvstore.sim.engine.events import Event
 from kvstore.sim.linearizability.history import Failed, Unknown

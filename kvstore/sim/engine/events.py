@@ -22,11 +22,11 @@ from kvproto.etcd.rpc_pb2 import (
     TxnRequest,
 )
 
-from kvstore.configuration.changes import Change, ChangeOutcome
 from kvstore.paxos.durability import LogWrite
 from kvstore.paxos.effects import Role
 from kvstore.paxos.messages import Message
 from kvstore.paxos.types import AcceptorId, Ballot, Slot, Value
+from kvstore.replica.membership.changes import Change, ChangeOutcome
 from kvstore.replica.messages import ReplicaMessage
 from kvstore.sim.linearizability.history import Failed, Outcome, Unknown
 from kvstore.sim.linearizability.model import Action

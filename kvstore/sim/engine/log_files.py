@@ -12,14 +12,14 @@ from collections import deque
 from random import Random
 from typing import Final, NamedTuple
 
+from kvstore.acceptor_log.high_water import HighWaterMark
+from kvstore.acceptor_log.memory_log import MemoryAcceptorLog, MemoryDisk, MemoryHighWater
+from kvstore.acceptor_log.meta import LogMetadata
+from kvstore.acceptor_log.records import LogRow, build_rows, empty_prefix
+from kvstore.acceptor_log.types import ClusterInfo, Identity
 from kvstore.paxos.durability import LogWrite
 from kvstore.paxos.types import AcceptorId, NodeId, Slot
 from kvstore.sim.engine.scheduler import Scheduler
-from kvstore.storage.high_water import HighWaterMark
-from kvstore.storage.memory_log import MemoryAcceptorLog, MemoryDisk, MemoryHighWater
-from kvstore.storage.meta import LogMetadata
-from kvstore.storage.records import LogRow, build_rows, empty_prefix
-from kvstore.storage.types import ClusterInfo, Identity
 
 _CHECKPOINT_COMMITS: Final = 64
 _BACKUPS_MAX: Final = 4

@@ -9,15 +9,20 @@ from typing import Any, Final
 
 from kvproto import paxos_pb2 as pb
 
-from kvstore.configuration.changes import Change, ChangeOutcome, RefusalReason, reason_node_must_exit
-from kvstore.configuration.member_state import Impairment
-from kvstore.membership.handshaker import LogHandshaker
-from kvstore.membership.join import ClusterContact, Joiner, JoinFailed, make_join_reply, parse_join_request
+from kvstore.acceptor_log.memory_log import MemoryAcceptorLog
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.effects import Status
 from kvstore.paxos.types import AcceptorId, NodeId, Slot
+from kvstore.peers.bootstrap.handshaker import LogHandshaker
+from kvstore.peers.bootstrap.join import ClusterContact, Joiner, JoinFailed, make_join_reply, parse_join_request
+from kvstore.peers.snapshot.install import SnapshotFetcher
+from kvstore.peers.snapshot.send import SnapshotSender
+from kvstore.peers.transport.handshake import Channel, Handshake
+from kvstore.peers.transport.snapshots import ChunkHandler, SnapshotTransferError
 from kvstore.recovery.replica import SnapshotNeeded, load_configurations
 from kvstore.replica.cluster_clock import ClusterClock
+from kvstore.replica.membership.changes import Change, ChangeOutcome, RefusalReason, reason_node_must_exit
+from kvstore.replica.membership.member_state import Impairment
 from kvstore.replica.replica import Replica
 from kvstore.replica.steps import Step
 from kvstore.sim.checkers.consensus import ConsensusChecker
@@ -56,13 +61,8 @@ from kvstore.sim.engine.state_file import StateFile
 from kvstore.sim.faults import FAILPOINTS
 from kvstore.sim.linearizability.history import Failed, Unknown
 from kvstore.sim.workloads.watchers import WatchServer
-from kvstore.snapshot.install import SnapshotFetcher
-from kvstore.snapshot.send import SnapshotSender
 from kvstore.state.errors import StateCorrupt
 from kvstore.state.store import Store
-from kvstore.storage.memory_log import MemoryAcceptorLog
-from kvstore.transport.handshake import Channel, Handshake
-from kvstore.transport.snapshots import ChunkHandler, SnapshotTransferError
 
 _INBOX_MAX: Final = 2000  # packets are dropped while the inbox holds this many inputs
 _SNAPSHOT_FRAME_ROWS: Final = 32  # few, so that faults and compactions strike in the middle of a snapshot

@@ -1,8 +1,8 @@
 """The simulated network between nodes.
 
-Each ordered pair of nodes has a link. As in `kvstore.transport`, a link carries two connections, both dialed by the
-sender: *bulk* for messages that can be large, and *consensus* for the rest. Both are ordered and lossless until a fault
-applies. Link faults may overlap.
+Each ordered pair of nodes has a link. As in `kvstore.peers.transport`, a link carries two connections, both dialed by
+the sender: *bulk* for messages that can be large, and *consensus* for the rest. Both are ordered and lossless until a
+fault applies. Link faults may overlap.
 
 A connection can be reset, half-closed or stalled on its own. A broken connection loses the messages in flight, and is
 redialed once both processes run and neither link between them is cut. The production `LinkState` decides when to
@@ -18,6 +18,11 @@ from random import Random
 from typing import TYPE_CHECKING, Final
 
 from kvstore.paxos.messages import Accept
+from kvstore.peers.transport.codec import encode
+from kvstore.peers.transport.handshake import Channel
+from kvstore.peers.transport.host_monitor import Traffic
+from kvstore.peers.transport.link_state import BULK_MESSAGES, Direction, LinkState
+from kvstore.peers.transport.wire import ACK_INTERVAL_S
 from kvstore.sim.engine.bottleneck import Bottleneck
 from kvstore.sim.engine.events import (
     AnyMessage,
@@ -30,11 +35,6 @@ from kvstore.sim.engine.events import (
     Trace,
 )
 from kvstore.sim.engine.scheduler import Scheduler
-from kvstore.transport.codec import encode
-from kvstore.transport.handshake import Channel
-from kvstore.transport.host_monitor import Traffic
-from kvstore.transport.link_state import BULK_MESSAGES, Direction, LinkState
-from kvstore.transport.wire import ACK_INTERVAL_S
 
 if TYPE_CHECKING:
     from kvstore.sim.engine.machine import Machine

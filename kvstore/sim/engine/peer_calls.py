@@ -13,15 +13,15 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, TypeVar
 
+from kvstore.acceptor_log.space import DiskSpace
 from kvstore.api.errors import SnapshotFailed
+from kvstore.peers.transport.snapshots import ChunkHandler, SnapshotTransferError
 from kvstore.sim.engine.events import MachineId
 from kvstore.sim.engine.network import Network
 from kvstore.sim.engine.scheduler import Clock, Scheduler, SimulatedEventLoop
 from kvstore.sim.engine.state_file import StateFile, open_in_memory
 from kvstore.state.mvcc.key_index import KeyIndex
 from kvstore.state.store import Store
-from kvstore.storage.space import DiskSpace
-from kvstore.transport.snapshots import ChunkHandler, SnapshotTransferError
 
 T = TypeVar("T")
 
@@ -164,7 +164,7 @@ class SnapshotConnection:
 
 
 class SimulatedSnapshotFiles:
-    """Implements `kvstore.snapshot.install.SnapshotFiles` in memory."""
+    """Implements `kvstore.peers.snapshot.install.SnapshotFiles` in memory."""
 
     def __init__(self, state_file: StateFile, space: DiskSpace) -> None:
         self._space = space

@@ -14,17 +14,21 @@ from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Final, NamedTuple, assert_never
 
-from kvstore.configuration.changes import reason_node_must_exit
-from kvstore.configuration.member_state import Impairment
-from kvstore.membership.divergence import Divergence
-from kvstore.membership.handshaker import LogHandshaker
+from kvstore.acceptor_log.memory_log import MemoryAcceptorLog
 from kvstore.paxos.durability import LogWrite, RecoveredState
 from kvstore.paxos.effects import Effects
 from kvstore.paxos.messages import Envelope
 from kvstore.paxos.types import AcceptorId, Configuration, PaxosConfig, ReadId, Slot
+from kvstore.peers.bootstrap.divergence import Divergence
+from kvstore.peers.bootstrap.handshaker import LogHandshaker
+from kvstore.peers.transport.handshake import Handshake, HandshakeRejection
+from kvstore.peers.transport.host_monitor import HostMonitor, Traffic
+from kvstore.peers.transport.thrifty import ThriftySender
 from kvstore.recovery.replica import recover_replica
 from kvstore.replica.cluster_clock import ClusterClock
 from kvstore.replica.config import ReplicaConfig
+from kvstore.replica.membership.changes import reason_node_must_exit
+from kvstore.replica.membership.member_state import Impairment
 from kvstore.replica.steps import (
     AppendLog,
     FetchSnapshot,
@@ -52,10 +56,6 @@ from kvstore.sim.engine.scheduler import SimulatedEventLoop
 from kvstore.sim.engine.services import SimulatedNode
 from kvstore.sim.workloads.watchers import WatchServer
 from kvstore.state.limits import StateLimits
-from kvstore.storage.memory_log import MemoryAcceptorLog
-from kvstore.transport.handshake import Handshake, HandshakeRejection
-from kvstore.transport.host_monitor import HostMonitor, Traffic
-from kvstore.transport.thrifty import ThriftySender
 
 if TYPE_CHECKING:
     from kvstore.sim.engine.machine import Machine

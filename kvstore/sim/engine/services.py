@@ -11,6 +11,7 @@ from kvproto.etcd.rpc_pb2 import LeaseKeepAliveRequest, LeaseKeepAliveResponse, 
 from kvproto.status import Code
 
 from kvstore.api.backend import Backend, HeaderFields, NodeLimits
+from kvstore.api.client_requests import ClientRequests
 from kvstore.api.concurrency import LockService, WaitQueues
 from kvstore.api.errors import ApiError, NoLeader, NotProposed, TooManyRequests
 from kvstore.api.kv import KvService
@@ -19,7 +20,6 @@ from kvstore.api.method import Context
 from kvstore.api.watch import WatchService
 from kvstore.replica.replica import Replica
 from kvstore.replica.steps import ClientResponse
-from kvstore.requests import ClientRequests
 from kvstore.sim.checkers.state import StateChecker
 from kvstore.sim.engine.events import Call, MachineId, Reply, grant_in
 from kvstore.sim.engine.scheduler import SimulatedEventLoop

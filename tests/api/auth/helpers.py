@@ -11,7 +11,7 @@ import grpc.aio
 from kvstore.api import Context, all_methods
 from kvstore.api.auth.audit import AuditLog
 from kvstore.api.auth.tokens import TokenProvider
-from kvstore.frontend import Frontend
+from kvstore.api.frontend import Frontend
 from tests.api.fake_replica import FakeReplica
 from tests.state.accounts import enable_auth
 from tests.waiting import WAIT_S

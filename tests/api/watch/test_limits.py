@@ -14,8 +14,8 @@ from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
 
 from kvstore.callers import Scheduler
+from tests.api.frontend.helpers import serve
 from tests.api.watch.harness import HubHarness, format_event
-from tests.frontend.helpers import serve
 from tests.state.helpers import collect_garbage, compact, delete, put, txn
 
 KEYS = [b"k%02d" % n for n in range(40)]

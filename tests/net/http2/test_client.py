@@ -1,4 +1,4 @@
-"""`ClientCall` against the h2 library. tests/transport/test_link.py also runs it against grpcio's server."""
+"""`ClientCall` against the h2 library. tests/peers/transport/test_link.py also runs it against grpcio's server."""
 
 from h2.config import H2Configuration
 from h2.connection import H2Connection

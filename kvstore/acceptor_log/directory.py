@@ -1,0 +1,233 @@
+"""A node's data directory: layout, permissions and locking.
+
+The directory contains:
+
+    lock         holds the pid; locked with flock until the process exits
+    acceptor.db  the acceptor log: Paxos promises and votes, like etcd's WAL
+    high-water   the last known end of the acceptor log, to detect lost records
+    state.db     the state machine database
+
+An existing directory keeps its mode, because it may be the root of a volume that belongs to an orchestrator. The files
+are private regardless: kvstore's programs create them under umask 077, and `DataDirectory.lock` restores their modes.
+"""
+
+import errno
+import fcntl
+import logging
+import os
+import sqlite3
+import stat
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import TypeVar
+
+from kvstore.acceptor_log.errors import DirectoryLocked, DirectoryUnusable, DiskFull, OlderFormat
+from kvstore.system import platform
+from kvstore.system.sqlite import is_from_development_build
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+# Files whose names start with one of these belong to kvstore, and `DataDirectory.lock` makes them private.
+_OWN_PREFIXES = (
+    "acceptor.db",
+    "audit.log",
+    "diverged",
+    "high-water",
+    "lock",
+    "log-rolled-back",  # marks the acceptor log as an outdated copy
+    "new-cluster",
+    "old-cluster",  # the files that `kv-admin force-new-cluster` replaced
+    "reserve",  # disk space that is released when the disk is full
+    "state.db",
+    "state-",  # marker files that record whether state.db is corrupt or was closed cleanly
+)
+_STATE_SWAP_LOCK = threading.Lock()
+
+DATA_FILES = ("acceptor.db", "high-water", "state.db")
+"""A directory without any of these holds no store."""
+
+
+@contextmanager
+def translate_os_errors(path: Path) -> Iterator[None]:
+    """Convert any `OSError` into `DiskFull` or `DirectoryUnusable`."""
+    try:
+        yield
+    except OSError as error:
+        kind = DiskFull if error.errno == errno.ENOSPC else DirectoryUnusable
+        raise kind(path, reason=error.strerror or str(error)) from error
+
+
+class DataDirectory:
+    """The data directory at `path`, which is created if missing.
+
+    Raises:
+        DirectoryUnusable: If it cannot be created or is not a directory.
+        OlderFormat: If an earlier build wrote it.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.acceptor_db = path / "acceptor.db"
+        self.acceptor_db_wal = path / "acceptor.db-wal"
+        self.high_water = path / "high-water"
+        self.state = path / "state.db"
+        self.staged_new_cluster = path / "new-cluster"  # exists while `kv-admin force-new-cluster` swaps the files
+        self.diverged_marker = path / "diverged"  # exists if the node is on another timeline than its cluster
+        self._lock_file = path / "lock"
+        self._open_files = tuple(map(str, (self._lock_file, self.acceptor_db, self.acceptor_db_wal)))
+        self._lock_fd: int | None = None
+        with translate_os_errors(path):
+            if not path.exists():
+                path.parent.mkdir(parents=True, exist_ok=True)
+                path.mkdir(mode=0o700)
+                sync_directory(path.parent)
+            status = path.stat()
+        if not stat.S_ISDIR(status.st_mode):
+            raise DirectoryUnusable(path, reason="it is not a directory")
+        refuse_older_format(path)
+
+    def lock(self) -> None:
+        """Take the exclusive lock, or raise `DirectoryLocked` if it is held, even by this process."""
+        assert self._lock_fd is None, "locked already"
+        with translate_os_errors(self._lock_file):
+            fd = os.open(self._lock_file, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
+        try:
+            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            os.ftruncate(fd, 0)
+            os.pwrite(fd, b"%d\n" % os.getpid(), 0)
+        except BlockingIOError:
+            pid = os.pread(fd, 32, 0).strip()
+            os.close(fd)
+            raise DirectoryLocked(self.path, pid=int(pid) if pid.isdigit() else None) from None
+        except OSError as error:
+            os.close(fd)
+            raise DirectoryUnusable(self._lock_file, reason=error.strerror or str(error)) from error
+        self._lock_fd, self._lock_identity = fd, os.fstat(fd)
+        self._make_files_private()
+        with translate_os_errors(self.path):
+            for database in (self.acceptor_db, self.state):
+                _finish_replacement(database)
+
+    def find_missing(self, *others: Path) -> Path | None:
+        """Return a file of the open log, or one of `others`, that is no longer in place. The directory must be locked.
+
+        Writes to a deleted file succeed, so nothing else would tell the node that they are lost.
+        """
+        try:
+            lock, *_ = map(os.stat, self._open_files + others)
+        except OSError as error:  # a failing disk is reported by the writes themselves
+            return Path(error.filename) if error.errno in (errno.ENOENT, errno.ENOTDIR) else None
+        return None if os.path.samestat(lock, self._lock_identity) else self._lock_file
+
+    def _make_files_private(self) -> None:
+        """Take away the access that Kubernetes grants to a pod's `fsGroup` each time it mounts the volume."""
+        if self.path.stat().st_mode & stat.S_IWOTH:
+            logger.warning("any user can replace files in the data directory; run chmod o-w", extra={"path": self.path})
+        for path in self.path.iterdir():
+            try:
+                if path.name.startswith(_OWN_PREFIXES) and not path.is_symlink() and path.stat().st_mode & 0o077:
+                    path.chmod(0o700 if path.is_dir() else 0o600)
+            except OSError as error:  # the file belongs to another user, or the file system has no modes
+                logger.warning("cannot make a file private", extra={"path": path, "reason": error.strerror})
+
+    def unlock(self) -> None:
+        """Release the lock if it is held."""
+        if self._lock_fd is not None:
+            os.close(self._lock_fd)
+            self._lock_fd = None
+
+    def acceptor_log_bytes(self) -> int:
+        """Return the total size of the acceptor log's files."""
+        files = (self.acceptor_db, self.acceptor_db_wal, self.high_water)
+        return sum(file.stat().st_size for file in files if file.exists())
+
+
+def refuse_older_format(directory: Path) -> None:
+    """Raise `OlderFormat` if an earlier build wrote a database in `directory`, without touching any file."""
+    for name in ("acceptor.db", "state.db"):
+        if is_from_development_build(directory / name):
+            raise OlderFormat(directory / name)
+
+
+def sync_directory(path: Path) -> None:
+    """Make file creations and renames in `path` durable."""
+    fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        platform.fsync(fd)
+    finally:
+        os.close(fd)
+
+
+def replace_database(new: Path, database: Path, *, reopen: Callable[[], T]) -> T:
+    """Replace `database` by the closed database `new`, atomically and durably, whoever is reading it.
+
+    Readers keep the old file and its WAL. SQLite notices that their file has moved, so closing never checkpoints or
+    deletes the new WAL. A connection whose first read comes after the swap does open the new WAL, and an explicit
+    checkpoint on it would move commits into the old file: see `kvstore.acceptor_log.schema.CheckpointLock`.
+
+    `reopen` must open and read `database`, and its result is returned. The caller must close its old connection only
+    afterwards, and must not write to it again even if this raises `OSError` or `sqlite3.Error`.
+    """
+    with closing(sqlite3.connect(new)) as connection:
+        connection.execute("PRAGMA journal_mode = WAL")
+    with new.open("rb") as file:
+        platform.fsync(file.fileno())
+    # The new WAL index (-shm) is moved into place while it is in use. If its name were free for a moment, a reader
+    # that had just opened the old WAL could build the index from that.
+    with closing(sqlite3.connect(new)) as connection:
+        connection.execute("SELECT count(*) FROM sqlite_master").fetchone()
+        new.rename(pending_replacement(database))  # after a crash, `DataDirectory.lock` continues from here
+        sync_directory(database.parent)
+        for suffix in ("-shm", "-wal"):
+            os.rename(f"{new}{suffix}", f"{database}{suffix}")
+        _move_into_place(database)
+        return reopen()
+
+
+def pending_replacement(database: Path) -> Path:
+    """Return the file that supersedes `database` and its WAL, if it exists."""
+    return database.with_name(f"{database.name}.next")
+
+
+def _finish_replacement(database: Path) -> None:
+    if pending_replacement(database).exists():
+        for suffix in ("-wal", "-shm"):
+            Path(f"{database}{suffix}").unlink(missing_ok=True)
+        _move_into_place(database)
+
+
+def _move_into_place(database: Path) -> None:
+    sync_directory(database.parent)  # the old WAL must be gone first, or SQLite would apply it to the new file
+    pending_replacement(database).rename(database)
+    sync_directory(database.parent)
+
+
+def open_state_read_only(state: Path) -> sqlite3.Connection:
+    """Open the state database read-only, even while a snapshot replaces it. May raise `sqlite3.Error`."""
+    with _STATE_SWAP_LOCK:
+        connection = sqlite3.connect(
+            f"{state.absolute().as_uri()}?mode=ro", uri=True, isolation_level=None, check_same_thread=False
+        )
+        try:
+            # The first read opens the -wal and -shm files. Replacing the database after that is harmless.
+            connection.execute("SELECT count(*) FROM sqlite_master").fetchone()
+        except BaseException:
+            connection.close()
+            raise
+        return connection
+
+
+@contextmanager
+def block_new_state_readers() -> Iterator[None]:
+    """Block `open_state_read_only` while the caller closes, replaces, reopens and first reads the state database.
+
+    SQLite opens the -wal and -shm files by name on the first read. A swap between open and first read would pair the
+    old database with the new WAL. Two databases would also share one -shm file; POSIX locks do not exclude connections
+    of the same process, so one could truncate the file while the other has it mapped, causing SIGBUS.
+    """
+    with _STATE_SWAP_LOCK:
+        yield

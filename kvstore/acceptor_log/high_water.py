@@ -1,0 +1,270 @@
+"""The high-water file: an independent record of where the node's Paxos log ends, used to detect lost writes.
+
+The log is stored in SQLite, which silently discards the tail of its WAL after a flipped bit, and silently opens a
+database whose WAL is missing. A mark that states where the log ends is therefore written here after every SQLite
+commit, before any message that depends on the commit is sent. A database behind this mark has lost data; one ahead of
+it is normal.
+
+Each mark goes to the page cache immediately, which survives SIGKILL. A background thread syncs it within about 10 ms,
+so that several commits share one flush. Losing the latest marks in a power failure only makes the check less strict.
+
+The file has three checksummed blocks, and the intact one with the highest write number is current. Two would not be
+enough, because writes continue during a sync: one block is durable and left alone, one is being synced, and one takes
+new writes. A torn write can never affect the durable block.
+"""
+
+import errno
+import hashlib
+import os
+import struct
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from queue import Empty, SimpleQueue
+
+from kvstore.acceptor_log.directory import sync_directory, translate_os_errors
+from kvstore.acceptor_log.errors import LogIntegrityError, LogWriteFailed, UnknownFormat
+from kvstore.acceptor_log.records import CHAIN_HASH_BYTES
+from kvstore.acceptor_log.types import STORAGE_ID_BYTES
+from kvstore.paxos.types import AcceptorId, Ballot, NodeId, Slot
+from kvstore.system import platform
+
+BLOCKS = 3
+BLOCK_BYTES = 4096
+CLUSTER_ID_BYTES_MAX = 32
+
+_SYNC_DELAY_S = 0.007  # leaves 3 of the 10 ms for acquiring the GIL and for the sync itself
+_MAGIC = b"KVHIGHWM"
+_VERSION = 1
+_PREFIX = struct.Struct("<8sI")  # magic, version
+# `_encode` lists the fields in order.
+_BODY = struct.Struct(f"<QQ{STORAGE_ID_BYTES}sQB{CLUSTER_ID_BYTES_MAX}sQ{CHAIN_HASH_BYTES}sQQqQ")
+_CHECKSUM_BYTES = 16
+_MARK_BYTES = _PREFIX.size + _BODY.size + _CHECKSUM_BYTES
+_ENCODED_PREFIX = _PREFIX.pack(_MAGIC, _VERSION)
+
+
+@dataclass(slots=True, kw_only=True)
+class HighWaterMark:
+    """The identity and end of a log. `highest_slot` is the last recorded slot, or -1 in a new log."""
+
+    node_id: NodeId
+    storage_id: bytes  # identifies the log; changes if it is recreated
+    incarnation: int  # how often the log has been opened
+    cluster_id: bytes | None
+    sequence: int  # number of the last record
+    chain_hash: bytes  # hash over all records up to `sequence`
+    promised: Ballot
+    highest_slot: int
+    first_slot: Slot
+
+
+class HighWaterFile:
+    """Writes marks to an existing file and syncs them on a background thread.
+
+    Attributes:
+        durable_sequence: The `sequence` of the last synced mark. A power failure can revert the file to that mark,
+            which is then checked against the log. The log must therefore not be truncated beyond this record.
+    """
+
+    def __init__(self, path: Path, *, fdatasync: Callable[[int], None] = platform.fdatasync) -> None:
+        self._path = path
+        self._fdatasync = fdatasync
+        self._fd = os.open(path, os.O_RDWR)
+        blocks = _decode_blocks(path.read_bytes())
+        self._write_number, newest = max(
+            ((write_number, block) for block, (write_number, _) in blocks.items()), default=(0, 0)
+        )
+        self._active_block = newest  # block that takes writes
+        self._durable_block = newest  # block known to be durable; differs from _active_block after write_durably
+        self._dirty = False
+        self._last: HighWaterMark | None = None
+        self.durable_sequence = 0
+        self._failure: OSError | None = None
+        self._lock = threading.Lock()
+        self._wakeups: SimpleQueue[bool] = SimpleQueue()  # True asks the thread for a sync, and False ends it
+        self._thread = threading.Thread(target=self._sync_forever, name="high-water-sync", daemon=True)
+
+    @staticmethod
+    def create(path: Path, mark: HighWaterMark) -> None:
+        """Create the file atomically and durably, or raise `DirectoryUnusable`."""
+        new = path.with_name(path.name + ".new")
+        with translate_os_errors(new):
+            fd = os.open(new, os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600)
+            try:
+                for block in range(BLOCKS):
+                    os.pwrite(fd, _encode(mark, write_number=block + 1).ljust(BLOCK_BYTES, b"\0"), block * BLOCK_BYTES)
+                platform.fsync(fd)
+            finally:
+                os.close(fd)
+            new.rename(path)
+            sync_directory(path.parent)
+
+    def write_durably(self, mark: HighWaterMark) -> None:
+        """Write `mark` to every block, syncing each one before touching the next."""
+        assert not self._thread.is_alive(), "the sync thread must not be running"
+        try:
+            self._fdatasync(self._fd)  # The previous process's last write may not be durable yet.
+            for _ in range(BLOCKS):
+                self._active_block = (self._durable_block + 1) % BLOCKS
+                self._write_block(mark)
+                self._fdatasync(self._fd)
+                self._durable_block = self._active_block
+        except OSError as error:
+            raise self._record_failure(error) from error
+        self._active_block = (self._durable_block + 1) % BLOCKS
+        self._dirty = False
+        self.durable_sequence = mark.sequence
+
+    def start_sync_thread(self) -> None:
+        """Start the sync thread. Call `write_durably` first."""
+        self._thread.start()
+
+    def write(self, mark: HighWaterMark) -> None:
+        """Write `mark` to the page cache. Raise `LogWriteFailed` if this write or an earlier sync failed."""
+        with self._lock:
+            if self._failure is not None:
+                raise self._record_failure(self._failure)
+            try:
+                self._write_block(mark)
+            except OSError as error:
+                raise self._record_failure(error) from error
+            if not self._dirty:
+                self._dirty = True
+                self._wakeups.put(True)
+
+    def sync(self) -> None:
+        """Make the latest mark durable. Concurrent writes go to the spare block."""
+        with self._lock:
+            if not self._dirty:
+                return
+            target, last = self._active_block, self._last
+            self._active_block = _spare_block(target, self._durable_block)
+            self._dirty = False
+        self._fdatasync(self._fd)
+        assert last is not None, "dirty before the first write"
+        with self._lock:
+            self._durable_block = target
+            self.durable_sequence = last.sequence
+
+    def close(self) -> None:
+        """Close the file, first making the latest mark durable in all blocks unless an I/O error occurred."""
+        self._stop_thread()
+        try:
+            if self._last is not None and self._failure is None:
+                self.write_durably(self._last)
+        finally:
+            os.close(self._fd)
+
+    def abandon(self) -> None:
+        """Close the file without syncing, as a process crash would."""
+        self._stop_thread()
+        os.close(self._fd)
+
+    def _stop_thread(self) -> None:
+        self._wakeups.put(False)
+        if self._thread.is_alive():
+            self._thread.join()
+
+    def _write_block(self, mark: HighWaterMark) -> None:
+        self._write_number += 1
+        encoded = _encode(mark, write_number=self._write_number)
+        written = os.pwrite(self._fd, encoded, self._active_block * BLOCK_BYTES)
+        if written != len(encoded):
+            raise OSError(errno.EIO, f"{written} of {len(encoded)} bytes of a mark were written")
+        self._last = mark
+
+    def _sync_forever(self) -> None:
+        while self._wakeups.get():
+            with suppress(Empty):
+                if not self._wakeups.get(timeout=_SYNC_DELAY_S):
+                    return
+            try:
+                self.sync()
+            except OSError as error:
+                self._failure = error  # Fail the next write. A retried fsync could falsely succeed.
+                return
+
+    def _record_failure(self, error: OSError) -> LogWriteFailed:
+        self._failure = error
+        return LogWriteFailed(self._path, reason=error.strerror or str(error))
+
+
+def read_mark(path: Path) -> HighWaterMark | None:
+    """Return the latest intact mark, or None if the file does not exist.
+
+    Raises:
+        UnknownFormat: If the file has an unsupported version.
+        LogIntegrityError: If no block is intact.
+    """
+    with translate_os_errors(path):
+        try:
+            content = path.read_bytes()
+        except FileNotFoundError:
+            return None
+    marks = _decode_blocks(content)
+    if marks:
+        return max(marks.values(), key=lambda found: found[0])[1]
+    if len(content) >= _PREFIX.size:
+        magic, version = _PREFIX.unpack_from(content)
+        if magic == _MAGIC and version != _VERSION:
+            raise UnknownFormat(f"the high-water file {path}", found=version, supported=_VERSION)
+    # The error reports what was found in this file and in the log's database.
+    raise LogIntegrityError(f"no block of {path} is intact", in_mark="unreadable", in_database="not checked")
+
+
+def _decode_blocks(content: bytes) -> dict[int, tuple[int, HighWaterMark]]:
+    """Map the number of each intact block to its write number and mark."""
+    blocks = ((block, content[block * BLOCK_BYTES :][:_MARK_BYTES]) for block in range(BLOCKS))
+    return {block: decoded for block, data in blocks if (decoded := _decode(data)) is not None}
+
+
+def _spare_block(active: int, durable: int) -> int:
+    assert active != durable, f"block {active} is both the active and the durable block"
+    return BLOCKS - active - durable  # The block numbers 0, 1 and 2 add up to 3.
+
+
+def _encode(mark: HighWaterMark, *, write_number: int) -> bytes:
+    cluster_id = mark.cluster_id or b""
+    assert len(mark.storage_id) == STORAGE_ID_BYTES, f"a storage id of {len(mark.storage_id)} bytes"
+    assert len(mark.chain_hash) == CHAIN_HASH_BYTES, f"a chain hash of {len(mark.chain_hash)} bytes"
+    assert len(cluster_id) <= CLUSTER_ID_BYTES_MAX, f"a cluster id of {len(cluster_id)} bytes"
+    content = _ENCODED_PREFIX + _BODY.pack(
+        write_number,
+        mark.node_id,
+        mark.storage_id,
+        mark.incarnation,
+        len(cluster_id),
+        cluster_id,
+        mark.sequence,
+        mark.chain_hash,
+        mark.promised.round,
+        mark.promised.acceptor_id,
+        mark.highest_slot,
+        mark.first_slot,
+    )
+    return content + hashlib.blake2b(content, digest_size=_CHECKSUM_BYTES).digest()
+
+
+def _decode(data: bytes) -> tuple[int, HighWaterMark] | None:
+    content, checksum = data[:-_CHECKSUM_BYTES], data[-_CHECKSUM_BYTES:]
+    if len(data) != _MARK_BYTES or not content.startswith(_ENCODED_PREFIX):
+        return None
+    if hashlib.blake2b(content, digest_size=_CHECKSUM_BYTES).digest() != checksum:
+        return None
+    write_number, node, storage_id, incarnation, length, cluster, *position = _BODY.unpack_from(content, _PREFIX.size)
+    sequence, chain_hash, ballot_round, ballot_acceptor, highest, first = position
+    mark = HighWaterMark(
+        node_id=NodeId(node),
+        storage_id=storage_id,
+        incarnation=incarnation,
+        cluster_id=cluster[:length] or None,
+        sequence=sequence,
+        chain_hash=chain_hash,
+        promised=Ballot(ballot_round, AcceptorId(ballot_acceptor)),
+        highest_slot=highest,
+        first_slot=Slot(first),
+    )
+    return write_number, mark

@@ -1,0 +1,176 @@
+"""The base class of the acceptor log. Its subclasses `SqliteAcceptorLog` and `MemoryAcceptorLog` store the records.
+
+The log stores promises, votes and learned values in append order. Each record has a *sequence* number, which is
+distinct from its slot: a slot can have several records, and a promise has no slot. A *learned* value is one that a peer
+reported as decided, so storing it is not a vote. A *commit* here is one atomic write to the local disk.
+"""
+
+from abc import ABC, abstractmethod
+from dataclasses import replace
+
+from kvstore.acceptor_log.errors import MissingRecord, WrongCluster
+from kvstore.acceptor_log.index import LogIndex
+from kvstore.acceptor_log.meta import LogMetadata
+from kvstore.acceptor_log.records import LEARN, LogRow, decode_value, verify_checksum
+from kvstore.acceptor_log.types import ClusterInfo, Identity, LogStats, RecoveredLog, ReplacedLog
+from kvstore.paxos.durability import AcceptedValue, LogWrite
+from kvstore.paxos.messages import DecidedEntry
+from kvstore.paxos.types import (
+    AcceptorId,
+    Configuration,
+    Slot,
+    make_acceptor_id,
+)
+
+
+class AcceptorLog(ABC):
+    """One node's open, verified acceptor log."""
+
+    def __init__(self, meta: LogMetadata, index: LogIndex) -> None:
+        self._meta = meta  # as it is stored
+        self._index = index
+        self._peer_log_sequences = dict(meta.peer_log_sequences)
+        self._commits = 0
+        self._closed = False
+
+    @property
+    def identity(self) -> Identity:
+        """The ids of the node, data directory and cluster that this log belongs to."""
+        return self._meta.identity
+
+    @property
+    def cluster_info(self) -> ClusterInfo | None:
+        """The node's cluster, or None until it has bootstrapped or joined one."""
+        return self._meta.cluster_info
+
+    @property
+    def acceptor_id(self) -> AcceptorId:
+        """The id under which the node votes. It is final once `cluster_info` is stored."""
+        return make_acceptor_id(self.identity.node_id, self.cluster_info.generation if self.cluster_info else 0)
+
+    @property
+    def replaced_log(self) -> ReplacedLog | None:
+        """The corrupt log that this one replaces, if any. Always None once `cluster_info` is stored."""
+        return None if self.cluster_info else self._meta.replaced_log
+
+    @property
+    def sequence(self) -> int:
+        """Sequence number of the last durable record; 0 in a new log."""
+        return self._index.sequence
+
+    @abstractmethod
+    def append(self, write: LogWrite) -> None:
+        """Append the records atomically and return once they are durable.
+
+        Raises:
+            DiskFull: Nothing was written, and the log remains usable.
+            LogWriteFailed: The outcome is unknown, and the process must exit.
+        """
+
+    def recover(self, *, from_slot: Slot) -> RecoveredLog:
+        """Return the acceptor state, with the values of the slots ≥ `from_slot`."""
+        accepted = {}
+        for slot, sequence in self._index.slots.items(from_slot=from_slot):
+            row, value = self._read_verified(sequence, slot)
+            accepted[slot] = AcceptedValue(row.ballot, decode_value(value), learned=row.kind == LEARN)
+        return RecoveredLog(
+            promised=self._index.promised,
+            accepted=accepted,
+            first_slot=self._index.truncated_prefix.first_slot,
+            log_end=self._index.slots.end,
+        )
+
+    def read_decided(self, start: Slot, end: Slot, *, bytes_max: int) -> tuple[DecidedEntry, ...]:
+        """Return the latest record of each slot in [start, end), which the caller must know to be decided.
+
+        Reading stops at a slot without a record or at `bytes_max`. The first entry is returned regardless of its size.
+        """
+        entries: list[DecidedEntry] = []
+        size = 0
+        for slot in map(Slot, range(start, end)):
+            sequence = self._index.slots.get(slot)
+            if not sequence:
+                break
+            row, value = self._read_verified(sequence, slot)
+            size += len(value)
+            if entries and size > bytes_max:
+                break
+            entries.append(DecidedEntry(slot, row.ballot, decode_value(value)))
+        return tuple(entries)
+
+    @abstractmethod
+    def truncate(self, *, first_slot: Slot) -> None:
+        """Durably discard the slots below `first_slot`, keeping the promise. Raises like `append`.
+
+        The state machine must already contain those slots durably, since they cannot be replayed afterwards.
+        """
+
+    def store_cluster_info(self, cluster_info: ClusterInfo) -> None:
+        """Durably store the cluster that was formed or joined, or raise `WrongCluster` on a conflict. Idempotent."""
+        assert cluster_info.reconfig_delay_slots > 0, "reconfig_delay_slots must be positive"
+        assert cluster_info.cluster_id, "the cluster id is empty"
+        stored = self.cluster_info
+        if stored is None:
+            _check_storage_id(cluster_info, self.identity)
+            identity = replace(self.identity, cluster_id=cluster_info.cluster_id)
+            self._commit_cluster_info(replace(self._meta, identity=identity, cluster_info=cluster_info))
+        elif stored.cluster_id != cluster_info.cluster_id:
+            raise WrongCluster("cluster id", stored=stored.cluster_id.hex(), given=cluster_info.cluster_id.hex())
+        elif stored != cluster_info:
+            raise WrongCluster("bootstrap configuration", stored=str(stored), given=str(cluster_info))
+
+    def store_configuration(self, configuration: Configuration) -> None:
+        """Durably store a decided configuration if it is newer than the one in `cluster_info`. Raises like `append`."""
+        assert self.cluster_info is not None, "the node has not joined a cluster"
+        if configuration.epoch > self.cluster_info.configuration.epoch:
+            cluster_info = replace(self.cluster_info, latest_configuration=configuration)
+            self._commit_cluster_info(replace(self._meta, cluster_info=cluster_info))
+
+    def record_peer_log_sequence(self, peer: AcceptorId, *, log_sequence: int) -> None:
+        """Remember the sequence number of a peer's last durable record. A later commit or `close` stores the number."""
+        if log_sequence > self.peer_log_sequence(peer):
+            self._peer_log_sequences[peer] = log_sequence
+
+    def peer_log_sequence(self, peer: AcceptorId) -> int:
+        """Return the highest sequence number that `peer` has reported, or 0. A peer that reports less has lost data."""
+        return self._peer_log_sequences.get(peer, 0)
+
+    @abstractmethod
+    def stats(self) -> LogStats:
+        """Return size and commit counters."""
+
+    @abstractmethod
+    def close(self) -> None:
+        """Close the log. Idempotent."""
+
+    def _read_verified(self, sequence: int, slot: Slot) -> tuple[LogRow, bytes]:
+        if (row := self._read(sequence)) is None:
+            raise MissingRecord(sequence, found=None)
+        verify_checksum(row)
+        assert row.slot == slot, f"record {sequence} has slot {row.slot} but is indexed under slot {slot}"
+        assert row.value is not None, f"record {sequence} of slot {slot} has no value"
+        return row, row.value
+
+    @abstractmethod
+    def _read(self, sequence: int) -> LogRow | None:
+        """Return a record without verifying it, or None if it is missing."""
+
+    @abstractmethod
+    def _commit_cluster_info(self, meta: LogMetadata) -> None:
+        """Durably replace the metadata by `meta`, in which only the cluster's id and info have changed."""
+
+    @property
+    def _has_unstored_peer_sequences(self) -> bool:
+        return self._peer_log_sequences != self._meta.peer_log_sequences
+
+
+def _check_storage_id(cluster_info: ClusterInfo, identity: Identity) -> None:
+    """Raise `WrongCluster` unless the cluster knows this node by the unique storage id of its data directory."""
+    acceptor_id = make_acceptor_id(identity.node_id, cluster_info.generation)
+    storage_id = cluster_info.configuration.storage_ids.get(acceptor_id)
+    if storage_id != identity.storage_id:
+        raise WrongCluster(
+            f"storage id of node {identity.node_id}",
+            stored=identity.storage_id.hex(),
+            given=storage_id.hex() if storage_id is not None else "missing",
+        )

@@ -1,0 +1,242 @@
+"""SQLite specifics of the acceptor log (Paxos promises and votes): schema, durability settings and error translation.
+
+Other programs may read the database while the node runs, as `sqlite-utils rows acceptor.db accepts` does. The node's
+connection holds a shared lock for as long as it is open, so a reader that closes never checkpoints or deletes the WAL.
+That lock is a POSIX lock: the process loses it if it opens and closes the file other than through SQLite.
+"""
+
+import fcntl
+import os
+import sqlite3
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Final
+
+from sqlite_utils import Database
+
+from kvstore.acceptor_log.directory import translate_os_errors
+from kvstore.acceptor_log.errors import DiskFull, PragmaRejected, UnknownFormat, UnreadableLog
+from kvstore.acceptor_log.records import ACCEPT, PROMISE
+from kvstore.paxos.types import NODE_ID_MAX
+from kvstore.system import platform
+from kvstore.system.sqlite import APPLICATION_ID
+
+FORMAT_VERSION = 3
+# Page size of a new log. Compared with 4 KiB pages, large appends take a third less CPU time, and small ones the same.
+PAGE_BYTES = 16384
+# WAL size that triggers a checkpoint. Each checkpoint costs three syncs, but a larger one delays appends for longer.
+CHECKPOINT_BYTES = 4 << 20
+# A reader keeps the WAL from being reused. Once it has grown by this much, the log moves to a new file.
+BLOCKED_WAL_BYTES_MAX = 32 << 20
+# SQLite's error messages can quote corrupt bytes, which the sqlite3 module then fails to decode.
+SQLITE_READ_ERRORS: Final = (sqlite3.Error, UnicodeDecodeError)
+
+# A flipped bit in the schema shows up as SQLITE_ERROR ("no such column").
+_CORRUPTION_CODES: Final = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR)
+_RESERVED_FREE_PAGES_MIN = 512
+_VACUUM_PAGES_MAX = 256  # the most free pages that one truncation of the log returns to the file system
+_WAL_INITIAL_BYTES = 1280 << 10  # preallocated at startup; commits then grow the file to about CHECKPOINT_BYTES
+_CHECKPOINT_LOCK_OFFSET = 121  # in the -shm file; see https://sqlite.org/walformat.html
+_OPEN_TIMEOUT_S = 10.0  # while the node is down, a reader locks the database to recover or checkpoint its WAL
+_WRITE_TIMEOUT_MS = 100  # a reader can hold the write lock for an instant
+
+# The views are for people. The server does not read them.
+_BALLOT: Final = f"round || '.' || (acceptor_id & {NODE_ID_MAX}) AS ballot"
+# A promise covers all slots. `next_slot` shows where the log ended when it was made. Truncation keeps only the highest
+# promise of the deleted records.
+_PROMISES: Final = f"""
+    SELECT next_slot, {_BALLOT}, kind, sequence FROM (
+        SELECT json_extract(value, '$.first_slot') AS next_slot, json_extract(value, '$.promised[0]') AS round,
+            json_extract(value, '$.promised[1]') AS acceptor_id, 'truncated promise' AS kind, NULL AS sequence
+        FROM meta WHERE name = 'truncated_prefix' AND round > 0
+        UNION ALL
+        SELECT ifnull(
+                next_slot, (SELECT json_extract(value, '$.first_slot') FROM meta WHERE name = 'truncated_prefix')
+            ),
+            round, acceptor_id, 'promise', sequence
+        FROM (
+            SELECT kind, round, acceptor_id, sequence, max(slot) OVER (ORDER BY sequence) + 1 AS next_slot FROM records
+        )
+        WHERE kind = {PROMISE}
+    ) ORDER BY sequence"""  # noqa: S608 - constants
+_ACCEPTS: Final = f"""
+    SELECT slot, {_BALLOT}, CASE kind WHEN {ACCEPT} THEN 'accept' ELSE 'learn' END AS kind,
+        CASE hex(substr(value, 2, 1)) WHEN '00' THEN 'no-op' WHEN '01' THEN 'commands' ELSE 'configuration' END
+        AS value, length(value) AS size_bytes, sequence
+    FROM records WHERE slot IS NOT NULL ORDER BY sequence"""  # noqa: S608 - constants
+
+
+def connect(path: Path) -> sqlite3.Connection:
+    """Open the writing connection in autocommit mode.
+
+    Automatic checkpoints are disabled because SQLite hides their errors, including a failed fsync.
+
+    Raises:
+        PragmaRejected: If its commits would not be durable.
+    """
+    is_empty = not path.exists() or path.stat().st_size == 0
+    connection = sqlite3.connect(path, timeout=_OPEN_TIMEOUT_S, isolation_level=None)
+    try:
+        platform.enable_full_fsync(connection)
+        connection.execute(f"PRAGMA page_size = {PAGE_BYTES}")
+        if is_empty:  # On an existing file this pragma would cause a needless write.
+            connection.execute("PRAGMA auto_vacuum = INCREMENTAL")
+        connection.execute("PRAGMA wal_autocheckpoint = 0")
+        connection.execute("PRAGMA journal_size_limit = -1")
+        connection.execute("PRAGMA secure_delete = OFF")
+        set_pragma(connection, "journal_mode", value="WAL", expected="wal")
+        set_pragma(connection, "synchronous", value="FULL", expected="2")
+        connection.execute("SELECT count(*) FROM sqlite_master").fetchone()  # takes the shared lock
+        connection.execute(f"PRAGMA busy_timeout = {_WRITE_TIMEOUT_MS}")
+    except BaseException:
+        connection.close()
+        raise
+    return connection
+
+
+class CheckpointLock:
+    """Keeps other programs from checkpointing `database`. Create it after the connection, and close it after that.
+
+    A connection that was opened before `replace_database` and first used after it pairs the old file with the new WAL.
+    Its checkpoint would move commits into the old file. Readers do not need this lock.
+    """
+
+    def __init__(self, database: Path) -> None:
+        self._fd = os.open(f"{database}-shm", os.O_RDWR)
+
+    def take(self) -> None:
+        """Take the lock unless a checkpoint is running. Each checkpoint of this process releases it."""
+        with suppress(BlockingIOError, PermissionError):
+            fcntl.lockf(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, _CHECKPOINT_LOCK_OFFSET)
+
+    def close(self) -> None:
+        """Release all of this process's locks on the -shm file, including SQLite's."""
+        os.close(self._fd)
+
+
+def clear_scratch_file(database: Path) -> Path:
+    """Return the path at which to build a replacement for `database`, after deleting any earlier attempt."""
+    new = database.with_name(f"{database.name}.new")
+    for leftover in database.parent.glob(f"{new.name}*"):
+        leftover.unlink()
+    return new
+
+
+def set_pragma(connection: sqlite3.Connection, setting: str, *, value: str, expected: str) -> None:
+    """Set a pragma and read it back. Raise `PragmaRejected` if SQLite silently ignored it."""
+    connection.execute(f"PRAGMA {setting} = {value}")
+    found = str(connection.execute(f"PRAGMA {setting}").fetchone()[0])
+    if found != expected:
+        raise PragmaRejected(setting, expected=f"{value} ({expected})", found=found)
+
+
+def is_new(connection: sqlite3.Connection) -> bool:
+    """Return whether the database is empty. Raise `UnknownFormat` if it has an unsupported version."""
+    version = _version(connection)
+    empty = connection.execute("SELECT count(*) FROM sqlite_master").fetchone()[0] == 0
+    if version != (0 if empty else FORMAT_VERSION):
+        raise UnknownFormat("the acceptor log", found=version, supported=FORMAT_VERSION)
+    return version == 0
+
+
+def preallocate_wal(connection: sqlite3.Connection, wal: Path) -> None:
+    """Preallocate and restart the WAL, because overwriting allocated blocks avoids file system journal commits.
+
+    This is best effort: a full disk or another program must not prevent startup.
+
+    Raises:
+        sqlite3.OperationalError: If writing fails for another reason.
+    """
+    try:
+        if not wal.exists() or wal.stat().st_size < _WAL_INITIAL_BYTES:
+            connection.execute("INSERT INTO ballast (bytes) VALUES (zeroblob(?))", (_WAL_INITIAL_BYTES,))
+            connection.execute("DELETE FROM ballast")
+        connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()
+    except sqlite3.OperationalError as error:
+        if not (is_disk_full(error) or is_busy(error)):
+            raise
+
+
+def count_pages_to_release(connection: sqlite3.Connection) -> int:
+    """Return how many free pages to release now. Up to half of the file stays free, since appends will reuse it."""
+    (free,) = connection.execute("PRAGMA freelist_count").fetchone()
+    (total,) = connection.execute("PRAGMA page_count").fetchone()
+    excess: int = free - max(total - free, _RESERVED_FREE_PAGES_MIN)
+    return max(0, min(excess, _VACUUM_PAGES_MAX))
+
+
+def _version(connection: sqlite3.Connection) -> int:
+    return int(connection.execute("PRAGMA user_version").fetchone()[0])
+
+
+def create(connection: sqlite3.Connection) -> None:
+    """Create the tables and views inside the caller's transaction."""
+    connection.execute(f"PRAGMA application_id = {APPLICATION_ID}")
+    connection.execute(f"PRAGMA user_version = {FORMAT_VERSION}")
+    database = Database(connection, execute_plugins=False)
+    # Slots are indexed only in memory: see kvstore.acceptor_log.index.
+    database.create_table(
+        "records",
+        {
+            "sequence": int,
+            "kind": int,
+            "slot": int,
+            "round": int,
+            "acceptor_id": int,
+            "value": bytes,
+            "checksum": int,
+            "chain_hash": bytes,
+        },
+        pk="sequence",
+        not_null={"kind", "round", "acceptor_id", "checksum", "chain_hash"},
+    )
+    database.create_table("meta", {"name": str, "value": str, "checksum": int}, pk="name")
+    database.create_table("ballast", {"bytes": bytes})  # scratch table for preallocate_wal
+    database.create_view("promises", _PROMISES)
+    database.create_view("accepts", _ACCEPTS)
+
+
+@contextmanager
+def translate_errors(path: Path) -> Iterator[None]:
+    """Convert SQLite and OS errors into `DiskFull`, `UnreadableLog` or `DirectoryUnusable`."""
+    try:
+        with translate_os_errors(path):
+            yield
+    except SQLITE_READ_ERRORS as error:
+        if is_disk_full(error):
+            raise DiskFull(path, reason=str(error)) from error
+        # The low byte of an extended result code is the primary code.
+        code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_CORRUPT) & 0xFF
+        raise UnreadableLog(path, reason=format_sqlite_error(error), is_corruption=code in _CORRUPTION_CODES) from error
+
+
+def format_sqlite_error(error: sqlite3.Error | UnicodeDecodeError) -> str:
+    """Return SQLite's error message on a single line."""
+    message = error.object.decode(errors="replace") if isinstance(error, UnicodeDecodeError) else str(error)
+    return " ".join(message.split())
+
+
+def is_disk_full(error: Exception) -> bool:
+    """Return whether the database, its WAL or the WAL's index could not grow."""
+    return getattr(error, "sqlite_errorcode", None) in (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_SHMSIZE)
+
+
+def is_busy(error: Exception) -> bool:
+    """Return whether another connection held a lock for longer than the timeout."""
+    return getattr(error, "sqlite_errorcode", 0) & 0xFF == sqlite3.SQLITE_BUSY
+
+
+def close_if_unread(connection: sqlite3.Connection) -> bool:
+    """Close the connection to a replaced database, unless another one has it open. Return whether it is closed.
+
+    A closing reader first checks that its file has not moved, then tries to lock it exclusively, and if that succeeds
+    deletes the WAL by name. If the replacement falls between those steps, only this connection's lock stops the reader.
+    """
+    try:
+        connection.executescript("PRAGMA busy_timeout = 0; PRAGMA locking_mode = EXCLUSIVE; BEGIN IMMEDIATE")
+    except sqlite3.Error as error:
+        if is_busy(error):
+            return False
+    connection.close()
+    return True

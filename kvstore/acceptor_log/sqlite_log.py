@@ -1,0 +1,339 @@
+"""The production acceptor log: append-only records in SQLite, verified in full at every start.
+
+Each `append` is one transaction with one fsync, followed by an update of the high-water file. That file records
+how far the log has been written (the *mark*), so that the next start can detect lost records.
+
+The database also stores the *peer sequences*: the highest sequence that each peer has reported for its own log. A peer
+that later reports a lower one has lost data.
+"""
+
+import logging
+import sqlite3
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Self
+
+from kvstore.acceptor_log import schema
+from kvstore.acceptor_log.directory import DataDirectory, replace_database
+from kvstore.acceptor_log.errors import DiskFull, LogIntegrityError, LogWriteFailed, StorageError, WrongNode
+from kvstore.acceptor_log.high_water import HighWaterFile, read_mark
+from kvstore.acceptor_log.index import LogIndex
+from kvstore.acceptor_log.log import AcceptorLog
+from kvstore.acceptor_log.meta import (
+    LogMetadata,
+    write_cluster_info,
+    write_identity,
+    write_peer_log_sequences,
+    write_truncated_prefix,
+)
+from kvstore.acceptor_log.opening import (
+    check_files_belong_to_same_log,
+    check_mark_belongs_to_node,
+    check_no_reset_pending,
+    create_high_water_file,
+    load_or_create,
+    read_rows,
+    verify_identity_against_mark,
+    verify_log,
+)
+from kvstore.acceptor_log.records import LogRow, build_rows
+from kvstore.acceptor_log.schema import is_busy, is_disk_full, translate_errors
+from kvstore.acceptor_log.types import LogStats
+from kvstore.paxos.durability import LogWrite
+from kvstore.paxos.types import NodeId, Slot
+
+logger = logging.getLogger(__name__)
+
+_INSERT = "INSERT INTO records VALUES (?, ?, ?, ?, ?, ?, ?, ?)"
+_SELECT = "SELECT * FROM records WHERE sequence = ?"
+_ROW_OVERHEAD_BYTES = 64
+_TRUNCATION_PAGES = 16  # roughly how many SQLite pages a truncation rewrites
+_PEER_SEQUENCE_INTERVAL = 64  # in commits; storing the peers' sequences makes a commit about a sixth slower
+
+
+class SqliteAcceptorLog(AcceptorLog):
+    """An `AcceptorLog` in a data directory. Create it with `open`, and use it only on the thread that opened it."""
+
+    @classmethod
+    def open(cls, directory: Path, *, node_id: NodeId) -> Self:
+        """Lock the directory, initialize or verify its log, and increment the log's incarnation (count of opens).
+
+        A log that fails these checks is left unchanged.
+
+        Args:
+            directory: The data directory, which is created if missing.
+            node_id: The node that must own the log.
+
+        Raises:
+            WrongNode: If the log belongs to another node.
+            LogIntegrityError: If the database or some of its records are missing.
+            StorageError: If the log is in use or otherwise corrupt.
+        """
+        with ExitStack() as undo:
+            data = DataDirectory(directory)
+            check_mark_belongs_to_node(data, read_mark(data.high_water), node_id)  # before writing the lock file
+            data.lock()
+            undo.callback(data.unlock)
+            check_no_reset_pending(data)  # fails if replacing a damaged log was interrupted
+            mark = read_mark(data.high_water)
+            if mark is not None and not data.acceptor_db.exists():
+                raise LogIntegrityError(
+                    "the database is missing", in_mark=f"sequence {mark.sequence}", in_database="nothing"
+                )
+            with translate_errors(data.acceptor_db):
+                connection = schema.connect(data.acceptor_db)
+                undo.callback(connection.close)
+                meta = load_or_create(connection, data, mark, node_id)
+                check_files_belong_to_same_log(directory, mark, meta.identity)
+                if meta.identity.node_id != node_id:
+                    raise WrongNode(directory, stored=meta.identity.node_id, given=node_id)
+                mark = mark or create_high_water_file(data, meta)
+                verify_identity_against_mark(meta.identity, mark)
+                rows = read_rows(connection, truncated_prefix=meta.truncated_prefix, path=data.acceptor_db)
+                undo.callback(rows.close)  # An unfinished cursor keeps the database locked after the connection closes.
+                index = verify_log(rows, truncated_prefix=meta.truncated_prefix, mark=mark)
+                high_water = HighWaterFile(data.high_water)
+                undo.callback(high_water.close)
+                log = cls(data, connection, high_water, meta, index)
+                log._begin_incarnation()
+            undo.pop_all()
+            return log
+
+    def __init__(
+        self,
+        data: DataDirectory,
+        connection: sqlite3.Connection,
+        high_water: HighWaterFile,
+        meta: LogMetadata,
+        index: LogIndex,
+    ) -> None:
+        super().__init__(meta, index)
+        self.directory = data
+        self._connection = connection
+        self._high_water = high_water
+        self._peer_sequences_due_at = 0  # commit count at which the peer sequences are next stored
+        self._wal_bytes = 0
+        self._blocked_wal_bytes = 0  # written since the last complete checkpoint
+        self._replaced_connections: list[sqlite3.Connection] = []  # to former files that still have readers
+        self._checkpoint_locks: dict[sqlite3.Connection, schema.CheckpointLock] = {}
+        self._failure: str | None = None
+
+    @property
+    def slot_range(self) -> tuple[Slot, Slot]:
+        """The start of the log, and one past its highest recorded slot."""
+        return self._index.truncated_prefix.first_slot, self._index.slots.end
+
+    def append(self, write: LogWrite) -> None:
+        """Commit the records and advance the high-water mark. See `AcceptorLog.append` for errors."""
+        index = self._index
+        rows = build_rows(write.records, sequence=index.sequence, chain_hash=index.chain_hash)
+        assert rows, f"write {write.write_id} has no records"
+        self._insert(rows)
+        if (missing := self.directory.find_missing()) is not None:
+            self._failure = "it has been deleted or moved"
+            raise LogWriteFailed(missing, reason=self._failure)
+        size = 0
+        for row in rows:
+            index.add(row)
+            size += _ROW_OVERHEAD_BYTES + (0 if row.value is None else len(row.value))
+        self._write_high_water_mark()
+        # An estimate: each commit rewrites the last page, and adding pages rewrites three more that refer to them.
+        self._wal_bytes += schema.PAGE_BYTES + size + 3 * min(size, schema.PAGE_BYTES)
+        if self._wal_bytes >= schema.CHECKPOINT_BYTES:
+            self._checkpoint()
+
+    def truncate(self, *, first_slot: Slot) -> None:
+        """Discard the slots below `first_slot`, keeping the promise and the last deleted sequence and chain hash."""
+        index = self._index
+        # Records after the last synced mark must stay, because a restart may have to verify the log against that mark.
+        end = index.last_deletable_sequence(
+            first_slot=first_slot, durable_mark_sequence=self._high_water.durable_sequence
+        )
+        with self._transaction():
+            chain_hash = index.truncated_prefix.chain_hash
+            if end > index.truncated_prefix.sequence:
+                chain_hash = LogRow._make(self._connection.execute(_SELECT, (end,)).fetchone()).chain_hash
+                self._connection.execute("DELETE FROM records WHERE sequence <= ?", (end,))
+            truncated_prefix = index.summarize_records_through(end, chain_hash=chain_hash, first_slot=first_slot)
+            write_truncated_prefix(self._connection, truncated_prefix)
+        index.truncate(truncated_prefix)
+        self._meta = replace(self._meta, truncated_prefix=truncated_prefix)
+        self._write_high_water_mark()
+        with translate_errors(self.directory.acceptor_db):
+            pages_to_release = schema.count_pages_to_release(self._connection)
+        if pages_to_release:
+            with suppress(DiskFull), self._transaction():  # the next truncation tries again
+                for _ in range(pages_to_release):
+                    self._connection.execute("PRAGMA incremental_vacuum(1)")  # sqlite3 releases one page per call
+        self._wal_bytes += _TRUNCATION_PAGES * schema.PAGE_BYTES
+        if pages_to_release or self._wal_bytes >= schema.CHECKPOINT_BYTES:
+            self._checkpoint()
+
+    def stats(self) -> LogStats:
+        """Return size and commit counters."""
+        size = self.directory.acceptor_log_bytes()
+        return LogStats(commits=self._commits, records=self._index.records, bytes_on_disk=size)
+
+    def close(self) -> None:
+        """Store pending peer sequences, close the files and unlock the directory. Idempotent."""
+        if self._closed:
+            return
+        self._closed = True
+        with ExitStack() as steps:  # Unlock last, even if an earlier step fails.
+            steps.callback(self.directory.unlock)
+            steps.callback(self._close_connections)
+            steps.callback(self._high_water.close)
+            if self._has_unstored_peer_sequences and self._failure is None:
+                self._peer_sequences_due_at = self._commits
+                with suppress(DiskFull), self._transaction():
+                    pass  # The commit stores the peer sequences. Without them, a peer's data loss may go unnoticed.
+
+    def abandon(self) -> None:
+        """Close the files without committing anything more, as a process crash would. Idempotent."""
+        if self._closed:
+            return
+        self._closed = True
+        with ExitStack() as steps:
+            steps.callback(self.directory.unlock)
+            steps.callback(self._close_connections)
+            steps.callback(self._high_water.abandon)
+
+    def _close_connections(self) -> None:
+        for connection in (self._connection, *self._replaced_connections):
+            connection.close()
+        for lock in self._checkpoint_locks.values():
+            lock.close()
+
+    def _lock_checkpoints(self) -> None:
+        if self._connection not in self._checkpoint_locks:
+            self._checkpoint_locks[self._connection] = schema.CheckpointLock(self.directory.acceptor_db)
+        self._checkpoint_locks[self._connection].take()
+
+    def _begin_incarnation(self) -> None:
+        self._meta = replace(self._meta, identity=replace(self.identity, incarnation=self.identity.incarnation + 1))
+        schema.preallocate_wal(self._connection, self.directory.acceptor_db_wal)
+        with self._transaction():
+            write_identity(self._connection, self._meta.identity)
+        self._high_water.write_durably(self._index.high_water_mark(self._meta.identity))
+        self._lock_checkpoints()
+        self._high_water.start_sync_thread()
+
+    def _commit_cluster_info(self, meta: LogMetadata) -> None:
+        assert meta.cluster_info is not None
+        with self._transaction():
+            write_cluster_info(self._connection, meta.cluster_info)
+        self._meta = replace(self._meta, identity=meta.identity, cluster_info=meta.cluster_info)
+        self._write_high_water_mark()
+
+    def _insert(self, rows: list[LogRow]) -> None:
+        """Commit `rows`. A single statement is atomic by itself, so one row needs no BEGIN and COMMIT."""
+        if len(rows) == 1 and not self._peer_sequences_are_due and self._failure is None:
+            assert not self._connection.in_transaction, "the row would not be committed"
+            try:
+                self._connection.execute(_INSERT, tuple(rows[0]))
+            except sqlite3.Error as error:
+                if not is_busy(error):
+                    raise self._write_error(error) from error
+            else:
+                self._commits += 1
+                return
+        with self._transaction():
+            self._connection.executemany(_INSERT, map(tuple, rows))  # a fifth faster than named tuples
+
+    @property
+    def _peer_sequences_are_due(self) -> bool:
+        return self._commits >= self._peer_sequences_due_at and self._has_unstored_peer_sequences
+
+    @contextmanager
+    def _transaction(self) -> Iterator[None]:
+        """Run the `with` block as a transaction. Writing can resume after `DiskFull`, but not `LogWriteFailed`."""
+        if self._failure is not None:
+            raise LogWriteFailed(self.directory.acceptor_db, reason=f"an earlier write failed: {self._failure}")
+        try:
+            self._begin()
+            yield
+            stores_peer_sequences = self._peer_sequences_are_due
+            if stores_peer_sequences:
+                write_peer_log_sequences(self._connection, self._peer_log_sequences)
+            self._connection.execute("COMMIT")
+        except sqlite3.Error as error:
+            raise self._write_error(error) from error
+        self._commits += 1
+        if stores_peer_sequences:
+            self._meta = replace(self._meta, peer_log_sequences=dict(self._peer_log_sequences))
+            self._peer_sequences_due_at = self._commits + _PEER_SEQUENCE_INTERVAL
+
+    def _begin(self) -> None:
+        try:
+            self._connection.execute("BEGIN IMMEDIATE")
+        except sqlite3.OperationalError as error:
+            if not is_busy(error):
+                raise
+            self._move_to_new_file()
+            self._connection.execute("BEGIN IMMEDIATE")
+
+    def _move_to_new_file(self) -> None:
+        """Continue in a copy of the database, and leave the old file to the program that is holding it."""
+        path = self.directory.acceptor_db
+        logger.warning("another program is holding acceptor.db; continuing in a copy", extra={"path": path})
+        try:
+            copy = schema.clear_scratch_file(path)
+            try:
+                self._connection.execute("VACUUM INTO ?", (str(copy),))
+            except sqlite3.Error as error:
+                schema.clear_scratch_file(path)
+                raise self._write_error(error) from error
+            copy.chmod(0o600)
+            old, self._connection = self._connection, replace_database(copy, path, reopen=lambda: schema.connect(path))
+            self._replaced_connections.append(old)
+            self._lock_checkpoints()
+        except (OSError, sqlite3.Error) as error:
+            self._failure = str(error)
+            raise LogWriteFailed(path, reason=self._failure) from error
+        self._wal_bytes = self._blocked_wal_bytes = 0
+
+    def _write_error(self, error: sqlite3.Error) -> StorageError:
+        try:
+            if self._connection.in_transaction:
+                self._connection.execute("ROLLBACK")
+        except sqlite3.Error as rollback_error:
+            error = rollback_error
+        if is_disk_full(error):
+            return DiskFull(self.directory.acceptor_db, reason=str(error))
+        self._failure = str(error)
+        return LogWriteFailed(self.directory.acceptor_db, reason=self._failure)
+
+    def _write_high_water_mark(self) -> None:
+        try:
+            self._high_water.write(self._index.high_water_mark(self._meta.identity))
+        except LogWriteFailed as error:
+            self._failure = str(error)
+            raise
+
+    def _checkpoint(self) -> None:
+        self._replaced_connections = [old for old in self._replaced_connections if not schema.close_if_unread(old)]
+        for closed in self._checkpoint_locks.keys() - {self._connection, *self._replaced_connections}:
+            self._checkpoint_locks.pop(closed).close()
+        self._blocked_wal_bytes += self._wal_bytes
+        self._wal_bytes = 0
+        try:
+            busy, frames, copied_frames = self._connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
+        except sqlite3.Error as error:
+            if is_disk_full(error):
+                return  # The commit is durable in the WAL; a later write may raise DiskFull.
+            raise self._write_error(error) from error
+        finally:
+            self._lock_checkpoints()
+        if not busy and copied_frames == frames:
+            self._blocked_wal_bytes = 0
+        elif self._blocked_wal_bytes >= schema.BLOCKED_WAL_BYTES_MAX:
+            self._blocked_wal_bytes = 0
+            with suppress(DiskFull):  # The commit is durable, and a later checkpoint tries again.
+                self._move_to_new_file()
+
+    def _read(self, sequence: int) -> LogRow | None:
+        with translate_errors(self.directory.acceptor_db):
+            found = self._connection.execute(_SELECT, (sequence,)).fetchall()
+        return LogRow._make(found[0]) if found else None

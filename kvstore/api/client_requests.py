@@ -1,0 +1,218 @@
+"""Client requests on a node: each is passed to the replica, and waits until the node loop delivers its result.
+
+The server and the simulator both run this module, so it reads no clock and uses only the running event loop.
+"""
+
+import asyncio
+from collections.abc import Callable, Hashable, Mapping, Sequence
+from typing import TypeVar, assert_never
+
+from google.protobuf.message import Message as Response
+from kvproto.command_pb2 import Entry
+
+from kvstore.api.backend import SessionResultsCallback
+from kvstore.api.errors import (
+    LeadershipLost,
+    NoLeader,
+    NotProposed,
+    TooManyRequests,
+    write_rejection_to_error,
+)
+from kvstore.replica.config import Overloaded
+from kvstore.replica.membership.changes import Change, ChangeOutcome
+from kvstore.replica.replica import Replica
+from kvstore.replica.steps import (
+    ClientResponse,
+    LeasesRenewed,
+    MembershipResult,
+    ReadAllowed,
+    SessionReady,
+    SessionResults,
+    WriteApplied,
+)
+from kvstore.replica.write_queue import Write
+from kvstore.state.results import Rejection, Result
+
+T = TypeVar("T")
+
+
+class _PendingRequests(dict[Hashable, "asyncio.Future[T]"]):
+    """Futures by request. A result that has no waiter is dropped."""
+
+    async def wait(self, request_id: int, *, cancel: Callable[[int], object] = lambda _request_id: None) -> T:
+        """Wait for a result, and call `cancel` with the id if the wait ends without one."""
+        self[request_id] = asyncio.get_running_loop().create_future()
+        try:
+            return await self[request_id]
+        except BaseException:
+            cancel(request_id)
+            raise
+        finally:
+            del self[request_id]
+
+    def resolve(self, request: Hashable, result: T) -> None:
+        future = self.get(request)
+        if future is not None and not future.done():
+            future.set_result(result)
+
+    def fail_all(self, make_error: Callable[[], Exception]) -> None:
+        for future in self.values():
+            if not future.done():
+                future.set_exception(make_error())
+
+
+class ClientRequests:
+    """The request methods of `kvstore.api.backend.Backend`. A subclass connects them to the node loop.
+
+    Attributes:
+        failed_writes: Number of proposals that were refused, withdrawn, or left with an unknown outcome.
+    """
+
+    def __init__(self, replica: Replica) -> None:
+        self.replica = replica
+        self.failed_writes = 0
+        self.has_work = False  # whether input has arrived since the node loop last cleared this
+        self._wakeup: asyncio.Future[None] | None = None  # what the node loop waits for, while it does
+        self._writes: _PendingRequests[Result] = _PendingRequests()
+        self._reads: _PendingRequests[None] = _PendingRequests()
+        self._renewals: _PendingRequests[Mapping[int, int]] = _PendingRequests()
+        self._session_opens: _PendingRequests[int] = _PendingRequests()
+        self._member_changes: _PendingRequests[ChangeOutcome] = _PendingRequests()
+        self._session_callbacks: dict[int, SessionResultsCallback] = {}
+        self._request_count = 0  # only grows; the node loop uses it to see whether requests are still arriving
+        self._may_have_write_capacity = asyncio.Event()  # makes `submit_writes` try again
+
+    async def write(self, entry: Entry) -> Response:
+        """Replicate `entry` and return its etcd response, or raise `ApiError`."""
+        (result,) = await self.write_all([entry])
+        if isinstance(result, Rejection):
+            raise write_rejection_to_error(result)
+        assert isinstance(result, Response), f"unexpected result of a client write: {result}"
+        return result
+
+    async def write_all(self, entries: Sequence[Entry]) -> Sequence[Result]:
+        """Replicate `entries`, wait until all are applied here, and return their results in order.
+
+        Raises:
+            TooManyRequests: If the node is overloaded.
+            asyncio.CancelledError: If the call is cancelled after an entry may have been proposed.
+            NotProposed: If the call is cancelled earlier. This tells a client that timed out that a retry is safe.
+            NoLeader: In place of `NotProposed`, if the node knows no leader.
+        """
+        pipeline, futures, create_future = self.replica.writes, self._writes, asyncio.get_running_loop().create_future
+        writes: list[Write] = []
+        try:
+            for write in map(pipeline.add, entries):
+                writes.append(write)
+                futures[write] = create_future()
+            self._wake_loop(len(entries))
+            return [await futures[write] for write in writes]
+        except (Overloaded, asyncio.CancelledError) as error:
+            self.failed_writes += len(entries)
+            unproposed = list(map(pipeline.cancel, reversed(writes)))
+            if isinstance(error, Overloaded):
+                raise TooManyRequests from None
+            if all(unproposed):
+                raise (NoLeader if self.replica.status().leader is None else NotProposed) from None
+            raise
+        finally:
+            for write in writes:
+                del futures[write]
+
+    async def open_session(self, token_hash: bytes) -> int:
+        """Replicate a new session and return its id. `token_hash` is the hash of the secret needed to resume it."""
+        request_id = self.replica.writes.open_session(token_hash)
+        self._wake_loop(1)
+        return await self._session_opens.wait(request_id)
+
+    def attach_session(self, session: int, callback: SessionResultsCallback) -> None:
+        """Deliver the session's results to `callback`, replacing any earlier one."""
+        self._session_callbacks[session] = callback
+        self.replica.writes.attach(session)
+
+    def detach_session(self, session: int, callback: SessionResultsCallback) -> None:
+        """Stop delivering the session's results, unless `callback` was already replaced."""
+        if self._session_callbacks.get(session) == callback:
+            del self._session_callbacks[session]
+            self.replica.writes.detach(session)
+
+    def withdraw_write(self, session: int, sequence: int) -> bool:
+        """Cancel the session's write number `sequence` if it was never proposed, and return whether that is so."""
+        is_withdrawn = self.replica.writes.withdraw(session, sequence)
+        self.failed_writes += is_withdrawn
+        return is_withdrawn
+
+    async def submit_writes(self, session: int, entries: Sequence[Entry]) -> None:
+        """Queue the writes of an attached session, waiting while the replica is overloaded."""
+        while True:
+            try:
+                self.replica.writes.submit(session, entries)
+            except Overloaded:
+                self._may_have_write_capacity.clear()
+                await self._may_have_write_capacity.wait()
+            else:
+                self._wake_loop(len(entries))
+                return
+
+    async def wait_for_read_index(self) -> None:
+        """Wait until the local store is current enough for a linearizable read.
+
+        Raises:
+            TooManyRequests: If the node is overloaded.
+            ApiError: If the node has found its state corrupt and therefore serves no clients.
+        """
+        await self._reads.wait(self._start_request(self.replica.read), cancel=self.replica.cancel_read)
+
+    async def keep_alive(self, lease_ids: Sequence[int]) -> Mapping[int, int]:
+        """Renew leases and return the TTL of each in seconds, or -1 if it does not exist."""
+        request_id = self._start_request(lambda: self.replica.keep_alive(lease_ids))
+        return await self._renewals.wait(request_id, cancel=self.replica.cancel_keep_alive)
+
+    async def change_members(self, change: Change) -> ChangeOutcome:
+        """Send `change` to the leader, and wait until it is in effect or refused.
+
+        Raises:
+            TooManyRequests: If too many changes are pending.
+        """
+        request_id = self._start_request(lambda: self.replica.membership.request(change))
+        return await self._member_changes.wait(request_id, cancel=self.replica.membership.cancel)
+
+    def _start_request(self, start: Callable[[], int]) -> int:
+        """Return the request id from `start`, or raise `TooManyRequests` if the replica is overloaded."""
+        try:
+            request_id = start()
+        except Overloaded:
+            raise TooManyRequests from None
+        self._wake_loop(1)
+        return request_id
+
+    def _wake_loop(self, requests: int = 0) -> None:
+        self._request_count += requests
+        self.has_work = True
+        if self._wakeup is not None and not self._wakeup.done():
+            self._wakeup.set_result(None)
+
+    def _deliver_to_clients(self, responses: Sequence[ClientResponse]) -> None:
+        for response in responses:
+            match response:
+                case WriteApplied():  # the usual response; capturing its fields in the pattern is slower
+                    result = response.result
+                    if type(result) is Rejection and result.outcome_unknown:  # etcd's clients know only etcd's errors
+                        self.failed_writes += 1
+                        result = Rejection((lost := LeadershipLost()).code, lost.message, outcome_unknown=True)
+                    self._writes.resolve(response.write, result)
+                case ReadAllowed(request_id):
+                    self._reads.resolve(request_id, None)
+                case LeasesRenewed(request_id, ttls_s):
+                    self._renewals.resolve(request_id, ttls_s)
+                case MembershipResult(request_id, outcome):
+                    self._member_changes.resolve(request_id, outcome)
+                case SessionReady(request_id, session):
+                    self._session_opens.resolve(request_id, session)
+                case SessionResults(session, results):
+                    callback = self._session_callbacks.get(session)
+                    if callback is not None:
+                        callback(results)
+                case _:
+                    assert_never(response)
+        self._may_have_write_capacity.set()

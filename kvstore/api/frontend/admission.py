@@ -1,0 +1,246 @@
+"""What gRPC and JSON calls have in common: admission, parsing, error mapping and metrics.
+
+A call is authenticated first, then waits until its connection has room, and only then is inflated and parsed.
+"""
+
+import asyncio
+import logging
+import time
+from collections.abc import AsyncIterator, Callable, Iterator
+from functools import cache
+from typing import Any, Final
+
+from google.protobuf.message import DecodeError, Message
+from kvproto.session_pb2 import ClientBatch
+from kvproto.status import Code
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+from prometheus_client.registry import Collector
+
+from kvstore.api import ApiError, Caller, Context, Method, StreamHandler
+from kvstore.api.errors import NotReady, Quarantined
+from kvstore.api.frontend.item_count import has_more_items, is_repeated
+from kvstore.api.method import Authenticator
+from kvstore.api.metrics import Measurement, RequestMetrics
+from kvstore.callers import Account
+from kvstore.net.http2 import CallRejected, Compressed
+from kvstore.net.unix import host_and_port
+from kvstore.state.errors import RequestTooLarge, StateCorrupt, TooManyOperations
+from kvstore.state.limits import REQUEST_BYTES_MAX, SMALL_COMMAND_BYTES, TXN_TOTAL_OPERATIONS_MAX
+
+logger = logging.getLogger(__name__)
+
+ANONYMOUS_MESSAGE_BYTES_MAX: Final = 32 << 10
+"""The largest request that is parsed for a caller that has not logged in."""
+REQUEST_COPIES: Final = 3
+"""A request is held as received, as parsed, and as a log entry."""
+_TINY_BYTES: Final = 64
+_ITEMS_MAX: Final = TXN_TOTAL_OPERATIONS_MAX * 5 // 4  # slightly more items get an error that names the limit
+_ITEM_BYTES_MIN: Final = 5  # of a compare or an operation that has a key
+_PARSED_BYTES_PER_S: Final = 4 << 30  # the fastest that protobuf's parser fills memory
+_PARSED_PER_BYTE_MAX: Final = 100
+MESSAGE_BYTES_MAX: Final = REQUEST_BYTES_MAX + 512 * 1024
+"""Above the default request limit, so that a slightly oversized request gets etcd's "request is too large" error."""
+
+READ_ONLY_PATHS: Final = (
+    "/etcdserverpb.KV/Range",
+    "/etcdserverpb.KV/RangeStream",
+    "/etcdserverpb.Watch/Watch",
+    "/etcdserverpb.Lease/LeaseTimeToLive",
+    "/etcdserverpb.Lease/LeaseLeases",
+    "/etcdserverpb.Cluster/MemberList",
+    "/etcdserverpb.Maintenance/Status",
+    "/etcdserverpb.Maintenance/Hash",
+    "/etcdserverpb.Maintenance/HashKV",
+    "/etcdserverpb.Maintenance/Snapshot",
+)
+"""RPCs that never write. For all others, a `NotReady` error also tells the client that no write was proposed.
+
+Only the error's text depends on this list, so it need not be complete.
+"""
+
+
+class Dispatcher:
+    """The methods and counters that all connections of a `Frontend` share."""
+
+    def __init__(
+        self,
+        *,
+        metrics: RequestMetrics,
+        request_bytes_max: int = REQUEST_BYTES_MAX,
+        on_corruption: Callable[[StateCorrupt], None],
+    ) -> None:
+        # A lower request limit does not lower the message limit, because kvclient puts many requests into one message.
+        self.message_bytes_max = MESSAGE_BYTES_MAX + max(0, request_bytes_max - REQUEST_BYTES_MAX)
+        self.request_bytes_max = request_bytes_max
+        self._on_corruption = on_corruption
+        self.methods: dict[str, Method] = {}  # by path; entries can be removed at run time, so do not cache them
+        self.fallback: Callable[[str], Method] | None = None  # returns the method for any other path
+        self.authenticator: Authenticator | None = None
+        self.open_batches: dict[object, Any] = {}  # those that further calls may join
+        self.requests_in_flight = self.streams = 0
+        self.stopping: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self.saw_request_while_stopping = False  # lets the shutdown wait for clients to stop sending
+        self.metrics = metrics
+        self.bytes_received = self.bytes_sent = 0
+
+    def find(self, path: str) -> Method | None:
+        """Return the method that serves a gRPC path now."""
+        return self.methods.get(path) or (self.fallback(path) if self.fallback else None)
+
+    def identify(self, context: Context) -> None:
+        """Take a connection out of the anonymous pool if its certificate or a call's metadata allow that."""
+        if self.authenticator is not None:
+            self.authenticator.identify(context)
+        elif self.fallback is None:  # no method needs a login
+            context.account.log_in("")
+
+    async def admit(self, method: Method, context: Context) -> None:
+        """Raise `ApiError` unless the call is authenticated, and wait until its connection has room for it."""
+        if method.authenticator is not None:
+            await method.authenticator.authenticate(method, context)
+        # Batched methods wait only to read: the client's window updates may be behind writes that it has yet to send.
+        if context.account.unsent_bytes and method.batch_handler is None:
+            await context.account.wait_until(context.account.can_buffer_response)
+
+    def parse(self, method: Method, data: bytes, encoding: str, account: Account) -> tuple[Message, int, int]:
+        """Inflate and parse a request of an admitted call, or raise `ApiError`.
+
+        Returns:
+            The request, its encoded size, and an estimate of the memory that its objects take beyond that.
+        """
+        # The streams of a closed connection run until their cancellation reaches them, and nothing counts their memory.
+        if account.is_closed and not account.is_exempt:
+            raise ApiError(Code.UNAVAILABLE, "kvstore: the connection is closed")
+        if type(data) is Compressed:
+            try:
+                data = data.inflate(encoding, bytes_max=self.message_bytes_max)
+            except CallRejected as error:
+                raise ApiError(error.status, error.text) from None
+        size = len(data)
+        if size > ANONYMOUS_MESSAGE_BYTES_MAX:
+            check_anonymous_size(account, size)
+        try:
+            if size <= _TINY_BYTES or is_flat(method.request_class.DESCRIPTOR):
+                return method.request_class.FromString(data), size, 0
+            # A batch of the session stream may hold many transactions.
+            items_max = max(_ITEMS_MAX, size // _ITEM_BYTES_MIN) if method.request_class is ClientBatch else _ITEMS_MAX
+            if has_more_items(method.request_class.DESCRIPTOR, data, items_max):
+                raise TooManyOperations
+            # Two bytes can become an object of 150. Protobuf does not report what it allocates, and counting the
+            # objects would take far longer than parsing them, but the time of the parse gives an upper bound.
+            started_at = time.thread_time()
+            request = method.request_class.FromString(data)
+            parsed_bytes = min(
+                int((time.thread_time() - started_at) * _PARSED_BYTES_PER_S), _PARSED_PER_BYTE_MAX * size
+            )
+            return request, size, parsed_bytes
+        except DecodeError as error:
+            raise malformed(error) from error
+
+    def check_not_stopping(self, method: Method) -> None:
+        """Raise `NotReady` if the server is shutting down."""
+        if self.stopping.done():
+            self.saw_request_while_stopping = True
+            raise NotReady("this node is stopping", rpc_can_write=method.path not in READ_ONLY_PATHS)
+
+    async def call_unary(self, method: Method, request: Message, context: Context) -> Message | list[bytes]:
+        """Run the handler of an admitted call. Return the response, as a message or in encoded parts."""
+        assert method.handler is not None, f"{method.path} is a stream"
+        self.check_not_stopping(method)
+        self.requests_in_flight += 1
+        try:
+            return await method.handler(request, context)
+        finally:
+            self.requests_in_flight -= 1
+
+    def stream_handler(self, method: Method) -> StreamHandler:
+        """Return a streaming handler for any method. A unary method runs once the client has half-closed."""
+        if method.stream_handler is not None:
+            return method.stream_handler
+
+        async def handle_unary(
+            requests: AsyncIterator[Message], context: Context
+        ) -> AsyncIterator[Message | list[bytes]]:
+            request = await anext(requests, None)
+            if request is None or await anext(requests, None) is not None:
+                raise ApiError(Code.INTERNAL, f"grpc: {method.path} takes exactly one message")
+            context.request_bytes = request.ByteSize()
+            yield await self.call_unary(method, request, context)
+
+        return handle_unary
+
+    def record_failure(self, error: Exception, method: Method, measurement: Measurement) -> ApiError:
+        """Count the unfinished calls that `measurement` is timing as failed, and return the error for their clients."""
+        api_error = self.to_api_error(error, method.path)
+        measurement.end(measurement.pending, api_error.code)
+        return api_error
+
+    def to_api_error(self, error: Exception, path: str) -> ApiError:
+        """Convert an exception raised while serving `path` to a client error. Pass corruption to `on_corruption`."""
+        if isinstance(error, ApiError):
+            # The frames of a traceback hold the parsed request, often in a cycle that only a collection would free.
+            return error.with_traceback(None)
+        if isinstance(error, StateCorrupt):
+            self._on_corruption(error)
+            return Quarantined()  # tells the client that this node has stopped serving
+        logger.error("request handler failed", extra={"path": path}, exc_info=error)
+        return ApiError(Code.INTERNAL, "kvstore: internal error; the server's log has the details")
+
+
+def must_wait_to_parse(method: Method, data: bytes, encoding: str, account: Account) -> bool:
+    """Return whether the node is full, and the request could take much memory once it is parsed."""
+    if account.can_parse():
+        return False
+    if type(data) is Compressed:
+        try:
+            data = data.inflate(encoding, bytes_max=ANONYMOUS_MESSAGE_BYTES_MAX)
+        except CallRejected:
+            return True
+    size = len(data) * (REQUEST_COPIES if is_flat(method.request_class.DESCRIPTOR) else _PARSED_PER_BYTE_MAX)
+    return size > SMALL_COMMAND_BYTES and not account.is_modest(size)
+
+
+def check_anonymous_size(account: Account, size: int) -> None:
+    """Raise `ApiError` if the caller has not logged in and a request of `size` bytes is too large for that."""
+    if size > ANONYMOUS_MESSAGE_BYTES_MAX and account.is_anonymous:
+        raise RequestTooLarge
+
+
+def malformed(error: DecodeError) -> ApiError:
+    """Return gRPC's error for a request that cannot be parsed."""
+    return ApiError(Code.INTERNAL, f"grpc: error unmarshalling request: {error}")
+
+
+@cache
+def is_flat(descriptor: Any) -> bool:
+    """Return whether a parsed request is about as large as its encoding, because it has only single scalars."""
+    return not any(is_repeated(field) or field.message_type for field in descriptor.fields)
+
+
+def identify_caller(transport: asyncio.BaseTransport) -> Caller:
+    """Return a client's address, its certificate's common name, and whether the certificate also allows server use."""
+    host, port = host_and_port(transport.get_extra_info("peername"))
+    common_name = transport.get_extra_info("common_name") or ""  # set only if the port treats it as a user name
+    return Caller(f"{host}:{port}", common_name, bool(transport.get_extra_info("has_server_certificate")))
+
+
+class FrontendMetrics(Collector):
+    """Prometheus collector for client connections and calls."""
+
+    def __init__(self, dispatcher: Dispatcher, connections: Callable[[], int]) -> None:
+        self._dispatcher = dispatcher
+        self._connections = connections
+
+    def collect(self) -> Iterator[Metric]:
+        """Yield the current values."""
+        dispatcher = self._dispatcher
+        yield GaugeMetricFamily("kvstore_client_connections", "Open client connections.", self._connections())
+        yield GaugeMetricFamily("kvstore_requests_in_flight", "Unary RPCs in progress.", dispatcher.requests_in_flight)
+        yield GaugeMetricFamily("kvstore_client_streams", "Open streaming RPCs, such as watches.", dispatcher.streams)
+        yield CounterMetricFamily(
+            "etcd_network_client_grpc_received_bytes", "Bytes received from API clients.", dispatcher.bytes_received
+        )
+        yield CounterMetricFamily(
+            "etcd_network_client_grpc_sent_bytes", "Bytes sent to API clients.", dispatcher.bytes_sent
+        )
+        yield from dispatcher.metrics.collect()

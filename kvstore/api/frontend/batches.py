@@ -1,0 +1,216 @@
+"""The path of a unary gRPC call that has arrived complete: it joins a batch, whose task admits, parses and answers it.
+
+A batch has the calls with equal headers that arrive before its task starts, which may be just one. They share a
+deadline, and a slot or a read index. Applications tend to have many connections with one call each, so such calls are
+batched across the connections of a caller. A cancelled call may still be executed, unless its whole batch is cancelled.
+"""
+
+import asyncio
+from collections.abc import Hashable
+from dataclasses import dataclass
+from operator import attrgetter
+from typing import TYPE_CHECKING, Any, Final
+
+from google.protobuf.message import DecodeError
+from kvproto.status import Code
+
+from kvstore.api import BATCH_BYTES_MAX, BATCH_REQUESTS_MAX, ApiError, Context, Method
+from kvstore.api.frontend.admission import REQUEST_COPIES, Dispatcher, is_flat, malformed, must_wait_to_parse
+from kvstore.api.method import BatchResponses
+from kvstore.api.metrics import Measurement
+from kvstore.callers import Account
+from kvstore.net.http2 import RequestHeaders
+
+if TYPE_CHECKING:
+    from kvstore.api.frontend.grpc_connection import GrpcConnection
+
+CALL_BYTES: Final = 1024
+"""The memory of a call apart from its message. It covers the further copies of a small request."""
+FLUSH_THRESHOLD_BYTES: Final = 64 << 10
+"""A larger response is flushed at once, to bring its account up to date."""
+
+_connection, _caller, _request = attrgetter("connection"), attrgetter("connection.caller"), attrgetter("request")
+
+
+@dataclass(slots=True)
+class Call:
+    """A unary call. Even if it is cancelled, its connection is charged `held_bytes` for as long as a batch has it."""
+
+    connection: "GrpcConnection"
+    stream_id: int
+    message: bytes
+    held_bytes: int
+    request: Any = None  # once it is parsed
+
+
+class Batch:
+    """Calls of one method, and the task that serves them.
+
+    Args:
+        context: That of the first call. For several connections, its account is the caller's shared one.
+        key: Until the task starts, `dispatcher.open_batches` has the batch under this key.
+    """
+
+    def __init__(
+        self, dispatcher: Dispatcher, method: Method, headers: RequestHeaders, context: Context, key: Hashable = None
+    ) -> None:
+        self.headers = headers
+        self._dispatcher = dispatcher
+        self._method = method
+        self._context = context
+        self._calls: list[Call] = []  # those that have not been answered
+        self._awaited_count = 0  # those of them that have not been cancelled
+        self._has_started = False
+        self._task: asyncio.Task[None] | None = context.account.spawn(self._run(key))
+
+    def add(self, call: Call) -> None:
+        """Add a call, before the task starts."""
+        self._calls.append(call)
+        self._awaited_count += 1
+        call.connection.handlers[call.stream_id] = self
+
+    def cancel_one(self) -> "asyncio.Task[None] | None":
+        """Note that a call was cancelled. If it was the last one, end the task and return it."""
+        self._awaited_count -= 1
+        if self._awaited_count or self._task is None:
+            return None
+        if self._has_started:  # otherwise it ends by itself, unless another call joins
+            self._task.cancel()
+        return self._task
+
+    async def _run(self, key: Hashable) -> None:
+        dispatcher, method, context, calls = self._dispatcher, self._method, self._context, self._calls
+        dispatcher.open_batches.pop(key, None)
+        self._has_started, measurement, count = True, None, 0
+        try:
+            if not self._awaited_count:
+                return
+            is_batchable = False
+            if calls[0].request is None:
+                if context.account is calls[0].connection.account:  # only connections that were admitted share a batch
+                    await self._admit()
+                is_batchable = self._parse()
+            if not (count := len(calls)):
+                return
+            dispatcher.requests_in_flight += count
+            measurement = dispatcher.metrics.measure(method.path, context, count)
+            dispatcher.check_not_stopping(method)
+            while is_batchable and calls:
+                assert method.batch_handler is not None
+                context.callers = list(map(_caller, calls))
+                self._respond(await method.batch_handler.handle(list(map(_request, calls)), context), measurement)
+            if calls:
+                assert method.handler is not None
+                response = await method.handler(calls[0].request, context)
+                encoded = response if isinstance(response, list) else response.SerializeToString()
+                calls[0].connection.flush_soon()
+                calls[0].connection.finish(calls.pop(), encoded)
+            measurement.end(measurement.pending)
+        except Exception as error:
+            self._fail(calls, error, measurement)
+        finally:
+            dispatcher.requests_in_flight -= count
+            self._task = None  # a reference cycle would keep the task's frames alive
+            if measurement is not None and measurement.pending:
+                measurement.end(measurement.pending, Code.CANCELLED)
+            while calls:
+                calls[-1].connection.finish(calls.pop(), None)
+
+    async def _admit(self) -> None:
+        account = self._context.account
+        await self._dispatcher.admit(self._method, self._context)
+        if account.scheduler.is_short and self._must_wait(self._calls[0]):
+            await account.wait_until(account.can_parse, blocks_input=True)
+
+    def _must_wait(self, call: Call) -> bool:
+        return must_wait_to_parse(self._method, call.message, self.headers.encoding, call.connection.account)
+
+    def _parse(self) -> bool:
+        """Parse the calls that fit into a batch and a slice, and move the rest to new batches.
+
+        A request that the batch handler does not accept needs a task to itself, in the account of its connection.
+
+        Returns:
+            Whether the calls that stay are for the batch handler. Otherwise there is one, for the ordinary handler.
+        """
+        dispatcher, method, account, calls = self._dispatcher, self._method, self._context.account, self._calls
+        accepts = method.batch_handler.accepts if method.batch_handler else None
+        # Small requests with only scalars are the usual ones. They need no precautions, and no look at the clock.
+        plain_bytes_max = CALL_BYTES // REQUEST_COPIES if is_flat(method.request_class.DESCRIPTOR) else -1
+        decode, metadata, scheduler = method.request_class.FromString, self.headers.metadata, account.scheduler
+        later: dict[Account, Batch] = {}
+        arrived, is_over, is_batchable, total_bytes = calls[:], False, True, 0
+        calls.clear()
+        for call in arrived:
+            connection, size = call.connection, len(call.message)
+            if call.stream_id not in connection.handlers:
+                connection.finish(call, None)
+                continue
+            is_over = (
+                is_over or len(calls) == BATCH_REQUESTS_MAX or (total_bytes + size > BATCH_BYTES_MAX and bool(calls))
+            )
+            if is_over or (scheduler.is_short and self._must_wait(call)):
+                payer = account if is_over else connection.account
+                if payer not in later:
+                    later[payer] = Batch(dispatcher, method, self.headers, connection.context(self.headers, payer))
+                later[payer].add(call)
+                is_over = payer is account
+                continue
+            try:
+                if is_plain := size <= plain_bytes_max and type(call.message) is bytes:
+                    call.request = decode(call.message)
+                else:
+                    size = self._parse_and_charge(call)
+                fits = size <= dispatcher.request_bytes_max and (total_bytes + size <= BATCH_BYTES_MAX or not calls)
+                is_accepted = fits and accepts is not None and accepts(call.request)
+            except Exception as error:
+                self._fail([call], malformed(error) if isinstance(error, DecodeError) else error)
+                is_over = account.is_slice_over()
+                continue
+            connection.batched_metadata = metadata if is_accepted else None
+            if is_accepted or (len(arrived) == 1 and account is connection.account):
+                calls.append(call)
+                is_batchable, total_bytes = is_accepted, total_bytes + size
+            else:
+                context = connection.context(self.headers)
+                context.request_bytes = size
+                Batch(dispatcher, method, self.headers, context).add(call)
+            is_over = not (is_plain and is_accepted) and account.is_slice_over()
+        self._awaited_count, self._context.request_bytes = len(calls), total_bytes
+        return is_batchable
+
+    def _parse_and_charge(self, call: Call) -> int:
+        """Set the call's request, charge its connection for that, and return its size once it is inflated."""
+        connection = call.connection
+        call.request, size, parsed_bytes = self._dispatcher.parse(
+            self._method, call.message, self.headers.encoding, connection.account
+        )
+        parsed_bytes += (REQUEST_COPIES - 1) * size
+        call.held_bytes += parsed_bytes
+        connection.call_bytes += parsed_bytes
+        connection.count_buffers()
+        return size
+
+    def _respond(self, responses: BatchResponses, measurement: Measurement) -> None:
+        """Answer as many calls as there are responses."""
+        calls, done = self._calls, 0
+        try:
+            for call, response in zip(calls, responses, strict=False):
+                if isinstance(response, ApiError):
+                    measurement.end(1, response.code)
+                done += 1
+                self._awaited_count -= call.connection.finish(call, response)
+        finally:
+            for connection in dict.fromkeys(map(_connection, calls[:done])):
+                connection.flush()  # do not defer this: a disk write may be about to block the event loop
+            del calls[:done]
+
+    def _fail(self, calls: list[Call], error: Exception, measurement: Measurement | None = None) -> None:
+        """Answer `calls` with an error, and empty that list."""
+        measurement = measurement or self._dispatcher.metrics.measure(self._method.path, self._context, len(calls))
+        api_error = self._dispatcher.to_api_error(error, self._method.path)
+        measurement.end(len(calls), api_error.code)
+        measurement.end(measurement.pending)  # those that were answered before
+        for call in calls:
+            call.connection.finish(call, api_error)
+        calls.clear()

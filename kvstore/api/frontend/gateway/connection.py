@@ -1,0 +1,538 @@
+"""The server side of an HTTP/1.1 connection, with the routes of etcd's JSON gateway.
+
+Requests are handled one at a time, each after the previous response has drained. Ambiguous framing closes the
+connection, to prevent request smuggling. A streaming method takes the JSON values in the body as its requests and
+responds with chunked, newline-delimited JSON.
+"""
+
+import asyncio
+import ipaddress
+import logging
+import re
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
+from contextlib import aclosing, closing
+from functools import lru_cache
+from http import HTTPStatus
+from typing import Final, cast
+
+import h11
+from google.protobuf.message import Message
+from kvproto.status import Code
+
+from kvstore.api import ApiError, Context, Method
+from kvstore.api.frontend.admission import Dispatcher, check_anonymous_size, identify_caller, must_wait_to_parse
+from kvstore.api.frontend.gateway.console import console_responses
+from kvstore.api.frontend.gateway.json_codec import (
+    decode_in_steps,
+    encode_error,
+    encode_in_steps,
+    encode_stream_error,
+    http_status,
+)
+from kvstore.api.frontend.gateway.probes import HEALTH_PATHS, HttpResponse, Probes
+from kvstore.api.pacing import run_in_slices
+from kvstore.callers import UNMETERED, Holding
+from kvstore.net import scheduled_transport
+
+logger = logging.getLogger(__name__)
+
+PREFIXES: Final = ("/v3", "/v3beta", "/v3alpha")
+
+_PATHS: Final[Mapping[str, tuple[str, ...]]] = {
+    "etcdserverpb.KV/Range": ("/kv/range",),
+    "etcdserverpb.KV/Put": ("/kv/put",),
+    "etcdserverpb.KV/DeleteRange": ("/kv/deleterange",),
+    "etcdserverpb.KV/Txn": ("/kv/txn",),
+    "etcdserverpb.KV/Compact": ("/kv/compaction",),
+    "kvstore.history.v1.History/StampList": ("/history/stamps",),  # not in etcd; the console uses it
+    "etcdserverpb.Watch/Watch": ("/watch",),
+    "etcdserverpb.Lease/LeaseGrant": ("/lease/grant",),
+    "etcdserverpb.Lease/LeaseRevoke": ("/lease/revoke", "/kv/lease/revoke"),
+    "etcdserverpb.Lease/LeaseKeepAlive": ("/lease/keepalive",),
+    "etcdserverpb.Lease/LeaseTimeToLive": ("/lease/timetolive", "/kv/lease/timetolive"),
+    "etcdserverpb.Lease/LeaseLeases": ("/lease/leases", "/kv/lease/leases"),
+    "etcdserverpb.Cluster/MemberAdd": ("/cluster/member/add",),
+    "etcdserverpb.Cluster/MemberRemove": ("/cluster/member/remove",),
+    "etcdserverpb.Cluster/MemberUpdate": ("/cluster/member/update",),
+    "etcdserverpb.Cluster/MemberList": ("/cluster/member/list",),
+    "etcdserverpb.Cluster/MemberPromote": ("/cluster/member/promote",),
+    "etcdserverpb.Maintenance/Alarm": ("/maintenance/alarm",),
+    "etcdserverpb.Maintenance/Status": ("/maintenance/status",),
+    "etcdserverpb.Maintenance/Defragment": ("/maintenance/defragment",),
+    "etcdserverpb.Maintenance/Downgrade": ("/maintenance/downgrade",),
+    "etcdserverpb.Maintenance/Hash": ("/maintenance/hash",),
+    "etcdserverpb.Maintenance/HashKV": ("/maintenance/hashkv",),
+    "etcdserverpb.Maintenance/Snapshot": ("/maintenance/snapshot",),
+    "etcdserverpb.Maintenance/MoveLeader": ("/maintenance/transfer-leadership",),
+    "etcdserverpb.Auth/AuthEnable": ("/auth/enable",),
+    "etcdserverpb.Auth/AuthDisable": ("/auth/disable",),
+    "etcdserverpb.Auth/AuthStatus": ("/auth/status",),
+    "etcdserverpb.Auth/Authenticate": ("/auth/authenticate",),
+    "etcdserverpb.Auth/UserAdd": ("/auth/user/add",),
+    "etcdserverpb.Auth/UserGet": ("/auth/user/get",),
+    "etcdserverpb.Auth/UserList": ("/auth/user/list",),
+    "etcdserverpb.Auth/UserDelete": ("/auth/user/delete",),
+    "etcdserverpb.Auth/UserChangePassword": ("/auth/user/changepw",),
+    "etcdserverpb.Auth/UserGrantRole": ("/auth/user/grant",),
+    "etcdserverpb.Auth/UserRevokeRole": ("/auth/user/revoke",),
+    "etcdserverpb.Auth/RoleAdd": ("/auth/role/add",),
+    "etcdserverpb.Auth/RoleGet": ("/auth/role/get",),
+    "etcdserverpb.Auth/RoleList": ("/auth/role/list",),
+    "etcdserverpb.Auth/RoleDelete": ("/auth/role/delete",),
+    "etcdserverpb.Auth/RoleGrantPermission": ("/auth/role/grant",),
+    "etcdserverpb.Auth/RoleRevokePermission": ("/auth/role/revoke",),
+    "v3lockpb.Lock/Lock": ("/lock/lock",),
+    "v3lockpb.Lock/Unlock": ("/lock/unlock",),
+    "v3electionpb.Election/Campaign": ("/election/campaign",),
+    "v3electionpb.Election/Proclaim": ("/election/proclaim",),
+    "v3electionpb.Election/Leader": ("/election/leader",),
+    "v3electionpb.Election/Observe": ("/election/observe",),
+    "v3electionpb.Election/Resign": ("/election/resign",),
+}
+
+
+HEAD_BYTES_MAX: Final = 16 << 10  # a message's head is its request or status line and its headers
+REQUEST_TIMEOUT_S: Final = 30.0
+ANONYMOUS_TIMEOUT_S: Final = 10.0
+"""For a caller that has not logged in: the time to send a request, and the time to read its response."""
+IDLE_TIMEOUT_S: Final = 300.0
+
+_WRITE_BYTES: Final = 512 << 10  # a larger body is written in parts
+_CHECK_BYTES_MAX: Final = 200
+_JSON: Final = "application/json"
+_TEXT: Final = "text/plain; charset=utf-8"
+_NOT_FOUND: Final = HttpResponse(404, _TEXT, b"Not Found\n")
+_POST_ONLY: Final = HttpResponse(405, _TEXT, b"Method Not Allowed\n")
+_HEAD_TOO_LARGE: Final = HttpResponse(431, _TEXT, b"Request Header Fields Too Large\n")
+_BODY_TOO_LARGE: Final = HttpResponse(413, _TEXT, b"etcdserver: request is too large\n")
+_INTERNAL_ERROR: Final = HttpResponse(500, _TEXT, b"Internal Server Error; see the server's log\n")
+_CROSS_ORIGIN: Final = HttpResponse(403, _TEXT, b"Web pages of other origins may not call this API\n")
+_UNTRUSTED_HOST: Final = ApiError(
+    Code.PERMISSION_DENIED, "untrusted host name; use the node's IP address or TLS, or add the name to --host-whitelist"
+)
+_AMBIGUOUS_FRAMING: Final = HttpResponse(400, _TEXT, b"Content-Length and Transfer-Encoding exclude each other\n")
+
+ROUTES: Final = {prefix + path: f"/{name}" for name, paths in _PATHS.items() for path in paths for prefix in PREFIXES}
+"""The gRPC path for each of the gateway's URL paths."""
+
+
+class HttpConnection(asyncio.Protocol):
+    """Serves one HTTP/1.1 connection, and calls `on_closed` when it ends.
+
+    With `probes_only`, it serves monitoring endpoints such as /health and /metrics, but no API.
+    `trusted_hosts` are the lower-case DNS names, or `*`, under which browsers may call the API without TLS.
+    """
+
+    _transport: asyncio.Transport  # the listener calls `connection_made` right after the constructor
+
+    def __init__(
+        self,
+        dispatcher: Dispatcher,
+        probes: Probes,
+        on_closed: Callable[[], None],
+        *,
+        trusted_hosts: Collection[str] = (),
+        probes_only: bool = False,
+    ) -> None:
+        self._trusted_hosts = trusted_hosts
+        self._routes = {} if probes_only else ROUTES
+        self._console_files = {} if probes_only else console_responses()  # the web UI's files, by URL path
+        self._body_bytes_max = 2 * dispatcher.message_bytes_max  # allows for base64 and field names
+        self._dispatcher = dispatcher
+        self._probes = probes
+        self._on_closed = on_closed
+        self._loop = asyncio.get_running_loop()
+        self._http = h11.Connection(h11.SERVER, max_incomplete_event_size=HEAD_BYTES_MAX)
+        self._request: h11.Request | None = None
+        self._body = bytearray()
+        self._received_bytes = 0  # of the current request and of those pipelined behind it
+        self._pipelined_bytes = 0  # received while the current request is being served
+        self._handler_task: asyncio.Task[None] | None = None
+        self._is_streaming = False
+        self._is_new = True  # no request has been served yet
+        self._timer = self._loop.call_later(min(REQUEST_TIMEOUT_S, ANONYMOUS_TIMEOUT_S), self.abort)
+        self._is_between_requests = False
+        self._last_request_at = 0.0
+        self._can_write = asyncio.Event()
+        self._can_write.set()
+        self._closed: asyncio.Future[None] = self._loop.create_future()
+
+    def half_close_streams(self) -> None:
+        """Do nothing: a JSON stream has received all of its requests before it starts."""
+
+    def close(self) -> None:
+        """Close an idle connection for shutdown. A busy one closes itself after its response."""
+        if self._handler_task is None:
+            self._transport.close()
+
+    async def wait_closed(self, *, timeout_s: float) -> None:
+        """Wait until the connection and its handler have ended, aborting them after `timeout_s`."""
+        await asyncio.wait((self._closed,), timeout=timeout_s)
+        self._transport.abort()
+        await asyncio.wait((self._closed, *((self._handler_task,) if self._handler_task else ())))
+
+    def abort(self) -> None:
+        """Close the connection and discard its buffers."""
+        self._transport.abort()
+
+    def evict(self, reason: str) -> None:
+        """Close the connection. A request that has no response yet gets `reason`."""
+        error = ApiError(Code.UNAVAILABLE, reason)
+        if self._http.our_state is h11.SEND_RESPONSE:
+            self._send_response(HttpResponse(http_status(error), _JSON, encode_error(error)))
+        elif self._is_streaming and self._http.our_state is h11.SEND_BODY:
+            self._send(h11.Data(data=encode_stream_error(error) + b"\n"), h11.EndOfMessage())
+        if self._handler_task is not None:
+            self._handler_task.cancel()
+        self.abort()
+
+    def idle_since(self) -> float | None:
+        """Return the loop time of the last request, or None while one is in progress."""
+        return None if self._handler_task or self._transport.get_write_buffer_size() else self._last_request_at
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Store the transport and identify the client."""
+        self._transport = cast("asyncio.Transport", transport)  # uvloop's transports do not subclass it
+        self._caller = identify_caller(transport)
+        self._scheduled = scheduled_transport(transport)
+        self._account = self._scheduled.account
+        self._buffers = Holding(self._account)
+        if self._routes:
+            self._dispatcher.identify(Context(caller=self._caller, account=self._account))
+
+    def data_received(self, data: bytes) -> None:
+        """Parse received bytes. Reading pauses while too many wait behind a request that is being served."""
+        self._received_bytes += len(data)
+        self._count_buffers()
+        if self._handler_task is not None:
+            self._pipelined_bytes += len(data)
+            if self._pipelined_bytes > HEAD_BYTES_MAX:
+                self._transport.pause_reading()
+        if self._transport.is_closing():
+            return
+        if self._is_between_requests:  # one deadline covers the head and the body, from the first byte
+            self._is_between_requests = False
+            self._last_request_at = self._loop.time()
+            self._set_timeout(self._request_timeout_s)
+        self._http.receive_data(data)
+        self._parse_request()
+
+    def eof_received(self) -> bool:
+        """Stay open after a half-close to send a unary response, but not for a stream, which might never end."""
+        self._http.receive_data(b"")
+        self._parse_request()
+        return self._handler_task is not None and not self._is_streaming
+
+    def pause_writing(self) -> None:
+        """Hold back responses while the socket's write buffer is full."""
+        self._can_write.clear()
+        self._count_buffers()
+
+    def resume_writing(self) -> None:
+        """Continue sending responses."""
+        self._can_write.set()
+        self._count_buffers()
+
+    def connection_lost(self, _error: Exception | None) -> None:
+        """Release the buffers and cancel the running handler."""
+        self._timer.cancel()
+        if self._handler_task is not None:
+            self._handler_task.cancel()
+        self._closed.set_result(None)
+        on_closed, self._on_closed = self._on_closed, lambda: None  # a reference cycle would keep the buffers alive
+        on_closed()
+
+    def _count_buffers(self) -> None:
+        unsent_bytes = 0 if self._can_write.is_set() else self._transport.get_write_buffer_size()
+        if unsent_bytes != self._account.unsent_bytes and not self._account.is_closed:
+            self._account.note_transfers(unsent_bytes=unsent_bytes, reserved_bytes=self._account.reserved_bytes)
+        self._buffers.set(self._received_bytes + unsent_bytes)
+
+    @property
+    def _request_timeout_s(self) -> float:
+        return min(REQUEST_TIMEOUT_S, ANONYMOUS_TIMEOUT_S) if self._account.is_anonymous else REQUEST_TIMEOUT_S
+
+    def _set_timeout(self, seconds: float) -> None:
+        self._timer.cancel()
+        self._timer = self._loop.call_later(seconds, self._time_out)
+
+    def _time_out(self) -> None:
+        if self._scheduled.is_waiting_for_memory:  # it is the node that is late
+            self._set_timeout(self._request_timeout_s)
+        else:
+            self.abort()
+
+    def _parse_request(self) -> None:
+        """Process parser events until a request is complete or more input is needed."""
+        while self._handler_task is None and not self._transport.is_closing():
+            try:
+                event = self._http.next_event()
+            except h11.RemoteProtocolError as error:
+                self._reject_and_close(HttpResponse(error.error_status_hint, _TEXT, f"{error!s:.200}\n".encode()))
+                return
+            match event:
+                case h11.Request():
+                    self._request = event
+                    if (rejection := _check_head(event)) is not None:
+                        self._reject_and_close(rejection)
+                        return
+                    if self._routes and self._account.is_anonymous and event.method == b"POST":
+                        self._dispatcher.identify(self._context(event))  # before a large body arrives
+                case h11.Data():
+                    self._body += event.data
+                    if len(self._body) > self._body_bytes_max:
+                        self._reject_and_close(_BODY_TOO_LARGE)
+                        return
+                    if self._account.is_slice_over():
+                        self._expect_rest_of_body()  # or what has arrived would count twice, and wait for memory
+                        self._scheduled.defer(self._parse_request)
+                        return
+                case h11.EndOfMessage():
+                    self._scheduled.expect(0)
+                    self._timer.cancel()
+                    assert self._request is not None, "end of message without a request"
+                    # A health check needs several steps. On a new connection, which has paid for it, they do not wait.
+                    target = self._request.target
+                    is_check = self._is_new and target.startswith(HEALTH_PATHS) and len(target) <= _CHECK_BYTES_MAX
+                    self._is_new = False
+                    work = self._handle_request(self._request, bytes(self._body))
+                    self._handler_task = (UNMETERED if is_check else self._account).spawn(work)
+                    self._body.clear()
+                case h11.ConnectionClosed():
+                    self._close_transport()
+                    return
+                case _:  # h11.NEED_DATA or h11.PAUSED
+                    self._expect_rest_of_body()
+                    if self._http.they_are_waiting_for_100_continue:
+                        self._send(h11.InformationalResponse(status_code=100, headers=[]))
+                    return
+
+    def _expect_rest_of_body(self) -> None:
+        if self._request is not None:
+            size = int(dict(self._request.headers).get(b"content-length", self._body_bytes_max))
+            self._scheduled.expect(min(size, self._body_bytes_max) - len(self._body))
+
+    def _reject_and_close(self, response: HttpResponse) -> None:
+        if self._http.our_state in (h11.IDLE, h11.SEND_RESPONSE):
+            self._send_response(response)
+        self._close_transport()
+
+    def _close_transport(self) -> None:
+        self._timer.cancel()
+        self._transport.close()
+
+    async def _handle_request(self, request: h11.Request, body: bytes) -> None:
+        target, _, query = request.target.decode("latin-1").partition("?")
+        route = self._routes.get(target)
+        method = None if route is None else self._dispatcher.find(route)
+        try:
+            if request.method in (b"GET", b"HEAD"):
+                response = self._console_files.get(target) or await self._handle_get(target, query)
+                self._send_response(response or (_NOT_FOUND if method is None else _POST_ONLY))
+            elif method is None:
+                self._send_response(_NOT_FOUND)
+            elif request.method != b"POST":
+                self._send_response(_POST_ONLY)
+            elif _is_cross_origin(request):
+                self._send_response(_CROSS_ORIGIN)
+            elif _may_be_dns_rebinding(request, self._trusted_hosts):
+                self._send_response(HttpResponse(403, _JSON, encode_error(_UNTRUSTED_HOST)))
+            elif method.handler is not None:  # the handler for unary calls
+                await self._handle_unary(method, body, self._context(request))
+            else:
+                await self._handle_stream(method, body, self._context(request))
+            if self._account.is_anonymous and not self._can_write.is_set():
+                self._set_timeout(self._request_timeout_s)
+            await self._can_write.wait()
+        except Exception:
+            logger.exception("HTTP request failed", extra={"path": target[:200]})
+            self._reject_and_close(_INTERNAL_ERROR)
+            return
+        finally:
+            self._handler_task, self._is_streaming = None, False
+        self._start_next_request()
+
+    def _context(self, request: h11.Request) -> Context:
+        """Build a call context. As in etcd, `Grpc-Metadata-*` and `Authorization` headers become metadata."""
+        metadata = []
+        for name, value in request.headers:
+            key = name.decode("ascii").removeprefix("grpc-metadata-")
+            if key == "authorization" or key != name.decode("ascii"):
+                metadata.append((key, value.decode("latin-1")))
+        return Context(
+            metadata=metadata, stopping=self._dispatcher.stopping, caller=self._caller, account=self._account
+        )
+
+    def _start_next_request(self) -> None:
+        if self._dispatcher.stopping.done() or self._http.our_state is not h11.DONE:
+            self._close_transport()
+            return
+        self._http.start_next_cycle()
+        self._received_bytes, self._pipelined_bytes = len(self._http.trailing_data[0]), 0
+        self._count_buffers()
+        self._request = None
+        self._last_request_at = self._loop.time()
+        self._is_between_requests = not self._received_bytes
+        self._set_timeout(IDLE_TIMEOUT_S if self._is_between_requests else self._request_timeout_s)
+        if self._received_bytes or self._http.trailing_data[1]:  # the latter is the end of the input
+            self._scheduled.defer(self._parse_request)
+        self._transport.resume_reading()
+
+    async def _handle_get(self, path: str, query: str) -> HttpResponse | None:
+        try:
+            return await self._probes.get(path, query)
+        except Exception as error:
+            api_error = self._dispatcher.to_api_error(error, path)
+            return HttpResponse(http_status(api_error), _JSON, encode_error(api_error))
+
+    async def _decode(self, method: Method, body: bytes, context: Context, holding: Holding) -> list[Message]:
+        await self._dispatcher.admit(method, context)
+        check_anonymous_size(self._account, len(body))
+        if must_wait_to_parse(method, body, "", self._account):
+            await self._account.wait_until(self._account.can_parse, blocks_input=True)
+        return await run_in_slices(decode_in_steps(body, method, holding), self._account)
+
+    async def _handle_unary(self, method: Method, body: bytes, context: Context) -> None:
+        self._dispatcher.bytes_received += len(body)
+        with closing(Holding(self._account)) as holding:
+            with self._dispatcher.metrics.measure(method.path, context) as measurement:
+                try:
+                    requests = await self._decode(method, body, context, holding)
+                    if len(requests) != 1:
+                        problem = f"expected one JSON value in the body, got {len(requests)}"
+                        raise ApiError(Code.INVALID_ARGUMENT, problem)
+                    context.request_bytes = len(body)
+                    response = await self._dispatcher.call_unary(method, requests[0], context)
+                    pieces = await run_in_slices(encode_in_steps(response, holding), self._account)
+                except Exception as error:
+                    api_error = self._dispatcher.record_failure(error, method, measurement)
+                    self._send_response(HttpResponse(http_status(api_error), _JSON, encode_error(api_error)))
+                    return
+            size = sum(map(len, pieces))
+            self._dispatcher.bytes_sent += size
+            if size <= _WRITE_BYTES:
+                self._send_response(HttpResponse(200, _JSON, b"".join(pieces)))
+                return
+            self._send(_head(200, _JSON, size))
+            await self._send_pieces(pieces)
+            self._send(h11.EndOfMessage())
+
+    async def _send_pieces(self, pieces: list[bytes]) -> None:
+        """Send a large body as fast as the socket takes it."""
+        start = size = 0
+        for end, piece in enumerate(pieces, start=1):
+            size += len(piece)
+            if size >= _WRITE_BYTES or end == len(pieces):
+                self._send(h11.Data(data=b"".join(pieces[start:end])))
+                start, size = end, 0
+                await self._can_write.wait()
+                if self._account.is_slice_over():
+                    await asyncio.sleep(0)
+
+    async def _handle_stream(self, method: Method, body: bytes, context: Context) -> None:
+        self._is_streaming, head_sent = True, False
+        self._dispatcher.bytes_received += len(body)
+        with self._dispatcher.metrics.measure(method.path, context) as measurement:
+            self._dispatcher.streams += 1
+            try:
+                with closing(Holding(self._account)) as holding:
+                    requests = self._in_slices(await self._decode(method, body, context, holding))
+                    async with aclosing(self._dispatcher.stream_handler(method)(requests, context)) as responses:  # type: ignore[type-var] # handlers are generators
+                        async for item in responses:
+                            if not head_sent:
+                                head_sent = True
+                                self._send(_head(200, _JSON))
+                            await self._send_results(method, item if isinstance(item, tuple) else (item,))
+                            del item  # or an idle stream would keep its last response, uncounted
+            except Exception as error:
+                api_error = self._dispatcher.record_failure(error, method, measurement)
+                if not head_sent:
+                    head_sent = True
+                    self._send(_head(http_status(api_error), _JSON))
+                self._send(h11.Data(data=encode_stream_error(api_error) + b"\n"))
+            finally:
+                self._dispatcher.streams -= 1
+        if not head_sent:
+            self._send(_head(200, _JSON))
+        self._send(h11.EndOfMessage())
+
+    async def _in_slices(self, requests: Iterable[Message]) -> AsyncIterator[Message]:
+        for request in requests:
+            if self._account.is_slice_over():
+                await asyncio.sleep(0)
+            yield request
+
+    async def _send_results(self, method: Method, items: tuple[Message | bytes | list[bytes], ...]) -> None:
+        """Send one JSON line per item: a message, a serialized message, or a range response serialized in parts."""
+        for item in items:
+            response = method.response_class.FromString(item) if isinstance(item, bytes) else item
+            with closing(Holding(self._account)) as holding:
+                pieces = await run_in_slices(encode_in_steps(response, holding), self._account)
+                line = b"".join((b'{"result":', *pieces, b"}\n"))  # one chunk, as some of etcd's clients expect
+                holding.add(len(line))
+                self._dispatcher.bytes_sent += len(line)
+                self._send(h11.Data(data=line))
+                await self._can_write.wait()
+
+    def _send_response(self, response: HttpResponse) -> None:
+        head = _head(response.status, response.content_type, len(response.body), response.headers)
+        if self._request is not None and self._request.method == b"HEAD":
+            self._send(head, h11.EndOfMessage())
+        else:
+            self._send(head, h11.Data(data=response.body), h11.EndOfMessage())
+
+    def _send(self, *events: h11.Event) -> None:
+        if not self._transport.is_closing():  # uvloop raises otherwise, and `evict` may have ended the response
+            self._transport.write(b"".join(self._http.send(event) or b"" for event in events))
+            if not self._can_write.is_set():
+                self._count_buffers()
+
+
+@lru_cache(maxsize=256)
+def _head(
+    status: int, content_type: str, length: int | None = None, extra: tuple[tuple[str, str], ...] = ()
+) -> h11.Response:
+    """Build a response head. Without a length, the body uses chunked encoding."""
+    headers = [("Content-Type", content_type), ("X-Content-Type-Options", "nosniff"), *extra]
+    if length is not None:
+        headers.append(("Content-Length", str(length)))
+    return h11.Response(status_code=status, headers=headers, reason=HTTPStatus(status).phrase)
+
+
+def _check_head(request: h11.Request) -> HttpResponse | None:
+    """Return the error response if the request's head is too large or its framing is ambiguous."""
+    # h11 limits only the size of an incomplete head.
+    if len(request.target) + sum(len(name) + len(value) for name, value in request.headers) > HEAD_BYTES_MAX:
+        return _HEAD_TOO_LARGE
+    names = {name for name, _ in request.headers}
+    return _AMBIGUOUS_FRAMING if {b"content-length", b"transfer-encoding"} <= names else None
+
+
+def _is_cross_origin(request: h11.Request) -> bool:
+    """Return whether a browser sent the request for a page that this node did not serve.
+
+    Any page can make a browser POST to any address, with the user's client certificate (cross-site request forgery).
+    Pages can forge neither `Sec-Fetch-Site` nor `Origin`. `Sec-Fetch-Site` is preferred, because it works behind a
+    proxy that rewrites `Host`, but browsers send it only over TLS or loopback.
+    """
+    headers = dict(request.headers)
+    if (site := headers.get(b"sec-fetch-site")) is not None:
+        return site not in (b"same-origin", b"none")
+    return b"origin" in headers and headers[b"origin"].partition(b"://")[2] != headers.get(b"host")
+
+
+def _may_be_dns_rebinding(request: h11.Request, trusted_hosts: Collection[str]) -> bool:
+    """Return whether a browser sent the request for a page whose DNS name an attacker may control.
+
+    An attacker who serves a page and then points its name at this node has the same origin as the node. That works
+    neither with TLS nor with an IP address. Browsers send `Origin` with every POST, and other clients do not.
+    """
+    origin = dict(request.headers).get(b"origin", b"").decode("latin-1").lower()
+    if not origin.startswith("http://") or "*" in trusted_hosts:
+        return False
+    host = re.sub(r":\d+$", "", origin.removeprefix("http://"))
+    try:
+        ipaddress.ip_address(host.strip("[]"))
+    except ValueError:
+        return host != "localhost" and host not in trusted_hosts
+    return False

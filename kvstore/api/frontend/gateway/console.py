@@ -1,0 +1,38 @@
+"""Serves the web console: the static files in `ui/`, under `/ui/`.
+
+The files are public and contain no data. The page calls the JSON API like any other client, so it can show only what
+its user may read.
+"""
+
+from collections.abc import Mapping
+from functools import cache
+from importlib.resources import files
+from typing import Final
+
+from kvstore.api.frontend.gateway.probes import HttpResponse
+
+_CONTENT_TYPES: Final = {"html": "text/html", "css": "text/css", "js": "text/javascript", "svg": "image/svg+xml"}
+# Keys and values are untrusted. The browser is told to require Trusted Types but to allow no way of creating them, so
+# scripts cannot parse strings as markup.
+_POLICY: Final = (
+    "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; "
+    "form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'"
+)
+_HEADERS: Final = (
+    ("Content-Security-Policy", _POLICY),
+    ("Referrer-Policy", "same-origin"),
+    ("Cache-Control", "no-cache"),
+)
+
+
+@cache
+def console_responses() -> Mapping[str, HttpResponse]:
+    """Return the response for each of the console's URL paths. No request ever reaches the file system."""
+    responses = {
+        f"/ui/{file.name}": HttpResponse(200, f"{content_type}; charset=utf-8", file.read_bytes(), _HEADERS)
+        for file in (files("kvstore.api.frontend.gateway") / "ui").iterdir()
+        if (content_type := _CONTENT_TYPES.get(file.name.rpartition(".")[2]))
+    }
+    # The redirect is relative, like all of the console's URLs, so that a proxy can serve the console under any path.
+    redirect = HttpResponse(302, "text/plain", b"The console is at /ui/\n", (("Location", "ui/"),))
+    return responses | {"/ui": redirect, "/ui/": responses["/ui/index.html"]}

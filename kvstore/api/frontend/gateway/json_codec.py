@@ -1,0 +1,216 @@
+"""Conversion between protobuf messages and JSON, compatible with etcd's gateway.
+
+Output uses the `.proto` field names, strings for 64-bit integers, base64 for bytes and names for enums. Zero values are
+omitted; clients would take `"TTL": "0"` to mean that a lease still exists. Input may use any form of the proto3 JSON
+mapping, and unknown fields are ignored. Unknown enum names and invalid base64 are rejected, because protobuf's parser
+drops them silently: a comparison with `"GREATR"` would test for equality.
+
+Protobuf's JSON mapping is pure Python and can take seconds, so large messages are converted one part at a time.
+"""
+
+import json
+import re
+from collections.abc import Iterable
+from functools import cache
+from typing import Any, Final
+
+from google.protobuf import json_format
+from google.protobuf.message import Message
+from kvproto.etcd.rpc_pb2 import RangeResponse
+from kvproto.status import Code
+
+from kvstore.api import ApiError, Method
+from kvstore.api.frontend.item_count import is_repeated
+from kvstore.callers import Holding
+from kvstore.state.resumable import Resumable
+
+_HTTP_STATUS: Final = {
+    Code.CANCELLED: 408,
+    Code.INVALID_ARGUMENT: 400,
+    Code.DEADLINE_EXCEEDED: 504,
+    Code.NOT_FOUND: 404,
+    Code.ALREADY_EXISTS: 409,
+    Code.PERMISSION_DENIED: 403,
+    Code.RESOURCE_EXHAUSTED: 429,
+    Code.FAILED_PRECONDITION: 400,
+    Code.ABORTED: 409,
+    Code.OUT_OF_RANGE: 400,
+    Code.UNIMPLEMENTED: 501,
+    Code.UNAVAILABLE: 503,
+    Code.UNAUTHENTICATED: 401,
+}
+
+REQUESTS_PER_BODY_MAX: Final = 1024
+JSON_ITEMS_MAX: Final = 200_000
+"""Objects, arrays and commas in a body. Python's JSON parser cannot be paused, and takes about 20 ms for this many."""
+_ITEM_BYTES: Final = 250  # approximate memory of one such item, as parsed JSON and as protobuf
+_SCALARS_MAX: Final = 1024  # in one array; requests have only short lists of URLs and filters
+_DEPTH_MAX: Final = 100  # as in protobuf
+_PIECE_BYTES: Final = 64  # approximate memory of a piece of the output, without its text
+_LARGE_BYTES: Final = 4 << 10  # a smaller message is encoded in one step
+
+_NON_WHITESPACE: Final = re.compile(r"[^ \t\r\n]")
+_BASE64: Final = re.compile(r"[\w+/\r\n-]*+=*+[\r\n]*+", re.ASCII)  # standard or URL-safe; etcd allows line breaks
+_decoder: Final = json.JSONDecoder()
+
+
+def encode_message(message: Message) -> bytes:
+    """Encode a message as one line of JSON, without a trailing newline."""
+    return _dump(json_format.MessageToDict(message, preserving_proto_field_name=True))
+
+
+def encode_in_steps(response: Message | list[bytes], holding: Holding) -> Resumable[list[bytes]]:
+    """Encode like `encode_message`, but in pieces, and add their memory to `holding`.
+
+    A list is a range response in serialized parts, and is emptied on the way.
+    """
+    pieces: list[bytes] = []
+    if isinstance(response, list):
+        holding.add(sum(map(len, response)))
+        # The last part has the header and the count. The others have only key-value pairs.
+        pieces += (encode_message(RangeResponse.FromString(response.pop())).removesuffix(b"}"), b',"kvs":[')
+        response.reverse()
+        while response:
+            holding.add(-len(part := response.pop()))
+            yield from _encode_items(RangeResponse.FromString(part).kvs, pieces, holding)
+        pieces[-1] = b"]}"
+    else:
+        holding.add(response.ByteSize())
+        yield from _encode(response, pieces, holding)
+    return pieces
+
+
+def _encode(message: Any, pieces: list[bytes], holding: Holding) -> Resumable[None]:
+    if message.ByteSize() < _LARGE_BYTES or not any(field.message_type for field in message.DESCRIPTOR.fields):
+        pieces.append(encode_message(message))
+        holding.add(len(pieces[-1]) + _PIECE_BYTES)
+        yield 1
+        return
+    pieces.append(b"{")
+    for field, value in message.ListFields():
+        if field.message_type is None:
+            pieces.append(encode_message(type(message)(**{field.name: value}))[1:-1])
+        elif is_repeated(field):
+            pieces.append(b'"%b":[' % field.name.encode())
+            yield from _encode_items(value, pieces, holding)
+            pieces[-1] = b"]"
+        else:
+            pieces.append(b'"%b":' % field.name.encode())
+            yield from _encode(value, pieces, holding)
+        pieces.append(b",")
+    pieces[-1] = b"}"
+
+
+def _encode_items(messages: Iterable[Message], pieces: list[bytes], holding: Holding) -> Resumable[None]:
+    """Append each message and a comma. The caller replaces the last comma."""
+    for message in messages:
+        yield from _encode(message, pieces, holding)
+        pieces.append(b",")
+
+
+def decode_in_steps(body: bytes, method: Method, holding: Holding) -> Resumable[list[Message]]:
+    """Decode one request per JSON value in `body`, and add their memory to `holding`.
+
+    Returns:
+        At least one request: an empty body counts as an empty request.
+
+    Raises:
+        ApiError: If the body is invalid or has more than `REQUESTS_PER_BODY_MAX` values.
+    """
+    if (items := body.count(b",") + body.count(b"{") + body.count(b"[")) > JSON_ITEMS_MAX:
+        raise ApiError(Code.INVALID_ARGUMENT, f"the body has {items} JSON items; the limit is {JSON_ITEMS_MAX}")
+    holding.add(3 * len(body) + _ITEM_BYTES * items)
+    requests: list[Message] = []
+    try:
+        text, position = body.decode("utf-8"), 0
+        while (start := _NON_WHITESPACE.search(text, position)) is not None:
+            if len(requests) == REQUESTS_PER_BODY_MAX:
+                raise ApiError(Code.INVALID_ARGUMENT, f"more than {REQUESTS_PER_BODY_MAX} values in the body")
+            value, position = _decoder.raw_decode(text, start.start())
+            requests.append(method.request_class())
+            yield from _decode(value, requests[-1], depth=1)
+    except (json_format.ParseError, AttributeError, TypeError, ValueError, RecursionError) as error:
+        name = method.request_class.__name__
+        raise ApiError(Code.INVALID_ARGUMENT, f"invalid JSON for {name}: {error}") from None
+    return requests or [method.request_class()]
+
+
+def _decode(value: object, message: Any, *, depth: int) -> Resumable[None]:
+    """Merge `value` into `message`. Protobuf's parser gets one object at a time, with its nested objects emptied."""
+    if not isinstance(value, dict):
+        raise ValueError("an object is expected")
+    if depth > _DEPTH_MAX:
+        raise ValueError(f"objects are nested more than {_DEPTH_MAX} deep")
+    fields = _fields(message.DESCRIPTOR)
+    flat, nested = {}, []
+    for name, field in fields.items():  # unknown fields are ignored
+        if (item := value.get(name)) is None:
+            continue
+        if field.message_type is None:
+            flat[name] = _check_and_normalize(field, item)
+        elif not is_repeated(field):
+            flat[name] = {}
+            nested.append((field, item))
+        elif isinstance(item, list):
+            nested.append((field, item))
+        else:
+            raise ValueError(f"{name} must be an array")
+    json_format.ParseDict(flat, message, ignore_unknown_fields=True)
+    yield 1
+    for field, item in nested:
+        target = getattr(message, field.name)
+        for part in item if is_repeated(field) else (item,):
+            yield from _decode(part, target.add() if is_repeated(field) else target, depth=depth + 1)
+
+
+def _check_and_normalize(field: Any, value: object) -> object:
+    """Raise `ValueError` for enum names and base64 text that protobuf's parser would silently drop.
+
+    Returns:
+        The value, with base64 in the URL-safe alphabet. Protobuf uses Python's URL-safe decoder, and Python 3.15
+        deprecates "+" and "/" in that decoder's input.
+    """
+    items = value if isinstance(value, list) else [value]
+    if len(items) > _SCALARS_MAX:
+        raise ValueError(f"{field.name} has more than {_SCALARS_MAX} items")
+    if (pattern := _pattern(field)) is not None:
+        for item in items:
+            if isinstance(item, str) and not pattern.fullmatch(item):
+                raise ValueError(f"{field.name} cannot be {item[:40]!r}")
+            if isinstance(item, bool | float):
+                raise ValueError(f"{field.name} cannot be {item}")
+    return value.replace("+", "-").replace("/", "_") if pattern is _BASE64 and isinstance(value, str) else value
+
+
+@cache
+def _pattern(field: Any) -> re.Pattern[str] | None:
+    if field.enum_type is not None:
+        return re.compile("|".join([*field.enum_type.values_by_name, r"-?[0-9]+"]))
+    return _BASE64 if field.type == field.TYPE_BYTES else None
+
+
+@cache
+def _fields(descriptor: Any) -> dict[str, Any]:
+    """Map the proto name and the camelCase name of each field to the field."""
+    return {name: field for field in descriptor.fields for name in (field.name, field.json_name)}
+
+
+def http_status(api_error: ApiError) -> int:
+    """Return the HTTP status that etcd's gateway uses for the error's gRPC code."""
+    return _HTTP_STATUS.get(api_error.code, 500)
+
+
+def encode_error(api_error: ApiError) -> bytes:
+    """Encode the error of a unary call in etcd's format, which has the message in two fields."""
+    return _dump({"error": api_error.message, "message": api_error.message, "code": api_error.code.value})
+
+
+def encode_stream_error(api_error: ApiError) -> bytes:
+    """Encode the error that ends a stream."""
+    code, http_code = api_error.code.value, http_status(api_error)
+    return _dump({"error": {"grpc_code": code, "http_code": http_code, "message": api_error.message}})
+
+
+def _dump(value: object) -> bytes:
+    # An error message may quote client input with unpaired surrogates, which UTF-8 cannot encode.
+    return json.dumps(value, separators=(",", ":"), ensure_ascii=False).encode(errors="replace")

@@ -1,0 +1,442 @@
+"""The server side of a gRPC connection: turns events from `kvstore.net.http2` into handler calls.
+
+A unary call that arrives complete joins a batch (`kvstore.api.frontend.batches`). All other calls are handled as
+streams, with backpressure in both directions: unconsumed requests keep the client's flow-control window closed, and
+unread responses block the handler.
+"""
+
+import asyncio
+import math
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Hashable
+from contextlib import aclosing, closing
+from typing import Final, assert_never
+
+from google.protobuf.message import Message
+from kvproto.session_pb2 import ClientBatch
+from kvproto.status import Code
+
+from kvstore.api import ApiError, Context, Method, StreamHandler
+from kvstore.api.errors import TooManyRequests
+from kvstore.api.frontend.admission import (
+    ANONYMOUS_MESSAGE_BYTES_MAX,
+    REQUEST_COPIES,
+    Dispatcher,
+    identify_caller,
+    must_wait_to_parse,
+)
+from kvstore.api.frontend.batches import CALL_BYTES, FLUSH_THRESHOLD_BYTES, Batch, Call
+from kvstore.callers import TASK_BYTES, Account, Holding
+from kvstore.net import Http2Socket, StreamWriter
+from kvstore.net.http2 import (
+    Calls,
+    CallStarted,
+    Cancelled,
+    Drained,
+    HalfClosed,
+    MessageReceived,
+    RequestHeaders,
+    ServerConnection,
+    UnaryCallReceived,
+)
+from kvstore.net.http2.calls import LEADER_STREAM_PATHS
+
+STALL_CHECK_S: Final = 30.0
+"""A preface, frame, header block or message that is incomplete at two checks in a row ends its connection."""
+ANONYMOUS_CHECK_S: Final = 10.0
+"""The same for a connection that has not logged in, where any open call but a public stream counts as incomplete."""
+_MESSAGE_OVERHEAD_BYTES: Final = 64  # of a queued message
+_SILENT_STREAM_START_S: Final = 1.0  # long enough for a first message that is on its way; see `_start_stream`
+_STREAM_BYTES: Final = 6 << 10  # of the generators and buffers of a stream
+
+
+class _StreamCall(StreamWriter):
+    """One streaming call. Its handler iterates over this object to receive the requests."""
+
+    def __init__(
+        self,
+        stream_id: int,
+        method: Method | None,
+        headers: RequestHeaders,
+        calls: Calls,
+        flush_soon: Callable[[], None],
+        *,
+        dispatcher: Dispatcher,
+        account: Account,
+    ) -> None:
+        super().__init__(stream_id, calls, flush_soon)
+        self.method = method  # None if the path is unknown
+        self.headers = headers
+        self._messages: deque[bytes] = deque()
+        self._dispatcher = dispatcher
+        self._account = account
+        self._requests = Holding(account)  # what the connection does not count: objects, and the parsed request
+        self.parsed_bytes = 0
+        self._half_closed = self._is_closed = False
+        self._waiter: asyncio.Future[None] | None = None
+
+    def add_message(self, message: bytes) -> None:
+        if not self._half_closed:
+            self._messages.append(message)
+            self._count_requests()
+            self._wake()
+
+    def half_close(self) -> None:
+        self._half_closed = True
+        self._wake()
+
+    def close(self) -> None:
+        self._half_closed = self._is_closed = True
+        self._requests.set(0)
+
+    def _count_requests(self) -> None:
+        if not self._is_closed:
+            self._requests.set(self.parsed_bytes + _MESSAGE_OVERHEAD_BYTES * len(self._messages))
+
+    def _release_request(self) -> None:
+        if self.method is not None and self.method.request_class is ClientBatch:
+            self.parsed_bytes = 0  # unlike other handlers, that of a session drops a request before it waits
+            self._count_requests()
+
+    def __aiter__(self) -> AsyncIterator[Message]:
+        return self
+
+    async def __anext__(self) -> Message:
+        while not self._messages:
+            if self._half_closed:
+                raise StopAsyncIteration
+            if self.parsed_bytes > FLUSH_THRESHOLD_BYTES:
+                self._release_request()
+            self._waiter = asyncio.get_running_loop().create_future()
+            await self._waiter
+        if self._account.is_slice_over():
+            await asyncio.sleep(0)
+        assert self.method is not None, f"{self.headers.path} has no handler"
+        account, encoding = self._account, self.headers.encoding
+        if account.scheduler.is_short and must_wait_to_parse(self.method, self._messages[0], encoding, account):
+            self._release_request()
+            await account.wait_until(account.can_parse, blocks_input=True)
+        message = self._messages.popleft()
+        self._calls.consume(self._stream_id, len(message))
+        self._flush_soon()  # the client may be waiting for a window update
+        request, size, object_bytes = self._dispatcher.parse(self.method, message, encoding, account)
+        self.parsed_bytes = REQUEST_COPIES * size + object_bytes
+        self._count_requests()
+        return request
+
+    async def run(self, handle: StreamHandler, context: Context) -> None:
+        """Run the handler and send its responses. Raise TimeoutError at the client's deadline."""
+        timeout_s = self.headers.timeout_s
+        responses = handle(self, context)
+        async with asyncio.timeout(None if timeout_s == math.inf else timeout_s), aclosing(responses):  # type: ignore[type-var] # handlers are generators
+            async for response in responses:
+                if isinstance(response, Message):
+                    encoded = response.SerializeToString()
+                    with closing(Holding(self._account, 2 * len(encoded))):  # the connection counts only its own copy
+                        await self.send(encoded)
+                    del encoded
+                else:
+                    await self.send(response)
+                del response  # or an idle stream would keep its last response, uncounted
+                if self._account.is_slice_over():
+                    await asyncio.sleep(0)
+
+    def _wake(self) -> None:
+        if self._waiter is not None and not self._waiter.done():
+            self._waiter.set_result(None)
+
+
+class GrpcConnection(Http2Socket[_StreamCall]):
+    """Serves one gRPC connection, and calls `on_closed` when it ends.
+
+    `dispatcher` holds the methods and metrics that all connections share.
+
+    Attributes:
+        caller: The client's address and certificate.
+        handlers: The task or batch of each call that has neither ended nor been cancelled, by stream id.
+        batched_metadata: That of the latest unary call if a batch handler accepted it, until any call fails.
+    """
+
+    def __init__(self, dispatcher: Dispatcher, on_closed: Callable[[], None]) -> None:
+        super().__init__(ServerConnection(message_bytes_max=dispatcher.message_bytes_max), on_closed)
+        self._dispatcher = dispatcher
+        self.handlers: dict[int, asyncio.Task[None] | Batch] = {}
+        self._cancelled: set[asyncio.Task[None]] = set()
+        self._last_request_at = 0.0
+        self._identified_stream_id = 0
+        self.batched_metadata: object = None
+
+    def idle_since(self) -> float | None:
+        """Return the loop time of the last request, or None while a call is running or a response is unsent."""
+        is_busy = self.handlers or self._connection.unsent_response_bytes or self._transport.get_write_buffer_size()
+        return None if is_busy else self._last_request_at
+
+    def evict(self, reason: str) -> None:
+        """End all calls with `reason` and close the connection."""
+        super().evict(reason)
+        self._cancel(*self.handlers)
+
+    def half_close_streams(self) -> None:
+        """End the request side of every stream, as if the client had half-closed it."""
+        for stream in list(self._streams.values()):
+            stream.half_close()
+
+    async def wait_closed(self, *, timeout_s: float) -> None:
+        """Wait until the connection and its handlers have ended, aborting them after `timeout_s`."""
+        await super().wait_closed(timeout_s=timeout_s)
+        if self._cancelled:
+            await asyncio.wait(self._cancelled)
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Identify the client and start HTTP/2."""
+        self.caller = identify_caller(transport)
+        super().connection_made(transport)
+        self._dispatcher.identify(self.context(RequestHeaders("")))
+        self._schedule_stall_check(self._connection.partly_received())
+
+    def data_received(self, data: bytes) -> None:
+        """Parse received bytes and start the handlers of new calls."""
+        self._dispatcher.bytes_received += len(data)
+        if events := self._receive(data):
+            self._last_request_at = self._loop.time()
+        if self.account.is_anonymous:
+            self._identify_by_newest_call()
+        batch = None
+        for event in events:
+            match event:
+                case UnaryCallReceived():  # capturing the fields in the pattern is slower
+                    stream_id, headers, message = event
+                    held_bytes = len(message) + CALL_BYTES
+                    if batch is None or batch.headers is not headers:  # equal headers are parsed to the same object
+                        batch = self._open_batch(headers, message, is_alone=len(events) == 1)
+                        held_bytes += TASK_BYTES if self.handlers else 0  # a shared account holds no memory
+                    if batch is None:
+                        self._on_call_started(stream_id, headers)
+                        self._on_message(stream_id, message)
+                        self._on_half_close(stream_id)
+                    else:
+                        self.call_bytes += held_bytes
+                        batch.add(Call(self, stream_id, message, held_bytes))
+                case CallStarted(stream_id, headers):
+                    self._on_call_started(stream_id, headers)
+                case MessageReceived(stream_id, message):
+                    self._on_message(stream_id, message)
+                case HalfClosed(stream_id):
+                    self._on_half_close(stream_id)
+                case Cancelled(stream_id):
+                    self._close_stream(stream_id)
+                    self._cancel(stream_id)
+                case Drained(stream_id):  # the call's send queue is empty, so its handler may send again
+                    if (stream := self._streams.get(stream_id)) is not None:
+                        stream.resume()
+                case _:
+                    assert_never(event)
+        if self._connection.has_output:
+            self.flush_soon()
+        self.count_buffers()
+        if self._calls.missing_bytes or self.account.reserved_bytes:
+            self._expect_uploads()
+
+    def _expect_uploads(self) -> None:
+        """Reserve the rest of the incomplete requests. Refuse the newest if they are too many to ever arrive together.
+
+        Waiting cannot help then: the client interleaves them, so that the rest of one is behind parts of the others.
+        """
+        uploads = self._calls.missing_bytes
+        size = sum(uploads.values())
+        for stream_id in list(uploads)[:0:-1]:
+            if self.account.is_anonymous or self._scheduled.can_expect(size):
+                break
+            if self._calls.streams[stream_id].awaits_first_message:
+                size -= uploads[stream_id]
+                self._send_error(stream_id, TooManyRequests())
+        self._scheduled.expect(size)
+
+    def _identify_by_newest_call(self) -> None:
+        """Log in as soon as a call's headers allow it: its first message may be large, or may come much later."""
+        stream_id = self._calls.last_stream_id
+        if stream_id != self._identified_stream_id and (stream := self._calls.streams.get(stream_id)) is not None:
+            self._identified_stream_id = stream_id
+            self._dispatcher.identify(self.context(stream.headers))
+
+    def connection_lost(self, error: Exception | None) -> None:
+        """Release the buffers and cancel all handlers."""
+        self._stall_timer.cancel()
+        self._connection.close()
+        self._streams.clear()
+        self._cancel(*self.handlers)
+        super().connection_lost(error)
+
+    def _schedule_stall_check(self, incomplete: set[Hashable]) -> None:
+        delay_s = min(STALL_CHECK_S, ANONYMOUS_CHECK_S) if self.account.is_anonymous else STALL_CHECK_S
+        self._stall_timer = self._loop.call_later(delay_s, self._check_stalled, incomplete)
+
+    def _check_stalled(self, incomplete_at_last_check: set[Hashable]) -> None:
+        if self.account.is_anonymous:  # the node may have been starting, or have had to catch up with the token
+            self._identified_stream_id = 0
+            self._identify_by_newest_call()
+        is_reading = not (self._is_write_buffer_full or self._scheduled.is_waiting_for_memory)
+        incomplete = self._connection.partly_received() if is_reading else set()
+        if self.account.is_anonymous:
+            public = {key for key, call in self._streams.items() if call.method and call.method.stream_handler}
+            incomplete |= self._calls.streams.keys() - public
+            if self._is_write_buffer_full:
+                incomplete.add("unread responses")
+        if incomplete & incomplete_at_last_check:
+            self.evict("kvstore: connection closed because a request stayed incomplete for too long")
+        else:
+            self._schedule_stall_check(incomplete)
+
+    def _on_sent(self, size: int) -> None:
+        self._dispatcher.bytes_sent += size
+
+    def context(self, headers: RequestHeaders, account: Account | None = None) -> Context:
+        """Return the context for a call that is charged to `account`, by default that of the connection."""
+        own, stopping = self.account, self._dispatcher.stopping
+        return Context(
+            headers.timeout_s, headers.metadata, stopping, own.can_buffer_response, self.caller, account or own
+        )
+
+    def _cancel(self, *stream_ids: int) -> None:
+        for stream_id in stream_ids:
+            task = self.handlers.pop(stream_id, None)
+            if isinstance(task, Batch):
+                task = task.cancel_one()
+            elif task is not None:
+                task.cancel()
+            if task is not None:
+                self._cancelled.add(task)
+                task.add_done_callback(self._cancelled.discard)
+
+    # Unary calls
+
+    def _open_batch(self, headers: RequestHeaders, message: bytes, *, is_alone: bool) -> Batch | None:
+        """Return the batch for a complete call to join, or None unless its method is a unary one.
+
+        A small call that arrives alone, with the login of a cheap one before it, joins those of the caller's other
+        connections. They run in the caller's shared account, so that no connection pays for its neighbours' time.
+        """
+        dispatcher, account, caller = self._dispatcher, self.account, self.caller
+        if (method := dispatcher.methods.get(headers.path)) is None or method.handler is None:
+            return None
+        is_shared = (
+            is_alone
+            and method.batch_handler is not None
+            and headers.metadata == self.batched_metadata
+            and type(message) is bytes
+            and len(message) <= ANONYMOUS_MESSAGE_BYTES_MAX
+            and not account.is_anonymous
+            and (not account.scheduler.is_short or account.has_room())
+        )
+        key = (account.caller if is_shared else self, headers, caller.common_name, caller.has_server_certificate)
+        batch: Batch | None = dispatcher.open_batches.get(key)
+        if batch is None:
+            context = self.context(headers)
+            if is_shared:
+                dispatcher.identify(context)  # authentication may have been enabled since
+                context.account = account.scheduler.shared_account(account.caller)
+            batch = dispatcher.open_batches[key] = Batch(dispatcher, method, headers, context, key)
+        return batch
+
+    def finish(self, call: Call, response: bytes | list[bytes] | ApiError | None) -> bool:
+        """Release a call, and return whether its client was still waiting.
+
+        Args:
+            response: Encoded, perhaps in parts, or None if the call was cancelled. A small one waits for `flush`.
+        """
+        self.call_bytes -= call.held_bytes
+        if self.handlers.pop(call.stream_id, None) is None or response is None:
+            self.count_buffers()
+            return False
+        if isinstance(response, ApiError):
+            self._send_error(call.stream_id, response)
+        else:
+            self._calls.respond(call.stream_id, response)
+            if type(response) is list or len(response) > FLUSH_THRESHOLD_BYTES:
+                self.flush()  # so that the account is up to date for the next response
+        return True
+
+    # Streaming calls
+
+    def _on_call_started(self, stream_id: int, headers: RequestHeaders) -> None:
+        method = self._dispatcher.find(headers.path)
+        self._streams[stream_id] = _StreamCall(
+            stream_id,
+            method,
+            headers,
+            self._calls,
+            self._flush_streams,
+            dispatcher=self._dispatcher,
+            account=self.account,
+        )
+        if headers.path in LEADER_STREAM_PATHS and self.context(headers).requires_leader:
+            asyncio.get_running_loop().call_later(_SILENT_STREAM_START_S, self._start_silent_stream, stream_id)
+
+    def _start_silent_stream(self, stream_id: int) -> None:
+        """Start the handler although no message has arrived, so that it can end the stream if the leader is lost."""
+        if (stream := self._streams.get(stream_id)) is not None and stream.method is not None:
+            self._start_stream(stream_id, stream)
+
+    def _close_stream(self, stream_id: int) -> None:
+        if (stream := self._streams.pop(stream_id, None)) is not None:
+            stream.close()
+
+    def _flush_streams(self) -> None:
+        """Flush the first output of an event loop iteration at once, and any later output in one deferred flush."""
+        if not self._flush_scheduled and self._connection.has_output:
+            self.flush()  # do not defer this: a disk write may be about to block the event loop
+            self.flush_soon()
+        else:
+            self.count_buffers()
+
+    def _on_message(self, stream_id: int, message: bytes) -> None:
+        stream = self._streams.get(stream_id)
+        if stream is not None:
+            stream.add_message(message)
+            self._start_stream(stream_id, stream)
+
+    def _on_half_close(self, stream_id: int) -> None:
+        stream = self._streams.get(stream_id)
+        if stream is not None:
+            stream.half_close()
+            self._start_stream(stream_id, stream)
+
+    def _start_stream(self, stream_id: int, stream: _StreamCall) -> None:
+        """Start the handler once a message or half-close arrives.
+
+        If the server ended the call before that, a grpcio client would lose the call's status. A call whose reset has
+        been parsed already gets no task: the limit on open streams would not bound those (CVE-2023-44487).
+        """
+        if stream.method is None:
+            self._close_stream(stream_id)
+            self._calls.end(stream_id, Code.UNIMPLEMENTED, f"unknown method {stream.headers.path}")
+        elif stream_id not in self.handlers and stream_id in self._calls.streams:
+            work = self._run_stream(stream_id, stream.method, stream)
+            self.handlers[stream_id] = self.account.spawn(work, held_bytes=_STREAM_BYTES)
+
+    async def _run_stream(self, stream_id: int, method: Method, stream: _StreamCall) -> None:
+        context = self.context(stream.headers)
+        if method.stream_handler is not None:  # otherwise it is a unary call that arrived in pieces
+            context.can_buffer_response = lambda: True  # unread responses block a stream's handler
+            context.parsed_bytes = lambda: stream.parsed_bytes
+        with self._dispatcher.metrics.measure(method.path, context) as measurement:
+            self._dispatcher.streams += 1
+            try:
+                await self._dispatcher.admit(method, context)
+                await stream.run(self._dispatcher.stream_handler(method), context)
+                self._calls.end(stream_id)
+            except TimeoutError:
+                measurement.end(count=1, code=Code.DEADLINE_EXCEEDED)
+                self._calls.end(stream_id, Code.DEADLINE_EXCEEDED, "deadline exceeded")
+            except Exception as error:
+                self._send_error(stream_id, self._dispatcher.record_failure(error, method, measurement))
+            finally:
+                self._dispatcher.streams -= 1
+                self.handlers.pop(stream_id, None)
+                self._close_stream(stream_id)
+                self.flush_soon()
+
+    def _send_error(self, stream_id: int, api_error: ApiError) -> None:
+        self.batched_metadata = None
+        self._calls.end(stream_id, api_error.code, api_error.message)
+        self.flush_soon()

@@ -1,0 +1,335 @@
+"""The client-facing server: accepts connections, detects their protocol and shuts down gracefully.
+
+gRPC and HTTP/1.1 share one port, with or without TLS, because the HTTP/2 preface is not a valid HTTP/1.1 request.
+A *probe* is an HTTP request from a monitoring system, such as a health check.
+"""
+
+import asyncio
+from collections.abc import Callable, Collection, Mapping
+from functools import partial
+from typing import Any, Final, NamedTuple, NoReturn, Protocol, cast
+
+from google.protobuf.empty_pb2 import Empty
+from prometheus_client import CollectorRegistry
+
+from kvstore.api import Context, Method, Policy
+from kvstore.api.errors import NotReady
+from kvstore.api.frontend.admission import READ_ONLY_PATHS, Dispatcher, FrontendMetrics
+from kvstore.api.frontend.gateway import HttpConnection, Probes
+from kvstore.api.frontend.grpc_connection import GrpcConnection
+from kvstore.api.frontend.health import HealthService
+from kvstore.api.frontend.reflection import reflection_method
+from kvstore.api.metrics import RequestMetrics
+from kvstore.callers import Scheduler
+from kvstore.net import Listener, Spawn, connection_limits
+from kvstore.net.http2 import PREFACE
+from kvstore.net.tls import TlsCredentials, warn_if_tls_on_plaintext_port
+from kvstore.state.errors import StateCorrupt
+from kvstore.state.limits import REQUEST_BYTES_MAX
+
+SNIFF_TIMEOUT_S: Final = 60.0  # a client that opens thousands of connections at once is slow to use them
+TCP_TIMEOUT_S: Final = 60  # how long a client may leave data unacknowledged or keep its TCP window closed
+_DRAIN_POLL_S: Final = 0.01
+# `stop` waits for this many consecutive polls that find no activity. It counts polls instead of seconds so that it
+# waits longer on an overloaded machine.
+_DRAIN_IDLE_POLLS: Final = 20
+_LINGER_S: Final = 0.2  # how long a closing connection may take to send its last responses
+
+
+class ServingState(NamedTuple):
+    """How a `Frontend` treats its clients. Probes, metrics and the console's files are served in every state.
+
+    Attributes:
+        refusal: Unless None, new API calls are rejected with `NotReady` and this explanation.
+        is_starting: The refusal will end without anyone's help.
+        ends_calls: On entering this state, the calls and streams in progress are ended too.
+        is_healthy: The gRPC health status is SERVING.
+        refuses_grpc: gRPC connections are closed and refused. An error would not do: etcd's clients keep sending their
+            share of calls to every endpoint that they can connect to, and do not retry a write elsewhere.
+    """
+
+    refusal: str | None = None
+    is_starting: bool = False
+    ends_calls: bool = False
+    is_healthy: bool = False
+    refuses_grpc: bool = False
+
+
+class _Connection(Protocol):
+    """The shutdown interface of `GrpcConnection` and `HttpConnection`."""
+
+    def half_close_streams(self) -> None: ...
+    def close(self) -> None: ...
+    def abort(self) -> None: ...
+    async def wait_closed(self, *, timeout_s: float) -> None: ...
+
+
+_ConnectionFactory = Callable[[Callable[[], None]], Any]
+"""Takes an `on_closed` callback and returns an asyncio protocol that implements `_Connection`."""
+
+
+class _Connections:
+    """A server's open connections: `sniffing` until their protocol is known, and `clients` afterwards."""
+
+    def __init__(self) -> None:
+        self.clients: set[_Connection] = set()
+        self.sniffing: set[asyncio.Transport] = set()
+        self.refuses_grpc = False
+
+
+class _ProtocolSniffer(asyncio.Protocol):
+    """Reads the first bytes of a connection, then replaces itself with the gRPC or HTTP/1.1 protocol.
+
+    `release` tells the `Listener` that the connection has closed. At its connection limit, the `Listener` uses
+    `idle_since` and `evict` to close an idle connection.
+    """
+
+    def __init__(
+        self,
+        connections: _Connections,
+        release: Callable[[], None],
+        *,
+        make_grpc: _ConnectionFactory,
+        make_http: _ConnectionFactory,
+    ) -> None:
+        self._make_grpc = make_grpc
+        self._make_http = make_http
+        self._connections = connections
+        self._buffer = b""
+        self._release = release
+
+    def connection_made(self, base_transport: asyncio.BaseTransport) -> None:
+        transport = self._transport = cast("asyncio.Transport", base_transport)  # duck-typed under uvloop
+        self._connections.sniffing.add(transport)
+        self._timer = asyncio.get_running_loop().call_later(SNIFF_TIMEOUT_S, transport.abort)
+
+    def data_received(self, data: bytes) -> None:
+        self._buffer += data
+        if len(self._buffer) < len(PREFACE) and PREFACE.startswith(self._buffer):
+            return  # may still be either protocol
+        transport = self._transport
+        warn_if_tls_on_plaintext_port(self._buffer, transport)
+        connections = self._connections
+        is_http2 = self._buffer.startswith(PREFACE)
+        if is_http2 and connections.refuses_grpc:
+            transport.abort()
+            return
+        make = self._make_grpc if is_http2 else self._make_http
+
+        def on_closed() -> None:
+            connections.clients.discard(client)
+            self._release()
+
+        client = make(on_closed)
+        self._stop_sniffing()
+        connections.clients.add(client)
+        transport.set_protocol(client)
+        client.connection_made(transport)
+        first, self._buffer = self._buffer, b""
+        client.data_received(first)
+
+    def connection_lost(self, _error: Exception | None) -> None:
+        self._stop_sniffing()
+        self._release()
+
+    def idle_since(self) -> float:
+        """Return the time of the last request, which is 0 because there has been none yet."""
+        return 0.0
+
+    def evict(self, _reason: str) -> None:
+        """Close the connection at once."""
+        self._transport.abort()
+
+    def _stop_sniffing(self) -> None:
+        self._timer.cancel()
+        self._connections.sniffing.discard(self._transport)
+
+
+class _Refusal(NamedTuple):
+    """Rejects a call to a suspended API, before its request is parsed."""
+
+    reason: str
+    is_starting: bool
+    path: str
+
+    def as_method(self) -> Method:
+        return Method(  # the path and the message types are placeholders
+            "/suspended",
+            Empty,
+            Empty,
+            policy=Policy.PUBLIC,
+            handler=self.reject,
+            stream_handler=self.reject,
+            authenticator=self,
+        )
+
+    def reject(self, _request: object, _context: Context) -> NoReturn:
+        raise NotReady(self.reason, rpc_can_write=self.path not in READ_ONLY_PATHS, is_starting=self.is_starting)
+
+    def identify(self, context: Context) -> None:
+        pass
+
+    async def authenticate(self, method: Method, context: Context) -> None:
+        self.reject(method, context)
+
+
+class Frontend:
+    """Serves the API to clients. Create it on the event loop that will run it.
+
+    Args:
+        methods: The API's methods by gRPC path. `add_methods` can add more.
+        metrics: The registry served at `/metrics`. The frontend adds its own collector.
+        request_metrics: Counts and times the calls.
+        request_bytes_max: Size of the largest request that the API accepts.
+        scheduler: Shares time and memory between the callers of all the node's ports.
+        connections_max: Limit on open connections. The default is derived from the file descriptor limit.
+        trusted_hosts: Lower-case DNS names, or `*`, under which browsers may call the API without TLS.
+        on_corruption: Called when a request finds the key-value database corrupt.
+    """
+
+    def __init__(
+        self,
+        methods: Mapping[str, Method],
+        *,
+        metrics: CollectorRegistry | None = None,
+        request_metrics: RequestMetrics | None = None,
+        request_bytes_max: int = REQUEST_BYTES_MAX,
+        scheduler: Scheduler | None = None,
+        connections_max: int | None = None,
+        trusted_hosts: Collection[str] = (),
+        on_corruption: Callable[[StateCorrupt], None] = lambda _error: None,
+    ) -> None:
+        self.scheduler = scheduler or Scheduler()
+        self._methods: dict[str, Method] = {}
+        self._state = ServingState()
+        self._health = HealthService()
+        dispatcher = self._dispatcher = Dispatcher(
+            metrics=request_metrics or RequestMetrics(),
+            request_bytes_max=request_bytes_max,
+            on_corruption=on_corruption,
+        )
+        self.add_methods(methods)
+        metrics = metrics or CollectorRegistry()
+        probes = Probes(dispatcher.find, metrics)
+        self._connections = _Connections()
+        make_grpc = partial(GrpcConnection, dispatcher)
+        make_http = partial(HttpConnection, dispatcher, probes, trusted_hosts=trusted_hosts)
+        make_probe = partial(make_http, probes_only=True)  # a port for probes treats all input as HTTP/1.1
+        metrics.register(FrontendMetrics(dispatcher, lambda: self.connections))
+        # Probes have their own connection limit, so that clients cannot crowd out a liveness probe.
+        self._probe_listener = Listener(
+            partial(_ProtocolSniffer, self._connections, make_grpc=make_probe, make_http=make_probe),
+            scheduler=self.scheduler,
+            name="metrics port",
+            limit=connection_limits().probes,
+            tcp_timeout_s=TCP_TIMEOUT_S,
+        )
+        self._listener = Listener(
+            partial(_ProtocolSniffer, self._connections, make_grpc=make_grpc, make_http=make_http),
+            scheduler=self.scheduler,
+            name="client port",
+            limit=connections_max or connection_limits().clients,
+            tcp_timeout_s=TCP_TIMEOUT_S,
+        )
+
+    @property
+    def in_flight(self) -> int:
+        """The number of unary calls in progress."""
+        return self._dispatcher.requests_in_flight
+
+    @property
+    def connections(self) -> int:
+        """The number of open connections."""
+        return self._listener.connections
+
+    @property
+    def streams(self) -> int:
+        """The number of open streaming calls."""
+        return self._dispatcher.streams
+
+    def listen(self, address: str, *, tls: TlsCredentials | None = None, probes_only: bool = False) -> int:
+        """Bind `HOST:PORT` before `start`, and return the port. Port 0 picks a free one.
+
+        With `probes_only`, the port serves health checks and metrics over HTTP/1.1, and no data. With `tls`, all its
+        connections must use TLS.
+
+        Raises:
+            OSError: If the address cannot be bound.
+        """
+        try:
+            return (self._probe_listener if probes_only else self._listener).listen(address, tls=tls)
+        except OSError as error:
+            raise OSError(f"cannot listen on {address}: {error}") from error
+
+    async def start(self, spawn: Spawn = asyncio.create_task) -> None:
+        """Start accepting connections, in tasks created by `spawn`."""
+        self._listener.start(spawn)
+        self._probe_listener.start(spawn)
+
+    def add_methods(self, methods: Mapping[str, Method]) -> None:
+        """Serve `methods` in addition to the earlier ones, whenever the state has no refusal."""
+        self._methods |= methods
+        self._dispatcher.authenticator = next(filter(None, (m.authenticator for m in self._methods.values())), None)
+        self._health.services |= {method.service for method in methods.values()}
+        served = [*self._methods.values(), *self._health.methods()]
+        self._always_served = {method.path: method for method in (*self._health.methods(), reflection_method(served))}
+        self._dispatcher.metrics.add_methods([*self._methods.values(), *self._always_served.values()])
+        self._route_calls()
+
+    def set_state(self, state: ServingState) -> None:
+        """Treat clients as `state` says from now on. No state undoes `stop`."""
+        previous, self._state = self._state, state
+        self._route_calls()
+        self._health.set_serving(state.is_healthy)
+        self._connections.refuses_grpc = state.refuses_grpc
+        for client in list(self._connections.clients) if state.refuses_grpc else ():
+            if isinstance(client, GrpcConnection):
+                client.evict("kvstore: this node cannot serve clients now; use another endpoint")
+        if state.ends_calls and not previous.ends_calls:
+            self.end_calls()
+
+    def _route_calls(self) -> None:
+        dispatcher, reason, is_starting = self._dispatcher, self._state.refusal, self._state.is_starting
+        if reason is None:
+            dispatcher.methods, dispatcher.fallback = self._methods | self._always_served, None
+        else:
+            dispatcher.methods = self._always_served
+            dispatcher.fallback = lambda path: _Refusal(reason, is_starting, path).as_method()
+
+    async def stop(self, *, grace_s: float) -> None:
+        """Reject new requests, half-close streams, and wait up to `grace_s` for running calls to finish.
+
+        A request that is unread when its connection closes leaves the client unsure whether it was applied. The server
+        therefore keeps reading until no more requests arrive, and rejects each with an error that is safe to retry.
+        """
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + grace_s
+        dispatcher = self._dispatcher
+        self._health.close()
+        if not dispatcher.stopping.done():
+            dispatcher.stopping.set_result(None)
+        idle_polls = 0
+        while idle_polls < _DRAIN_IDLE_POLLS and loop.time() < deadline:
+            for client in self._connections.clients:
+                client.half_close_streams()
+            dispatcher.saw_request_while_stopping = False
+            await asyncio.sleep(_DRAIN_POLL_S)
+            busy = dispatcher.saw_request_while_stopping or dispatcher.requests_in_flight or dispatcher.streams
+            idle_polls = 0 if busy else idle_polls + 1
+        await self._listener.close()
+        await self._probe_listener.close()
+        linger_s = min(_LINGER_S, max(0.0, deadline - loop.time()))
+        await asyncio.gather(*(client.wait_closed(timeout_s=linger_s) for client in self._close_connections()))
+
+    def end_calls(self) -> None:
+        """End all calls at once, by dropping the current connections."""
+        for client in self._close_connections():
+            client.abort()  # `close` alone lets an HTTP/1.1 response finish, which a watch never does
+
+    def _close_connections(self) -> list[_Connection]:
+        for transport in list(self._connections.sniffing):
+            transport.abort()
+        clients = list(self._connections.clients)
+        for client in clients:
+            client.close()
+        return clients

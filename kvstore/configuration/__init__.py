@@ -1,1 +1,0 @@
-"""kvstore's rules for the cluster configuration that Paxos replicates: membership changes and cluster versions."""

@@ -1,5 +1,0 @@
-"""The client port: serves `kvstore.api` over gRPC and JSON, along with health checks and metrics."""
-
-from kvstore.frontend.listener import Frontend, ServingState
-
-__all__ = ["Frontend", "ServingState"]

@@ -1,6 +1,0 @@
-"""HTTP/1.1 on the client port: etcd's JSON gateway, health probes and metrics."""
-
-from kvstore.frontend.gateway.connection import HttpConnection
-from kvstore.frontend.gateway.probes import Probes
-
-__all__ = ["HttpConnection", "Probes"]

@@ -1,1 +1,0 @@
-"""Cluster membership: how the initial nodes agree on the identity of their cluster, and how others join it."""

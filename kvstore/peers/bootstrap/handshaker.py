@@ -1,0 +1,112 @@
+"""Peer handshakes that are backed by the acceptor log. The server and the simulator both use them.
+
+A node cannot tell that its whole data directory was restored from an old copy, but its peers can. A handshake carries
+the sender's storage id, incarnation and log sequence. Peers remember the highest numbers that they have seen, and
+reject lower ones.
+"""
+
+from kvstore.acceptor_log.log import AcceptorLog
+from kvstore.acceptor_log.types import ClusterInfo
+from kvstore.paxos.types import AcceptorId, Configuration
+from kvstore.peers.transport.handshake import Channel, Handshake, HandshakeContext, HandshakeRejection, verify_handshake
+from kvstore.replica.cluster_clock import ClusterClock
+from kvstore.state.store import Store
+from kvstore.state.timeline import Run, TimelineTail
+
+
+class LogHandshaker:
+    """Creates a node's handshakes, and verifies those of its peers.
+
+    Args:
+        log: The node's acceptor log. It supplies the node's identity, and stores each peer's highest log sequence.
+        store: The node's state, whose timeline is compared with each peer's. None if it has no state yet.
+        start_id: Random for each start of the node.
+        address: The peer address that the node advertises.
+        release: The release of the node's software.
+        clock: Supplies the node's time, and receives those of its peers.
+    """
+
+    def __init__(
+        self,
+        log: AcceptorLog,
+        store: Store | None = None,
+        *,
+        start_id: int = 0,
+        address: str = "",
+        release: str = "",
+        clock: ClusterClock | None = None,
+    ) -> None:
+        self.acceptor_id = log.acceptor_id
+        self.incarnation = log.identity.incarnation
+        self._log = log
+        self._store = store
+        self._start_id = start_id
+        self._last_accepted: dict[AcceptorId, Handshake] = {}
+        self._address = address
+        self._release = release
+        self._clock = clock
+
+    @property
+    def cluster(self) -> ClusterInfo:
+        """The node's cluster, with the newest configuration that the node has stored."""
+        assert self._log.cluster_info is not None, "the node has no cluster yet"
+        return self._log.cluster_info
+
+    @property
+    def last_run(self) -> Run | None:
+        """The newest run of the node's timeline."""
+        return self._store.timeline.last_run if self._store else None
+
+    def create(self, to: AcceptorId, channel: Channel = Channel.CONSENSUS) -> Handshake:
+        """Return this node's handshake for the peer `to`. `channel` says what the connection will carry."""
+        return Handshake(
+            cluster_id=self.cluster.cluster_id,
+            acceptor_id=self._log.acceptor_id,
+            storage_id=self._log.identity.storage_id,
+            incarnation=self._log.identity.incarnation,
+            configuration=self.cluster.configuration,
+            log_sequence=self._log.sequence,
+            to_acceptor_id=to,
+            channel=channel,
+            address=self._address,
+            release=self._release,
+            start_id=self._start_id,
+            time_ms=self._clock.local_ms() if self._clock else 0,
+            timeline=self._timeline(),
+        )
+
+    def _timeline(self) -> TimelineTail:
+        return self._store.timeline.tail() if self._store else TimelineTail()
+
+    def verify(self, handshake: Handshake, configuration: Configuration) -> HandshakeRejection | None:
+        """Return the rejection of a peer's handshake, or None. `configuration` is the newest that this node knows."""
+        # A running process never loses records, so a lower number from the same one is a handshake that was overtaken.
+        last = self._last_accepted.get(handshake.acceptor_id)
+        is_same_process = last is not None and handshake.start_id == last.start_id != 0
+        context = HandshakeContext(
+            acceptor_id=self._log.acceptor_id,
+            cluster_id=self.cluster.cluster_id,
+            configuration=configuration,
+            incarnation_seen=last.incarnation if last else 0,
+            log_sequence_seen=0 if is_same_process else self._log.peer_log_sequence(handshake.acceptor_id),
+            diverged_slot=self.find_divergence(handshake.timeline),
+            timeline=self._timeline(),
+        )
+        return verify_handshake(handshake, context)
+
+    def record_accepted_handshake(self, handshake: Handshake) -> None:
+        """Remember a peer's incarnation and log sequence, so that `verify` rejects lower ones from now on."""
+        peer = handshake.acceptor_id
+        self._last_accepted[peer] = handshake
+        if self._clock and handshake.time_ms:
+            self._clock.on_peer_reading(peer, handshake.time_ms)
+        self._log.record_peer_log_sequence(peer, log_sequence=handshake.log_sequence)
+
+    def find_divergence(self, peer: TimelineTail) -> int | None:
+        """Return a slot at or before which a peer's timeline differs from this node's, or None."""
+        return self._store.timeline.find_divergence(peer) if self._store else None
+
+    def find_diverged_peers(self) -> dict[AcceptorId, int]:
+        """Compare the accepted peers again, and return a differing slot for each that is now on another timeline."""
+        slots = {peer: self.find_divergence(handshake.timeline) for peer, handshake in self._last_accepted.items()}
+        return {peer: slot for peer, slot in slots.items() if slot is not None}

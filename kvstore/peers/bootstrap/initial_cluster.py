@@ -1,0 +1,351 @@
+"""Cluster bootstrap: the initial members agree on each other's storage ids, from which the cluster id is derived.
+
+Each node polls the others in `--peers` with `Hello`, and learns a peer's storage id only from that peer. It finishes
+when its set of ids is complete and every peer has replied with the same set.
+
+Two nodes cannot finish with different sets. Suppose A finishes with S and B with T. A counts only replies to queries
+sent after its set last became S (`ids_version` counts the changes), so B held S at a time t after A's last change.
+Likewise, A held T at a time u after B's last change. Since B ended with T, its last change came after t, so t < u.
+Since A ended with S, its last change came after u, so u < t, which is a contradiction. A node announces the cluster id
+only after persisting it, so no peer can have adopted an id that the node forgets in a crash.
+
+A node that reaches an already bootstrapped peer adopts that peer's set if the set contains the node's own storage id.
+If the set lists another id for the node, its data directory was replaced. The node may then have lost promises and must
+not vote.
+
+A peer with another member list or other settings is never counted. Neither node can tell which of them is wrong, so
+both report the difference and keep polling until one is restarted with the right flags.
+"""
+
+import asyncio
+import hashlib
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from random import Random
+from typing import Any, Final
+
+from kvproto import paxos_pb2 as pb
+
+from kvstore.acceptor_log.types import STORAGE_ID_BYTES
+from kvstore.paxos.types import NodeId
+from kvstore.peers.transport.connector import Connector
+from kvstore.peers.transport.handshake import PROTOCOL_VERSION
+
+_POLL_INTERVAL_S: Final = 0.1
+_DIFFERENCE_LIFETIME_POLLS: Final = 30  # a difference that is not seen again for this many polls has been corrected
+_DIFFERENCES_MAX: Final = 16
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterIdentity:
+    """The non-zero 8-byte cluster id and the storage ids of the initial members."""
+
+    cluster_id: bytes
+    storage_ids: Mapping[NodeId, bytes]
+
+
+@dataclass(frozen=True, slots=True)
+class BootstrapFailure:
+    """This node cannot join the configured cluster. `reason` is a message for the operator."""
+
+    reason: str
+    needs_replacement: bool = False  # the cluster knows this node with another data directory
+    cluster_exists: bool = False  # a peer belongs to a cluster that was formed without this data directory
+
+
+@dataclass(frozen=True, slots=True)
+class HelloQuery:
+    """A `Hello` request, with the version of the set of storage ids that it carries."""
+
+    request: pb.HelloRequest
+    ids_version: int
+
+
+def derive_cluster_id(storage_ids: Mapping[NodeId, bytes]) -> bytes:
+    """Hash the storage ids to 8 bytes. The result is never zero, which etcd clients treat as unknown."""
+    digest = hashlib.sha256()
+    for node_id in sorted(storage_ids):
+        digest.update(node_id.to_bytes(8, "big") + storage_ids[node_id])
+    cluster_id = digest.digest()[:8]
+    return cluster_id if any(cluster_id) else b"\x00" * 7 + b"\x01"
+
+
+def _format_peers(peers: Mapping[Any, str]) -> str:
+    """Format addresses by node id as in `--peers`."""
+    return ",".join(f"{node_id}={peers[node_id]}" for node_id in sorted(peers))
+
+
+class ClusterBootstrap:
+    """The sans-I/O state machine of cluster bootstrap, driven by `bootstrap_cluster`.
+
+    Args:
+        storage_id: The id of this node's acceptor log.
+        peers: Addresses of all initial members, including this node.
+        cluster_token: Must be equal on all members.
+        restored_from: Identifies the backup that the node was restored from, if any. It must be equal too.
+        identity: The persisted result of an earlier bootstrap, if any.
+        auto_join: Whether the node is to join any cluster that it finds, instead of waiting to form one.
+        peers_flag: The flag that `peers` came from, for messages.
+
+    Attributes:
+        outcome: The agreed identity or the failure, or None while the bootstrap is in progress.
+    """
+
+    def __init__(
+        self,
+        *,
+        node_id: NodeId,
+        storage_id: bytes,
+        peers: Mapping[NodeId, str],
+        cluster_token: str = "",
+        restored_from: str = "",
+        identity: ClusterIdentity | None = None,
+        auto_join: bool = False,
+        peers_flag: str = "--peers",
+    ) -> None:
+        assert len(storage_id) == STORAGE_ID_BYTES, f"storage id has {len(storage_id)} bytes"
+        assert node_id in peers or identity is not None, f"node {node_id} is not among the peers {sorted(peers)}"
+        self.node_id = node_id
+        self.peers = dict(sorted(peers.items()))
+        self.outcome: ClusterIdentity | BootstrapFailure | None = identity
+        self.other_nodes = [peer for peer in self.peers if peer != node_id]
+        self._storage_id = storage_id
+        self._settings = pb.InitialSettings(cluster_token=cluster_token, restored_from=restored_from)
+        self._settings.peers.update(peers.items())
+        self._storage_ids: dict[NodeId, bytes] = {node_id: storage_id}
+        self._ids_version = 0
+        self._confirmed: set[NodeId] = set()
+        self._persisted = identity
+        self._auto_join = auto_join
+        self._peers_flag = peers_flag
+        self._differences: dict[str, int] = {}  # each with the number of queries after which it is forgotten
+        self._finish_if_confirmed()
+
+    @property
+    def differences(self) -> list[str]:
+        """How other nodes have recently disagreed with this one, each with a remedy."""
+        return sorted(self._differences)
+
+    @property
+    def waiting_for(self) -> tuple[NodeId, ...]:
+        """The peers that have not yet confirmed the complete set of storage ids."""
+        if self.outcome is not None:
+            return ()
+        return tuple(node_id for node_id in self.other_nodes if node_id not in self._confirmed)
+
+    def make_query(self) -> HelloQuery:
+        """Build the next request to send to a peer."""
+        self._differences = {text: queries - 1 for text, queries in self._differences.items() if queries}
+        request = pb.HelloRequest(
+            protocol_version=PROTOCOL_VERSION,
+            node_id=self.node_id,
+            storage_id=self._storage_id,
+            known_storage_ids=_encode_storage_ids(self._storage_ids),
+            settings=self._settings,
+        )
+        return HelloQuery(request, self._ids_version)
+
+    def on_reply(self, node_id: NodeId, query: HelloQuery, reply: pb.HelloReply) -> None:
+        """Process the reply to `query` that came from the address of `node_id`. This may set `outcome`."""
+        if self.outcome is not None:
+            return
+        if reply.cluster_id:
+            self._on_cluster_found(node_id, reply)
+        elif reply.settings != self._settings:
+            self._note(self._describe_mismatch(reply.node_id, reply.settings))
+        elif reply.node_id != node_id:
+            self._note(
+                f"{self.peers[node_id]} should be node {node_id}, but is node {reply.node_id}: "
+                "restart it with the right id and peer address"
+            )
+        elif reply.error:
+            self._note(reply.error)
+        elif len(reply.storage_id) == STORAGE_ID_BYTES:
+            self._record_peer(node_id, query.ids_version, reply)
+
+    def handle_hello(self, request: pb.HelloRequest) -> pb.HelloReply:
+        """Return this node's identity and known storage ids, with an error if it refuses the caller."""
+        # A node with a mistake in its own address cannot be reached, so its requests are the only sign of it.
+        if self.outcome is None and request.HasField("settings") and request.settings != self._settings:
+            self._note(self._describe_mismatch(request.node_id, request.settings))
+        storage_ids = self._persisted.storage_ids if self._persisted else self._storage_ids
+        return pb.HelloReply(
+            node_id=self.node_id,
+            storage_id=self._storage_id,
+            known_storage_ids=_encode_storage_ids(storage_ids),
+            cluster_id=self._persisted.cluster_id if self._persisted else b"",
+            settings=self._settings,
+            error=self._check_request(request) or "",
+        )
+
+    def on_persisted(self, identity: ClusterIdentity) -> None:
+        """Start announcing the cluster identity, which is now durable."""
+        assert identity == self.outcome, "the persisted identity differs from the outcome"
+        self._persisted = identity
+
+    def _record_peer(self, node_id: NodeId, ids_version: int, reply: pb.HelloReply) -> None:
+        if self._storage_ids.get(node_id) != reply.storage_id:
+            duplicates = [other for other, storage_id in self._storage_ids.items() if storage_id == reply.storage_id]
+            if duplicates:
+                self._fail(
+                    f"nodes {duplicates[0]} and {node_id} have the same storage id {reply.storage_id.hex()}: "
+                    "a data directory was copied; start one of them with an empty directory"
+                )
+                return
+            self._storage_ids[node_id] = reply.storage_id
+            self._ids_version += 1
+            self._confirmed.clear()
+        complete = len(self._storage_ids) == len(self.peers)
+        if complete and ids_version == self._ids_version and _decode_storage_ids(reply) == self._storage_ids:
+            self._confirmed.add(node_id)
+        self._finish_if_confirmed()
+
+    def _on_cluster_found(self, node_id: NodeId, reply: pb.HelloReply) -> None:
+        storage_ids = _decode_storage_ids(reply)
+        expected = storage_ids.get(self.node_id)
+        is_foreign = expected != self._storage_id
+        # A node whose list lacked the others has formed a cluster without them. That is no reason for them to give up.
+        is_minority = reply.node_id in storage_ids and 2 * len(storage_ids) < len(self.peers)
+        if is_foreign and is_minority and not self._auto_join:
+            self._note(
+                f"the node at {self.peers[node_id]} has formed a cluster of {_format_peers(reply.settings.peers)}: if "
+                f"that was a mistake, restart it with the full {self._peers_flag} and an empty data directory; "
+                "otherwise add this node to that cluster as a new member"
+            )
+        elif reply.error:
+            self.outcome = BootstrapFailure(
+                reply.error, needs_replacement=is_foreign and bool(expected), cluster_exists=is_foreign
+            )
+        elif derive_cluster_id(storage_ids) != reply.cluster_id:
+            self._fail(
+                f"node {node_id} reports cluster id {reply.cluster_id.hex()}, "
+                f"but its members' storage ids hash to {derive_cluster_id(storage_ids).hex()}"
+            )
+        elif is_foreign:
+            self._fail(
+                _describe_non_member(self.node_id, self._storage_id, ClusterIdentity(reply.cluster_id, storage_ids))
+            )
+        elif reply.settings.peers != self._settings.peers:
+            self._fail(self._describe_mismatch(reply.node_id, reply.settings))
+        else:
+            self.outcome = ClusterIdentity(reply.cluster_id, storage_ids)
+
+    def _finish_if_confirmed(self) -> None:
+        if self.outcome is None and len(self._confirmed) == len(self.other_nodes):
+            storage_ids = {node_id: self._storage_ids[node_id] for node_id in sorted(self._storage_ids)}
+            self.outcome = ClusterIdentity(derive_cluster_id(storage_ids), storage_ids)
+
+    def _fail(self, reason: str) -> None:
+        self.outcome = BootstrapFailure(reason)
+
+    def _note(self, difference: str) -> None:
+        if difference in self._differences or len(self._differences) < _DIFFERENCES_MAX:
+            self._differences[difference] = _DIFFERENCE_LIFETIME_POLLS * len(self.other_nodes)
+
+    def _describe_mismatch(self, other: int, theirs: pb.InitialSettings) -> str:
+        ours = self._settings
+        if ours.peers == theirs.peers:
+            return (
+                f"server or restore options differ: node {self.node_id} has {_describe_options(ours)}, "
+                f"node {other} has {_describe_options(theirs)}; use the same on all nodes"
+            )
+        only_ours = _format_peers(dict(set(ours.peers.items()) - set(theirs.peers.items())))
+        only_theirs = _format_peers(dict(set(theirs.peers.items()) - set(ours.peers.items())))
+        address = theirs.peers.get(other, "no address")
+        return (
+            f"{self._peers_flag} differs: node {other} ({address}) has {only_theirs or 'no entry'} where this node has "
+            f"{only_ours or 'no entry'}; correct the list that is wrong, and restart only that node"
+        )
+
+    def _check_request(self, request: pb.HelloRequest) -> str | None:
+        caller = NodeId(request.node_id)
+        if request.protocol_version != PROTOCOL_VERSION:
+            return (
+                f"node {caller} speaks protocol version {request.protocol_version}, "
+                f"node {self.node_id} version {PROTOCOL_VERSION}"
+            )
+        if caller == self.node_id and request.storage_id != self._storage_id:
+            return f"two nodes are running with node id {caller}"
+        if self._persisted is not None and self._persisted.storage_ids.get(caller) != request.storage_id:
+            return _describe_non_member(caller, request.storage_id, self._persisted)
+        return None
+
+
+def _describe_options(settings: pb.InitialSettings) -> str:
+    token = f"the token {settings.cluster_token!r}" if settings.cluster_token else ""
+    backup = f"the backup {settings.restored_from}" if settings.restored_from else ""
+    return " and ".join(filter(None, (token, backup))) or "the defaults"
+
+
+def _describe_non_member(node_id: NodeId, storage_id: bytes, identity: ClusterIdentity) -> str:
+    cluster, storage_ids = identity.cluster_id.hex(), identity.storage_ids
+    if node_id not in storage_ids:
+        return (
+            f"node {node_id} is not among the initial members {sorted(storage_ids)} of cluster {cluster}; "
+            "to add it, start it with --join instead of --peers"
+        )
+    return (
+        f"this node's data directory was wiped or replaced: the cluster {cluster} knows node {node_id} by "
+        f"storage id {storage_ids[node_id].hex()}, but this directory has {storage_id.hex()}. The node may have lost "
+        "promises and must not vote"
+    )
+
+
+def _encode_storage_ids(storage_ids: Mapping[NodeId, bytes]) -> list[pb.MemberStorageId]:
+    return [pb.MemberStorageId(node_id=node_id, storage_id=storage_ids[node_id]) for node_id in sorted(storage_ids)]
+
+
+def _decode_storage_ids(reply: pb.HelloReply) -> dict[NodeId, bytes]:
+    members = sorted(reply.known_storage_ids, key=lambda member: member.node_id)
+    return {NodeId(member.node_id): member.storage_id for member in members}
+
+
+async def bootstrap_cluster(
+    bootstrap: ClusterBootstrap,
+    connector: Connector,
+    *,
+    rng: Random,
+    report: Callable[[str], None] = lambda _reason: None,
+) -> ClusterIdentity | BootstrapFailure:
+    """Poll all initial peers until the bootstrap succeeds or fails. The caller must serve `Hello` meanwhile.
+
+    Args:
+        rng: Source of polling jitter.
+        report: Called repeatedly with a message that names the missing peers and the differences.
+    """
+    if bootstrap.outcome is not None:
+        return bootstrap.outcome
+    unreachable = set(bootstrap.other_nodes)
+
+    async def poll(node_id: NodeId) -> None:
+        address = bootstrap.peers[node_id]
+        # With TLS, refuse a peer whose certificate does not identify it as the expected node.
+        to_peer = connector.with_certificate_check(
+            lambda certificate: certificate.node_mismatch_reason(node_id, [address])
+        )
+        while True:
+            query = bootstrap.make_query()
+            if (reply := await to_peer.call_hello(address, query.request)) is None:
+                unreachable.add(node_id)
+            else:
+                unreachable.discard(node_id)
+                bootstrap.on_reply(node_id, query, reply)
+            if bootstrap.outcome is not None:
+                return
+            await asyncio.sleep(_POLL_INTERVAL_S * (0.5 + rng.random()))
+            # One unreachable peer keeps all the others from confirming. Therefore report the unreachable peers if
+            # there are any, and otherwise those that have not confirmed.
+            if missing := {peer: bootstrap.peers[peer] for peer in unreachable or bootstrap.waiting_for}:
+                report("; ".join([f"waiting for initial members {_format_peers(missing)}", *bootstrap.differences]))
+
+    tasks = [asyncio.create_task(poll(node_id)) for node_id in bootstrap.other_nodes]
+    try:
+        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        for task in done:
+            task.result()
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+    assert bootstrap.outcome is not None
+    return bootstrap.outcome

@@ -1,0 +1,290 @@
+"""Joining a running cluster, as a new node or in place of a lost disk. The simulator runs this code too.
+
+The node creates its log first, and then asks any member to bind the log's storage id to an acceptor id. The request is
+idempotent, so the node can be interrupted anywhere. It stores the reply, fetches a snapshot and runs as a learner until
+the leader promotes it.
+
+A node that has *reset* its corrupt log, that is, replaced it with an empty one, joins in the same way. It is a new
+acceptor, so the promises that it has lost belong to an id that never votes again.
+"""
+
+import asyncio
+import itertools
+import logging
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final
+
+from kvproto import paxos_pb2 as pb
+
+from kvstore.acceptor_log.log import AcceptorLog
+from kvstore.acceptor_log.types import STORAGE_ID_BYTES, ClusterInfo
+from kvstore.paxos.durability import EffectiveConfiguration
+from kvstore.paxos.types import NODE_ID_MAX, Configuration, generation_of, node_id_of
+from kvstore.peers.transport.codec import (
+    configuration_from_wire,
+    configuration_to_wire,
+    join_from_wire,
+    join_to_wire,
+    refusal_from_wire,
+    refusal_to_wire,
+)
+from kvstore.peers.transport.wire import MalformedMessage
+from kvstore.replica.membership.changes import ChangeOutcome, Join, Refusal, RefusalReason
+from kvstore.system.failpoints import failpoint
+from kvstore.system.versions import LATEST_CLUSTER_VERSION
+
+logger = logging.getLogger(__name__)
+
+_TEMPORARY_REASONS: Final = (RefusalReason.IN_PROGRESS, RefusalReason.NO_QUORUM)
+_JOIN_RETRY_S: Final = 0.2
+
+
+class JoinFailed(Exception):
+    """The node cannot join, and retrying would not help. The message is for the operator."""
+
+    def __init__(self, reason: RefusalReason, message: str) -> None:
+        super().__init__(message)
+        self.reason = reason
+
+
+def must_rejoin(log: AcceptorLog) -> bool:
+    """Return whether the log replaces a member's corrupt one and has not been admitted to the cluster yet."""
+    return log.replaced_log is not None and log.replaced_log.was_member
+
+
+class Joiner:
+    """The joining node's side. The caller sends `request` to `next_address` until `on_reply` returns True.
+
+    Args:
+        log: The node's log, which belongs to no cluster yet.
+        address: The node's advertised peer address.
+        seeds: Peer addresses of members. Those that the data directory remembers are tried too.
+        stored_configurations: The member lists in the node's state database, as a further source of addresses.
+        has_applied_entries: Whether the state database has applied any log entry.
+        is_learner: Remain a learner instead of being promoted after catching up.
+        replace: Take over from the member with the same node id.
+        auto_join: Take over from the member with the same node id if there is one. Otherwise join as a new member,
+            even if this node was removed earlier. A member that has reset its log can replace only its own old log.
+        version: The newest version of the cluster's message and command formats that the node supports.
+
+    Attributes:
+        waiting_for: Why the last attempt did not succeed.
+
+    Raises:
+        JoinFailed: If the state database holds data that may be another cluster's, or no member's address is known.
+    """
+
+    def __init__(
+        self,
+        log: AcceptorLog,
+        *,
+        address: str,
+        seeds: Sequence[str] = (),
+        stored_configurations: Sequence[EffectiveConfiguration] = (),
+        has_applied_entries: bool = False,
+        is_learner: bool = False,
+        replace: bool = False,
+        auto_join: bool = False,
+        version: int = LATEST_CLUSTER_VERSION,
+    ) -> None:
+        assert log.cluster_info is None, "the node has already joined"
+        if has_applied_entries and not must_rejoin(log):
+            raise JoinFailed(
+                RefusalReason.WRONG_CLUSTER,
+                "state.db holds data that may be another cluster's; join with an empty directory",
+            )
+        self._log = log
+        self._address = address
+        self._may_add_or_replace = auto_join and not must_rejoin(log)
+        replaced_log = log.replaced_log
+        join = Join(
+            node_id=log.identity.node_id,
+            address=address,
+            storage_id=log.identity.storage_id,
+            is_learner=is_learner,
+            # A node that has reset its log may still have --replace among its flags. Ignore the flag, so that the node
+            # cannot evict another one that has replaced it in the meantime.
+            replace=replace and not must_rejoin(log),
+            replaced_storage_ids=replaced_log.storage_ids if replaced_log else (),
+            # With `was_member`, the cluster refuses a node that it has removed, instead of adding it again.
+            was_member=must_rejoin(log) and not auto_join,
+            version=version,
+        )
+        self.request = pb.JoinRequest(
+            join=join_to_wire(join), cluster_id=replaced_log.cluster_id if replaced_log else b""
+        )
+        self.waiting_for = "no member has been contacted yet"
+        self._attempts = itertools.count()
+        self._seeds: list[str] = []
+        self.add_seeds([*seeds, *(replaced_log.addresses if replaced_log else ())])
+        self.add_seeds(
+            [address for entry in stored_configurations for address in _started_addresses(entry.configuration)]
+        )
+        if not self._seeds:
+            raise JoinFailed(RefusalReason.INVALID, "no other member's address is known; name one with --join")
+        self._foreign_seeds: set[str] = set()
+        self._current_seed = self._seeds[0]
+
+    def next_address(self) -> str:
+        """Return the peer address to try next."""
+        self._current_seed = self._seeds[next(self._attempts) % len(self._seeds)]
+        return self._current_seed
+
+    def on_reply(self, reply: pb.JoinReply | None) -> bool:
+        """Process a reply, or None after a failed call.
+
+        Returns:
+            Whether the node's membership is now durable.
+
+        Raises:
+            JoinFailed: If the cluster has refused the node for good.
+        """
+        if reply is None:
+            self.waiting_for = f"{self._current_seed} is unreachable or has no quorum"
+            return False
+        try:
+            configuration, initial = map(configuration_from_wire, (reply.configuration, reply.initial))
+        except MalformedMessage as error:
+            self.waiting_for = f"{self._current_seed} sent an invalid reply: {error}"
+            return False
+        if reply.HasField("refusal"):
+            self._on_refusal(refusal_from_wire(reply.refusal), configuration)
+            return False
+        identity = self._log.identity
+        member = configuration.acceptor_id_of(identity.node_id)
+        if member is None or configuration.storage_ids.get(member) != identity.storage_id:
+            raise JoinFailed(
+                RefusalReason.NOT_FOUND, f"node {identity.node_id} was removed or replaced while it was joining"
+            )
+        self._log.store_cluster_info(
+            ClusterInfo(
+                cluster_id=reply.cluster_id,
+                storage_ids={node_id_of(member): storage_id for member, storage_id in initial.storage_ids.items()},
+                peers={node_id_of(member): address for member, address in initial.addresses.items()},
+                reconfig_delay_slots=reply.reconfig_delay_slots,
+                version=initial.version,
+                generation=generation_of(member),
+                latest_configuration=configuration,
+            )
+        )
+        return True
+
+    def _on_refusal(self, refusal: Refusal, configuration: Configuration) -> None:
+        self.waiting_for = refusal.message
+        if refusal.reason in _TEMPORARY_REASONS:
+            self.add_seeds(_started_addresses(configuration))
+            return
+        join = self.request.join
+        # With `auto_join`, only a refusal tells the node that it must ask to replace instead of add, or vice versa.
+        wrong_guess = RefusalReason.NOT_FOUND if join.replace else RefusalReason.ID_EXISTS
+        if self._may_add_or_replace and refusal.reason is wrong_guess:
+            join.replace = not join.replace
+            self.waiting_for = f"asking to {'replace' if join.replace else 'add'} member {join.node_id}"
+            return
+        if refusal.reason is RefusalReason.WRONG_CLUSTER:
+            # Another cluster may have taken over a former member's address.
+            self._foreign_seeds.add(self._current_seed)
+            if len(self._foreign_seeds) < len(self._seeds):
+                return
+        raise JoinFailed(refusal.reason, refusal.message)
+
+    def add_seeds(self, addresses: Sequence[str]) -> None:
+        """Add peer addresses to try."""
+        self._seeds = [seed for seed in dict.fromkeys([*self._seeds, *addresses]) if seed != self._address]
+
+
+class ClusterContact:
+    """The calls of a node that receives no log entries yet. Each retry looks again for members that it may not know.
+
+    Args:
+        call: Sends a request to a peer address. Returns None if that fails or times out.
+        find_seeds: Returns the peer addresses that the node's settings lead to now.
+    """
+
+    def __init__(
+        self,
+        log: AcceptorLog,
+        *,
+        call: Callable[[str, pb.JoinRequest], Awaitable[pb.JoinReply | None]],
+        find_seeds: Callable[[], Awaitable[list[str]]],
+    ) -> None:
+        self._log = log
+        self._call = call
+        self._find_seeds = find_seeds
+
+    async def join(self, joiner: Joiner, report: Callable[[str], None]) -> None:
+        """Ask members to admit the node until one does, and `report` each delay. May raise `JoinFailed`."""
+        while True:
+            reply = await self._call(joiner.next_address(), joiner.request)
+            failpoint("join.replied")
+            if joiner.on_reply(reply):
+                return
+            report(f"waiting to join the cluster: {joiner.waiting_for}")
+            if reply is None:
+                joiner.add_seeds(await self._find_seeds())
+            await asyncio.sleep(_JOIN_RETRY_S)
+
+    async def refresh_membership(self, addresses: Sequence[str]) -> Configuration:
+        """Store and return the newest configuration that the nodes at `addresses`, or the seeds, know."""
+        candidates = dict.fromkeys([*addresses, *await self._find_seeds()])
+        for reply in await asyncio.gather(*(self._call(address, pb.JoinRequest()) for address in candidates)):
+            if reply is not None and reply.HasField("configuration"):
+                store_reported_membership(self._log, reply)
+        assert self._log.cluster_info is not None, "the node has not joined"
+        return self._log.cluster_info.configuration
+
+
+def store_reported_membership(log: AcceptorLog, reply: pb.JoinReply) -> None:
+    """Store the configuration in `reply` if it is newer than the stored one.
+
+    `reply` answers an empty `JoinRequest`, which only asks for the members.
+
+    An invalid reply is ignored. So is one from another cluster, which may have taken over a former member's address.
+    """
+    assert log.cluster_info is not None, "the node has not joined"
+    if reply.cluster_id != log.cluster_info.cluster_id:
+        reason = _describe_wrong_cluster(stored=log.cluster_info.cluster_id, reached=reply.cluster_id)
+        logger.warning("ignoring a peer's membership", extra={"reason": reason})
+        return
+    try:
+        log.store_configuration(configuration_from_wire(reply.configuration))
+    except MalformedMessage as error:
+        logger.warning("ignoring a peer's membership", extra={"reason": error})
+
+
+def parse_join_request(request: pb.JoinRequest, cluster: ClusterInfo) -> Join | pb.JoinReply:
+    """Return the membership change to propose, or the reply if the request is invalid or only asks for the members."""
+    join, refusal = join_from_wire(request.join), None
+    if request.cluster_id not in (b"", cluster.cluster_id):
+        message = _describe_wrong_cluster(stored=request.cluster_id, reached=cluster.cluster_id)
+        refusal = Refusal(RefusalReason.WRONG_CLUSTER, message)
+    elif len(join.storage_id) == STORAGE_ID_BYTES and 0 < join.node_id <= NODE_ID_MAX:
+        return join
+    elif request.HasField("join"):
+        refusal = Refusal(
+            RefusalReason.INVALID, f"invalid node id {join.node_id} or {len(join.storage_id)}-byte storage id"
+        )
+    return make_join_reply(cluster, ChangeOutcome(cluster.configuration, refusal))
+
+
+def make_join_reply(cluster: ClusterInfo, outcome: ChangeOutcome) -> pb.JoinReply:
+    """Build the reply to a joining node from the outcome of its change."""
+    return pb.JoinReply(
+        cluster_id=cluster.cluster_id,
+        reconfig_delay_slots=cluster.reconfig_delay_slots,
+        initial=configuration_to_wire(cluster.initial_configuration),
+        configuration=configuration_to_wire(outcome.configuration),
+        refusal=None if outcome.refusal is None else refusal_to_wire(outcome.refusal),
+    )
+
+
+def _started_addresses(configuration: Configuration) -> list[str]:
+    """Return the addresses of the members that have started at least once, and therefore have a storage id."""
+    return [address for member, address in configuration.addresses.items() if member in configuration.storage_ids]
+
+
+def _describe_wrong_cluster(*, stored: bytes, reached: bytes) -> str:
+    return (
+        f"data directory of another cluster: it belongs to cluster {stored.hex()}, not {reached.hex()}; "
+        "join with an empty directory"
+    )

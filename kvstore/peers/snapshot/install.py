@@ -1,0 +1,328 @@
+"""Snapshot installation: how a node that has no state, or lags behind its peers' logs, catches up.
+
+A worker thread stores each frame in a temporary database and adds its keys to a new index, while the next frame arrives
+and the node keeps voting and serving. Then a single rename between two iterations of the node's loop makes that file
+the state database. The node therefore pauses for a time that does not depend on the snapshot's size, and a crash leaves
+either the old database or the new.
+
+Installing a snapshot discards the node's log, so the log is preferred: a download is abandoned as soon as the node
+applies a slot by other means.
+"""
+
+import asyncio
+import logging
+import sqlite3
+from collections.abc import Awaitable, Callable
+from functools import partial
+from itertools import count
+from typing import Final, Protocol, TypeAlias
+
+from kvproto import paxos_pb2 as pb
+
+from kvstore.paxos.types import AcceptorId, node_id_of
+from kvstore.peers.snapshot.send import Post, RunBlocking, between_iterations
+from kvstore.peers.snapshot.stream import Frame, FrameDecoder, FrameKind, InvalidSnapshot, SnapshotWriter, Summary
+from kvstore.peers.transport.snapshots import ChunkHandler, SnapshotTransferError
+from kvstore.recovery.replica import load_configurations
+from kvstore.replica.replica import Replica
+from kvstore.state.database.schema import mark_as_installed_snapshot
+from kvstore.state.errors import StateFull, StateUnusable, translate_error
+from kvstore.state.mvcc.key_index import KeyIndex
+from kvstore.state.store import Store
+from kvstore.system.failpoints import failpoint
+
+logger = logging.getLogger(__name__)
+
+Fetch: TypeAlias = Callable[[AcceptorId, pb.SnapshotRequest, ChunkHandler], Awaitable[None]]
+"""Passes a peer's snapshot to a handler, chunk by chunk. Raises `SnapshotTransferError`."""
+
+MARGIN_BYTES: Final = 32 << 20
+"""Left for the reserve file, the acceptor log and the WAL, so that a download never fills the disk."""
+
+_RETRY_S: Final = 0.2
+_OTHER_LOGS_WAIT_S: Final = 0.1  # after an offer, the replica asks the other peers, whose logs may reach further back
+_DISCARDED_RETRY_S: Final = 2.0
+_PROGRESS_INTERVAL_S: Final = 2.0
+_PARTIAL_DOWNLOAD_KEPT_S: Final = 10.0
+_ROOM_POLL_S: Final = 0.5
+_SIZE_RECHECK_S: Final = 60.0  # a node without room asks this often whether the snapshot has become smaller
+
+
+class SnapshotFiles(Protocol):
+    """Where a node downloads a snapshot to."""
+
+    def available_bytes(self) -> int:
+        """Return the free disk space."""
+
+    def create(self) -> sqlite3.Connection:
+        """Create an empty database to download into, which any thread may use."""
+
+    def discard(self) -> None:
+        """Delete the download, if there is one."""
+
+    def install(self, store: Store, index: KeyIndex) -> None:
+        """Switch `store` to the download, atomically and durably."""
+
+
+class _NotNeeded(Exception):
+    """The snapshot would not help."""
+
+
+class SnapshotFetcher:
+    """Downloads snapshots from peers and installs them in `store`.
+
+    Args:
+        report: Called with the reason when the node lacks the room for a snapshot, and with None when that has ended.
+        on_installed: Called with the sender as soon as the store has switched to a snapshot.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        files: SnapshotFiles,
+        *,
+        fetch: Fetch,
+        report: Callable[[str | None], None],
+        on_installed: Callable[[AcceptorId], None] = lambda _source: None,
+        run_blocking: RunBlocking = asyncio.to_thread,
+    ) -> None:
+        self._store = store
+        self._files = files
+        self._fetch = fetch
+        self._report = report
+        self._on_installed = on_installed
+        self._run_blocking = run_blocking
+        self._offer: asyncio.Future[AcceptorId] | None = None
+        self._is_serving = False
+        self._lacks_room = False
+        self._applied_end = self._min_applied_end = 0  # the store's when the download began, and the least that helps
+        self._writer: SnapshotWriter | None = None
+        self._writing: asyncio.Future[None] | None = None
+        self._summary: Summary | None = None
+        self._received_bytes = 0
+        self._next_progress_at = 0.0
+
+    async def install_first(
+        self,
+        *,
+        min_applied_end: int,
+        peers: Callable[[], list[AcceptorId]],
+        refresh_peers: Callable[[], Awaitable[None]],
+    ) -> None:
+        """Give a node that cannot start without it a snapshot of all slots below `min_applied_end`.
+
+        The node receives no log entries yet, so `refresh_peers` must find out if the members have changed.
+        """
+        try:
+            for attempt in count():
+                if sources := peers():
+                    source = sources[attempt % len(sources)]
+                    if (index := await self._download(source, min_applied_end)) is not None:
+                        self._install(source, index)
+                        return
+                await refresh_peers()
+                await asyncio.sleep(_RETRY_S)
+        finally:
+            self._discard()
+
+    def offer(self, source: AcceptorId) -> None:
+        """Tell `run` that the log of `source` lacks slots that this node needs. Ignored during a download."""
+        if self._offer is not None and not self._offer.done():
+            self._offer.set_result(source)
+
+    async def run(self, replica: Replica, post: Post) -> None:
+        """Install the snapshots that peers offer to a running replica, until cancelled."""
+        self._is_serving = True
+        try:
+            while True:
+                source = await self._next_offer()
+                self._applied_end = self._store.applied_end
+                await asyncio.sleep(_OTHER_LOGS_WAIT_S)
+                if not (replica.has_unapplied_slots or self._has_log_resumed):
+                    await self._catch_up(replica, post, source)
+        finally:
+            self._discard()
+
+    async def _next_offer(self) -> AcceptorId:
+        offer: asyncio.Future[AcceptorId] = asyncio.get_running_loop().create_future()
+        self._offer = offer
+        if self._writer is not None or self._lacks_room:
+            await asyncio.wait([offer], timeout=_PARTIAL_DOWNLOAD_KEPT_S)
+            if not offer.done():  # peers repeat their offers for as long as this node needs a snapshot
+                self._discard()
+                self._on_enough_room()
+        return await offer
+
+    async def _catch_up(self, replica: Replica, post: Post, source: AcceptorId) -> None:
+        index = await self._download(source, self._store.applied_end + 1)
+        if index is None:
+            return
+        old_index = self._store.key_index
+
+        def finish(now: float) -> None:
+            if replica.is_quarantined or replica.has_unapplied_slots or self._has_log_resumed:
+                logger.info("abandoning snapshot", extra={"reason": "this node is catching up from a log"})
+            else:
+                self._install(source, index)
+                replica.on_snapshot_installed(load_configurations(self._store), now)
+
+        await between_iterations(post, finish)
+        self._discard()
+        unused_index = old_index if self._store.key_index is index else index
+        await self._run_blocking(unused_index.release)  # frees its memory without stalling the event loop
+
+    def _install(self, source: AcceptorId, index: KeyIndex) -> None:
+        self._files.install(self._store, index)
+        self._on_installed(source)
+        logger.info("installed snapshot", extra={"peer": node_id_of(source), "applied_index": self._store.applied_end})
+
+    @property
+    def _has_log_resumed(self) -> bool:
+        return self._store.applied_end != self._applied_end
+
+    # Downloading
+
+    async def _download(self, source: AcceptorId, min_applied_end: int) -> KeyIndex | None:
+        """Download a snapshot and return its key index. Log a failure and return None."""
+        self._applied_end, self._min_applied_end = self._store.applied_end, min_applied_end
+        peer = node_id_of(source)
+        logger.log(logging.DEBUG if self._lacks_room else logging.INFO, "fetching snapshot", extra={"peer": peer})
+        try:
+            return await self._transfer_and_resume(source)
+        except SnapshotTransferError as error:
+            logger.warning("snapshot transfer interrupted", extra={"peer": peer, "reason": error})
+        except _NotNeeded as reason:
+            logger.info("abandoning snapshot", extra={"peer": peer, "reason": reason})
+            self._discard()
+            self._on_enough_room()
+        except (InvalidSnapshot, StateUnusable, OSError, sqlite3.Error) as error:
+            self._discard()
+            if isinstance(translate_error(error) if isinstance(error, sqlite3.Error) else error, StateFull):
+                await self._wait_for_room()
+            else:
+                logger.warning("discarding snapshot", extra={"peer": peer, "reason": error})
+                await asyncio.sleep(_DISCARDED_RETRY_S)
+        return None
+
+    async def _transfer_and_resume(self, source: AcceptorId) -> KeyIndex:
+        """Resume interrupted transfers for as long as each gets further. Only the same sender can resume one."""
+        while True:
+            first_row = self._next_row
+            try:
+                return await self._transfer(source)
+            except SnapshotTransferError as error:
+                if self._next_row <= first_row:
+                    raise
+                logger.info("resuming snapshot transfer", extra={"peer": node_id_of(source), "reason": error})
+
+    @property
+    def _next_row(self) -> int:
+        return 0 if self._writer is None else self._writer.next_row
+
+    async def _transfer(self, source: AcceptorId) -> KeyIndex:
+        decoder = FrameDecoder()
+
+        async def on_chunk(chunk: bytes) -> None:
+            if self._has_log_resumed:
+                raise _NotNeeded("this node is catching up from a log")
+            for frame in decoder.feed(chunk):
+                await self._finish_writing()
+                self._start_writing(frame)
+
+        version = "" if self._summary is None else self._summary.history_version
+        try:
+            await self._fetch(source, pb.SnapshotRequest(history_version=version, first_row=self._next_row), on_chunk)
+        except SnapshotTransferError:
+            if not decoder.has_ended:
+                raise
+        finally:
+            await self._finish_writing()
+        if self._writer is None or self._writer.index is None:
+            raise SnapshotTransferError("the stream ended early")
+        # In the slots that the snapshot covers, the log may hold values that were never chosen. If the node crashes
+        # before it has truncated those slots, this mark makes it do so at the next start.
+        await self._run_blocking(partial(mark_as_installed_snapshot, self._writer.connection))
+        failpoint("snapshot.fetched")
+        return self._writer.index
+
+    def _start_writing(self, frame: Frame) -> None:
+        if frame.kind is FrameKind.SUMMARY:
+            self._begin(Summary.decode(frame.payload))
+            return
+        assert self._writer is not None, "a stream starts with its summary"
+        if len(frame.payload) > self._room_bytes:
+            raise StateFull("the disk has filled up during the download")
+        self._received_bytes += len(frame.payload) if frame.kind is FrameKind.HISTORY else 0
+        self._log_progress(is_complete=frame.kind is FrameKind.END)
+        self._writing = asyncio.ensure_future(self._run_blocking(partial(self._writer.write, frame)))
+
+    async def _finish_writing(self) -> None:
+        if (writing := self._writing) is None:
+            return
+        try:
+            await asyncio.shield(writing)
+        except asyncio.CancelledError:
+            await asyncio.wait([writing])  # the thread still uses the database
+            raise
+        finally:
+            self._writing = None
+
+    def _begin(self, summary: Summary) -> None:
+        if summary.applied_end < self._min_applied_end:
+            raise _NotNeeded(f"it ends at index {summary.applied_end}, and this node needs {self._min_applied_end}")
+        if not summary.first_row:
+            self._discard()
+        elif summary.first_row != self._next_row:
+            raise InvalidSnapshot(f"it resumes at row {summary.first_row} instead of {self._next_row}")
+        self._summary = summary
+        if summary.size_bytes - self._received_bytes > self._room_bytes:
+            raise StateFull("the snapshot does not fit")
+        self._on_enough_room()
+        if self._writer is None:
+            self._writer = SnapshotWriter(self._files.create(), self._store.limits, in_background=self._is_serving)
+
+    def _discard(self) -> None:
+        self._writer, self._received_bytes = None, 0
+        self._files.discard()
+
+    def _log_progress(self, *, is_complete: bool) -> None:
+        assert self._summary is not None
+        now, size_bytes = asyncio.get_running_loop().time(), self._summary.size_bytes
+        if is_complete or now >= self._next_progress_at:
+            self._next_progress_at = now + _PROGRESS_INTERVAL_S
+            percent = 100 if is_complete else min(100 * self._received_bytes // size_bytes, 99)
+            logger.info("receiving snapshot", extra={"percent": percent, "size_bytes": size_bytes})
+
+    # Lack of room
+
+    @property
+    def _room_bytes(self) -> int:
+        return self._files.available_bytes() - MARGIN_BYTES
+
+    async def _wait_for_room(self) -> None:
+        """Report the lack of room, and watch the local disk instead of downloading again and again."""
+        assert self._summary is not None
+        room_bytes = self._room_bytes
+        # If the snapshot seems to fit although it did not, wait until there is more room than there was.
+        needed_bytes = self._summary.size_bytes + (room_bytes if room_bytes >= self._summary.size_bytes else 0)
+        reason = (
+            f"no room for a snapshot of {self._summary.size_bytes} bytes: "
+            f"free another {needed_bytes - room_bytes} bytes on the data volume, or enlarge it"
+        )
+        if self._is_serving:
+            reason += "; or stop this node and delete its outdated state with kv-admin rebuild"
+        if not self._lacks_room:
+            logger.error("cannot fetch a snapshot", extra={"reason": reason})
+        self._lacks_room = True
+        self._report(reason)
+        for _ in range(round(_SIZE_RECHECK_S / _ROOM_POLL_S)):
+            await asyncio.sleep(_ROOM_POLL_S)
+            if self._has_log_resumed:
+                self._on_enough_room()
+            if not self._lacks_room or self._room_bytes >= needed_bytes:
+                return
+
+    def _on_enough_room(self) -> None:
+        if self._lacks_room:
+            self._lacks_room = False
+            self._report(None)

@@ -1,0 +1,172 @@
+"""Streaming a snapshot from a running node, to a peer or as a backup.
+
+Nothing is written to disk or cached. A worker thread reads and verifies the next frame while this one is being sent.
+
+A transfer pauses garbage collection, and one to a peer also keeps the log from being truncated, because the peer needs
+the slots that follow the snapshot. Each of the two may use a quarter of the node's remaining room, and lapses if the
+receiver stops reading. The transfer then fails instead of the node.
+"""
+
+import asyncio
+import sqlite3
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import aclosing
+from functools import partial
+from typing import Any, Final, TypeAlias, TypeVar
+
+from kvproto import paxos_pb2 as pb
+
+from kvstore.api.errors import Quarantined, SnapshotFailed
+from kvstore.paxos.types import Slot
+from kvstore.peers.snapshot.stream import FRAME_ROWS_MAX, Frame, FrameKind, SnapshotReader
+from kvstore.replica.replica import Replica
+from kvstore.state.errors import StateCorrupt, StateUnusable
+
+T = TypeVar("T")
+
+Post: TypeAlias = Callable[[Callable[[float], None]], None]
+"""Has the node's loop call a function, with the current time, before its next iteration."""
+
+RunBlocking: TypeAlias = Callable[[Callable[[], Any]], Awaitable[Any]]
+"""Calls a function without blocking the event loop, like `asyncio.to_thread`."""
+
+_CHUNK_BYTES: Final = 256 << 10
+_ROOM_DIVISOR: Final = 4
+_GC_PAUSE_S: Final = 10.0  # after the last chunk was taken; long enough for a peer to reconnect and resume
+_LOG_PIN_S: Final = 30.0  # long enough for a peer to install the snapshot and fetch the slots after it
+
+
+async def between_iterations(post: Post, function: Callable[[float], T]) -> T:
+    """Call `function` from the node's loop and return its result. An exception in it ends the node."""
+    result: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+    post(lambda now: None if result.done() else result.set_result(function(now)))
+    return await result
+
+
+class _Timeout:
+    """Calls a function once `restart` has not been called for `delay_s`."""
+
+    def __init__(self, delay_s: float, on_expiry: Callable[[], None]) -> None:
+        self._delay_s = delay_s
+        self._on_expiry = on_expiry
+        self._timer: asyncio.TimerHandle | None = None
+
+    def restart(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = asyncio.get_running_loop().call_later(self._delay_s, self._on_expiry)
+
+
+class SnapshotSender:
+    """Streams snapshots of a replica's state.
+
+    Args:
+        name: Identifies this run of this node among all runs of the cluster's nodes.
+        connect: Opens a connection to the committed state, which any thread may use.
+        room_bytes: Returns by how much the node's files can grow before it refuses writes; negative if it does.
+        on_corruption: Called if the state turns out to be corrupt.
+        frame_rows_max: Limit on the rows in a frame.
+    """
+
+    def __init__(
+        self,
+        replica: Replica,
+        *,
+        name: str,
+        connect: Callable[[], sqlite3.Connection],
+        room_bytes: Callable[[], int],
+        on_corruption: Callable[[StateCorrupt], None],
+        post: Post,
+        run_blocking: RunBlocking = asyncio.to_thread,
+        frame_rows_max: int = FRAME_ROWS_MAX,
+    ) -> None:
+        self._replica = replica
+        self._store = replica.store
+        self._name = name
+        self._connect = connect
+        self._room_bytes = room_bytes
+        self._on_corruption = on_corruption
+        self._post = post
+        self._run_blocking = run_blocking
+        self._frame_rows_max = frame_rows_max
+
+    async def stream(self, request: pb.SnapshotRequest | None = None) -> AsyncGenerator[bytes, None]:
+        """Yield the current state in chunks of at most 256 KiB, for a peer's `request` or else as a backup.
+
+        Raises:
+            Quarantined: If the state is known to be corrupt, or turns out to be.
+            SnapshotFailed: If the state cannot be read, or the receiver was too slow.
+        """
+        replica, store, transfer = self._replica, self._store, object()
+        while True:
+            await between_iterations(self._post, lambda _now: None)
+            if replica.is_quarantined:
+                raise Quarantined
+            if not store.is_slot_partly_applied:
+                break
+        end, allowance_bytes = Slot(store.applied_end), self._room_bytes() // _ROOM_DIVISOR
+        size_bytes_max = store.size_in_use_bytes() + allowance_bytes
+        gc_timeout = _Timeout(_GC_PAUSE_S, partial(store.resume_garbage_collection, transfer))
+        log_timeout = _Timeout(_LOG_PIN_S, partial(replica.log_retention.unpin, transfer))
+
+        def hold() -> None:
+            store.pause_garbage_collection(transfer, size_bytes_max=size_bytes_max)
+            gc_timeout.restart()
+            if request is not None:
+                replica.log_retention.pin(transfer, end, extra_bytes_max=allowance_bytes)
+                log_timeout.restart()
+
+        hold()
+        may_be_resumed = request is not None
+        try:
+            async with aclosing(self._read_frames(request)) as frames:
+                async for frame in frames:
+                    if request is not None and replica.status().first_slot > end:
+                        # The peer keeps the rows that it has, and asks for the rest of a newer snapshot.
+                        raise SnapshotFailed(f"the log no longer continues this snapshot at index {end}")
+                    yield frame.header()
+                    for start in range(0, len(frame.payload), _CHUNK_BYTES):
+                        hold()
+                        yield frame.payload[start : start + _CHUNK_BYTES]
+            may_be_resumed = False
+        finally:
+            if not may_be_resumed:
+                store.resume_garbage_collection(transfer)
+
+    @property
+    def _history_version(self) -> str:
+        return f"{self._name}/{self._store.history_version}"
+
+    async def _read_frames(self, request: pb.SnapshotRequest | None) -> AsyncGenerator[Frame, None]:
+        version = self._history_version
+        first_row = request.first_row if request is not None and request.history_version == version else 0
+        try:
+            reader = SnapshotReader(
+                self._store,
+                self._connect,
+                history_version=version,
+                first_row=first_row,
+                frame_rows_max=self._frame_rows_max,
+            )
+            frame = reader.read()  # the summary, which is in memory
+            while frame.kind is not FrameKind.END:
+                reading = asyncio.ensure_future(self._run_blocking(reader.read))
+                try:
+                    yield frame
+                finally:
+                    await asyncio.wait([reading])  # a thread cannot be cancelled, and this one has the database open
+                    reading.exception()  # marks it as seen, in case the receiver is gone
+                self._check_still_valid(version)  # first, because rows that were deleted look like corruption
+                frame = reading.result()
+            yield frame
+        except StateCorrupt as error:
+            self._on_corruption(error)
+            raise Quarantined from error
+        except (StateUnusable, OSError) as error:
+            raise SnapshotFailed(str(error)) from error
+
+    def _check_still_valid(self, history_version: str) -> None:
+        if self._replica.is_quarantined:
+            raise Quarantined
+        if self._history_version != history_version:
+            raise SnapshotFailed("the transfer was too slow, and this node had to delete compacted history; retry")

@@ -1,0 +1,281 @@
+"""Outgoing connections to other nodes. All are opened here, so all get the same certificate checks.
+
+The RPCs `Hello` (ask for a node's identity), `Join` (ask to become a member) and `Snapshot` are made with grpcio.
+grpcio's TLS cannot check a revocation list or a node id, so it connects to a private Unix socket whose bytes are
+relayed over a connection that has already been verified.
+"""
+
+import asyncio
+import contextlib
+import logging
+import os
+import secrets
+import socket
+import struct
+import sys
+import tempfile
+from collections.abc import AsyncIterator, Iterator
+from dataclasses import dataclass, field, replace
+from typing import Any, Final, TypeVar, cast
+
+import grpc.aio
+from google.protobuf.message import DecodeError, Message
+from kvproto import paxos_pb2 as pb
+
+from kvstore.net.http2.client import goaway_text
+from kvstore.net.listener import wait_readable
+from kvstore.net.tls import Certificate, CertificateCheck, TlsCredentials, TlsError, TlsTransport
+from kvstore.peers.transport.wire import GRPC_OPTIONS, HELLO_METHOD, IDLE_TIMEOUT_S
+
+logger = logging.getLogger(__name__)
+
+ReplyT = TypeVar("ReplyT", bound=Message)
+
+_DIAL_TIMEOUT_S: Final = 3.0
+"""For TCP's handshake. Short, because the kernel answers even for a busy node, and waits ever longer to resend."""
+
+
+@dataclass(frozen=True, slots=True)
+class Connector:
+    """Opens connections to other nodes.
+
+    Attributes:
+        tls: This node's credentials, or None for plaintext.
+        check: Checks that a certificate belongs to the intended node. By default any node at the address will do.
+        is_for_peer_port: False for client ports, which are exempt from the allowlist of peer certificate names.
+        access_errors: By address, why the latest unary call was refused (TLS, permission or invalid argument).
+        connection_errors: By address, why the latest unary call got no connection or no reply.
+    """
+
+    tls: TlsCredentials | None
+    check: CertificateCheck | None = None
+    is_for_peer_port: bool = True
+    access_errors: dict[str, str] = field(default_factory=dict)
+    connection_errors: dict[str, str] = field(default_factory=dict)
+
+    @property
+    def scheme(self) -> str:
+        """The URL scheme of the connections."""
+        return "http" if self._dialing_tls is None else "https"
+
+    @property
+    def _dialing_tls(self) -> TlsCredentials | None:
+        return None if self.tls and self.tls.config.dials_plaintext and self.is_for_peer_port else self.tls
+
+    def with_certificate_check(self, check: CertificateCheck) -> "Connector":
+        """Return a connector that accepts only certificates that pass `check`."""
+        return replace(self, check=check)
+
+    async def connect(self, address: str, protocol: asyncio.Protocol) -> None:
+        """Connect `protocol` to `HOST:PORT`. With TLS, the certificate is checked before `protocol` is started.
+
+        Raises:
+            ConnectionRefusedError: If nothing listens at the address.
+            TlsError: If a certificate is rejected.
+            ConnectionError: If the connection fails for another reason.
+        """
+        host, _, port = address.rpartition(":")
+        host = host.strip("[]")
+        secured = None if (tls := self._dialing_tls) is None else TlsTransport(tls)
+        try:
+            with contextlib.ExitStack() as cleanup:
+                async with asyncio.timeout(IDLE_TIMEOUT_S):
+                    transport = await _dial(host, int(port), secured or protocol)
+                    cleanup.callback(transport.abort)
+                    if secured is not None:
+                        await secured.handshake(lambda certificate: self._check(certificate, address), server_name=host)
+                        secured.start(protocol)
+                cleanup.pop_all()
+        except TimeoutError:
+            raise ConnectionError("connecting timed out") from None
+        except ConnectionRefusedError:
+            raise ConnectionRefusedError("connection refused") from None
+        except ConnectionError:
+            raise
+        except (OSError, ValueError, OverflowError) as error:
+            raise ConnectionError(f"cannot connect to {address}: {error}") from error
+
+    @contextlib.asynccontextmanager
+    async def channel(self, address: str) -> AsyncIterator[grpc.aio.Channel]:
+        """Open a grpcio channel on a new connection, so that no earlier stalled connection can affect it.
+
+        Raises:
+            ConnectionError: As for `connect`.
+            TlsError: If a call in the block fails because of TLS.
+            grpc.aio.AioRpcError: If such a call fails for another reason.
+        """
+        remote = _Relay()
+        with contextlib.closing(remote), contextlib.closing(remote.other):
+            await self.connect(address, remote)
+            with _private_socket() as (listening, target):
+                accepting = asyncio.create_task(_accept_own_process(listening, remote.other))
+                try:
+                    options = (*GRPC_OPTIONS, ("grpc.default_authority", address))
+                    async with grpc.aio.insecure_channel(target, options=options) as channel:
+                        yield channel
+                except grpc.aio.AioRpcError as error:
+                    if remote.refusal:
+                        raise TlsError(remote.refusal) from error
+                    raise
+                finally:
+                    # Close first: a cancelled accept makes uvloop destroy the transport without marking it closing.
+                    remote.other.close()
+                    remote.close()
+                    accepting.cancel()
+                    await asyncio.gather(accepting, return_exceptions=True)
+
+    async def call_hello(
+        self, address: str, request: pb.HelloRequest, *, timeout_s: float = IDLE_TIMEOUT_S
+    ) -> pb.HelloReply | None:
+        """Call `Hello`. Return None if connecting and getting a valid reply take longer than `timeout_s`."""
+        return await self.call_unary(address, HELLO_METHOD, request, pb.HelloReply, timeout_s=timeout_s)
+
+    async def call_unary(
+        self,
+        address: str,
+        method: str,
+        request: Message,
+        reply_class: type[ReplyT],
+        *,
+        timeout_s: float = IDLE_TIMEOUT_S,
+    ) -> ReplyT | None:
+        """Call a gRPC method on a new connection. Return None if no valid reply arrives in time."""
+        fields = {"address": address, "method": method}
+        reply = refusal = failure = None
+        try:
+            async with asyncio.timeout(timeout_s), self.channel(address) as channel:
+                call: Any = channel.unary_unary(method, None, None)
+                reply = reply_class.FromString(await call(request.SerializeToString()))
+        except TlsError as error:
+            refusal = str(error)
+        except grpc.aio.AioRpcError as error:
+            logger.debug("peer call failed", extra={**fields, "reason": error.details()})
+            if error.code() in (grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.INVALID_ARGUMENT):
+                refusal = error.details()
+        except OSError as error:
+            failure = str(error) or f"no reply within {timeout_s:g} s"
+            logger.debug("peer did not answer", extra={**fields, "reason": error})
+        except DecodeError as error:
+            logger.warning("malformed reply; check the address", extra={**fields, "reason": error})
+        self.connection_errors.pop(address, None)
+        if failure:
+            self.connection_errors[address] = failure
+        previous = self.access_errors.pop(address, None)
+        if refusal:
+            self.access_errors[address] = refusal
+            if refusal != previous:
+                logger.warning("cannot call another node", extra={**fields, "reason": refusal})
+        return reply
+
+    def _check(self, certificate: Certificate, address: str) -> str | None:
+        """Return why the certificate is not acceptable for a node at `address`, or None if it is."""
+        assert self.tls is not None
+        if self.is_for_peer_port and (problem := self.tls.disallowed_name_reason(certificate)):
+            return problem
+        if self.check:
+            return self.check(certificate)
+        return certificate.node_mismatch_reason(node_id=None, addresses=[address])
+
+
+async def _dial(host: str, port: int, protocol: asyncio.Protocol) -> asyncio.Transport:
+    """Try the host's addresses in turn, each with an equal part of the time, in case one drops packets."""
+    loop = asyncio.get_running_loop()
+    found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    # IPv4 comes first, because that is what a node binds if its name has addresses of both families.
+    *others, last = (str(info[4][0]) for info in sorted(found, key=lambda info: info[0] != socket.AF_INET))
+
+    async def dial(address: str) -> asyncio.Transport:
+        async with asyncio.timeout(max(_DIAL_TIMEOUT_S / len(found), 1)):
+            return (await loop.create_connection(lambda: protocol, address, port))[0]
+
+    for address in others:
+        with contextlib.suppress(OSError):
+            return await dial(address)
+    return await dial(last)
+
+
+class _Relay(asyncio.Protocol):
+    """One of two connections that pass their bytes to each other, with backpressure. Either may connect first."""
+
+    def __init__(self, other: "_Relay | None" = None) -> None:
+        self.other: _Relay = other or _Relay(self)
+        self.refusal: str | None = None  # why the server did not accept the connection
+        self._transport: asyncio.Transport | None = None
+        self._early_output = b""
+        self._has_received = self._is_closed = False
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast("asyncio.Transport", transport)
+        self.write(self._early_output)
+        self.other.set_reading(True)
+        if self._is_closed:
+            transport.close()
+
+    def data_received(self, data: bytes) -> None:
+        if not self._has_received:
+            # A server that refuses the connection starts with an HTTP/2 GOAWAY frame that gives the reason.
+            self._has_received, self.refusal = True, goaway_text(data)
+        self.other.write(data)
+
+    def pause_writing(self) -> None:
+        self.other.set_reading(False)
+
+    def resume_writing(self) -> None:
+        self.other.set_reading(True)
+
+    def connection_lost(self, error: Exception | None) -> None:
+        if isinstance(error, TlsError):
+            self.refusal = str(error)
+        self.other.close()
+
+    def write(self, data: bytes) -> None:
+        if self._transport is None:
+            self._early_output += data
+            self.other.set_reading(False)
+        elif not self._transport.is_closing():
+            self._transport.write(data)
+
+    def set_reading(self, is_reading: bool) -> None:
+        if self._transport is not None and not self._transport.is_closing():
+            (self._transport.resume_reading if is_reading else self._transport.pause_reading)()
+
+    def close(self) -> None:
+        self._is_closed = True
+        if self._transport is not None:
+            self._transport.close()
+
+
+@contextlib.contextmanager
+def _private_socket() -> Iterator[tuple[socket.socket, str]]:
+    """Yield a listening Unix socket and its gRPC target. On Linux the socket is abstract, so needs no file."""
+    with contextlib.ExitStack() as cleanup:
+        listening = cleanup.enter_context(socket.socket(socket.AF_UNIX))
+        if sys.platform == "linux":
+            name = f"kvstore-{secrets.token_hex(16)}"
+            path, target = f"\0{name}", f"unix-abstract:{name}"
+        else:
+            path = f"{cleanup.enter_context(tempfile.TemporaryDirectory())}/s"  # in an owner-only directory
+            target = f"unix:{path}"
+        listening.bind(path)
+        listening.setblocking(False)
+        listening.listen()
+        yield listening, target
+
+
+async def _accept_own_process(listening: socket.socket, protocol: asyncio.Protocol) -> None:
+    """Accept one connection from this process.
+
+    On Linux, any process can connect to an abstract socket, and could thereby make calls with this node's certificate.
+    """
+    with listening:  # closed afterwards, so that a reconnecting grpcio fails at once
+        while True:
+            await wait_readable(listening)
+            sock, _ = listening.accept()
+            if sys.platform != "linux":
+                break
+            # The option's value is a 12-byte `struct ucred`: pid, uid and gid.
+            pid, _, _ = struct.unpack("iII", sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+            if pid == os.getpid():
+                break
+            sock.close()
+    await asyncio.get_running_loop().connect_accepted_socket(lambda: protocol, sock)

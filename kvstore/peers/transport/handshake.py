@@ -1,0 +1,292 @@
+"""The handshake that opens every peer stream, and its verification. Free of I/O, so that the simulator runs it too.
+
+A node whose data directory was wiped or restored from an old copy may have lost promises, so its peers reject it. A
+wiped node has a new storage id. A restored node shows a lower log sequence: each node reports that number periodically,
+and its peers persist the highest value. Peers also reject a node whose incarnation has gone down.
+
+The listener compares its newest decided configuration with the dialer's. The one with the higher epoch says who is a
+member. A lagging node thus admits a leader that it has never heard of, and a removed node learns of its removal when it
+dials.
+"""
+
+import enum
+from dataclasses import dataclass, field
+from typing import Final, Protocol
+
+from kvproto import paxos_pb2 as pb
+
+from kvstore.paxos.types import AcceptorId, Configuration, node_id_of
+from kvstore.peers.transport.codec import configuration_from_wire, configuration_to_wire
+from kvstore.peers.transport.wire import SQLITE_INTEGER_MAX, MalformedMessage
+from kvstore.replica.membership.changes import check_version, format_nodes
+from kvstore.state.timeline import TAIL_RUNS_MAX, Run, TimelineTail
+from kvstore.system.versions import LATEST_CLUSTER_VERSION
+
+PROTOCOL_VERSION: Final = LATEST_CLUSTER_VERSION
+_RELEASE_CHARACTERS_MAX: Final = 64
+
+
+class Channel(enum.StrEnum):
+    """A traffic class. Each has its own connection, so that bulk transfers never delay heartbeats."""
+
+    CONSENSUS = "consensus"  # votes, heartbeats and other messages that must not wait
+    BULK = "bulk"  # catch-up data and forwarded writes
+
+
+_CHANNEL_TO_WIRE = {Channel.CONSENSUS: pb.CHANNEL_CONSENSUS, Channel.BULK: pb.CHANNEL_BULK}
+_CHANNEL_FROM_WIRE: dict[int, Channel] = {wire: channel for channel, wire in _CHANNEL_TO_WIRE.items()}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Handshake:
+    """The dialing node's identity.
+
+    Attributes:
+        configuration: The newest decided configuration that the dialer knows.
+        log_sequence: Sequence number of its last durable log record.
+        address: Its advertised peer address.
+        start_id: Random for each of its starts, or 0 if unknown.
+        time_ms: Unix time on its clock, or 0 if unknown.
+        version: Highest cluster version that it supports. As in etcd, that version gates features during an upgrade.
+        release: The release of its software, only to show to operators.
+    """
+
+    cluster_id: bytes
+    acceptor_id: AcceptorId
+    storage_id: bytes
+    incarnation: int
+    configuration: Configuration
+    log_sequence: int
+    to_acceptor_id: AcceptorId
+    channel: Channel
+    address: str = ""
+    start_id: int = 0
+    time_ms: int = 0
+    timeline: TimelineTail = TimelineTail()  # noqa: RUF009 - immutable
+    version: int = LATEST_CLUSTER_VERSION
+    release: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HandshakeContext:
+    """The listening node's view of the cluster.
+
+    The `_seen` fields are the highest values that the dialer has reported before, or 0. `diverged_slot` is the
+    result of comparing the two nodes' timelines.
+    """
+
+    acceptor_id: AcceptorId
+    cluster_id: bytes
+    configuration: Configuration
+    incarnation_seen: int
+    log_sequence_seen: int
+    diverged_slot: int | None = None
+    timeline: TimelineTail = TimelineTail()  # noqa: RUF009 - immutable
+    version: int = LATEST_CLUSTER_VERSION
+
+
+@dataclass(frozen=True, slots=True)
+class HandshakeRejection:
+    """Why a handshake was rejected.
+
+    Each optional field holds the listener's own value, and is set only if the corresponding check failed. For
+    `configuration`, those are the checks of version, membership and destination. `timeline` accompanies the `_seen`
+    fields, because the dialer may have left that timeline since it sent its handshake.
+    """
+
+    reason: str  # gives the expected and actual values, because it is all that the rejected node's operator sees
+    log_sequence_seen: int = 0
+    incarnation_seen: int = 0
+    cluster_id: bytes = b""
+    configuration: Configuration | None = None
+    diverged_slot: int | None = None
+    timeline: TimelineTail = field(default=TimelineTail(), compare=False)
+
+
+class Handshaker(Protocol):
+    """A node's identity and what it remembers of its peers. `kvstore.peers.bootstrap.handshaker` implements this."""
+
+    acceptor_id: AcceptorId
+    incarnation: int
+
+    @property
+    def last_run(self) -> Run | None:
+        """The newest run of this node's timeline."""
+
+    def create(self, to: AcceptorId, channel: Channel) -> Handshake:
+        """Return this node's handshake for the peer `to`."""
+
+    def verify(self, handshake: Handshake, configuration: Configuration) -> HandshakeRejection | None:
+        """Return the rejection of a peer's handshake, or None. This has no side effects."""
+
+    def record_accepted_handshake(self, handshake: Handshake) -> None:
+        """Remember a peer's incarnation and log sequence."""
+
+    def find_divergence(self, peer: TimelineTail) -> int | None:
+        """Return a slot at or before which a peer's timeline differs from this node's, or None."""
+
+    def find_diverged_peers(self) -> dict[AcceptorId, int]:
+        """Return a differing slot for each accepted peer that is now on another timeline."""
+
+
+def verify_handshake(handshake: Handshake, context: HandshakeContext) -> HandshakeRejection | None:
+    """Return the rejection of an unacceptable handshake, or None to accept it."""
+    peer = node_id_of(handshake.acceptor_id)
+    if handshake.cluster_id != context.cluster_id:
+        return HandshakeRejection(
+            f"node {peer} belongs to cluster {handshake.cluster_id.hex() or 'none'}, "
+            f"this node to cluster {context.cluster_id.hex()}",
+            cluster_id=context.cluster_id,
+        )
+    # This comes first: the membership and the log sequences of another timeline mean nothing in this one.
+    if context.diverged_slot is not None:
+        return HandshakeRejection(
+            f"node {peer} and node {node_id_of(context.acceptor_id)} have different histories: they applied different "
+            f"values at or before slot {context.diverged_slot}",
+            diverged_slot=context.diverged_slot,
+        )
+    newest = context.configuration
+    if handshake.configuration.epoch > newest.epoch:
+        newest = handshake.configuration
+    # Each check returns an error message or None. Both nodes must support the cluster version that `newest` records.
+    reason = (
+        check_version(newest, peer, handshake.version)
+        or check_version(newest, node_id_of(context.acceptor_id), context.version)
+        or _check_member(handshake, newest)
+        or _check_destination(handshake, context.acceptor_id)
+    )
+    if reason is not None:
+        return HandshakeRejection(reason, configuration=context.configuration)
+    if handshake.incarnation < context.incarnation_seen:
+        return HandshakeRejection(
+            f"node {peer} has incarnation {handshake.incarnation}, below the last seen, "
+            f"{context.incarnation_seen}; is it running twice, or on an old copy of its data directory?",
+            incarnation_seen=context.incarnation_seen,
+            timeline=context.timeline,
+        )
+    if handshake.log_sequence < context.log_sequence_seen:
+        return HandshakeRejection(
+            f"node {peer} has log sequence {handshake.log_sequence}, below the last seen, "
+            f"{context.log_sequence_seen}; was its data directory restored from an old copy?",
+            log_sequence_seen=context.log_sequence_seen,
+            timeline=context.timeline,
+        )
+    return None
+
+
+def _check_member(handshake: Handshake, configuration: Configuration) -> str | None:
+    peer = node_id_of(handshake.acceptor_id)
+    storage_id = configuration.storage_ids.get(handshake.acceptor_id)
+    if storage_id is None:
+        if configuration.acceptor_id_of(peer) not in (None, handshake.acceptor_id):
+            return f"node {peer} was replaced, and this is its old data directory"
+        return f"node {peer} is not a member: the configuration has nodes {format_nodes(configuration.members)}"
+    if handshake.storage_id != storage_id:
+        return (
+            f"node {peer} has storage id {handshake.storage_id.hex()}, but the cluster expects {storage_id.hex()}: "
+            "its data directory was wiped or replaced"
+        )
+    return None
+
+
+def _check_destination(handshake: Handshake, acceptor_id: AcceptorId) -> str | None:
+    peer, dialed, reached = map(node_id_of, (handshake.acceptor_id, handshake.to_acceptor_id, acceptor_id))
+    if handshake.to_acceptor_id != acceptor_id:
+        found = "another generation of it" if dialed == reached else f"node {reached}"
+        return f"node {peer} dialed node {dialed}, but reached {found}"
+    if handshake.acceptor_id == acceptor_id:
+        return f"two nodes are running with node id {peer}"
+    return None
+
+
+def rejection_to_wire(rejection: HandshakeRejection) -> pb.HandshakeReply:
+    """Convert a rejection to its protobuf form."""
+    return pb.HandshakeReply(
+        reason=rejection.reason,
+        log_sequence_seen=rejection.log_sequence_seen,
+        incarnation_seen=rejection.incarnation_seen,
+        cluster_id=rejection.cluster_id,
+        diverged_slot=rejection.diverged_slot,
+        applied_end=rejection.timeline.applied_end,
+        runs=_runs_to_wire(rejection.timeline),
+        configuration=configuration_to_wire(rejection.configuration) if rejection.configuration else None,
+    )
+
+
+def rejection_from_wire(reply: pb.HandshakeReply) -> HandshakeRejection:
+    """Extract the rejection from a reply. Raises `MalformedMessage` if its configuration is invalid."""
+    configuration = configuration_from_wire(reply.configuration) if reply.HasField("configuration") else None
+    return HandshakeRejection(
+        reply.reason,
+        reply.log_sequence_seen,
+        reply.incarnation_seen,
+        reply.cluster_id,
+        configuration,
+        reply.diverged_slot if reply.HasField("diverged_slot") else None,
+        _timeline_from_wire(reply),
+    )
+
+
+def _runs_to_wire(timeline: TimelineTail) -> list[pb.Run]:
+    return [pb.Run(first_slot=first_slot, digest=digest) for first_slot, digest in timeline.runs]
+
+
+def _timeline_from_wire(wire: pb.Handshake | pb.HandshakeReply) -> TimelineTail:
+    return TimelineTail(wire.applied_end, tuple(Run(run.first_slot, run.digest) for run in wire.runs))
+
+
+def handshake_to_wire(handshake: Handshake) -> pb.Handshake:
+    """Convert a handshake to its protobuf form."""
+    return pb.Handshake(
+        protocol_version=handshake.version,
+        cluster_id=handshake.cluster_id,
+        acceptor_id=handshake.acceptor_id,
+        storage_id=handshake.storage_id,
+        incarnation=handshake.incarnation,
+        configuration=configuration_to_wire(handshake.configuration),
+        address=handshake.address,
+        start_id=handshake.start_id,
+        time_ms=handshake.time_ms,
+        release=handshake.release,
+        applied_end=handshake.timeline.applied_end,
+        runs=_runs_to_wire(handshake.timeline),
+        log_sequence=handshake.log_sequence,
+        to_acceptor_id=handshake.to_acceptor_id,
+        channel=_CHANNEL_TO_WIRE[handshake.channel],
+    )
+
+
+def handshake_from_wire(frame: pb.Frame | pb.SnapshotRequest) -> Handshake:
+    """Extract the handshake from `frame`. Raises `MalformedMessage` if it is missing or invalid."""
+    if not frame.HasField("handshake"):
+        raise MalformedMessage("the stream does not start with a handshake")
+    wire = frame.handshake
+    peer = node_id_of(AcceptorId(wire.acceptor_id))
+    channel = _CHANNEL_FROM_WIRE.get(wire.channel)
+    if channel is None:
+        raise MalformedMessage(f"node {peer} requested unknown channel {wire.channel}")
+    if wire.acceptor_id == 0:
+        raise MalformedMessage("handshake has the invalid node id 0")
+    for name in ("acceptor_id", "incarnation", "log_sequence", "time_ms"):
+        if getattr(wire, name) > SQLITE_INTEGER_MAX:
+            raise MalformedMessage(f"node {peer} has {name} {getattr(wire, name)}, above {SQLITE_INTEGER_MAX}")
+    if len(wire.runs) > TAIL_RUNS_MAX:
+        raise MalformedMessage(f"node {peer} sent {len(wire.runs)} runs, more than {TAIL_RUNS_MAX}")
+    if not wire.HasField("configuration"):
+        raise MalformedMessage(f"node {peer} sent a handshake without a configuration")
+    return Handshake(
+        version=wire.protocol_version,
+        cluster_id=wire.cluster_id,
+        acceptor_id=AcceptorId(wire.acceptor_id),
+        storage_id=wire.storage_id,
+        incarnation=wire.incarnation,
+        configuration=configuration_from_wire(wire.configuration),
+        address=wire.address,
+        start_id=wire.start_id,
+        time_ms=wire.time_ms,
+        release=wire.release[:_RELEASE_CHARACTERS_MAX],
+        timeline=_timeline_from_wire(wire),
+        log_sequence=wire.log_sequence,
+        to_acceptor_id=AcceptorId(wire.to_acceptor_id),
+        channel=channel,
+    )

@@ -1,0 +1,107 @@
+"""Matches a verified peer certificate with the member that its holder claims to be.
+
+A certificate from `kv-admin certs` names its node id. Any other certificate must match the host of the member's peer
+address. That address comes from this node's own member list or flags, never from the message being checked.
+
+A matching host does not prove that the holder is a node, since the CA may also certify clients and other servers.
+Proof is a node id in the certificate, or a name that `--peer-cert-allowed-cn` or `--peer-cert-allowed-hostname` lists.
+Only with such proof may a caller claim an id that is not in the member list, or replace a member from another host.
+Otherwise an administrator must add the member first. A node that has missed the addition refuses the new member until
+the updated list arrives from another member.
+
+Every node is a TLS server for its peers, so `Certificate.node_mismatch_reason` accepts only server certificates.
+
+Peers make four calls: `Link` streams messages, `Snapshot` downloads the database, `Hello` asks for a node's identity,
+and `Join` asks to become a member.
+"""
+
+from collections.abc import Callable, Mapping
+
+from kvproto import paxos_pb2 as pb
+
+from kvstore.net.tls import Certificate
+from kvstore.paxos.types import Configuration, NodeId, node_id_of
+from kvstore.peers.transport.handshake import Handshake, HandshakeRejection
+
+
+class PeerCertificateChecker:
+    """Checks certificates against the members' ids and addresses. Each check returns why it failed, or None.
+
+    Args:
+        initial: Peer addresses by node id, used until `set_members` is called.
+        overrides: Addresses from `--peer-addresses`. Each is accepted in addition to the address in the member list,
+            until the listed address changes.
+        has_name_allowlist: Whether a `--peer-cert-allowed-` flag is set, so that only certificates with an allowed
+            name get this far.
+        is_unprivileged_user: Returns whether a common name identifies a user without the root role.
+    """
+
+    def __init__(
+        self,
+        initial: Mapping[NodeId, str],
+        overrides: Mapping[NodeId, str],
+        *,
+        has_name_allowlist: bool = False,
+        is_unprivileged_user: Callable[[str], bool] = lambda _name: False,
+    ) -> None:
+        self._has_name_allowlist = has_name_allowlist
+        self._is_unprivileged_user = is_unprivileged_user
+        self._listed_addresses: dict[int, str] = dict(initial.items())
+        self._overrides: dict[int, str] = dict(overrides.items())
+        self._configuration: Configuration | None = None
+
+    def set_members(self, configuration: Configuration) -> None:
+        """Adopt a newer member list."""
+        listed: dict[int, str] = {node_id_of(member): address for member, address in configuration.addresses.items()}
+        if self._configuration is not None:
+            for node_id, _ in self._listed_addresses.items() - listed.items():
+                self._overrides.pop(node_id, None)
+        self._configuration, self._listed_addresses = configuration, listed
+
+    def check_member(self, certificate: Certificate, node_id: int, *, claimed_address: str = "") -> str | None:
+        """Check that `certificate` belongs to the node `node_id`."""
+        known = [addresses[node_id] for addresses in (self._listed_addresses, self._overrides) if node_id in addresses]
+        if certificate.is_server_certificate and not self._proves_holder_is_node(certificate):
+            if self._is_unprivileged_user(certificate.common_name):  # a client may run on a member's host
+                return f"{certificate} belongs to a user; if it is a node's, list all nodes in --peer-cert-allowed-cn"
+            if not known:
+                return (
+                    f"{certificate} is valid only for known members, and node {node_id} is not one; if the node that "
+                    "refuses it has missed its addition and cannot catch up, give it the address in --peer-addresses"
+                )
+        problem = certificate.node_mismatch_reason(node_id, known or [claimed_address])
+        if problem and known and certificate.is_server_certificate and not certificate.node_ids:
+            return f"{problem}, the host of node {node_id}; if that node has moved, run 'kv-client member update'"
+        return problem
+
+    def check_handshake(self, certificate: Certificate, handshake: Handshake) -> HandshakeRejection | None:
+        """Check the caller of `Link` or `Snapshot`."""
+        problem = self.check_member(certificate, node_id_of(handshake.acceptor_id), claimed_address=handshake.address)
+        return None if problem is None else HandshakeRejection(problem)
+
+    def check_hello(self, certificate: Certificate, request: pb.HelloRequest) -> str | None:
+        """Check the caller of `Hello`. The request has no address, and its node id is 0 if it only probes liveness."""
+        if request.node_id in self._listed_addresses:
+            return self.check_member(certificate, request.node_id)
+        return certificate.node_mismatch_reason(request.node_id or None, addresses=())
+
+    def check_join(self, certificate: Certificate, request: pb.JoinRequest) -> str | None:
+        """Check the caller of `Join`. An empty request only asks for the member list."""
+        if not request.HasField("join"):
+            return certificate.node_mismatch_reason(node_id=None, addresses=())  # any node's certificate will do
+        join = request.join
+        if problem := certificate.node_mismatch_reason(join.node_id, [join.address]):
+            return problem
+        assert self._configuration is not None, "only members serve Join"
+        if not self._proves_holder_is_node(certificate):
+            if join.node_id not in self._listed_addresses:
+                return (
+                    f"{certificate} is valid only for known members, and node {join.node_id} is not one; "
+                    f"first run 'kv-client member add --id {join.node_id} {join.address}' as root"
+                )
+        elif join.replace and join.storage_id not in self._configuration.storage_ids.values():
+            return None  # a replacement may run on another host; the leader admits it only if the old node is down
+        return self.check_member(certificate, join.node_id, claimed_address=join.address)
+
+    def _proves_holder_is_node(self, certificate: Certificate) -> bool:
+        return bool(certificate.node_ids) or self._has_name_allowlist

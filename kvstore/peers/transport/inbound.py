@@ -1,0 +1,218 @@
+"""The server side of a peer connection, which dispatches HTTP/2 events to per-call handlers.
+
+Handlers run directly in the socket callback, without a task or thread, because any delay here is added to both the
+request and the reply of every Paxos round. The *handshake* is a call's first request message.
+"""
+
+import asyncio
+from collections.abc import Callable
+from math import inf
+from typing import Final, Protocol, assert_never
+
+from google.protobuf.message import Message
+from kvproto.status import Code
+
+from kvstore.net import Http2Socket, StreamWriter
+from kvstore.net.http2 import (
+    CallRejected,
+    Calls,
+    CallStarted,
+    Cancelled,
+    Compressed,
+    Drained,
+    HalfClosed,
+    MessageReceived,
+    ServerConnection,
+    UnaryCallReceived,
+)
+from kvstore.net.tls import Certificate, warn_if_tls_on_plaintext_port
+from kvstore.peers.transport.wire import ACK_INTERVAL_S, FRAME_BYTES_MAX
+
+_UNVERIFIED_BYTES_MAX: Final = 64 << 10  # the largest message that is parsed before a handshake has been accepted
+
+
+class CallHandler(Protocol):
+    """The server side of one gRPC call. It ends the call through its `ReplyStream`."""
+
+    def on_message(self, message: bytes) -> None:
+        """Handle a request message. Raise `CallRejected` to end the call with an error."""
+
+    def on_half_close(self) -> None:
+        """Handle the end of the request stream."""
+
+    def on_end(self) -> None:
+        """Clean up after the call has ended for any reason. No further callbacks follow."""
+
+
+class ReplyStream(StreamWriter):
+    """The response stream of one call."""
+
+    def __init__(
+        self, connection: "InboundConnection", stream_id: int, calls: Calls, flush_soon: Callable[[], None]
+    ) -> None:
+        super().__init__(stream_id, calls, flush_soon)
+        self.connection = connection
+
+    def send_nowait(self, message: bytes) -> None:
+        """Buffer a small message without waiting for flow control. Use `send` for bulk data."""
+        self._calls.send(self._stream_id, message)
+        self._flush_soon()
+
+    def respond(self, message: Message) -> None:
+        """Send a small message, and end the call with status OK."""
+        self.send_nowait(message.SerializeToString())
+        self.end()
+
+    def start_acknowledging(self, heard_from: Callable[[], None]) -> None:
+        """Send an empty message whenever bytes arrive, at a limited rate, to show the peer that the connection works.
+
+        This does not wait for a complete message, which could take long if it is large and the link is slow. If the
+        bytes leave a message incomplete, `heard_from` is called too.
+        """
+        self.connection.acknowledge_on(self._stream_id, heard_from)
+
+    def end(self, status: Code = Code.OK, text: str = "") -> None:
+        """End the call with a gRPC status."""
+        self.connection.end(self._stream_id, status, text)
+
+
+class InboundConnection(Http2Socket[ReplyStream]):
+    """One accepted connection on the peer port.
+
+    Args:
+        open_call: Returns the handler for a method path, or None for an unknown method.
+        handshake_timeout_s: Minimum time before an unused connection, or a call without a message, is closed.
+
+    Attributes:
+        certificate: The dialer's verified certificate. None only on a port that accepts plaintext.
+    """
+
+    def __init__(
+        self,
+        open_call: Callable[[str, ReplyStream], CallHandler | None],
+        *,
+        handshake_timeout_s: float,
+        on_closed: Callable[["InboundConnection"], None],
+    ) -> None:
+        super().__init__(ServerConnection(message_bytes_max=FRAME_BYTES_MAX), lambda: on_closed(self))
+        self.certificate: Certificate | None = None
+        self._open_call = open_call
+        self._handshake_timeout_s = handshake_timeout_s
+        self._handlers: dict[int, CallHandler] = {}
+        self._ack_stream_id = 0
+        self._heard_from: Callable[[], None] = lambda: None
+        self._next_ack_at = inf
+        self._last_checked_stream_id = 0
+        self._calls_without_message: set[int] = set()  # as of the last idle check
+
+    def __str__(self) -> str:
+        host, port, *_ = self._transport.get_extra_info("peername") or ("unknown", 0)
+        return f"{host}:{port}"
+
+    def idle_since(self) -> float | None:
+        """Return None during a call. Otherwise return 0, so the connection counts as long idle and can be evicted."""
+        return None if self._handlers else 0.0
+
+    def acknowledge_on(self, stream_id: int, heard_from: Callable[[], None]) -> None:
+        """Acknowledge this connection's incoming bytes on the given stream for as long as it is open."""
+        self._ack_stream_id = stream_id
+        self._heard_from = heard_from
+        self._next_ack_at = self._loop.time() + ACK_INTERVAL_S
+
+    def end(self, stream_id: int, status: Code, text: str) -> None:
+        """End a call with a gRPC status."""
+        self._calls.end(stream_id, status, text)
+        self.flush_soon()
+        self._remove_call(stream_id)
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Start the idle timer."""
+        super().connection_made(transport)
+        self.certificate = transport.get_extra_info("certificate")
+        self._idle_timer = self._loop.call_later(self._handshake_timeout_s, self._check_idle)
+
+    def data_received(self, data: bytes) -> None:
+        """Acknowledge incoming bytes if due, and dispatch the events that they complete."""
+        if not self._calls.last_stream_id:  # no call has been opened yet
+            warn_if_tls_on_plaintext_port(data, self._transport)
+        now = self._loop.time()
+        if acknowledges := now >= self._next_ack_at and self._ack_stream_id in self._handlers:
+            self._next_ack_at = now + ACK_INTERVAL_S
+            self._calls.send(self._ack_stream_id, b"")
+        for event in self._receive(data):
+            match event:
+                case MessageReceived(stream_id, message):
+                    self._deliver(stream_id, message)
+                case CallStarted(stream_id, headers):
+                    self._start_call(stream_id, headers.path)
+                case UnaryCallReceived(stream_id, headers, message):
+                    self._start_call(stream_id, headers.path)
+                    self._deliver(stream_id, message)
+                    self._half_close(stream_id)
+                case HalfClosed(stream_id):
+                    self._half_close(stream_id)
+                case Cancelled(stream_id):
+                    self._remove_call(stream_id)
+                case Drained(stream_id):  # the call's send queue is empty again
+                    if (reply := self._streams.get(stream_id)) is not None:  # the call may have ended meanwhile
+                        reply.resume()
+                case _:
+                    assert_never(event)
+        if acknowledges and self._calls.has_incomplete_message(self._ack_stream_id):
+            self._heard_from()
+        if self._connection.has_output:  # usually false, which saves the event loop pass that a flush takes
+            self.flush_soon()
+        elif not self.account.is_exempt:
+            self.count_buffers()
+
+    def connection_lost(self, error: Exception | None) -> None:
+        """End all open calls."""
+        self._idle_timer.cancel()
+        for stream_id in list(self._handlers):
+            self._remove_call(stream_id)
+        super().connection_lost(error)
+
+    def _start_call(self, stream_id: int, path: str) -> None:
+        reply = ReplyStream(self, stream_id, self._calls, self.flush_soon)
+        handler = self._open_call(path, reply)
+        if handler is None:
+            self._calls.end(stream_id, Code.UNIMPLEMENTED, f"unknown method {path}")
+        else:
+            self._handlers[stream_id], self._streams[stream_id] = handler, reply
+
+    def _deliver(self, stream_id: int, message: bytes) -> None:
+        handler = self._handlers.get(stream_id)
+        if handler is None:
+            return
+        self._calls.consume(stream_id, len(message))  # replenishes the flow-control window
+        try:
+            if type(message) is Compressed:
+                raise CallRejected(Code.UNIMPLEMENTED, "the peer port takes no compressed messages")
+            if len(message) > _UNVERIFIED_BYTES_MAX and not self.account.is_exempt:
+                raise CallRejected(Code.RESOURCE_EXHAUSTED, f"first message exceeds {_UNVERIFIED_BYTES_MAX} bytes")
+            handler.on_message(message)
+        except CallRejected as rejection:
+            self.end(stream_id, rejection.status, rejection.text)
+
+    def _half_close(self, stream_id: int) -> None:
+        handler = self._handlers.get(stream_id)
+        if handler is not None:
+            handler.on_half_close()
+
+    def _remove_call(self, stream_id: int) -> None:
+        handler = self._handlers.pop(stream_id, None)
+        if handler is not None:
+            del self._streams[stream_id]
+            handler.on_end()
+
+    def _check_idle(self) -> None:
+        """Close the connection if unused since the last check, and end calls that have still sent no message."""
+        if not self._calls.streams and self._calls.last_stream_id == self._last_checked_stream_id:
+            self.close()
+            return
+        self._last_checked_stream_id = self._calls.last_stream_id
+        without_message = set(self._calls.awaiting_first_message())
+        for stream_id in sorted(without_message & self._calls_without_message):
+            self.end(stream_id, Code.DEADLINE_EXCEEDED, "timed out waiting for the handshake")
+        self._calls_without_message = without_message
+        self._idle_timer = self._loop.call_later(self._handshake_timeout_s, self._check_idle)

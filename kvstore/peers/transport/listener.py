@@ -1,0 +1,365 @@
+"""The peer port, which serves the `Link`, `Hello`, `Join` and `Snapshot` methods.
+
+`Link` streams Paxos messages, `Hello` returns this node's identity, `Join` adds the caller to the cluster, and
+`Snapshot` sends the database.
+
+Each peer opens one `Link` stream per *channel*: one for consensus messages and one for bulk data.
+
+A `Link` stream delivers messages only after its handshake is accepted. The stream then replaces the peer's previous one
+on the same channel and all those of older incarnations, so messages from before a restart never follow newer ones.
+Invalid input ends only the call that sent it.
+
+A peer periodically *refreshes* (resends) its handshake to report its log sequence.
+"""
+
+import asyncio
+import logging
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+from google.protobuf.message import DecodeError, Message
+from kvproto import paxos_pb2 as pb
+from kvproto.status import Code
+
+from kvstore.callers import Scheduler
+from kvstore.net import Listener, Spawn, connection_limits
+from kvstore.net.http2 import CallRejected
+from kvstore.net.tls import Certificate, TlsCredentials
+from kvstore.paxos.types import AcceptorId, NodeId, node_id_of
+from kvstore.peers.transport import wire
+from kvstore.peers.transport.codec import PeerMessage, decode_messages
+from kvstore.peers.transport.handshake import (
+    PROTOCOL_VERSION,
+    Channel,
+    Handshake,
+    HandshakeRejection,
+    handshake_from_wire,
+    rejection_to_wire,
+)
+from kvstore.peers.transport.identity import PeerCertificateChecker
+from kvstore.peers.transport.inbound import CallHandler, InboundConnection, ReplyStream
+from kvstore.peers.transport.snapshots import SnapshotProvider, send_snapshot
+from kvstore.peers.transport.wire import MalformedMessage, parse_frame
+
+logger = logging.getLogger(__name__)
+
+_IMMUTABLE_HANDSHAKE_FIELDS: Final = (
+    "version",
+    "cluster_id",
+    "acceptor_id",
+    "storage_id",
+    "incarnation",
+    "to_acceptor_id",
+    "channel",
+)
+_SHUTTING_DOWN: Final = "the node is shutting down"
+_STILL_STARTING: Final = "the node is still starting"
+
+
+class PeerListener:
+    """Accepts connections from peers. The callbacks run on the event loop and must not raise.
+
+    Args:
+        certificate_checker: With `tls`, checks that a caller's certificate belongs to the node that the caller claims
+            to be, before the request has any effect.
+        verify: Returns a handshake's rejection, or None to accept it.
+        handle_join: Answers `Join`. Unlike the other callbacks, it may raise `CallRejected` or `MalformedMessage`.
+        on_handshake: Called with every accepted or refreshed handshake.
+        scheduler: Charges a connection as an anonymous caller until its handshake is accepted.
+        on_diverged: Called with a peer on another timeline, and a slot at or before which the two differ.
+        heard_from: Called at a limited rate while parts of an incomplete message arrive from a peer.
+        on_lost: Called when a peer's consensus stream ends without being replaced.
+    """
+
+    def __init__(
+        self,
+        *,
+        acceptor_id: AcceptorId,
+        incarnation: int,
+        addresses: Sequence[str],
+        tls: TlsCredentials | None,
+        certificate_checker: PeerCertificateChecker,
+        verify: Callable[[Handshake], HandshakeRejection | None],
+        handle_hello: Callable[[pb.HelloRequest], pb.HelloReply],
+        handle_join: Callable[[pb.JoinRequest, Certificate | None], Awaitable[pb.JoinReply]],
+        on_handshake: Callable[[Handshake], None],
+        on_messages: Callable[[AcceptorId, list[PeerMessage]], None],
+        on_diverged: Callable[[AcceptorId, int], None],
+        heard_from: Callable[[AcceptorId, Channel], None],
+        on_lost: Callable[[AcceptorId], None],
+        open_snapshot: SnapshotProvider,
+        scheduler: Scheduler | None = None,
+        handshake_timeout_s: float = wire.IDLE_TIMEOUT_S,
+    ) -> None:
+        assert tls is None or (tls.config.trusted_ca_file and tls.config.require_certificate), "peer TLS is mutual"
+        self._addresses = addresses
+        self._tls = tls
+        self._certificate_checker = certificate_checker
+        self._handle_hello = handle_hello
+        self._handle_join = handle_join
+        self._handshake_timeout_s = handshake_timeout_s
+        self._acceptor_id = acceptor_id
+        self._incarnation = incarnation
+        self._verify = verify
+        self._on_handshake = on_handshake
+        self._on_messages = on_messages
+        self._on_diverged = on_diverged
+        self._heard_from = heard_from
+        self._on_lost = on_lost
+        self._knows_members = self._accepts_cluster_calls = self._closing = False
+        self.early_callers: dict[NodeId, str] = {}  # the addresses of members that were turned away during start-up
+        self._streams: dict[tuple[AcceptorId, Channel], _LinkHandler] = {}
+        self._open_snapshot = open_snapshot
+        self._call_tasks: set[asyncio.Task[None]] = set()
+        self.bytes_received: dict[AcceptorId, int] = defaultdict(int)
+        self._connections: set[InboundConnection] = set()
+        self._listener = Listener(
+            self._accept,
+            scheduler=scheduler or Scheduler(),
+            name="peer port",
+            limit=connection_limits().peers,
+            tcp_timeout_s=wire.IDLE_TIMEOUT_S,
+            # The caller has not yet said which node it is, so the certificate of any node is accepted here.
+            check_certificate=lambda certificate: certificate.node_mismatch_reason(node_id=None, addresses=()),
+        )
+
+    async def start(self, spawn: Spawn = asyncio.create_task) -> int:
+        """Listen on all addresses and return the first port. Raises `OSError` if one is unavailable."""
+        try:
+            ports = [self._listener.listen(address, tls=self._tls) for address in self._addresses]
+        except OSError as error:
+            raise OSError(f"cannot listen for peers on {','.join(self._addresses)}: {error}") from error
+        self._listener.start(spawn)
+        return ports[0] if ports else 0
+
+    def mark_members_known(self) -> None:
+        """Start verifying handshakes, although none is accepted before `mark_bootstrapped`."""
+        self._knows_members = True
+
+    def mark_bootstrapped(self) -> None:
+        """Start accepting `Link`, `Join` and `Snapshot` calls, once this node belongs to a cluster."""
+        self._accepts_cluster_calls = True
+
+    def disconnect(self, peer: AcceptorId) -> None:
+        """End the streams of a peer that is no longer acceptable. It learns why from its next handshake."""
+        for channel in Channel:
+            if (stream := self._streams.get((peer, channel))) is not None:
+                stream.reply.end(Code.ABORTED, "the node is no longer a member, or has another history")
+
+    async def close(self, grace_s: float) -> None:
+        """End all calls, and allow `grace_s` for their status to reach the peers."""
+        self._closing = True
+        for stream in list(self._streams.values()):
+            stream.reply.end(Code.ABORTED, _SHUTTING_DOWN)
+        await self._listener.close()
+        connections = list(self._connections)
+        for connection in connections:
+            connection.close()
+        await asyncio.gather(*(connection.wait_closed(timeout_s=grace_s) for connection in connections))
+        await asyncio.gather(*self._call_tasks, return_exceptions=True)  # closing their connections cancelled them
+
+    def _accept(self, release_connection_quota: Callable[[], None]) -> InboundConnection:
+        def on_closed(connection: InboundConnection) -> None:
+            self._connections.discard(connection)
+            release_connection_quota()
+
+        connection = InboundConnection(
+            self._open_call, handshake_timeout_s=self._handshake_timeout_s, on_closed=on_closed
+        )
+        self._connections.add(connection)
+        return connection
+
+    def _open_call(self, path: str, reply: ReplyStream) -> CallHandler | None:
+        match path:
+            case wire.LINK_METHOD:
+                return _LinkHandler(reply, self._on_frame, self._unregister)
+            case wire.HELLO_METHOD:
+                return _SingleRequestHandler(pb.HelloRequest, self._hello, reply, self._call_tasks)
+            case wire.JOIN_METHOD:
+                return _SingleRequestHandler(pb.JoinRequest, self._join, reply, self._call_tasks)
+            case wire.SNAPSHOT_METHOD:
+                return _SingleRequestHandler(pb.SnapshotRequest, self._snapshot, reply, self._call_tasks)
+            case _:
+                return None
+
+    async def _hello(self, request: pb.HelloRequest, reply: ReplyStream) -> None:
+        if (certificate := reply.connection.certificate) is not None:
+            _deny_if(self._certificate_checker.check_hello(certificate, request))
+        reply.respond(self._handle_hello(request))
+
+    async def _join(self, request: pb.JoinRequest, reply: ReplyStream) -> None:
+        if not self._accepts_cluster_calls:
+            raise CallRejected(Code.UNAVAILABLE, _STILL_STARTING)
+        if (certificate := reply.connection.certificate) is not None:
+            _deny_if(self._certificate_checker.check_join(certificate, request))
+        reply.respond(await self._handle_join(request, certificate))
+
+    async def _snapshot(self, request: pb.SnapshotRequest, reply: ReplyStream) -> None:
+        handshake = handshake_from_wire(request)
+        if (rejection := self._check_handshake(handshake, reply.connection.certificate)) is not None:
+            raise CallRejected(Code.PERMISSION_DENIED, rejection.reason)
+        reply.connection.account.exempt()
+        await send_snapshot(self._open_snapshot, request, reply, peer=node_id_of(handshake.acceptor_id))
+
+    def _check_handshake(self, handshake: Handshake, certificate: Certificate | None) -> HandshakeRejection | None:
+        if self._closing:
+            return HandshakeRejection(_SHUTTING_DOWN)
+        if not self._accepts_cluster_calls:
+            return HandshakeRejection(_STILL_STARTING)
+        return self._verify_member(handshake, certificate)
+
+    def _verify_member(self, handshake: Handshake, certificate: Certificate | None) -> HandshakeRejection | None:
+        # `verify` has no side effects, so it is safe to call before the certificate check. That way, a node that has
+        # been replaced learns that it must exit, even if its certificate no longer matches the member.
+        rejection = self._verify(handshake)
+        if certificate is not None and (rejection is None or rejection.diverged_slot is not None):
+            rejection = self._certificate_checker.check_handshake(certificate, handshake) or rejection
+        if rejection is not None and rejection.diverged_slot is not None:
+            self._on_diverged(handshake.acceptor_id, rejection.diverged_slot)
+        return rejection
+
+    def _on_frame(self, stream: "_LinkHandler", data: bytes) -> None:
+        frame = parse_frame(data)
+        if stream.handshake is None:
+            self._on_first_frame(stream, frame)
+            return
+        self.bytes_received[stream.handshake.acceptor_id] += len(data)
+        messages = decode_messages(frame)
+        if frame.HasField("handshake"):
+            handshake = handshake_from_wire(frame)
+            _check_refresh(stream.handshake, handshake)
+            if (rejection := self._verify(handshake)) is not None and rejection.diverged_slot is not None:
+                self._on_diverged(handshake.acceptor_id, rejection.diverged_slot)
+                raise CallRejected(Code.FAILED_PRECONDITION, rejection.reason)
+            stream.handshake = handshake
+            self._on_handshake(handshake)
+        if messages:
+            self._on_messages(stream.handshake.acceptor_id, messages)
+
+    def _on_first_frame(self, stream: "_LinkHandler", frame: pb.Frame) -> None:
+        handshake, reply = handshake_from_wire(frame), stream.reply
+        if frame.messages:
+            raise MalformedMessage(f"received {len(frame.messages)} messages before the handshake was accepted")
+        if not self._accepts_cluster_calls:
+            if self._knows_members and self._verify_member(handshake, reply.connection.certificate) is None:
+                self.early_callers[node_id_of(handshake.acceptor_id)] = handshake.address
+            raise CallRejected(Code.UNAVAILABLE, _STILL_STARTING)
+        rejection = self._check_handshake(handshake, reply.connection.certificate)
+        response = pb.HandshakeReply(
+            accepted=rejection is None,
+            acceptor_id=self._acceptor_id,
+            incarnation=self._incarnation,
+            protocol_version=PROTOCOL_VERSION,
+        )
+        if rejection is not None:
+            fields = {"address": str(reply.connection), "channel": handshake.channel.value, "reason": rejection.reason}
+            # Lower numbers may come late from a process that has ended. A live one warns of the rollback itself.
+            may_be_late = rejection.incarnation_seen or rejection.log_sequence_seen
+            logger.log(logging.DEBUG if may_be_late else logging.WARNING, "rejected peer handshake", extra=fields)
+            response.MergeFrom(rejection_to_wire(rejection))
+            reply.respond(response)
+            return
+        self._register(stream, handshake)
+        reply.connection.account.exempt()  # an accepted peer is trusted
+        reply.send_nowait(response.SerializeToString())
+        reply.start_acknowledging(lambda: self._heard_from(handshake.acceptor_id, handshake.channel))
+        self._on_handshake(handshake)
+
+    def _register(self, stream: "_LinkHandler", handshake: Handshake) -> None:
+        stream.handshake = handshake
+        for channel in Channel:
+            other = self._streams.get((handshake.acceptor_id, channel))
+            if other is None:
+                continue
+            assert other.handshake is not None
+            if channel is handshake.channel or other.handshake.incarnation < handshake.incarnation:
+                del self._streams[handshake.acceptor_id, channel]
+                other.reply.end(Code.ABORTED, f"replaced by a newer stream of incarnation {handshake.incarnation}")
+        self._streams[handshake.acceptor_id, handshake.channel] = stream
+
+    def _unregister(self, stream: "_LinkHandler", handshake: Handshake) -> None:
+        key = (handshake.acceptor_id, handshake.channel)
+        if self._streams.get(key) is not stream:
+            return  # replaced, so the peer is still connected
+        del self._streams[key]
+        if handshake.channel is Channel.CONSENSUS and not self._closing:
+            self._on_lost(handshake.acceptor_id)
+
+
+def _deny_if(problem: str | None) -> None:
+    if problem is not None:
+        logger.warning("rejected peer request", extra={"reason": problem})
+        raise CallRejected(Code.PERMISSION_DENIED, problem)
+
+
+def _check_refresh(previous: Handshake, handshake: Handshake) -> None:
+    """Check that a refreshed handshake keeps the peer's identity and does not lower its log sequence."""
+    for field in _IMMUTABLE_HANDSHAKE_FIELDS:
+        old, new = getattr(previous, field), getattr(handshake, field)
+        if old != new:
+            if isinstance(old, bytes):
+                old, new = old.hex(), new.hex()
+            raise MalformedMessage(f"{field} changed from {old} to {new} within a stream")
+    if handshake.log_sequence < previous.log_sequence:
+        raise MalformedMessage(f"log sequence decreased from {previous.log_sequence} to {handshake.log_sequence}")
+
+
+@dataclass(slots=True, eq=False)
+class _LinkHandler:
+    reply: ReplyStream
+    on_frame: Callable[["_LinkHandler", bytes], None]
+    unregister: Callable[["_LinkHandler", Handshake], None]
+    handshake: Handshake | None = None  # the latest accepted one
+
+    def on_message(self, message: bytes) -> None:
+        try:
+            self.on_frame(self, message)
+        except MalformedMessage as error:
+            peer = None if self.handshake is None else node_id_of(self.handshake.acceptor_id)
+            fields = {"peer": peer, "address": str(self.reply.connection), "reason": str(error)[:1000]}
+            logger.error("closing malformed peer stream", extra=fields)
+            raise CallRejected(Code.INVALID_ARGUMENT, str(error)) from error
+
+    def on_half_close(self) -> None:
+        self.reply.end()
+
+    def on_end(self) -> None:
+        if self.handshake is not None:
+            self.unregister(self, self.handshake)
+
+
+@dataclass(slots=True, eq=False)
+class _SingleRequestHandler:
+    """Serves a call that has one request message. `handle` runs in a task, and must end the call."""
+
+    request_class: type[Message]
+    handle: Callable[[Any, ReplyStream], Awaitable[None]]
+    reply: ReplyStream
+    running_tasks: set[asyncio.Task[None]]
+    task: asyncio.Task[None] | None = None
+
+    def on_message(self, message: bytes) -> None:
+        if self.task is not None:
+            raise CallRejected(Code.INVALID_ARGUMENT, f"a second {self.request_class.__name__} in one call")
+        self.task = self.reply.connection.account.spawn(self._respond(message))
+        self.running_tasks.add(self.task)
+        self.task.add_done_callback(self.running_tasks.discard)
+
+    def on_half_close(self) -> None:
+        if self.task is None:
+            self.reply.end(Code.INVALID_ARGUMENT, f"missing {self.request_class.__name__}")
+
+    def on_end(self) -> None:
+        if self.task is not None:
+            self.task.cancel()
+
+    async def _respond(self, message: bytes) -> None:
+        try:
+            await self.handle(self.request_class.FromString(message), self.reply)
+        except (DecodeError, MalformedMessage) as error:
+            logger.warning("malformed peer request", extra={"address": str(self.reply.connection), "reason": error})
+            self.reply.end(Code.INVALID_ARGUMENT, f"malformed {self.request_class.__name__}")
+        except CallRejected as rejection:
+            self.reply.end(rejection.status, rejection.text)

@@ -1,0 +1,119 @@
+"""Snapshot transfer between nodes. `kvstore.peers.snapshot` produces and verifies the bytes.
+
+A transfer has its own connection, so that heartbeats and writes do not queue behind it.
+"""
+
+import asyncio
+import logging
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import aclosing
+from math import inf
+from typing import Any, Final, TypeAlias
+
+import grpc.aio
+from google.protobuf.message import DecodeError
+from kvproto import paxos_pb2 as pb
+from kvproto.status import Code
+
+from kvstore.paxos.types import NodeId
+from kvstore.peers.transport.connector import Connector
+from kvstore.peers.transport.handshake import Handshake, handshake_to_wire
+from kvstore.peers.transport.inbound import ReplyStream
+from kvstore.peers.transport.watchdog import ConnectionStalled, Watchdog
+from kvstore.peers.transport.wire import EOF, KEEPALIVE_S, SNAPSHOT_METHOD
+
+logger = logging.getLogger(__name__)
+
+_FIRST_CHUNK_BYTES: Final = 4 << 10
+"""Chunks start small and double, so that the receiver can estimate from each how long the next will take."""
+_CHUNK_WAIT_FACTOR: Final = 3  # extra wait for a chunk, as a multiple of the recent time between chunks
+_CHUNK_TIMEOUT_S: Final = 60.0
+
+SnapshotProvider: TypeAlias = Callable[[pb.SnapshotRequest], AsyncGenerator[bytes, None]]
+"""Yields a snapshot in pieces of bounded size. An exception fails the transfer."""
+
+ChunkHandler: TypeAlias = Callable[[bytes], Awaitable[None]]
+"""Consumes the next bytes of a snapshot. An exception ends the transfer and reaches its caller."""
+
+
+class SnapshotTransferError(Exception):
+    """A transfer failed. The chunks that have arrived are valid."""
+
+
+async def send_snapshot(
+    open_snapshot: SnapshotProvider, request: pb.SnapshotRequest, reply: ReplyStream, *, peer: NodeId
+) -> None:
+    """Stream a snapshot to `peer`, whose handshake the caller has verified, and end the call."""
+    logger.info("sending snapshot", extra={"peer": peer})
+    keepalives = asyncio.create_task(_send_keepalives(reply))
+    chunk_bytes = _FIRST_CHUNK_BYTES
+    try:
+        async with aclosing(open_snapshot(request)) as pieces:
+            async for piece in pieces:
+                rest = piece
+                while rest:
+                    data, rest = rest[:chunk_bytes], rest[chunk_bytes:]
+                    async with asyncio.timeout(_CHUNK_TIMEOUT_S):
+                        await reply.send(pb.SnapshotChunk(data=data).SerializeToString())
+                    chunk_bytes = max(chunk_bytes, 2 * len(data))
+    except TimeoutError:
+        logger.warning("snapshot receiver stopped reading", extra={"peer": peer, "timeout_s": _CHUNK_TIMEOUT_S})
+        reply.connection.abort()
+    except Exception as error:
+        logger.warning("failed to send snapshot", extra={"peer": peer, "reason": error})
+        reply.end(Code.UNKNOWN, str(error))
+    else:
+        reply.end()
+    finally:
+        keepalives.cancel()
+
+
+async def _send_keepalives(reply: ReplyStream) -> None:
+    while True:
+        await asyncio.sleep(KEEPALIVE_S)
+        reply.send_nowait(b"")
+
+
+async def fetch_snapshot(
+    connector: Connector, address: str, handshake: Handshake, request: pb.SnapshotRequest, on_chunk: ChunkHandler
+) -> None:
+    """Send `request` with `handshake`, and pass the snapshot to `on_chunk` until the sender ends the stream.
+
+    Raises:
+        SnapshotTransferError: If the peer rejects the request or gives up, or the connection fails.
+    """
+    request.handshake.CopyFrom(handshake_to_wire(handshake))
+    watchdog = Watchdog(connector, address)
+    try:
+        async with watchdog.watching(), connector.channel(address) as channel:
+            call: Any = channel.unary_stream(SNAPSHOT_METHOD, pb.SnapshotRequest.SerializeToString, None)(request)
+            try:
+                await _receive(call, on_chunk, watchdog)
+            finally:
+                call.cancel()
+    except (ConnectionStalled, ConnectionError) as error:
+        raise SnapshotTransferError(str(error)) from error
+    except grpc.aio.AioRpcError as error:
+        raise SnapshotTransferError(f"{error.code().name}: {error.details()}") from error
+    except DecodeError as error:
+        raise SnapshotTransferError("malformed snapshot chunk") from error
+
+
+async def _receive(call: Any, on_chunk: ChunkHandler, watchdog: Watchdog) -> None:
+    loop = asyncio.get_running_loop()
+    chunk_s = 0.0  # a decaying maximum of the time between chunks
+    while True:
+        started_at = loop.time()
+        try:
+            async with asyncio.timeout(_CHUNK_TIMEOUT_S):
+                while (raw := await call.read()) == b"":  # a keepalive
+                    watchdog.record_progress(extra_timeout_s=_CHUNK_WAIT_FACTOR * chunk_s)
+        except TimeoutError as error:
+            raise SnapshotTransferError(f"no chunk received for {_CHUNK_TIMEOUT_S:g} s") from error
+        if raw is EOF:
+            return
+        chunk_s = max(chunk_s * 0.75, loop.time() - started_at)
+        # Suspend the watchdog meanwhile, so that a slow local disk is not taken for a stalled connection.
+        watchdog.record_progress(extra_timeout_s=inf)
+        await on_chunk(pb.SnapshotChunk.FromString(raw).data)
+        watchdog.record_progress(extra_timeout_s=_CHUNK_WAIT_FACTOR * chunk_s)

@@ -1,0 +1,123 @@
+"""A thrifty leader: when busy, it sends at once to its fastest majority only, and to the other members in batches.
+
+A write waits until a majority has voted for its Accept, and a linearizable read until a majority has answered a new
+heartbeat. The other members can therefore get a few milliseconds of Accepts together, which they handle with one
+wake-up and one fsync. Of consecutive delayed heartbeats, they get only the newest. If a voter of the fastest majority
+stalls, the pending requests wait up to `DELAY_MAX_S` longer, until another voter answers and takes its place.
+
+This only delays and drops messages, as any network may, so it cannot affect safety. In particular, delaying a heartbeat
+cannot cause a stale read: the reply confirms leadership as of the time when the heartbeat was built, not delivered.
+
+"Thrifty" is from Moraru, Andersen and Kaminsky, "There Is More Consensus in Egalitarian Parliaments", 2013.
+"""
+
+from collections.abc import Collection, Sequence
+from itertools import chain
+from math import inf
+from typing import Final, TypeAlias
+
+from kvstore.paxos.messages import Accept, Accepted, Envelope, Heartbeat, HeartbeatReply
+from kvstore.paxos.types import AcceptorId, Ballot
+from kvstore.peers.transport.codec import PeerMessage
+from kvstore.replica.messages import Forward, ReadIndex
+
+DELAY_MAX_S: Final = 0.005
+CLIENTS_IDLE_S: Final = 1.0
+"""For this long after a follower forwards a read or write, Accepts to it are not delayed: its clients wait for them."""
+
+_Position: TypeAlias = tuple[Ballot, int]
+"""A ballot, and a slot or heartbeat number within it."""
+
+
+class _FastestMajority:
+    """Tracks the voters whose replies are furthest ahead, just enough to form a majority with the leader."""
+
+    def __init__(self) -> None:
+        self._answered: dict[AcceptorId, _Position] = {}
+        self._fastest: list[AcceptorId] = []
+
+    def on_reply(self, sender: AcceptorId, answered: _Position, voters: Collection[AcceptorId]) -> None:
+        if sender not in voters:
+            return
+        self._answered[sender] = answered
+        followers_needed = len(voters) // 2
+        if sender not in self._fastest:
+            self._fastest.append(sender)
+        if len(self._fastest) > followers_needed:
+            self._fastest.sort(key=self._answered.__getitem__, reverse=True)  # stable, so a tie displaces nobody
+            del self._fastest[followers_needed:]
+
+    def excludes(self, member: AcceptorId) -> bool:
+        return bool(self._fastest) and member not in self._fastest
+
+
+class ThriftySender:
+    """Filters a node's outgoing messages. The messages to each peer stay in order. Times are monotonic seconds.
+
+    Attributes:
+        deadline: When `messages_to_send_now` must be called, with or without new messages.
+    """
+
+    def __init__(self) -> None:
+        self.deadline = inf
+        self._delayed: dict[AcceptorId, list[Envelope[PeerMessage]]] = {}
+        # The majorities can differ, because only writes wait for a disk.
+        self._read_majority = _FastestMajority()
+        self._write_majority = _FastestMajority()
+        self._last_heartbeat: dict[AcceptorId, Heartbeat] = {}  # the last one that each peer got without delay
+        self._last_accept_at: dict[AcceptorId, float] = {}  # when each peer last got an Accept without delay
+        self._has_clients_until: dict[AcceptorId, float] = {}
+
+    def on_received(self, sender: AcceptorId, message: PeerMessage, voters: Collection[AcceptorId], now: float) -> None:
+        """Learn from an incoming message which of `voters` are the fastest, or that its sender has clients waiting."""
+        if type(message) is Accepted:
+            # `end` is one past the last slot that the sender voted for in this message.
+            self._write_majority.on_reply(sender, (message.ballot, message.end), voters)
+        elif type(message) is HeartbeatReply:
+            self._read_majority.on_reply(sender, (message.ballot, message.heartbeat_number), voters)
+        elif type(message) in (Forward, ReadIndex):
+            self._has_clients_until[sender] = now + CLIENTS_IDLE_S
+
+    def messages_to_send_now(
+        self, messages: Sequence[Envelope[PeerMessage]], now: float
+    ) -> list[Envelope[PeerMessage]]:
+        """Take new messages, and return those to send now, including delayed ones that are due."""
+        selected: list[Envelope[PeerMessage]] = []
+        for envelope in messages:
+            to, message = envelope.to, envelope.message
+            if not self._delayed and type(message) not in (Accept, Heartbeat):
+                selected.append(envelope)
+                continue
+            queue = self._delayed.pop(to, [])
+            if queue and type(message) is Heartbeat and type(queue[-1].message) is Heartbeat:
+                queue.pop()  # the new heartbeat supersedes the delayed one
+            queue.append(envelope)
+            if self._can_wait(to, message, now):
+                self._delayed[to] = queue
+                self.deadline = min(self.deadline, now + DELAY_MAX_S)
+                continue
+            selected += queue
+            if type(message) is Accept:
+                self._last_accept_at[to] = now
+            elif type(message) is Heartbeat:
+                self._last_heartbeat[to] = message
+        if now >= self.deadline:
+            selected += chain(*self._delayed.values())
+            self._delayed.clear()
+        if not self._delayed:
+            self.deadline = inf
+        return selected
+
+    def _can_wait(self, to: AcceptorId, message: PeerMessage, now: float) -> bool:
+        """Return whether the peer is outside the fastest majority and just got a similar message without delay.
+
+        The second condition spares a quiet cluster any delay, and regularly lets all voters compete to be fastest.
+        """
+        if type(message) is Accept and self._write_majority.excludes(to):
+            has_clients = now < self._has_clients_until.get(to, -inf)
+            return not has_clients and now < self._last_accept_at.get(to, -inf) + DELAY_MAX_S
+        if type(message) is Heartbeat and self._read_majority.excludes(to) and (last := self._last_heartbeat.get(to)):
+            # A heartbeat announces that the slots below `decided_end` are decided.
+            reports_nothing_new = (message.ballot, message.decided_end) == (last.ballot, last.decided_end)
+            return reports_nothing_new and message.sent_at < last.sent_at + DELAY_MAX_S
+        return False

@@ -1,0 +1,364 @@
+"""A node's peer transport: one listener, and an outbound link to every peer on each channel.
+
+The newest known configuration lists the peers to dial and admit, with their addresses. Each peer also announces an
+address in its handshake. Links try both addresses, so a peer stays reachable if the configured one is stale or wrong.
+Dialing a wrong address is safe, because the certificate and the handshake verify who is at the other end.
+
+One channel carries consensus messages and the other bulk data.
+"""
+
+import asyncio
+import logging
+from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
+from random import Random
+from typing import Final, Protocol, TypeAlias
+
+from kvproto import paxos_pb2 as pb
+
+from kvstore.callers import Scheduler
+from kvstore.net import Spawn
+from kvstore.net.tls import Certificate
+from kvstore.paxos.messages import Envelope
+from kvstore.paxos.types import AcceptorId, Configuration, NodeId, node_id_of
+from kvstore.peers.transport.codec import PeerMessage, encode
+from kvstore.peers.transport.connector import Connector
+from kvstore.peers.transport.handshake import Channel, Handshake, Handshaker, HandshakeRejection
+from kvstore.peers.transport.host_monitor import Traffic
+from kvstore.peers.transport.identity import PeerCertificateChecker
+from kvstore.peers.transport.link import OutboundQueue, PeerLink
+from kvstore.peers.transport.link_state import BULK_MESSAGES, Direction, LinkState
+from kvstore.peers.transport.listener import PeerListener
+from kvstore.peers.transport.snapshots import ChunkHandler, SnapshotTransferError, fetch_snapshot
+from kvstore.state.timeline import Run
+
+logger = logging.getLogger(__name__)
+
+_QUEUE_MESSAGES_MAX: Final = 8192
+_QUEUE_BYTES_MAX: Final = 64 << 20
+_REMOVED_PEER_GRACE_S: Final = 0.5
+
+MessageFilter: TypeAlias = Callable[[NodeId, NodeId], bool]
+"""Returns whether a message from the first node id may reach the second. Tests use it for partitions."""
+
+
+class PeerHandler(Protocol):
+    """Answers the requests of peers and receives their messages. The `on_` methods must not raise."""
+
+    def handle_hello(self, request: pb.HelloRequest) -> pb.HelloReply:
+        """Answer a request for this node's identity, which the nodes of a new cluster send each other."""
+
+    async def handle_join(self, request: pb.JoinRequest, certificate: Certificate | None) -> pb.JoinReply:
+        """Answer a request to become a member, or raise `CallRejected` or `MalformedMessage`."""
+
+    def open_snapshot(self, request: pb.SnapshotRequest) -> AsyncGenerator[bytes, None]:
+        """Stream this node's state to a peer."""
+
+    def on_configuration(self, configuration: Configuration) -> None:
+        """Learn the newest configuration that a peer knows, which may be an old one."""
+
+    def on_messages(self, sender: AcceptorId, messages: list[PeerMessage]) -> None:
+        """Receive the messages of one frame, in the order in which they were sent."""
+
+    def heard_from(self, sender: AcceptorId, channel: Channel) -> None:
+        """Note that parts of an incomplete message are arriving. Called at a limited rate."""
+
+    def on_link_up(self, peer: AcceptorId) -> None:
+        """Note that a peer has become usable, as `LinkState` defines it."""
+
+    def on_link_lost(self, peer: AcceptorId) -> None:
+        """Note that a peer is no longer usable, or that its consensus connection to this node has closed."""
+
+    def on_diverged(self, peer: AcceptorId, slot: int) -> None:
+        """Note that a peer is on another timeline, which differs from this node's at or before `slot`."""
+
+    def on_log_rollback(self, reason: str) -> None:
+        """Note that a peer remembers a higher log sequence for this node, whose log is therefore an old copy."""
+
+    def on_stale_incarnation(self, reason: str) -> None:
+        """Note that a peer has seen a later start of this node: the log is an old copy, or the node runs twice."""
+
+    def on_wrong_cluster(self, reason: str) -> None:
+        """Note that so many peers belong to another cluster that no quorum is left.
+
+        A peer that once completed a handshake with this process is not counted, because in that case the peer has
+        switched clusters, not this node.
+        """
+
+
+class PeerTransport:
+    """Sends messages to peers, and delivers theirs to `handler` on the event loop.
+
+    Args:
+        handshaker: Creates this node's handshakes and verifies those of its peers.
+        connector: Opens outgoing connections. The listener uses the same TLS credentials.
+        certificate_checker: Matches certificates with members. The transport tells it when the members change.
+        address_overrides: Addresses to dial instead of the configured ones, by node id, until that peer has connected.
+        message_filter: Drops inbound and outbound messages without closing connections.
+    """
+
+    def __init__(
+        self,
+        handler: PeerHandler,
+        *,
+        handshaker: Handshaker,
+        listen_addresses: Sequence[str],
+        connector: Connector,
+        certificate_checker: PeerCertificateChecker,
+        address_overrides: Mapping[NodeId, str],
+        rng: Random,
+        message_filter: MessageFilter | None = None,
+        spawn: Spawn = asyncio.create_task,
+        scheduler: Scheduler | None = None,
+    ) -> None:
+        self._handler = handler
+        self._handshaker = handshaker
+        self._acceptor_id = handshaker.acceptor_id
+        self._connector = connector
+        self._certificate_checker = certificate_checker
+        self._rng = rng
+        self._link_state = LinkState(on_up=handler.on_link_up, on_lost=handler.on_link_lost)
+        self._compared_run: Run | None = None
+        self._is_in_same_cluster: dict[AcceptorId, bool] = {}
+        self._message_filter = message_filter
+        self._spawn = spawn
+        self._cluster_id: bytes | None = None
+        self._configuration = Configuration(epoch=0, voters=(self._acceptor_id,))
+        self._address_overrides = dict(address_overrides)
+        self._announced_addresses: dict[AcceptorId, str] = {}  # the address in each peer's latest handshake
+        self.peer_releases: dict[int, str] = {}  # likewise the release, by acceptor id
+        self._closing_links: set[asyncio.Task[None]] = set()
+        self._links: dict[AcceptorId, dict[Channel, PeerLink]] = {}
+        self._listener = PeerListener(
+            acceptor_id=self._acceptor_id,
+            incarnation=handshaker.incarnation,
+            addresses=listen_addresses,
+            tls=connector.tls,
+            certificate_checker=self._certificate_checker,
+            verify=lambda handshake: handshaker.verify(handshake, self._configuration),
+            handle_hello=handler.handle_hello,
+            handle_join=handler.handle_join,
+            on_handshake=self._on_handshake,
+            on_messages=handler.on_messages if message_filter is None else self._deliver,
+            on_diverged=self._handle_divergence,
+            heard_from=self._report_partial_message,
+            on_lost=lambda peer: self._link_state.closed(peer, Direction.INBOUND, Channel.CONSENSUS),
+            open_snapshot=handler.open_snapshot,
+            scheduler=scheduler,
+        )
+
+    async def listen(self) -> int:
+        """Open the peer port and return its number. Only `Hello` is served until `connect`. Raises `OSError`."""
+        return await self._listener.start(self._spawn)
+
+    def connect(self, cluster_id: bytes, configuration: Configuration) -> None:
+        """Start dialing the other members and accepting their streams."""
+        assert self._cluster_id is None, "already connected to a cluster"
+        self._cluster_id = cluster_id
+        self._listener.mark_bootstrapped()  # enables the RPCs other than `Hello`
+        self.set_members(configuration)
+
+    def set_members(self, configuration: Configuration) -> None:
+        """Adopt a newer configuration. After `connect`, dial its new members and disconnect the former ones."""
+        previous, self._configuration = self._configuration, configuration
+        self._certificate_checker.set_members(configuration)
+        self._listener.mark_members_known()
+        for peer, address in previous.addresses.items():
+            if configuration.addresses.get(peer) != address:
+                self._address_overrides.pop(node_id_of(peer), None)
+        if self._cluster_id is None:
+            return
+        for peer in self._links.keys() - configuration.members:
+            self._disconnect(peer)
+        for peer in self.peers:
+            if peer not in self._links:
+                self._links[peer] = {channel: self._start_link(peer, channel) for channel in Channel}
+            for link in self._links[peer].values():
+                link.set_addresses(self._addresses_of(peer))
+
+    @property
+    def peers(self) -> list[AcceptorId]:
+        """The other members, voters first, except those that were added but have never started."""
+        started = self._configuration.storage_ids  # a member's data directory gets its id at the first start
+        return [peer for peer in self._configuration.members if peer != self._acceptor_id and peer in started]
+
+    @property
+    def early_callers(self) -> list[str]:
+        """The addresses of the members that dialed this node after `set_members` but before `connect`."""
+        return list(self._listener.early_callers.values())
+
+    @property
+    def is_unreachable(self) -> bool:
+        """Whether this node is connected to a peer, but no peer has ever connected to it."""
+        return not self._announced_addresses and any(links[Channel.CONSENSUS].is_up for links in self._links.values())
+
+    @property
+    def has_dialed_all_peers(self) -> bool:
+        """Whether each peer is usable, or has failed to connect or rejected this node at least once."""
+        return all(
+            self._link_state.is_usable(peer) or links[Channel.CONSENSUS].failed_connections
+            for peer, links in self._links.items()
+        )
+
+    def address_of(self, peer: AcceptorId) -> str:
+        """Return the address at which a member is dialed."""
+        return self._links[peer][Channel.BULK].address if peer in self._links else self._addresses_of(peer)[0]
+
+    def send(self, envelopes: Iterable[Envelope[PeerMessage]]) -> None:
+        """Write messages to the sockets, as one frame for each, without blocking.
+
+        What does not fit is sent as the sockets drain. A message may be lost, and is dropped if its peer is unknown.
+        """
+        by_link: dict[PeerLink, list[bytes]] = {}
+        message, encoded = None, b""
+        for envelope in envelopes:
+            channels = self._links.get(envelope.to)
+            if channels is None or (self._message_filter and not self._allows(self._acceptor_id, envelope.to)):
+                continue
+            if envelope.message is not message:  # a broadcast is encoded once
+                message, encoded = envelope.message, encode(envelope.message)
+            link = channels[Channel.BULK if isinstance(message, BULK_MESSAGES) else Channel.CONSENSUS]
+            by_link.setdefault(link, []).append(encoded)
+        for link, batch in by_link.items():
+            link.send(batch)
+
+    def on_applied(self) -> None:
+        """Compare timelines again if the applied slots have started a run, which is the only place where they can part.
+
+        Call this before any client sees those slots. Peers compare before they act on this node's next message.
+        """
+        if (run := self._handshaker.last_run) is not self._compared_run:
+            self._compared_run = run
+            for link in self.links:
+                link.refresh_handshake_now()
+            for peer, slot in self._handshaker.find_diverged_peers().items():
+                self._handle_divergence(peer, slot)
+
+    async def fetch_snapshot(self, source: AcceptorId, request: pb.SnapshotRequest, on_chunk: ChunkHandler) -> None:
+        """Download a snapshot from the peer `source`. Raises `SnapshotTransferError`."""
+        if source not in self.peers or not self._allows(source, self._acceptor_id):
+            raise SnapshotTransferError(f"node {node_id_of(source)} cannot be reached")
+        handshake = self._handshaker.create(source, Channel.BULK)
+        await fetch_snapshot(self._connector_for(source), self.address_of(source), handshake, request, on_chunk)
+
+    @property
+    def links(self) -> list[PeerLink]:
+        """All outbound links."""
+        return [link for channels in self._links.values() for link in channels.values()]
+
+    def bytes_received(self, peer: AcceptorId) -> int:
+        """Return the total size of the messages that `peer` has sent to this process."""
+        return self._listener.bytes_received[peer]
+
+    def traffic(self, peer: AcceptorId) -> Traffic | None:
+        """Return the state of the consensus connection to `peer`, counting its messages on the others as received."""
+        if peer not in self._links or (traffic := self._links[peer][Channel.CONSENSUS].traffic()) is None:
+            return None
+        return traffic._replace(received=traffic.received + self.bytes_received(peer))
+
+    def send_probe(self, peer: AcceptorId) -> None:
+        """Send a member something that its kernel will acknowledge, even if its process is busy."""
+        self._links[peer][Channel.CONSENSUS].send_keepalive()
+
+    async def close(self, grace_s: float) -> None:
+        """Flush the links for up to `grace_s`, then close all connections."""
+        await asyncio.gather(*(link.close(grace_s) for link in self.links), *self._closing_links)
+        await self._listener.close(grace_s)
+
+    def _connector_for(self, peer: AcceptorId) -> Connector:
+        return self._connector.with_certificate_check(
+            lambda certificate: self._certificate_checker.check_member(certificate, node_id_of(peer))
+        )
+
+    def _addresses_of(self, peer: AcceptorId) -> list[str]:
+        configured = self._address_overrides.get(node_id_of(peer)) or self._configuration.addresses[peer]
+        return [self._announced_addresses.get(peer) or configured, configured]
+
+    def _allows(self, sender: AcceptorId, receiver: AcceptorId) -> bool:
+        return self._message_filter is None or self._message_filter(node_id_of(sender), node_id_of(receiver))
+
+    def _disconnect(self, peer: AcceptorId) -> None:
+        for channel, link in self._links.pop(peer).items():
+            task = self._spawn(link.close(_REMOVED_PEER_GRACE_S), name="close link")
+            self._closing_links.add(task)
+            task.add_done_callback(self._closing_links.discard)
+            self._link_state.closed(peer, Direction.OUTBOUND, channel)
+        self._listener.disconnect(peer)
+
+    def _start_link(self, peer: AcceptorId, channel: Channel) -> PeerLink:
+        link = PeerLink(
+            peer=peer,
+            connector=self._connector_for(peer),
+            address=self.address_of(peer),
+            channel=channel,
+            make_handshake=lambda: self._handshaker.create(peer, channel),
+            queue=OutboundQueue(channel, messages_max=_QUEUE_MESSAGES_MAX, bytes_max=_QUEUE_BYTES_MAX),
+            rng=self._rng,
+            on_up=lambda _: self._on_link_up(peer, channel),
+            on_lost=lambda _: self._link_state.closed(peer, Direction.OUTBOUND, channel),
+            on_rejected=self._handle_rejection,
+        )
+        link.start(self._spawn)
+        return link
+
+    def _on_link_up(self, peer: AcceptorId, channel: Channel) -> None:
+        self._is_in_same_cluster[peer] = True
+        self._link_state.opened(peer, Direction.OUTBOUND, channel)
+
+    def _handle_rejection(self, peer: AcceptorId, rejection: HandshakeRejection) -> None:
+        """React to a peer's rejection of this node's handshake.
+
+        The peer fills in an optional field only if the corresponding check failed. For example, `cluster_id` is the
+        id of the peer's cluster if that differs from this node's, and is empty otherwise.
+        """
+        if (slot := self._handshaker.find_divergence(rejection.timeline)) is not None:
+            # The timelines parted while the handshake was on its way, so the numbers that the peer has seen belong to
+            # another one. Resetting the log now would leave neither timeline with a quorum.
+            self._handle_divergence(peer, slot)
+            return
+        logger.warning("handshake rejected by peer", extra={"peer": node_id_of(peer), "reason": rejection.reason})
+        if rejection.configuration is not None and not rejection.cluster_id:
+            self._handler.on_configuration(rejection.configuration)
+        if rejection.diverged_slot is not None:
+            self._handle_divergence(peer, rejection.diverged_slot)
+        if rejection.log_sequence_seen:
+            self._handler.on_log_rollback(rejection.reason)
+        if rejection.incarnation_seen:
+            self._handler.on_stale_incarnation(rejection.reason)
+        if rejection.cluster_id and peer in self._links and peer not in self._is_in_same_cluster:
+            self._count_foreign_peer(peer, rejection.cluster_id)
+
+    def _handle_divergence(self, peer: AcceptorId, slot: int) -> None:
+        if peer in self._links:
+            self._listener.disconnect(peer)
+            self._handler.on_diverged(peer, slot)
+
+    def _count_foreign_peer(self, peer: AcceptorId, cluster_id: bytes) -> None:
+        assert self._cluster_id is not None, "links are dialed only after joining"
+        self._is_in_same_cluster[peer] = False
+        remaining = sum(self._is_in_same_cluster.get(voter, True) for voter in self._configuration.voters)
+        if remaining < self._configuration.quorum_size:
+            self._handler.on_wrong_cluster(
+                f"data directory of another cluster: node {node_id_of(self._acceptor_id)} belongs to cluster "
+                f"{self._cluster_id.hex()}, node {node_id_of(peer)} at {self.address_of(peer)} to cluster "
+                f"{cluster_id.hex()}; start it with its own data directory, or with an empty one and --join"
+            )
+
+    def _deliver(self, sender: AcceptorId, messages: list[PeerMessage]) -> None:
+        if self._allows(sender, self._acceptor_id):
+            self._handler.on_messages(sender, messages)
+
+    def _report_partial_message(self, sender: AcceptorId, channel: Channel) -> None:
+        if self._allows(sender, self._acceptor_id):
+            self._handler.heard_from(sender, channel)
+
+    def _on_handshake(self, handshake: Handshake) -> None:
+        self._handshaker.record_accepted_handshake(handshake)
+        self._handler.on_configuration(handshake.configuration)
+        self._address_overrides.pop(node_id_of(handshake.acceptor_id), None)
+        self._announced_addresses[handshake.acceptor_id] = handshake.address
+        self.peer_releases[handshake.acceptor_id] = handshake.release
+        self._is_in_same_cluster[handshake.acceptor_id] = True
+        self._link_state.opened(handshake.acceptor_id, Direction.INBOUND, handshake.channel)
+        for link in self._links.get(handshake.acceptor_id, {}).values():
+            link.set_addresses(self._addresses_of(handshake.acceptor_id))
+            link.redial_now()

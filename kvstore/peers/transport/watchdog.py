@@ -1,0 +1,113 @@
+"""Detection of dialed connections that stall without an error.
+
+Silence alone is weak evidence: the peer may be busy or far away, and then redialing only loses the data in flight.
+After a short silence the watchdog therefore probes the peer on a new connection. If the probe is answered and the old
+connection stays silent, the old one is abandoned. If neither responds, the old one is kept for `IDLE_TIMEOUT_S`.
+"""
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from typing import Final
+
+from kvproto import paxos_pb2 as pb
+
+from kvstore.peers.transport.connector import Connector
+from kvstore.peers.transport.handshake import PROTOCOL_VERSION
+from kvstore.peers.transport.wire import HELLO_TIMEOUT_S, IDLE_TIMEOUT_S, KEEPALIVE_S
+
+_PROBE_AFTER_S: Final = 2.5 * KEEPALIVE_S
+"""Silence after which the peer is probed.
+
+The watchdog wakes once per keepalive interval, so it probes after three silent intervals. If the probe is answered, the
+stall is reported one interval later, before the default election timeout has passed.
+"""
+
+_RECOVERY_PROBES: Final = 3  # the old connection gets this many times the duration of a successful probe to respond
+
+
+class ConnectionStalled(Exception):
+    """The connection stopped making progress and should be replaced."""
+
+
+class Watchdog:
+    """Watches one connection at a time.
+
+    Args:
+        connector: Opens the connections for probes.
+        address: The peer's address, for probes.
+        send_keepalive: Called every `KEEPALIVE_S` to make the peer respond.
+    """
+
+    def __init__(
+        self, connector: Connector, address: str, *, send_keepalive: Callable[[], None] = lambda: None
+    ) -> None:
+        self._connector = connector
+        self.address = address
+        self._send_keepalive = send_keepalive
+        self._silent_s = 0.0
+        """How long the peer has been silent.
+
+        Each wait adds at most its intended length, so that a pause of this process is not blamed on the peer.
+        """
+        self._probe_answered = False
+        self._progressed = False  # whether the watched connection has responded since the latest probe began
+
+    def record_progress(self, *, extra_timeout_s: float = 0.0) -> None:
+        """Record a response, and allow the next one to take `extra_timeout_s` longer than usual."""
+        self._silent_s = -extra_timeout_s
+        self._probe_answered = False
+        self._progressed = True
+
+    @asynccontextmanager
+    async def watching(self) -> AsyncIterator[None]:
+        """Interrupt the enclosed block if `record_progress` stops being called.
+
+        Raises:
+            ConnectionStalled: If the block was interrupted.
+            TimeoutError: If the block itself raised it.
+        """
+        self.record_progress()
+        interrupt = asyncio.timeout(None)
+        task = asyncio.create_task(self._watch(interrupt), name=f"watchdog for {self.address}")
+        try:
+            async with interrupt:
+                yield
+        except TimeoutError:
+            if not interrupt.expired():
+                raise
+            raise ConnectionStalled(task.result()) from None
+        finally:
+            task.cancel()
+            await asyncio.wait([task])
+
+    async def _watch(self, interrupt: asyncio.Timeout) -> str:
+        try:
+            reason = await self._wait_for_stall()
+        except Exception:
+            interrupt.reschedule(0)  # `watching` re-raises this exception from `task.result()`
+            raise
+        interrupt.reschedule(0)
+        return reason
+
+    async def _wait_for_stall(self) -> str:
+        loop = asyncio.get_running_loop()
+        while True:
+            await asyncio.sleep(KEEPALIVE_S)
+            if self._probe_answered:
+                return "the connection is silent although the peer answers on a new one"
+            self._silent_s += KEEPALIVE_S
+            if self._silent_s >= IDLE_TIMEOUT_S:
+                return f"no response for {IDLE_TIMEOUT_S} s"
+            self._send_keepalive()
+            if self._silent_s >= _PROBE_AFTER_S:
+                self._progressed, started_at = False, loop.time()
+                # `Hello` serves as a ping here. The reply is None if the call fails or exceeds `HELLO_TIMEOUT_S`.
+                probe = pb.HelloRequest(protocol_version=PROTOCOL_VERSION)
+                reply = await self._connector.call_hello(self.address, probe, timeout_s=HELLO_TIMEOUT_S)
+                if reply is not None:
+                    # If the probe was slow, so is the link, and TCP needs several round trips to repair a loss.
+                    await asyncio.sleep(_RECOVERY_PROBES * (loop.time() - started_at))
+                if not self._progressed:
+                    self._probe_answered = reply is not None
+                    self._silent_s += min(loop.time() - started_at, HELLO_TIMEOUT_S)

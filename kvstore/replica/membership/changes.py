@@ -1,0 +1,373 @@
+"""Membership changes as pure functions from one `Configuration` to the next.
+
+A member goes through these states, one configuration per step:
+
+    added ──Join──▶ learner ──caught up──▶ voter ──RemoveMember──▶ leaving ──▶ removed
+
+A configuration lists its members by *acceptor id*: the node id (etcd's member ID) plus a *generation*, which counts
+replacements of the node's disk. An added member has an address but no disk yet. Joining permanently binds its acceptor
+id to the *storage id* that identifies the log on its disk, so that a node that has lost the log, and with it its votes,
+cannot return as the same acceptor. A leaving member is a learner that stays until the remaining voters no longer need
+its copy of the log.
+
+A change refers to a member by its node id. `kvstore.replica.reconfiguration` decides when a change is safe to make.
+
+A configuration's `epoch` is its sequence number, and its `version`, the *cluster version*, is the protocol version that
+all members support. The `promoting` field lists the learners that become voters automatically once they have caught up.
+"""
+
+import enum
+import itertools
+from dataclasses import dataclass, replace
+from typing import Final, assert_never
+
+from kvstore.paxos.types import (
+    NODE_ID_MAX,
+    AcceptorId,
+    Configuration,
+    NodeId,
+    generation_of,
+    make_acceptor_id,
+    node_id_of,
+)
+from kvstore.replica.membership.member_state import Impairment
+from kvstore.system.versions import LATEST_CLUSTER_VERSION, OLDEST_PEER_VERSION
+
+MEMBERS_MAX: Final = 32
+CHANGE_IDS_MAX: Final = 16  # a configuration keeps the ids of this many recent changes, to detect repeated requests
+_ADDRESS_LENGTH_MAX: Final = 300
+
+NEXT_UNUSED_NODE_ID: Final = NodeId(0)
+"""Lets the cluster choose the id of a new member."""
+
+
+@dataclass(frozen=True, slots=True)
+class AddMember:
+    """Reserve an address and a node id for a node that will join later."""
+
+    address: str
+    is_learner: bool = False
+    node_id: NodeId = NEXT_UNUSED_NODE_ID
+
+
+@dataclass(frozen=True, slots=True)
+class Join:
+    """Admit node `node_id`, whose log has the id `storage_id`. A node that is not a member yet is added first.
+
+    Attributes:
+        is_learner: Do not promote the node. A member that already exists keeps its role.
+        replace: Replace the existing member with this node id, whichever log it had.
+        replaced_storage_ids: Logs that the node found corrupt and discarded. If the existing member had one of them,
+            it is replaced even without `replace`.
+        was_member: The node belonged to the cluster before. If it is unknown now, it was removed and is not added.
+        version: Highest cluster version that the node supports.
+    """
+
+    node_id: NodeId
+    address: str
+    storage_id: bytes
+    is_learner: bool = False
+    replace: bool = False
+    replaced_storage_ids: tuple[bytes, ...] = ()
+    was_member: bool = False
+    version: int = LATEST_CLUSTER_VERSION
+
+
+@dataclass(frozen=True, slots=True)
+class PromoteMember:
+    """Make a learner a voter."""
+
+    node_id: NodeId
+
+
+@dataclass(frozen=True, slots=True)
+class RemoveMember:
+    """Remove a learner, or make a voter leave."""
+
+    node_id: NodeId
+
+
+@dataclass(frozen=True, slots=True)
+class UpdateMember:
+    """Change a member's peer address."""
+
+    node_id: NodeId
+    address: str
+
+
+@dataclass(frozen=True, slots=True)
+class ListMembers:
+    """Change nothing; only get the leader's view of the members."""
+
+
+Change = AddMember | Join | PromoteMember | RemoveMember | UpdateMember | ListMembers
+
+
+class RefusalReason(enum.Enum):
+    """Why a change was refused. The values are part of the peer protocol."""
+
+    INVALID = 1
+    ID_EXISTS = 2
+    ADDRESS_EXISTS = 3
+    NOT_FOUND = 4
+    LAST_VOTER = 5
+    NO_QUORUM = 6
+    IN_PROGRESS = 7
+    NOT_LEARNER = 8
+    LEARNER_NOT_READY = 9
+    STILL_ALIVE = 10
+    TOO_MANY_MEMBERS = 11
+    VERSION = 12
+    WRONG_CLUSTER = 13
+
+
+@dataclass(frozen=True, slots=True)
+class Refusal:
+    """A change was not made. `message` is for the operator."""
+
+    reason: RefusalReason
+    message: str
+
+
+@dataclass(frozen=True, slots=True)
+class MemberProgress:
+    """The leader's view of a member.
+
+    `lag_slots` counts the decided slots that the member lacked by its last report. For an unreachable member, 0 means
+    unknown: it may never have reported to this leader.
+    """
+
+    acceptor_id: AcceptorId
+    is_reachable: bool
+    lag_slots: int
+    impairment: Impairment = Impairment.NONE
+
+
+@dataclass(frozen=True, slots=True)
+class ChangeOutcome:
+    """The membership after a change has taken effect or was refused."""
+
+    configuration: Configuration
+    refusal: Refusal | None = None
+    progress: tuple[MemberProgress, ...] = ()
+
+
+def next_configuration(current: Configuration, change: Change, *, change_id: str = "") -> Configuration | Refusal:
+    """Return the configuration that `change` leads to, which is `current` itself if there is nothing to do."""
+    match change:
+        case ListMembers():
+            return current
+        case AddMember():
+            changed = _add(current, change)
+        case Join():
+            changed = _join(current, change)
+        case PromoteMember() | RemoveMember() | UpdateMember():
+            changed = _change_member(current, change)
+        case _:
+            assert_never(change)
+    if isinstance(changed, Refusal):
+        return changed
+    return current if changed == current else next_epoch(changed, change_id=change_id)
+
+
+def next_epoch(changed: Configuration, *, change_id: str = "") -> Configuration:
+    """Turn a modified copy of a configuration into its successor."""
+    return replace(changed, epoch=changed.epoch + 1, change_ids=(*changed.change_ids, change_id)[-CHANGE_IDS_MAX:])
+
+
+def reason_node_must_exit(
+    configuration: Configuration, acceptor_id: AcceptorId, *, version: int = LATEST_CLUSTER_VERSION
+) -> str | None:
+    """Return why a node that was once admitted can no longer take part in the cluster, or None if it can."""
+    node_id = node_id_of(acceptor_id)
+    if acceptor_id in configuration.members:
+        return check_version(configuration, node_id, version)
+    if (successor := configuration.acceptor_id_of(node_id)) is not None:
+        return (
+            f"node {node_id} was replaced by a node at {configuration.addresses.get(successor)}; "
+            "its old data directory can never be used again and may be deleted"
+        )
+    return f"node {node_id} was removed from the cluster; to add it again, use --join with an empty data directory"
+
+
+def check_version(configuration: Configuration, node_id: NodeId, version: int) -> str | None:
+    """Return an error message if a node that supports cluster versions up to `version` (0: unstated) is too old."""
+    if version < OLDEST_PEER_VERSION:
+        supported = f"version {version}" if version else "only an earlier version"
+        return (
+            f"node {node_id} supports {supported}, but this release needs version {OLDEST_PEER_VERSION} of its "
+            "peers; upgrade all nodes together, keeping their data directories"
+        )
+    if version >= configuration.version:
+        return None
+    return (
+        f"node {node_id} supports version {version}, but the cluster is at version {configuration.version}; upgrade it"
+    )
+
+
+def format_nodes(nodes: tuple[AcceptorId, ...]) -> str:
+    """Return the sorted node ids, separated by commas."""
+    return ", ".join(map(str, sorted(map(node_id_of, nodes))))
+
+
+def _unused_node_id(current: Configuration) -> NodeId:
+    """Return the node id after the highest ever used or, if that would be too large, the lowest never used."""
+    used = set(map(node_id_of, current.members + current.removed))
+    first = max(used) + 1 if max(used) < NODE_ID_MAX else 1
+    return next(NodeId(node_id) for node_id in itertools.count(first) if node_id not in used)
+
+
+def _add(current: Configuration, change: AddMember) -> Configuration | Refusal:
+    node_id = change.node_id or _unused_node_id(current)
+    if not 0 < node_id <= NODE_ID_MAX:
+        return Refusal(RefusalReason.INVALID, f"node id {node_id} is not from 1 to {NODE_ID_MAX}")
+    if current.acceptor_id_of(node_id) is not None:
+        return Refusal(RefusalReason.ID_EXISTS, f"node {node_id} is already a member; choose another id")
+    if len(current.members) >= MEMBERS_MAX:
+        return Refusal(
+            RefusalReason.TOO_MANY_MEMBERS, f"the cluster has the maximum of {MEMBERS_MAX} members; remove one"
+        )
+    old_generations = [generation_of(removed) for removed in current.removed if node_id_of(removed) == node_id]
+    member = make_acceptor_id(node_id, max(old_generations, default=-1) + 1)
+    added = replace(
+        current,
+        learners=_with(current.learners, member),
+        promoting=current.promoting if change.is_learner else _with(current.promoting, member),
+        removed=tuple(removed for removed in current.removed if node_id_of(removed) != node_id),
+    )
+    return _set_address(added, member, change.address)
+
+
+def _join(current: Configuration, join: Join) -> Configuration | Refusal:
+    if join.node_id == 0:
+        return _not_found(current, join.node_id)
+    if too_old := check_version(current, join.node_id, join.version):
+        return Refusal(RefusalReason.VERSION, too_old)
+    member = current.acceptor_id_of(join.node_id)
+    if member is None:
+        if join.replace or join.was_member:
+            return _not_found(current, join.node_id, "; to add it, use --join with an empty directory and no --replace")
+        added = _add(current, AddMember(join.address, join.is_learner, join.node_id))
+    elif member in current.leaving:
+        return Refusal(RefusalReason.IN_PROGRESS, f"node {join.node_id} is being removed")
+    elif current.storage_ids.get(member, join.storage_id) == join.storage_id and member in current.learners:
+        # The learner is joining for the first time, or is repeating its request with the same log.
+        added = _set_address(current, member, join.address)
+    else:
+        added = _replace_member(current, member, join)
+    if isinstance(added, Refusal):
+        return added
+    member = added.acceptor_id_of(join.node_id)
+    assert member is not None
+    return replace(added, storage_ids={**added.storage_ids, member: join.storage_id})
+
+
+def _replace_member(current: Configuration, member: AcceptorId, join: Join) -> Configuration | Refusal:
+    # A voter's disk records that it has joined, so only an old copy of that disk would ask to join again.
+    if current.storage_ids.get(member) == join.storage_id:
+        return Refusal(
+            RefusalReason.ID_EXISTS,
+            f"the data directory of node {join.node_id} is a copy from before it joined; empty it and use --replace",
+        )
+    if not join.replace and current.storage_ids.get(member) not in join.replaced_storage_ids:
+        if join.was_member:
+            return Refusal(
+                RefusalReason.NOT_FOUND,
+                f"node {join.node_id} was replaced by a node at {current.addresses[member]}; this data directory can "
+                "never be used again. If that node has lost its data too, replace it from an empty directory",
+            )
+        return Refusal(
+            RefusalReason.ID_EXISTS,
+            f"node {join.node_id} is already a member, with another data directory; "
+            "choose another id, or use --replace if that directory is lost",
+        )
+    # The leader handles this request, and a sole voter must be the leader, so that voter is still running.
+    if current.voters == (member,):
+        return Refusal(
+            RefusalReason.STILL_ALIVE, f"node {join.node_id} is running and is the only voter; choose another id"
+        )
+    is_learner = member not in current.voters + current.promoting
+    return _add(_drop(current, member), AddMember(join.address, is_learner, join.node_id))
+
+
+def _change_member(
+    current: Configuration, change: PromoteMember | RemoveMember | UpdateMember
+) -> Configuration | Refusal:
+    member = current.acceptor_id_of(change.node_id)
+    if member is None:
+        return _not_found(current, change.node_id)
+    match change:
+        case PromoteMember():
+            return _promote(current, member)
+        case RemoveMember():
+            return _remove(current, member)
+        case UpdateMember():
+            return _set_address(current, member, change.address)
+        case _:
+            assert_never(change)
+
+
+def _promote(current: Configuration, member: AcceptorId) -> Configuration | Refusal:
+    if member in current.voters:
+        return Refusal(RefusalReason.NOT_LEARNER, f"node {node_id_of(member)} is already a voter")
+    if member not in current.storage_ids:
+        return Refusal(RefusalReason.LEARNER_NOT_READY, f"node {node_id_of(member)} has not joined yet; start it first")
+    return replace(
+        current,
+        voters=_with(current.voters, member),
+        learners=_without(current.learners, member),
+        promoting=_without(current.promoting, member),
+        leaving=_without(current.leaving, member),
+    )
+
+
+def _remove(current: Configuration, member: AcceptorId) -> Configuration | Refusal:
+    if member in current.learners:
+        return _drop(current, member)
+    if current.voters == (member,):
+        return Refusal(RefusalReason.LAST_VOTER, f"node {node_id_of(member)} is the last voter; add another one first")
+    return replace(
+        current,
+        voters=_without(current.voters, member),
+        learners=_with(current.learners, member),
+        leaving=_with(current.leaving, member),
+    )
+
+
+def _drop(current: Configuration, member: AcceptorId) -> Configuration:
+    return replace(
+        current,
+        voters=_without(current.voters, member),
+        learners=_without(current.learners, member),
+        promoting=_without(current.promoting, member),
+        leaving=_without(current.leaving, member),
+        addresses={other: address for other, address in current.addresses.items() if other != member},
+        storage_ids={other: storage_id for other, storage_id in current.storage_ids.items() if other != member},
+        removed=_with(current.removed, member),
+    )
+
+
+def _set_address(current: Configuration, member: AcceptorId, address: str) -> Configuration | Refusal:
+    if not 0 < len(address) <= _ADDRESS_LENGTH_MAX:
+        return Refusal(
+            RefusalReason.INVALID, f"a peer address has 1 to {_ADDRESS_LENGTH_MAX} characters, not {len(address)}"
+        )
+    owner = current.member_at_address(address)
+    if owner is not None and owner != member:
+        return Refusal(
+            RefusalReason.ADDRESS_EXISTS, f"{address} is already the peer address of node {node_id_of(owner)}"
+        )
+    return replace(current, addresses={**current.addresses, member: address})
+
+
+def _not_found(current: Configuration, node_id: NodeId, advice: str = "") -> Refusal:
+    members = format_nodes(current.members)
+    return Refusal(RefusalReason.NOT_FOUND, f"node {node_id} is not a member: the cluster has nodes {members}{advice}")
+
+
+def _with(nodes: tuple[AcceptorId, ...], acceptor_id: AcceptorId) -> tuple[AcceptorId, ...]:
+    return tuple(sorted((*nodes, acceptor_id)))
+
+
+def _without(nodes: tuple[AcceptorId, ...], acceptor_id: AcceptorId) -> tuple[AcceptorId, ...]:
+    return tuple(other for other in nodes if other != acceptor_id)

@@ -1,0 +1,86 @@
+"""The data directory: permissions and the process lock."""
+
+import os
+import re
+import signal
+import stat
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from kvstore.acceptor_log.errors import DirectoryLocked, DirectoryUnusable
+from kvstore.paxos.types import Slot
+from tests.acceptor_log.helpers import open_sqlite_acceptor_log
+
+PROJECT = Path(__file__).parents[2]
+
+# Appends Paxos votes forever, one per slot. After each durable write it prints `log.sequence`, the number of records.
+APPENDER = """
+import sys
+from pathlib import Path
+from tests.acceptor_log.helpers import accept, open_sqlite_acceptor_log, write
+log = open_sqlite_acceptor_log(Path(sys.argv[1]))
+slot = 0
+while True:
+    log.append(write(accept(slot, round_=1, data=b"value")))
+    slot += 1
+    print(log.sequence, flush=True)
+"""
+
+
+def test_new_directory_has_mode_0700(tmp_path: Path) -> None:
+    before = os.umask(0)
+    try:
+        open_sqlite_acceptor_log(tmp_path / "deep" / "data").close()
+    finally:
+        os.umask(before)
+    assert stat.S_IMODE((tmp_path / "deep" / "data").stat().st_mode) == 0o700
+
+
+def test_own_files_become_private_and_others_are_left_alone(tmp_path: Path) -> None:
+    open_sqlite_acceptor_log(tmp_path).close()
+    (tmp_path / "notes").touch()
+    for path in (tmp_path, *tmp_path.iterdir()):
+        path.chmod(0o775)
+    open_sqlite_acceptor_log(tmp_path).close()
+    shared = [path for path in (tmp_path, *tmp_path.iterdir()) if path.stat().st_mode & 0o077]
+    assert shared == [tmp_path, tmp_path / "notes"]
+
+
+def test_regular_file_is_rejected(tmp_path: Path) -> None:
+    (tmp_path / "data").write_text("a file")
+    with pytest.raises(DirectoryUnusable, match="it is not a directory"):
+        open_sqlite_acceptor_log(tmp_path / "data")
+    with pytest.raises(DirectoryUnusable, match=r"cannot use .*below"):
+        open_sqlite_acceptor_log(tmp_path / "data" / "below")
+
+
+def test_second_open_in_same_process_is_rejected(tmp_path: Path) -> None:
+    log = open_sqlite_acceptor_log(tmp_path / "data")
+    with pytest.raises(DirectoryLocked, match=f"is in use by process {os.getpid()};"):
+        open_sqlite_acceptor_log(tmp_path / "data")
+    log.close()
+    open_sqlite_acceptor_log(tmp_path / "data").close()
+
+
+def test_sigkill_releases_lock_and_keeps_acknowledged_records(tmp_path: Path) -> None:
+    with subprocess.Popen(
+        [sys.executable, "-c", APPENDER, str(tmp_path / "data")], stdout=subprocess.PIPE, text=True, cwd=PROJECT
+    ) as process:
+        assert process.stdout is not None
+        assert process.stdout.readline() == "1\n"
+        with pytest.raises(DirectoryLocked, match=re.escape(f"{tmp_path}/data is in use by process {process.pid};")):
+            open_sqlite_acceptor_log(tmp_path / "data")
+        output = [process.stdout.readline() for _ in range(40)]
+        process.send_signal(signal.SIGKILL)
+        output += [line for line in process.stdout if line.endswith("\n")]
+        last_acknowledged = int(output[-1])
+
+    log = open_sqlite_acceptor_log(tmp_path / "data")
+
+    assert log.sequence >= last_acknowledged >= 41
+    assert log.recover(from_slot=Slot(0)).log_end == log.sequence  # `log_end` is one past the highest slot
+    assert log.identity.incarnation == 2
+    log.close()

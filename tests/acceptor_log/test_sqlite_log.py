@@ -1,0 +1,396 @@
+"""`SqliteAcceptorLog`: detection of corrupt, lost and foreign files, I/O failures and SQLite settings.
+
+The log holds a node's Paxos promises and votes. Each record has a `sequence` number and a `chain` hash over all records
+up to it. The `high-water` file holds three copies (*blocks*) of a *mark*: the last sequence and hash, and the
+*incarnation*, which counts how often the log was opened.
+"""
+
+import re
+import shutil
+import sqlite3
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from kvstore.acceptor_log import schema
+from kvstore.acceptor_log.errors import (
+    BrokenChain,
+    CorruptMeta,
+    CorruptRecord,
+    DirectoryUnusable,
+    LogIntegrityError,
+    LogWriteFailed,
+    MissingRecord,
+    MixedFiles,
+    PragmaRejected,
+    StorageError,
+    UnknownFormat,
+    UnreadableLog,
+    WrongNode,
+)
+from kvstore.acceptor_log.high_water import BLOCK_BYTES, BLOCKS, HighWaterFile
+from kvstore.paxos.types import NodeId, Slot
+from tests.acceptor_log.helpers import (
+    accept,
+    ballot,
+    contents,
+    copy_directory,
+    edit_log_row,
+    flip_bit,
+    open_sqlite_acceptor_log,
+    promise,
+    write,
+)
+
+
+@pytest.fixture
+def directory(tmp_path: Path) -> Path:
+    """The data directory of a stopped node with five records: a promise, then votes for slots 0 to 3."""
+    log = open_sqlite_acceptor_log(tmp_path / "data")
+    log.append(write(promise(round_=1)))
+    for slot in range(4):
+        log.append(write(accept(slot=slot, round_=1, data=bytes([slot]) * 1000)))
+    log.close()
+    return tmp_path / "data"
+
+
+@pytest.mark.parametrize("name", ["lock", "acceptor.db", "acceptor.db-wal"])
+def test_write_to_a_deleted_file_fails(directory: Path, name: str) -> None:
+    log = open_sqlite_acceptor_log(directory)
+    (directory / name).unlink()
+    with pytest.raises(LogWriteFailed, match=f"{name}: it has been deleted"):
+        log.append(write(promise(round_=2)))
+    log.abandon()
+
+
+def test_flipped_bit_in_value_is_detected(directory: Path) -> None:
+    """SQLite's own integrity check does not notice this."""
+    database = directory / "acceptor.db"
+    flip_bit(database, database.read_bytes().rindex(bytes([1]) * 1000) + 500)
+    with pytest.raises(CorruptRecord, match=r"record 3 .* stored checksum \d+, computed \d+"):
+        open_sqlite_acceptor_log(directory)
+
+
+@pytest.mark.parametrize("column", ["kind", "slot", "round", "acceptor_id", "checksum"])
+def test_checksum_covers_every_column(directory: Path, column: str) -> None:
+    edit_log_row(directory, f"UPDATE records SET {column} = {column} + 1 WHERE sequence = 3")
+    with pytest.raises(CorruptRecord, match="record 3 "):
+        open_sqlite_acceptor_log(directory)
+
+
+def test_wrong_column_type_is_detected(directory: Path) -> None:
+    edit_log_row(directory, "UPDATE records SET round = 'x' WHERE sequence = 3")
+    with pytest.raises(CorruptRecord, match="unreadable"):
+        open_sqlite_acceptor_log(directory)
+
+
+def test_changed_chain_hash_is_detected(directory: Path) -> None:
+    edit_log_row(directory, "UPDATE records SET chain_hash = zeroblob(16) WHERE sequence = 4")
+    with pytest.raises(BrokenChain, match="record 4 "):
+        open_sqlite_acceptor_log(directory)
+
+
+def test_missing_record_is_detected(directory: Path) -> None:
+    edit_log_row(directory, "DELETE FROM records WHERE sequence = 3")
+    with pytest.raises(MissingRecord, match=r"record 3 .* is missing: record 4 was found"):
+        open_sqlite_acceptor_log(directory)
+
+
+def test_lost_tail_is_detected(directory: Path) -> None:
+    edit_log_row(directory, "DELETE FROM records WHERE sequence = 5")
+    with pytest.raises(LogIntegrityError, match="high-water file: sequence 5; database: sequence 4"):
+        open_sqlite_acceptor_log(directory)
+
+
+def test_deleted_high_water_file_is_detected(directory: Path) -> None:
+    (directory / "high-water").unlink()
+    with pytest.raises(LogIntegrityError, match="high-water is missing"):
+        open_sqlite_acceptor_log(directory)
+
+
+def test_deleted_database_is_detected(directory: Path) -> None:
+    (directory / "acceptor.db").unlink()
+    with pytest.raises(LogIntegrityError, match="the database is missing"):
+        open_sqlite_acceptor_log(directory)
+    assert not (directory / "acceptor.db").exists(), "a new database must not be created"
+
+
+def test_emptied_database_is_detected(directory: Path) -> None:
+    (directory / "acceptor.db").write_bytes(b"")
+    with pytest.raises(LogIntegrityError, match="no node identity"):
+        open_sqlite_acceptor_log(directory)
+
+
+def test_deleted_wal_is_detected(tmp_path: Path) -> None:
+    log = open_sqlite_acceptor_log(tmp_path / "data")
+    log.append(write(accept(slot=0, round_=1, data=b"only in the WAL")))
+    crashed = copy_directory(tmp_path / "data", tmp_path / "killed")
+    log.close()
+    (crashed / "acceptor.db-wal").unlink()
+
+    with pytest.raises(LogIntegrityError):
+        open_sqlite_acceptor_log(crashed)
+
+
+def test_flipped_bit_in_wal_is_detected(tmp_path: Path) -> None:
+    """SQLite silently discards the rest of the WAL."""
+    log = open_sqlite_acceptor_log(tmp_path / "data")
+    for slot in range(5):
+        log.append(write(accept(slot=slot, round_=1, data=bytes(1000))))
+    crashed = copy_directory(tmp_path / "data", tmp_path / "killed")
+    log.close()
+    intact = open_sqlite_acceptor_log(copy_directory(crashed, tmp_path / "intact"))
+    assert intact.sequence == 5
+    intact.close()
+    header_bytes, frame_bytes = 32, 24 + schema.PAGE_BYTES
+    flip_bit(crashed / "acceptor.db-wal", header_bytes + 3 * frame_bytes + 2000)  # within the fourth frame
+
+    with pytest.raises(LogIntegrityError, match="records were lost"):
+        open_sqlite_acceptor_log(crashed)
+
+
+def test_rolled_back_database_is_detected(directory: Path, tmp_path: Path) -> None:
+    shutil.copy(directory / "acceptor.db", tmp_path / "backup.db")
+    log = open_sqlite_acceptor_log(directory)
+    log.append(write(promise(round_=2)))
+    log.close()
+    shutil.copy(tmp_path / "backup.db", directory / "acceptor.db")
+
+    with pytest.raises(LogIntegrityError, match="high-water file: incarnation 2; database: incarnation 1"):
+        open_sqlite_acceptor_log(directory)
+
+
+@pytest.mark.parametrize("file", ["acceptor.db", "high-water"])
+@pytest.mark.parametrize("node_id", [1, 2], ids=["of another cluster", "of another node"])
+def test_foreign_file_is_reported_with_its_owner(directory: Path, tmp_path: Path, file: str, node_id: int) -> None:
+    """Files from different logs are an operator error. If reported as corruption, the node might discard them."""
+    open_sqlite_acceptor_log(tmp_path / "other", node_id).close()
+    shutil.copy(tmp_path / "other" / file, directory / file)
+    before = contents(directory)
+    owners = (node_id, 1) if file == "acceptor.db" else (1, node_id)
+    with pytest.raises(MixedFiles, match=f"db belongs to node {owners[0]} .* to node {owners[1]} ") as caught:
+        open_sqlite_acceptor_log(directory)
+    assert not caught.value.is_corruption
+    assert contents(directory) == before
+    (directory / file).unlink()
+    with pytest.raises(LogIntegrityError, match="is missing"):
+        open_sqlite_acceptor_log(directory)
+
+
+def test_diverged_log_of_equal_length_is_detected(tmp_path: Path) -> None:
+    open_sqlite_acceptor_log(tmp_path / "one").close()
+    copy_directory(tmp_path / "one", tmp_path / "two")
+    for name in ("one", "two"):
+        log = open_sqlite_acceptor_log(tmp_path / name)
+        log.append(write(accept(slot=0, round_=1, data=name.encode())))
+        log.close()
+    shutil.copy(tmp_path / "two" / "acceptor.db", tmp_path / "one" / "acceptor.db")
+    with pytest.raises(LogIntegrityError, match="hash chains differ"):
+        open_sqlite_acceptor_log(tmp_path / "one")
+
+
+def append_beyond_mark(directory: Path) -> None:
+    """Append record 6 as if the node crashed between the commit and the high-water update."""
+    mark = (directory / "high-water").read_bytes()
+    log = open_sqlite_acceptor_log(directory)
+    log.append(write(accept(slot=4, round_=2, data=b"tail")))
+    log.close()
+    (directory / "high-water").write_bytes(mark)
+
+
+def test_records_beyond_mark_are_kept(directory: Path) -> None:
+    append_beyond_mark(directory)
+    log = open_sqlite_acceptor_log(directory)
+    assert log.sequence == 6
+    assert log.recover(from_slot=Slot(0)).promised == ballot(2)
+    log.close()
+
+
+def test_records_beyond_mark_are_verified(directory: Path) -> None:
+    append_beyond_mark(directory)
+    edit_log_row(directory, "UPDATE records SET value = x'010100' WHERE sequence = 6")
+    with pytest.raises(CorruptRecord, match="record 6 "):
+        open_sqlite_acceptor_log(directory)
+
+
+def test_one_corrupt_high_water_block_is_tolerated(directory: Path) -> None:
+    for block in range(BLOCKS):
+        flip_bit(directory / "high-water", block * BLOCK_BYTES + 40)  # a byte of the mark, past its format version
+        open_sqlite_acceptor_log(directory).close()
+
+
+def test_fully_corrupt_high_water_file_is_detected(directory: Path) -> None:
+    for block in range(BLOCKS):
+        flip_bit(directory / "high-water", block * BLOCK_BYTES + 40)  # a byte of the mark, past its format version
+    with pytest.raises(LogIntegrityError, match=r"no block of .*high-water is intact"):
+        open_sqlite_acceptor_log(directory)
+
+
+def test_unknown_format_versions_are_rejected(directory: Path, tmp_path: Path) -> None:
+    newer = copy_directory(directory, tmp_path / "newer")
+    connection = sqlite3.connect(newer / "acceptor.db")
+    connection.execute("PRAGMA user_version = 9")
+    connection.close()
+    with pytest.raises(UnknownFormat, match="the acceptor log has format version 9"):
+        open_sqlite_acceptor_log(newer)
+
+    for block in range(BLOCKS):
+        flip_bit(directory / "high-water", block * BLOCK_BYTES + 8, bit=1)  # turns the version field from 1 into 3
+    with pytest.raises(UnknownFormat, match="high-water has format version 3"):
+        open_sqlite_acceptor_log(directory)
+
+
+def test_corrupt_metadata_is_detected(directory: Path) -> None:
+    edit_log_row(
+        directory, "UPDATE meta SET value = replace(value, '\"node_id\":1', '\"node_id\":2') WHERE name = 'identity'"
+    )
+    with pytest.raises(CorruptMeta, match="the identity entry of the acceptor log is corrupt"):
+        open_sqlite_acceptor_log(directory)
+
+
+def test_non_sqlite_file_is_rejected(directory: Path) -> None:
+    (directory / "acceptor.db").write_bytes(b"not a database " * 1000)
+    with pytest.raises(UnreadableLog, match="file is not a database; this node must not vote"):
+        open_sqlite_acceptor_log(directory)
+
+
+def test_corrupt_schema_is_reported_on_one_line(directory: Path) -> None:
+    """SQLite's message quotes the schema verbatim, including line breaks and invalid UTF-8."""
+    log = directory / "acceptor.db"
+    intact = log.read_bytes()
+    for corrupt_schema in (b'CREATE TABL\xc5 "meta"', b'CREATE TABLE`"meta"'):
+        log.write_bytes(intact.replace(b'CREATE TABLE "meta"', corrupt_schema))
+        with pytest.raises(UnreadableLog, match=r"malformed database schema .*; this node must not") as caught:
+            open_sqlite_acceptor_log(directory)
+        assert caught.value.is_corruption
+        assert "\n" not in str(caught.value)
+
+
+def test_wrong_node_id_leaves_files_unchanged(directory: Path) -> None:
+    before = contents(directory)
+    with pytest.raises(WrongNode, match=re.escape(f"{directory} belongs to node 1, this is node 2")):
+        open_sqlite_acceptor_log(directory, node_id=2)
+    assert contents(directory) == before
+
+
+def test_interrupted_initialization_resumes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+
+    def power_failure(*_: object) -> None:
+        raise OSError(5, "power failure")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(HighWaterFile, "create", power_failure)
+        with pytest.raises(DirectoryUnusable, match="power failure"):
+            open_sqlite_acceptor_log(tmp_path / "data")
+    with pytest.raises(WrongNode):
+        open_sqlite_acceptor_log(tmp_path / "data", node_id=2)
+
+    log = open_sqlite_acceptor_log(tmp_path / "data")
+    assert log.identity.incarnation == 1
+    log.close()
+
+
+@pytest.mark.slow
+def test_random_bit_flip_is_harmless_or_detected(directory: Path, tmp_path: Path) -> None:
+    log = open_sqlite_acceptor_log(directory)
+    expected = log.recover(from_slot=Slot(0))
+    log.close()
+    rng = Random(11)
+    detected = 0
+    for trial in range(60):
+        victim = copy_directory(directory, tmp_path / str(trial))
+        file = victim / rng.choice(("acceptor.db", "acceptor.db", "acceptor.db", "high-water"))
+        used = [offset for offset, byte in enumerate(file.read_bytes()) if byte]
+        flip_bit(file, rng.choice(used), rng.randrange(8))
+        try:
+            log = open_sqlite_acceptor_log(victim)
+        except StorageError:
+            detected += 1
+            continue
+        assert log.recover(from_slot=Slot(0)) == expected
+        log.close()
+        shutil.rmtree(victim)
+    assert detected > 30
+
+
+def test_write_failure_is_permanent(directory: Path) -> None:
+    log = open_sqlite_acceptor_log(directory)
+    log._connection.execute("PRAGMA query_only = ON")
+    with pytest.raises(LogWriteFailed, match="attempt to write a readonly database"):
+        log.append(write(promise(round_=2)))
+    log._connection.execute("PRAGMA query_only = OFF")
+    with pytest.raises(LogWriteFailed, match="an earlier write failed: attempt to write a readonly database"):
+        log.append(write(promise(round_=2)))
+    assert log.sequence == 5
+    log.close()
+
+
+def test_corruption_after_open_is_detected_on_read(directory: Path) -> None:
+    log = open_sqlite_acceptor_log(directory)
+    log._connection.execute("UPDATE records SET value = x'010100' WHERE sequence = 3")
+    with pytest.raises(CorruptRecord, match="record 3 "):
+        log.read_decided(Slot(0), Slot(4), bytes_max=1 << 20)
+    log._connection.execute("DELETE FROM records WHERE sequence = 3")
+    with pytest.raises(MissingRecord, match=r"record 3 .* nothing was found"):
+        log.recover(from_slot=Slot(0))
+    log.close()
+
+
+def test_ignored_pragma_is_detected() -> None:
+    """An in-memory database silently ignores the request for a WAL."""
+    connection = sqlite3.connect(":memory:")
+    with pytest.raises(PragmaRejected, match=r"journal_mode = WAL \(wal\): it is memory"):
+        schema.set_pragma(connection, "journal_mode", value="WAL", expected="wal")
+    connection.close()
+
+
+def test_connection_is_durable(directory: Path) -> None:
+    log = open_sqlite_acceptor_log(directory)
+
+    def setting(name: str) -> object:
+        return log._connection.execute(f"PRAGMA {name}").fetchone()[0]
+
+    assert setting("journal_mode") == "wal"
+    assert setting("synchronous") == 2  # FULL
+    log.close()
+
+
+def test_peer_log_sequences_are_persisted_periodically(tmp_path: Path) -> None:
+    """A node remembers how long each peer's log was, to notice if the peer loses records."""
+    log = open_sqlite_acceptor_log(tmp_path / "data")
+    log.record_peer_log_sequence(NodeId(2), log_sequence=1)
+    log.append(write(promise(round_=1)))
+    log.record_peer_log_sequence(NodeId(2), log_sequence=2)
+    for round_ in range(2, 100):
+        log.append(write(promise(round_)))
+    crashed = copy_directory(tmp_path / "data", tmp_path / "killed")
+    log.close()
+
+    log = open_sqlite_acceptor_log(crashed)
+    assert log.peer_log_sequence(NodeId(2)) == 2
+    log.close()
+
+
+def test_wal_is_checkpointed_and_reused(tmp_path: Path) -> None:
+    log = open_sqlite_acceptor_log(tmp_path / "data")
+    wal = tmp_path / "data" / "acceptor.db-wal"
+    for slot in range(200):
+        log.append(write(accept(slot=slot, round_=1, data=bytes(30_000))))
+    assert wal.stat().st_size < 1.25 * schema.CHECKPOINT_BYTES
+    assert (tmp_path / "data" / "acceptor.db").stat().st_size > 160 * 30_000, "most values must have left the WAL"
+    log.close()
+
+
+def test_truncation_shrinks_a_mostly_empty_file(tmp_path: Path) -> None:
+    log = open_sqlite_acceptor_log(tmp_path)
+    log.append(write(*(accept(slot=slot, round_=1, data=bytes(1 << 20)) for slot in range(16))))
+    log.close()  # syncs the high-water mark, beyond which nothing is truncated
+    log = open_sqlite_acceptor_log(tmp_path)
+    log.truncate(first_slot=Slot(15))
+    assert (tmp_path / "acceptor.db").stat().st_size < 14 << 20
+    log.close()
+
+    log = open_sqlite_acceptor_log(tmp_path)
+    assert list(log.recover(from_slot=Slot(0)).accepted) == [15]
+    log.close()

@@ -1,0 +1,56 @@
+"""What clients see of each `ServingState`."""
+
+import asyncio
+
+import grpc
+import pytest
+
+from kvstore.api.frontend import ServingState
+from tests.api.frontend.helpers import assert_serving, connect, exchange, http_request, rpc_error, serve, until_closed
+from tests.state.helpers import get
+from tests.waiting import WAIT_S, until
+
+WATCH = b'{"create_request": {"key": "YQ=="}}'
+WATCH_OVER_HTTP = b"POST /v3/watch HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n%b" % (len(WATCH), WATCH)
+
+
+async def test_refusal_lasts_until_the_state_changes():
+    async with serve() as server:
+        server.frontend.set_state(ServingState("some reason"))
+        server.frontend.add_methods(server.methods)
+        code, message = await rpc_error(server.call("KV/Range", get(b"key")))
+        assert code is grpc.StatusCode.UNAVAILABLE
+        assert "some reason" in message
+
+        server.frontend.set_state(ServingState())
+        await assert_serving(server)
+
+
+async def test_refusing_grpc_leaves_http():
+    async with serve() as server:
+        await assert_serving(server)
+        server.frontend.set_state(ServingState(refuses_grpc=True))
+        assert (await rpc_error(server.call("KV/Range", get(b"key"))))[0] is grpc.StatusCode.UNAVAILABLE
+        assert (await http_request(server, "POST", "/v3/kv/range", {"key": "YQ=="}))[0] == 200
+
+
+async def test_watch_over_http_survives_a_refusal_unless_that_ends_calls():
+    async with serve() as server, connect(server) as (reader, writer):
+        writer.write(WATCH_OVER_HTTP)
+        await asyncio.wait_for(reader.readuntil(b'"created":true'), WAIT_S)
+        server.frontend.set_state(ServingState("some reason"))
+        assert (await http_request(server, "GET", "/readyz"))[0] == 503
+        assert server.frontend.streams == 1
+
+        server.frontend.set_state(ServingState("another reason", ends_calls=True))
+        await until_closed(reader)
+        await until(lambda: server.frontend.streams == 0)
+
+
+@pytest.mark.parametrize("is_starting", [False, True])
+async def test_readiness_probe_asks_for_a_retry_only_while_starting(is_starting):
+    async with serve() as server:
+        server.frontend.set_state(ServingState("some reason", is_starting=is_starting))
+        response = await exchange(server, b"GET /readyz HTTP/1.0\r\n\r\n")
+        assert response.startswith(b"HTTP/1.1 503")
+        assert (b"\r\nRetry-After: " in response) == is_starting

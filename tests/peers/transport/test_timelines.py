@@ -1,0 +1,115 @@
+"""Connected nodes keep comparing their timelines, through real transports, handshakers and stores."""
+
+import contextlib
+from collections.abc import AsyncIterator
+from dataclasses import replace
+from random import Random
+from unittest.mock import Mock
+
+import pytest
+from kvproto.command_pb2 import CommandBatch
+
+from kvstore.acceptor_log import MemoryAcceptorLog, MemoryDisk
+from kvstore.acceptor_log.types import ClusterInfo
+from kvstore.net.ports import HOST, free_base_port
+from kvstore.paxos.messages import Envelope, PreVote
+from kvstore.peers.bootstrap.handshaker import LogHandshaker
+from kvstore.peers.transport import link
+from kvstore.peers.transport.connector import Connector
+from kvstore.peers.transport.identity import PeerCertificateChecker
+from kvstore.peers.transport.transport import PeerHandler, PeerTransport
+from tests.state.helpers import apply_batches, new_store
+from tests.waiting import until
+
+
+class Peer:
+    """A transport whose handler is the mock `events`."""
+
+    def __init__(self, node_id: int, log: MemoryAcceptorLog, cluster: ClusterInfo) -> None:
+        log.store_cluster_info(cluster)
+        self.store, self.events = new_store(), Mock(spec=PeerHandler)
+        self.handshaker = LogHandshaker(log, self.store, start_id=node_id)
+        self.transport = PeerTransport(
+            self.events,
+            connector=Connector(tls=None),
+            certificate_checker=PeerCertificateChecker(initial={}, overrides={}),
+            handshaker=self.handshaker,
+            listen_addresses=[cluster.peers[node_id]],
+            address_overrides={},
+            rng=Random(node_id),
+        )
+
+    def apply(self, *, start_id: int) -> None:
+        apply_batches(self.store, CommandBatch(origin={"start_id": start_id}))
+
+
+@contextlib.asynccontextmanager
+async def connected_peers(*, second_has_applied: int | None = None) -> AsyncIterator[tuple[Peer, Peer]]:
+    port = free_base_port(nodes=1)
+    logs = {n: MemoryAcceptorLog.open(MemoryDisk(), node_id=n, rng=Random(n)) for n in (1, 2)}
+    cluster = ClusterInfo(
+        cluster_id=b"cluster!",
+        storage_ids={n: log.identity.storage_id for n, log in logs.items()},
+        peers={n: f"{HOST}:{port + n}" for n in logs},
+        reconfig_delay_slots=64,
+    )
+    one, two = (Peer(n, log, cluster) for n, log in logs.items())
+    if second_has_applied is not None:
+        two.apply(start_id=second_has_applied)
+    async with contextlib.AsyncExitStack() as stack:
+        for peer in (one, two):
+            await peer.transport.listen()
+            stack.push_async_callback(peer.transport.close, grace_s=0)
+            peer.transport.connect(cluster.cluster_id, cluster.configuration)
+        await until(lambda: one.events.on_link_up.called and two.events.on_link_up.called)
+        yield one, two
+
+
+async def test_node_that_leaves_the_timeline_notices_at_once() -> None:
+    async with connected_peers(second_has_applied=7) as (one, _):
+        one.apply(start_id=8)
+        one.transport.on_applied()
+        one.events.on_diverged.assert_called_with(2, 0)
+
+
+async def test_no_message_is_delivered_from_another_timeline(monkeypatch) -> None:
+    monkeypatch.setattr(link, "_HANDSHAKE_REFRESH_INTERVAL_S", 1000.0)
+    async with connected_peers() as (one, two):
+        one.transport.send([Envelope(2, PreVote(1))])
+        await until(lambda: two.events.on_messages.called)
+        two.apply(start_id=7)
+        one.apply(start_id=8)
+        one.transport.on_applied()
+        one.transport.send([Envelope(2, PreVote(2))])
+        await until(lambda: two.events.on_diverged.called and one.events.on_diverged.called)
+        two.events.on_messages.assert_called_once_with(1, [PreVote(1)])
+
+
+async def test_idle_nodes_compare_on_a_timer() -> None:
+    async with connected_peers() as (one, two):
+        two.apply(start_id=7)
+        one.apply(start_id=8)
+        await until(lambda: two.events.on_diverged.called and one.events.on_diverged.called)
+
+
+async def test_only_another_process_can_have_lost_records() -> None:
+    async with connected_peers() as (one, two):
+        delayed = one.handshaker.create(2)
+        two.handshaker.record_accepted_handshake(replace(delayed, log_sequence=9))
+        assert two.handshaker.verify(delayed, delayed.configuration) is None
+        assert two.handshaker.verify(replace(delayed, start_id=5), delayed.configuration).log_sequence_seen == 9
+
+
+@pytest.mark.parametrize("seen", [{"log_sequence": 9}, {"incarnation": 9}], ids=str)
+async def test_late_rejection_from_another_timeline_does_not_reset_the_log(monkeypatch, seen: dict[str, int]) -> None:
+    """Node 2 was frozen, and answers a handshake that the restored node 1 sent before it applied a slot of its own."""
+    monkeypatch.setattr(link, "_HANDSHAKE_REFRESH_INTERVAL_S", 1000.0)
+    async with connected_peers(second_has_applied=7) as (one, two):
+        delayed = one.handshaker.create(2)
+        monkeypatch.setattr(one.handshaker, "create", lambda _peer, channel: replace(delayed, channel=channel))
+        two.handshaker.record_accepted_handshake(replace(delayed, start_id=5, **seen))
+        one.apply(start_id=8)
+        two.transport._listener.disconnect(1)
+        reactions = (one.events.on_diverged, one.events.on_log_rollback, one.events.on_stale_incarnation)
+        await until(lambda: any(reaction.called for reaction in reactions))
+        assert [reaction.called for reaction in reactions] == [True, False, False]

@@ -13,9 +13,9 @@ from collections.abc import Awaitable, Callable, Generator
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, tzinfo
-from functools import partial
+from functools import partial, wraps
 from traceback import format_exception_only
-from typing import Any, Final, Generic, Self, TypeVar
+from typing import Any, Final, Generic, Self, TypeVar, cast
 
 from kvproto.etcd.rpc_pb2 import QueueOp, QueueResult
 
@@ -35,6 +35,7 @@ from kvclient.values import Codec, decode_txn, decode_value, encode_value
 
 __all__ = ["AsyncJob", "AsyncQueue", "FailedJob", "Job", "Queue", "QueueStats"]
 
+F = TypeVar("F", bound=Callable[..., Any])
 T = TypeVar("T")
 
 DEFAULT_ATTEMPTS: Final = 5
@@ -53,6 +54,24 @@ def _to_ms(name: str, duration: Duration | None, *, least_s: float = 0) -> int:
     if (seconds := to_seconds(duration)) is None or not least_s <= seconds <= _DURATION_MAX_S:
         raise ValueError(f"{name} must be between {least_s} seconds and 100 years, not {duration!r}")
     return math.ceil(seconds * 1000)
+
+
+def _describe(error: BaseException | None) -> str:
+    return "".join(format_exception_only(error)).strip()
+
+
+def _ends_attempt(method: F) -> F:
+    """Make a coroutine method of `AsyncJob` note each call at once.
+
+    Its body does not run if the arguments are wrong, or if the coroutine is cancelled early or never awaited.
+    """
+
+    @wraps(method)
+    def call(job: "AsyncJob[Any]", /, *args: Any, **kwargs: Any) -> Any:
+        job._requested_end = method.__name__
+        return method(job, *args, **kwargs)
+
+    return cast("F", call)
 
 
 @dataclass(frozen=True, slots=True)
@@ -253,7 +272,8 @@ class AsyncJob(Generic[V]):
         self._pid = os.getpid()
         self._limit_at = math.inf
         self._may_hold = False  # whether the cluster may have a job under this token
-        self._finish_error: BaseException | None = None
+        self._requested_end: str | None = None  # the latest of "finish", "fail" and "release" that was called
+        self._failure = ""  # the text given to `fail`, or the error of `finish`
 
     @property
     def job_id(self) -> int:
@@ -289,12 +309,21 @@ class AsyncJob(Generic[V]):
         return self
 
     async def __aexit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
-        # If the block has caught an error of `finish`, finishing now would drop the writes.
-        if (error := error or self._finish_error) is not None:
+        if not self._must_end():
+            return
+        if error is not None:
             await self._abandon(error)
-        elif self._may_hold and self._pid == os.getpid():
-            await self._end("FINISH", timeout_s=_LONG_CALL_S)
+        elif self._requested_end is None:
+            await self.finish()
+        else:
+            # The block has caught an error of that call. Finishing now would drop the job, or the writes of `finish`.
+            with suppress(errors.KvError):  # at worst the job returns after the TTL
+                if self._requested_end == "release":
+                    await self.release()
+                else:
+                    await self.fail(self._failure or f"the call of {self._requested_end} did not complete")
 
+    @_ends_attempt
     async def finish(self, *operations: Operation[Any]) -> TxnResult[Any]:
         """Remove the job and run `operations` in one transaction, so that they take effect once per job.
 
@@ -307,18 +336,25 @@ class AsyncJob(Generic[V]):
         try:
             return await self._end("FINISH", *operations, timeout_s=_LONG_CALL_S)
         except BaseException as error:
-            self._finish_error = error
+            self._failure = _describe(error)
             raise
 
-    async def fail(self, error: str) -> None:
+    @_ends_attempt
+    async def fail(self, error: str | BaseException = "failed by the worker") -> None:
         """Record `error`, and delay the job or, after its last attempt, set it aside. May raise `JobLost`."""
+        self._failure = _describe(error) if isinstance(error, BaseException) else str(error)
         first_ms = self._queue._backoff_ms
         wait_ms = max(first_ms, min(first_ms << min(self.attempt - 1, 32), _BACKOFF_MAX_MS))
-        await self._end("FAIL", value=str(error).encode(errors="replace")[:_ERROR_BYTES_MAX], duration_ms=wait_ms)
+        await self._end("FAIL", value=self._failure.encode(errors="replace")[:_ERROR_BYTES_MAX], duration_ms=wait_ms)
 
+    @_ends_attempt
     async def release(self) -> None:
         """Return the job to the back of the queue without using up an attempt. May raise `JobLost`."""
         await self._end("RELEASE")
+
+    def _must_end(self) -> bool:
+        """Return whether the attempt is still open. A forked child leaves it to the parent."""
+        return self._may_hold and self._pid == os.getpid()
 
     async def _end(
         self, action: str, *operations: Operation[Any], timeout_s: float | None = None, **fields: Any
@@ -341,7 +377,7 @@ class AsyncJob(Generic[V]):
 
     async def _abandon(self, error: BaseException | None) -> None:
         """Fail the job after an error, and release it after an interrupt. At worst it returns after the TTL."""
-        if self._may_hold and self._pid == os.getpid():
+        if self._must_end():
             has_failed = error.code not in (None, 0) if isinstance(error, SystemExit) else isinstance(error, Exception)
             if isinstance(error, asyncio.CancelledError):
                 # A timeout looks the same as Ctrl-C or a shutdown, but only after a timeout does the client come back.
@@ -350,8 +386,9 @@ class AsyncJob(Generic[V]):
                 cancelled.append(job)
             with suppress(errors.KvError):
                 if has_failed:
-                    await self.fail("".join(format_exception_only(error)).strip())
+                    await self.fail(_describe(error))
                 else:
+                    self._requested_end = "release"
                     await self._end("RELEASE", timeout_s=INTERRUPTED_WAIT_S)
 
     async def _take(self) -> None:
@@ -389,6 +426,7 @@ class AsyncJob(Generic[V]):
         queue._seems_empty, self._may_hold = not result.has_more, bool(result.job_id)
         if result.job_id:
             self._taken, self._limit_at = result, clock() + queue._limit_s
+            self._requested_end = None
             queue._held.add(self)
             if not queue._connections.is_running(queue._renewer):
                 await queue._on_loop(queue._start_renewing())
@@ -456,6 +494,7 @@ class Job(Blocking[AsyncJob[V]]):
     """A job that this worker has taken, returned by `Queue.get`. The client keeps it for as long as the work takes.
 
     Ending its `with` block calls `finish`, after an exception `fail`, and after Ctrl-C or `sys.exit(0)` `release`.
+    Once the block has called one of these, even in vain, its end never finishes the job: the job runs again.
     """
 
     @property

@@ -10,6 +10,10 @@ from tests.client.servers import EventLoop, shared_loop
 from tests.waiting import WAIT_S
 
 
+async def _await(awaitable):
+    return await awaitable
+
+
 class BlockingProxy:
     """Makes the methods of an asyncio object block by running them on `loop`. Async objects it returns are wrapped."""
 
@@ -24,7 +28,7 @@ class BlockingProxy:
 
         def call(*arguments, **options):
             result = attribute(*arguments, **options)
-            return self._loop.run(result) if inspect.isawaitable(result) else self._wrap(result)
+            return self._wrap(self._loop.run(_await(result)) if inspect.isawaitable(result) else result)
 
         return call
 

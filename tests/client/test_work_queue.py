@@ -15,21 +15,26 @@ import pytest
 from kvclient import (
     Client,
     ClientClosed,
+    Code,
     Compare,
     FailedPrecondition,
     Increment,
     InvalidArgument,
+    Job,
     JobLost,
+    KvError,
     PermissionDenied,
     Put,
     QueueEmpty,
     QueueStats,
     ResourceExhausted,
+    Unavailable,
+    UnknownOutcome,
     Unsupported,
 )
 from kvclient._session.engine import SessionEngine
 from kvclient.schedules import next_due_ms
-from kvclient.work_queue import AsyncJob
+from kvclient.work_queue import AsyncJob, AsyncQueue
 
 from kvstore.api import all_methods
 from kvstore.replica.cluster_clock import ClusterClock
@@ -39,6 +44,9 @@ from tests.client.servers import api_server
 from tests.waiting import WAIT_S
 
 one_node = pytest.mark.kv_cluster(nodes=1)
+every_call_on_a_job = pytest.mark.parametrize(
+    "call", [name for name, member in vars(Job).items() if callable(member) and not name.startswith("_")]
+)
 
 
 @pytest.fixture
@@ -102,6 +110,55 @@ def test_transactions_add_and_finish_jobs_together_with_their_writes(client) -> 
         with pytest.raises(RuntimeError):
             job.finish(Increment("n"))
     assert (app.get("n").value, app.get("sent").value, queue.get(timeout=0).value) == (b"3", b"yes", b"b")
+
+
+@every_call_on_a_job
+@pytest.mark.parametrize("error_type", [Unavailable, UnknownOutcome, KeyboardInterrupt, TypeError])
+def test_job_runs_again_after_a_call_whose_error_the_block_caught(connect, server, monkeypatch, call, error_type):
+    def refuse(*_) -> None:
+        raise error_type(code=Code.UNAVAILABLE, message="", endpoint="") if issubclass(error_type, KvError) else Stop
+
+    class Stop(BaseException):
+        """Stands for Ctrl-C, which would also stop the event loop of the tests."""
+
+    queue = connect(server.endpoint).queue("q", backoff=0)
+    job_id = queue.put("job")
+    with queue.get() as job, monkeypatch.context() as patch:
+        patch.setattr(AsyncQueue, "_run", refuse)
+        with pytest.raises(Stop if error_type is KeyboardInterrupt else error_type):
+            getattr(job, call)(**{"no_such_argument": 1} if error_type is TypeError else {})
+    job = queue.get(timeout=0)
+    assert (job.job_id, job.attempt) == (job_id, 1 if call == "release" else 2)
+
+
+@one_node
+@every_call_on_a_job
+async def test_job_runs_again_after_a_call_that_found_the_node_down(virtual_cluster, call) -> None:
+    queue = virtual_cluster.client(timeout=1).queue("q", backoff=0, ttl=600)
+    job_id = await queue.put("job")
+    async with queue.get() as job:
+        await virtual_cluster.kill(1)
+        with pytest.raises(KvError):
+            await getattr(job, call)()
+        await virtual_cluster.restart(1)
+        await virtual_cluster.settled()
+    assert (await queue.get(timeout=0)).job_id == job_id
+
+
+@one_node
+@every_call_on_a_job
+async def test_job_is_not_lost_whenever_a_call_is_cancelled(virtual_cluster, call) -> None:
+    client = virtual_cluster.client()
+    for passes in range(12):
+        queue, result = client.queue(f"q{passes}", backoff=0), f"done{passes}"
+        await queue.put("job")
+        async with queue.get() as job:
+            task = asyncio.create_task(getattr(job, call)(*[Put(result, "")] if call == "finish" else []))
+            for _ in range(passes):
+                await asyncio.sleep(0)
+            task.cancel()
+            await asyncio.wait([task])
+        assert (await queue.stats()).waiting == (0 if await client.get(result) else 1)
 
 
 def test_unique_key_is_free_again_once_its_job_is_taken(client) -> None:

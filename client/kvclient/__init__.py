@@ -15,11 +15,12 @@ The `ClusterChanged` errors mean that the cluster was replaced or restored from 
 A `Mirror` is a local, self-updating copy of the keys under a prefix.
 """
 
-from kvclient._calls import RangeOptions
-from kvclient.arguments import Duration, LeaseRef
+from kvclient._connection.calls import RangeOptions
+from kvclient.api.auth import AuthStatus, Permission
+from kvclient.api.history import Change, Diff, Difference, Moment, Rollback
+from kvclient.api.lease import AsyncLease, Lease
+from kvclient.api.watch import AsyncWatch, Watch
 from kvclient.async_client import AsyncClient, AsyncNamespace, AsyncTransaction
-from kvclient.auth import AuthStatus, Permission
-from kvclient.concurrency import AsyncElection, AsyncLeadership, AsyncLock, Election, Leadership, Lock
 from kvclient.errors import (
     AlreadyExists,
     AuthenticationFailed,
@@ -54,12 +55,8 @@ from kvclient.errors import (
     UnknownOutcome,
     Unsupported,
 )
-from kvclient.group import AsyncGroup, AsyncGroupMember, Group, GroupMember
-from kvclient.history import Change, Diff, Difference, Moment, Rollback
-from kvclient.lease import AsyncLease, Lease
-from kvclient.mirror import AsyncMirror, Mirror, MirrorSnapshot
-from kvclient.options import ClientOptions
-from kvclient.results import (
+from kvclient.model.arguments import Duration, LeaseRef
+from kvclient.model.results import (
     Alarm,
     CallerUsage,
     DeleteResult,
@@ -75,13 +72,16 @@ from kvclient.results import (
     RangeResult,
     TxnResult,
 )
-from kvclient.schedules import Schedule
-from kvclient.semaphore import AsyncReadWriteLock, AsyncSemaphore, ReadWriteLock, Semaphore
+from kvclient.model.transaction import Compare, Comparison, Delete, Get, Increment, Put
+from kvclient.model.values import BYTES, JSON, TEXT, Codec, UndecodableValue
+from kvclient.options import ClientOptions
+from kvclient.recipes.group import AsyncGroup, AsyncGroupMember, Group, GroupMember
+from kvclient.recipes.locks import AsyncElection, AsyncLeadership, AsyncLock, Election, Leadership, Lock
+from kvclient.recipes.mirror import AsyncMirror, Mirror, MirrorSnapshot
+from kvclient.recipes.schedules import Schedule
+from kvclient.recipes.semaphore import AsyncReadWriteLock, AsyncSemaphore, ReadWriteLock, Semaphore
+from kvclient.recipes.work_queue import AsyncJob, AsyncQueue, FailedJob, Job, Queue, QueueStats
 from kvclient.sync_client import Client, Namespace, Transaction
-from kvclient.transaction import Compare, Comparison, Delete, Get, Increment, Put
-from kvclient.values import BYTES, JSON, TEXT, Codec, UndecodableValue
-from kvclient.watch import AsyncWatch, Watch
-from kvclient.work_queue import AsyncJob, AsyncQueue, FailedJob, Job, Queue, QueueStats
 
 __all__ = [
     "BYTES",

@@ -12,29 +12,25 @@ from functools import partial
 from os import PathLike
 from typing import Any, Generic, Literal, Self, TypeVar, Unpack, cast, overload
 
-from kvclient import _calls, _counter
-from kvclient._calls import Call, RangeOptions, Scan, grant_call, revoke_call
-from kvclient._clock import monotonic
-from kvclient._connection import ConnectionManager, Dispatcher
-from kvclient._context import DEFAULT_TIMEOUT_S, ClientContext, remaining_s
-from kvclient._credentials import Credentials
-from kvclient._endpoints import DEFAULT_ENDPOINT
-from kvclient._session.pending import PendingCall
-from kvclient._session.pipeline import StreamUnsupported
-from kvclient._update import ATTEMPTS_PER_READ, AsyncUpdater, UpdateState
-from kvclient.arguments import Duration, LeaseRef, to_lease_id, to_lease_ttl_s, to_seconds, to_ttl_s
-from kvclient.auth import AsyncAuth
-from kvclient.cluster import AsyncCluster
-from kvclient.concurrency import AsyncElection, AsyncLock
+from kvclient._connection import calls
+from kvclient._connection.calls import Call, RangeOptions, Scan, grant_call, revoke_call
+from kvclient._connection.clock import monotonic
+from kvclient._connection.context import DEFAULT_TIMEOUT_S, ClientContext, remaining_s
+from kvclient._connection.credentials import Credentials
+from kvclient._connection.endpoints import DEFAULT_ENDPOINT
+from kvclient._connection.manager import ConnectionManager, Dispatcher
+from kvclient._connection.session.pending import PendingCall
+from kvclient._connection.session.pipeline import StreamUnsupported
+from kvclient.api.auth import AsyncAuth
+from kvclient.api.cluster import AsyncCluster
+from kvclient.api.history import Change, Diff, History, Moment, Rollback, parse_moment, to_revision
+from kvclient.api.lease import DEFAULT_TTL_S, AsyncLease, keep_alive_call, list_call, time_to_live_call
+from kvclient.api.maintenance import AsyncMaintenance
+from kvclient.api.watch import AsyncWatch, WatchCursor
 from kvclient.errors import ClientClosed, FailedPrecondition, OutOfRange
-from kvclient.group import AsyncGroup
-from kvclient.history import Change, Diff, History, Moment, Rollback, parse_moment, to_revision
-from kvclient.keys import KeyRange, Text, bounded_range, prefix_range, single_key, to_bytes, to_printable
-from kvclient.lease import DEFAULT_TTL_S, AsyncLease, keep_alive_call, list_call, time_to_live_call
-from kvclient.maintenance import AsyncMaintenance
-from kvclient.mirror import CHECK_INTERVAL_S, AsyncMirror, MirrorUpdater
-from kvclient.options import ClientOptions, parse_environment, parse_url
-from kvclient.results import (
+from kvclient.model.arguments import Duration, LeaseRef, to_lease_id, to_lease_ttl_s, to_seconds, to_ttl_s
+from kvclient.model.keys import KeyRange, Text, bounded_range, prefix_range, single_key, to_bytes, to_printable
+from kvclient.model.results import (
     DeleteResult,
     EndpointStatus,
     KeyValue,
@@ -45,9 +41,8 @@ from kvclient.results import (
     TxnResult,
     V,
 )
-from kvclient.semaphore import AsyncReadWriteLock, AsyncSemaphore
-from kvclient.transaction import Put, TransactionBuilder
-from kvclient.values import (
+from kvclient.model.transaction import Put, TransactionBuilder
+from kvclient.model.values import (
     BYTES,
     Codec,
     check_codec,
@@ -58,8 +53,14 @@ from kvclient.values import (
     has_one_encoding,
     holds_value,
 )
-from kvclient.watch import AsyncWatch, WatchCursor
-from kvclient.work_queue import DEFAULT_ATTEMPTS, DEFAULT_BACKOFF_S, AsyncQueue
+from kvclient.options import ClientOptions, parse_environment, parse_url
+from kvclient.recipes import _counter
+from kvclient.recipes._update import ATTEMPTS_PER_READ, AsyncUpdater, UpdateState
+from kvclient.recipes.group import AsyncGroup
+from kvclient.recipes.locks import AsyncElection, AsyncLock
+from kvclient.recipes.mirror import CHECK_INTERVAL_S, AsyncMirror, MirrorUpdater
+from kvclient.recipes.semaphore import AsyncReadWriteLock, AsyncSemaphore
+from kvclient.recipes.work_queue import DEFAULT_ATTEMPTS, DEFAULT_BACKOFF_S, AsyncQueue
 
 __all__ = ["AsyncClient", "AsyncNamespace", "AsyncTransaction"]
 
@@ -216,10 +217,10 @@ class AsyncClient(Generic[V]):
             raise TypeError(f"get() of a single key got an unexpected keyword argument {min(options)!r}")
         if revision != 0 or serializable:
             revision, timeout = await self._resolve(revision, timeout)
-            kv = await self._run(_calls.get(key, revision=revision, serializable=serializable), timeout)
+            kv = await self._run(calls.get(key, revision=revision, serializable=serializable), timeout)
         else:
             kv = await self._dispatcher.run_pipelined(PendingCall.get(key), timeout)
-        return None if kv is None else decode_kv(self._values, _calls.strip_namespace(kv, self.prefix))
+        return None if kv is None else decode_kv(self._values, calls.strip_namespace(kv, self.prefix))
 
     async def get_many(
         self, keys: Iterable[Text], *, revision: Moment = 0, serializable: bool = False, timeout: Duration | None = None
@@ -233,9 +234,9 @@ class AsyncClient(Generic[V]):
         revision, timeout = await self._resolve(revision, timeout)
         stored_keys, kvs = [self._key(key) for key in keys], []
         deadline = monotonic() + self._context.timeout_or_default(timeout)
-        for start in range(0, len(stored_keys), _calls.TXN_OPERATIONS_MAX):
-            batch = stored_keys[start : start + _calls.TXN_OPERATIONS_MAX]
-            call = _calls.get_many(batch, self.prefix, revision=revision, serializable=serializable)
+        for start in range(0, len(stored_keys), calls.TXN_OPERATIONS_MAX):
+            batch = stored_keys[start : start + calls.TXN_OPERATIONS_MAX]
+            call = calls.get_many(batch, self.prefix, revision=revision, serializable=serializable)
             result = await self._run(call, remaining_s(deadline, monotonic()))
             revision = revision or result.revision
             kvs += [next(iter(read), None) for read in result.results if isinstance(read, RangeResult)]
@@ -352,10 +353,10 @@ class AsyncClient(Generic[V]):
         """
         key, raw = self._key(key), encode_value(self._values, value)
         if ttl is not None:
-            call = _calls.transaction(TransactionBuilder().then(Put(key, raw, lease, ttl)))
+            call = calls.transaction(TransactionBuilder().then(Put(key, raw, lease, ttl)))
             return PutResult((await self._run(call, timeout)).revision)
         if lease:
-            return await self._run(_calls.put(key, raw, lease=to_lease_id(lease)), timeout)
+            return await self._run(calls.put(key, raw, lease=to_lease_id(lease)), timeout)
         result: PutResult = await self._dispatcher.run_pipelined(PendingCall.put(key, raw), timeout)
         return result
 
@@ -368,7 +369,7 @@ class AsyncClient(Generic[V]):
         Raises:
             UnknownOutcome: If the delete may or may not have been applied.
         """
-        return await self._run(_calls.delete(self._keys(key, prefix=prefix)), timeout)
+        return await self._run(calls.delete(self._keys(key, prefix=prefix)), timeout)
 
     async def delete_range(self, start: Text, end: Text | None, *, timeout: Duration | None = None) -> DeleteResult:
         """Atomically delete the keys in [start, end). An `end` of None means no bound.
@@ -377,7 +378,7 @@ class AsyncClient(Generic[V]):
             ValueError: If `end` is empty or a single zero byte.
             UnknownOutcome: If the delete may or may not have been applied.
         """
-        return await self._run(_calls.delete(bounded_range(start, end, self.prefix)), timeout)
+        return await self._run(calls.delete(bounded_range(start, end, self.prefix)), timeout)
 
     async def compare_and_swap(
         self,
@@ -400,11 +401,11 @@ class AsyncClient(Generic[V]):
         key, raw = self._key(key), encode_value(self._values, new)
         old = None if expected is None else encode_value(self._values, expected)
         deadline = monotonic() + self._context.timeout_or_default(timeout)
-        swap = partial(_calls.compare_and_swap, key, new=raw, ttl=ttl)
+        swap = partial(calls.compare_and_swap, key, new=raw, ttl=ttl)
         while not (await self._run(swap(old), remaining_s(deadline, monotonic()))).succeeded:
             if expected is None or has_one_encoding(self._values):
                 return False
-            kv = await self._run(_calls.get(key), remaining_s(deadline, monotonic()))
+            kv = await self._run(calls.get(key), remaining_s(deadline, monotonic()))
             if kv is None or not holds_value(self._values, kv, expected):
                 return False
             old = kv.value
@@ -742,7 +743,7 @@ class AsyncClient(Generic[V]):
         Args:
             serializable: Accept the endpoint's own list, which needs no quorum but may be stale.
         """
-        return await self._run_unary(_calls.members(serializable=serializable), timeout)
+        return await self._run_unary(calls.members(serializable=serializable), timeout)
 
     @property
     def cluster(self) -> AsyncCluster:
@@ -777,13 +778,13 @@ class AsyncClient(Generic[V]):
         return revision, remaining_s(deadline, monotonic())
 
     async def _commit(self, txn: TransactionBuilder[V], timeout: Duration | None) -> TxnResult[V]:
-        return decode_txn(txn.codec, await self._run(_calls.transaction(txn), timeout))
+        return decode_txn(txn.codec, await self._run(calls.transaction(txn), timeout))
 
     async def _range(
         self, keys: KeyRange, moment: Moment, serializable: bool, options: RangeOptions, timeout: Duration | None
     ) -> RangeResult[V]:
         revision, timeout = await self._resolve(moment, timeout)
-        call = _calls.range_(keys, self.prefix, revision=revision, serializable=serializable, **options)
+        call = calls.range_(keys, self.prefix, revision=revision, serializable=serializable, **options)
         return decode_range(self._values, await self._run(call, timeout), keys_only=options.get("keys_only", False))
 
     def _history(self, key: Text, timeout: Duration | None, *, prefix: bool) -> History[V]:
@@ -806,7 +807,7 @@ class AsyncClient(Generic[V]):
         while scan.next_page_call is not None:
             page = await self._run(scan.next_page_call, timeout)
             for kv in scan.consume_page(page):
-                yield decode_kv(values, _calls.strip_namespace(kv, self.prefix))
+                yield decode_kv(values, calls.strip_namespace(kv, self.prefix))
 
 
 class AsyncNamespace(AsyncClient[V]):

@@ -6,9 +6,9 @@ from pathlib import Path
 from typing import Any, Final, TypedDict, cast
 from urllib.parse import parse_qsl, unquote
 
-from kvclient._endpoints import DEFAULT_ENDPOINT
-from kvclient.arguments import Duration
-from kvclient.values import (
+from kvclient._connection.endpoints import DEFAULT_ENDPOINT
+from kvclient.model.arguments import Duration
+from kvclient.model.values import (
     Codec,
 )
 

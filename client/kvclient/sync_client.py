@@ -12,29 +12,29 @@ from os import PathLike
 from typing import Any, Literal, Self, TypeVar, Unpack, overload
 
 from kvclient._blocking import Blocking, Runner, documented_by, inline, inline_iterator, run_inline, wrapping
-from kvclient._bridge import BlockingDispatcher
-from kvclient._calls import RangeOptions
-from kvclient._context import DEFAULT_TIMEOUT_S
-from kvclient._endpoints import DEFAULT_ENDPOINT
-from kvclient._update import Updater
-from kvclient.arguments import Duration
+from kvclient._connection.bridge import BlockingDispatcher
+from kvclient._connection.calls import RangeOptions
+from kvclient._connection.context import DEFAULT_TIMEOUT_S
+from kvclient._connection.endpoints import DEFAULT_ENDPOINT
+from kvclient.api.auth import Auth
+from kvclient.api.cluster import Cluster
+from kvclient.api.history import Moment
+from kvclient.api.lease import Lease
+from kvclient.api.maintenance import Maintenance
+from kvclient.api.watch import Watch
 from kvclient.async_client import AsyncClient, AsyncTransaction
-from kvclient.auth import Auth
-from kvclient.cluster import Cluster
-from kvclient.concurrency import Election, Lock
-from kvclient.group import Group
-from kvclient.history import Moment
-from kvclient.keys import Text
-from kvclient.lease import Lease
-from kvclient.maintenance import Maintenance
-from kvclient.mirror import Mirror
+from kvclient.model.arguments import Duration
+from kvclient.model.keys import Text
+from kvclient.model.results import KeyValue, RangeResult, TxnResult, V
+from kvclient.model.transaction import TransactionBuilder
+from kvclient.model.values import Codec
 from kvclient.options import ClientOptions, parse_environment, parse_url
-from kvclient.results import KeyValue, RangeResult, TxnResult, V
-from kvclient.semaphore import ReadWriteLock, Semaphore
-from kvclient.transaction import TransactionBuilder
-from kvclient.values import Codec
-from kvclient.watch import Watch
-from kvclient.work_queue import Queue
+from kvclient.recipes._update import Updater
+from kvclient.recipes.group import Group
+from kvclient.recipes.locks import Election, Lock
+from kvclient.recipes.mirror import Mirror
+from kvclient.recipes.semaphore import ReadWriteLock, Semaphore
+from kvclient.recipes.work_queue import Queue
 
 __all__ = ["Client", "Namespace", "Transaction"]
 

@@ -9,10 +9,12 @@ _MODULE = "kvclient._blocking."
 
 class DerivedMethods(Extension):
     def on_package(self, *, pkg: Module, **_context: Any) -> None:
+        for cls in pkg.classes.values():
+            if not cls.is_alias:
+                _complete(cls)
         for module in pkg.modules.values():
-            for cls in () if module.is_alias else module.classes.values():
-                if not cls.is_alias:
-                    _complete(cls)
+            if not module.is_alias:
+                self.on_package(pkg=module)
 
 
 def _complete(cls: Class) -> None:

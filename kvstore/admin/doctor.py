@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from urllib.request import HTTPSHandler, ProxyHandler, build_opener
 
 from kvclient import Client, EndpointStatus, KvError, Member
-from kvclient.keys import to_printable
+from kvclient.model.keys import to_printable
 from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.samples import Sample
 

@@ -19,9 +19,9 @@ from typing import Any, Final, TextIO
 import click
 import sqlite_utils
 from kvclient import Client, KvError, PermissionDenied
+from kvclient.api.history import format_time, parse_moment
 from kvclient.cli.common import OUTPUT_FORMATS, ExitCode
 from kvclient.cli.credentials import CredentialOptions, credential_options
-from kvclient.history import format_time, parse_moment
 from prometheus_client import REGISTRY, start_http_server
 from rich.console import Console
 from rich.markup import escape

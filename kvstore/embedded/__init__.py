@@ -10,7 +10,7 @@ from kvstore.embedded.settings import OpenError
 
 if TYPE_CHECKING:
     from kvclient import AsyncClient, Client, Codec
-    from kvclient.results import V
+    from kvclient.model.results import V
 else:
     V = TypeVar("V")
 

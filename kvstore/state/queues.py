@@ -10,7 +10,7 @@ lists. Numbers are padded, so the next job is the first key of a list, however m
     holders/TOKEN    where the entry of the job that was taken with this token is
     unique/KEY       the id of the job in `due` that has this key
     last-id          the highest id, if ids have run ahead of the revision
-    timers/TIME/...  when a schedule is next due; clients maintain these (see `kvclient.schedules`)
+    timers/TIME/...  when a schedule is next due; clients maintain these (see `kvclient.recipes.schedules`)
     jobs/ID          the value of a job from before cluster version 8, which gets an entry when it is taken
 
 Time decides only when a job may be taken. Who may finish it is decided by the token alone (Clock independence).

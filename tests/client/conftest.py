@@ -25,7 +25,7 @@ def loop() -> Iterator[EventLoop]:
 def connect(request, monkeypatch) -> Iterator[Callable]:
     """Return a client factory, once for each kind of client."""
     # Otherwise a stall of half a second makes a client skip an endpoint, or give up following the leader.
-    monkeypatch.setattr("kvclient._context.CONNECT_TIMEOUT_MAX_S", 10.0)
+    monkeypatch.setattr("kvclient._connection.context.CONNECT_TIMEOUT_MAX_S", 10.0)
     with client_factory(request.param) as connect:
         yield connect
 

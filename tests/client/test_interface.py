@@ -22,12 +22,10 @@ from kvclient import (
     RangeResult,
     TxnResult,
     __version__,
-    auth,
-    cluster,
-    concurrency,
-    maintenance,
 )
-from kvclient._update import AsyncUpdater, Updater
+from kvclient.api import auth, cluster, maintenance
+from kvclient.recipes import locks
+from kvclient.recipes._update import AsyncUpdater, Updater
 from kvproto.command_pb2 import Entry, PublishMember
 
 from tests.api import fake_replica
@@ -52,7 +50,7 @@ def public_signatures(cls: type) -> dict[str, str]:
     ("module", "name"),
     [
         *((kvclient, name) for name in ("Client", "Transaction", "Watch", "Lease", "Lock", "Election", "Leadership")),
-        (concurrency, "LeaderObserver"),
+        (locks, "LeaderObserver"),
         (kvclient, "Mirror"),
         *((kvclient, name) for name in ("Semaphore", "ReadWriteLock", "Group", "GroupMember", "Queue", "Job")),
         (kvclient, "Namespace"),

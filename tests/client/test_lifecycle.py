@@ -14,8 +14,8 @@ import pytest
 from kvclient import AsyncClient, Client, ClientClosed, KvError, UnknownOutcome
 
 from tests.api.frontend.helpers import serve
+from tests.client.connection.session.stream_servers import ignore_batch, stream_server
 from tests.client.servers import Hang, scripted_server, unused_endpoint
-from tests.client.session.stream_servers import ignore_batch, stream_server
 from tests.waiting import WAIT_S, block_until, until
 
 

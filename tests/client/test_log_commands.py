@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 from kvclient import AsyncClient, Compare, InvalidArgument, Put, PutResult, UnknownOutcome
-from kvclient._connection import ConnectionManager
-from kvclient._retry import Failure
+from kvclient._connection.manager import ConnectionManager
+from kvclient._connection.retry import Failure
 from kvclient.errors import Code
 
 from kvstore.state.store import Store

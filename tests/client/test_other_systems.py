@@ -8,7 +8,8 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from kvclient import AsyncClient, maintenance
+from kvclient import AsyncClient
+from kvclient.api import maintenance
 from kvclient.cli.common import run_command
 
 from tests.docs.pages import ROOT

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from kvclient import Client, Put, __version__
-from kvclient.history import format_time
+from kvclient.api.history import format_time
 from playwright.sync_api import Error, Page, expect
 
 from kvstore.acceptor_log.space import DirectoryVolume, Usage

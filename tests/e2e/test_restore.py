@@ -15,8 +15,9 @@ from pathlib import Path
 
 import grpc
 import pytest
-from kvclient import AsyncClient, Client, ClusterChanged, ClusterChangedLeaseLost, Compacted, UnknownOutcome, lease
-from kvclient._session.pipeline import STREAM_METHOD
+from kvclient import AsyncClient, Client, ClusterChanged, ClusterChangedLeaseLost, Compacted, UnknownOutcome
+from kvclient._connection.session.pipeline import STREAM_METHOD
+from kvclient.api import lease
 from kvclient.cli.common import ExitCode
 from kvproto.session_pb2 import ClientBatch, Open
 

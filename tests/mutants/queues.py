@@ -45,6 +45,6 @@ MUTANTS: Final = (
     Mutant(
         "empties the writes that finish a job in a full store",
         Edit(_clear_values, "not finishes_job(branch)", "True"),
-        test="tests/client/test_work_queue.py::test_backlog_that_reached_the_quota_drains",
+        test="tests/client/recipes/test_work_queue.py::test_backlog_that_reached_the_quota_drains",
     ),
 )

@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 import pytest
-from kvclient import _context
+from kvclient._connection import context
 
 from tests.virtual.cluster import VirtualCluster
 from tests.waiting import until
@@ -56,7 +56,7 @@ def delay_consensus(cluster: VirtualCluster, monkeypatch: pytest.MonkeyPatch, de
 async def test_session_works_although_every_node_is_slower_than_the_stall_timeout(
     virtual_cluster: VirtualCluster, monkeypatch: pytest.MonkeyPatch, endpoints: int
 ) -> None:
-    monkeypatch.setattr(_context, "STALL_TIMEOUT_MAX_S", 0.7)
+    monkeypatch.setattr(context, "STALL_TIMEOUT_MAX_S", 0.7)
     delay_consensus(virtual_cluster, monkeypatch, 1.2)
     client = virtual_cluster.client(*virtual_cluster.node_ids[:endpoints], timeout=30)
     await client.put("key", "value")

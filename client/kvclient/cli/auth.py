@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 import click
 
-from kvclient.auth import ACCESS_TYPES, Access
+from kvclient.api.auth import ACCESS_TYPES, Access
 from kvclient.cli import render
 from kvclient.cli.common import BYTES, Settings
 

@@ -19,7 +19,7 @@ from kvclient.async_client import AsyncClient
 from kvclient.cli.common import ExitCode, Settings, fail
 from kvclient.cli.render import print_table, progress_bars
 from kvclient.errors import KvError
-from kvclient.transaction import Compare, Put
+from kvclient.model.transaction import Compare, Put
 
 KINDS: Final = ("put", "get", "mixed", "txn")
 KEY_PREFIX: Final = "bench/"

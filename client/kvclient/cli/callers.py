@@ -8,7 +8,7 @@ import click
 
 from kvclient.cli import render
 from kvclient.cli.common import Settings, fail_on_errors
-from kvclient.results import EndpointCallers
+from kvclient.model.results import EndpointCallers
 
 
 @click.command()

@@ -6,9 +6,10 @@ from typing import BinaryIO
 import click
 
 from kvclient import __version__
-from kvclient._context import DEFAULT_TIMEOUT_S
-from kvclient._endpoints import DEFAULT_ENDPOINT, parse_endpoints
-from kvclient._retry import validate_timeout
+from kvclient._connection.context import DEFAULT_TIMEOUT_S
+from kvclient._connection.endpoints import DEFAULT_ENDPOINT, parse_endpoints
+from kvclient._connection.retry import validate_timeout
+from kvclient.api.history import Moment
 from kvclient.cli import render
 from kvclient.cli.auth import auth, role, user
 from kvclient.cli.bench import bench
@@ -43,9 +44,8 @@ from kvclient.cli.leases import elect, lease, lock
 from kvclient.cli.maintenance import alarm, compaction, hashkv, move_leader, usage
 from kvclient.cli.members import member
 from kvclient.cli.txn_text import TxnSyntaxError, parse_transaction
-from kvclient.history import Moment
-from kvclient.results import Event, RangeResult
-from kvclient.transaction import Compare, Get, Put
+from kvclient.model.results import Event, RangeResult
+from kvclient.model.transaction import Compare, Get, Put
 
 
 @click.group(

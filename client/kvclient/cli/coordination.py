@@ -22,7 +22,7 @@ from kvclient.cli.common import (
 )
 from kvclient.cli.leases import NAME_ARGUMENT, TTL_OPTION, WAIT_OPTION
 from kvclient.errors import DeadlineExceeded
-from kvclient.work_queue import DEFAULT_ATTEMPTS, DEFAULT_BACKOFF_S
+from kvclient.recipes.work_queue import DEFAULT_ATTEMPTS, DEFAULT_BACKOFF_S
 
 
 @contextmanager

@@ -9,13 +9,13 @@ from typing import Any, BinaryIO, Final, cast
 
 import click
 
-from kvclient._calls import TXN_OPERATIONS_MAX
+from kvclient._connection.calls import TXN_OPERATIONS_MAX
+from kvclient.api.history import Moment
 from kvclient.cli.common import BYTES, Settings, preview, print_error, revision_option
 from kvclient.cli.render import progress_bars
-from kvclient.history import Moment
-from kvclient.keys import to_bytes
-from kvclient.results import KeyValue
-from kvclient.transaction import Put
+from kvclient.model.keys import to_bytes
+from kvclient.model.results import KeyValue
+from kvclient.model.transaction import Put
 
 TXN_BYTES_MAX: Final = 1 << 20
 

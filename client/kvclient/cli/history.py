@@ -9,6 +9,7 @@ from typing import Any
 
 import click
 
+from kvclient.api.history import Difference, Moment, Rollback, format_time, parse_moment
 from kvclient.cli import render
 from kvclient.cli.common import (
     BYTES,
@@ -19,9 +20,8 @@ from kvclient.cli.common import (
     fail,
     preview,
 )
-from kvclient.history import Difference, Moment, Rollback, format_time, parse_moment
-from kvclient.keys import to_printable
-from kvclient.results import KeyValue
+from kvclient.model.keys import to_printable
+from kvclient.model.results import KeyValue
 
 _COLORS = {"+": "green", "-": "red", "@": "cyan"}
 _MATCHED_LINES_MAX = 5000  # difflib takes quadratic time

@@ -6,7 +6,7 @@ from typing import Final
 
 import click
 
-from kvclient.arguments import to_wait_s
+from kvclient.api.lease import DEFAULT_TTL_S
 from kvclient.cli import render
 from kvclient.cli.common import (
     BYTES,
@@ -20,8 +20,8 @@ from kvclient.cli.common import (
     run_command,
     until_interrupted,
 )
-from kvclient.concurrency import Lock
-from kvclient.lease import DEFAULT_TTL_S
+from kvclient.model.arguments import to_wait_s
+from kvclient.recipes.locks import Lock
 
 TTL_OPTION: Final = click.option(
     "--ttl",

@@ -2,6 +2,7 @@
 
 import click
 
+from kvclient.api.history import Moment, parse_moment
 from kvclient.cli import render
 from kvclient.cli.common import (
     BYTES,
@@ -11,7 +12,6 @@ from kvclient.cli.common import (
     fail_on_errors,
     revision_option,
 )
-from kvclient.history import Moment, parse_moment
 
 
 @click.command()

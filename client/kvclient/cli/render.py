@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Any, assert_never
 
 import click
 
-from kvclient.auth import AuthStatus, Permission
-from kvclient.keys import prefix_range, to_bytes, to_printable
-from kvclient.results import (
+from kvclient.api.auth import AuthStatus, Permission
+from kvclient.model.keys import prefix_range, to_bytes, to_printable
+from kvclient.model.results import (
     Alarm,
     DeleteResult,
     EndpointHash,

@@ -16,8 +16,8 @@ import re
 import shlex
 
 from kvclient.cli.common import INT64_MAX
-from kvclient.keys import to_bytes
-from kvclient.transaction import Compare, Comparison, Delete, Get, Operation, Put, TransactionBuilder
+from kvclient.model.keys import to_bytes
+from kvclient.model.transaction import Compare, Comparison, Delete, Get, Operation, Put, TransactionBuilder
 
 _RELATIONS = {"=": operator.eq, "!=": operator.ne, "<": operator.lt, ">": operator.gt}
 

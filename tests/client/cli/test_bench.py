@@ -14,8 +14,8 @@ from kvclient.cli.common import ExitCode
 from kvproto.session_pb2 import ClientBatch
 
 from tests.client.cli.runner import TIMEOUTS, CliRunner, error_line
+from tests.client.connection.session.stream_servers import ServerBatch, StreamServer, stream_server
 from tests.client.servers import unused_endpoint
-from tests.client.session.stream_servers import ServerBatch, StreamServer, stream_server
 
 SHORT_RUN = ("--duration", "0.2", "--keys", "20", "--inflight", "8")
 

@@ -1,0 +1,384 @@
+"""Runs the calls of a blocking client on an event loop in a background thread.
+
+The thread starts with the client's first call, and again with its first call in a forked child. A caller may be a
+thread or a gevent greenlet.
+
+Key-value calls go to the `Pipeline`, which sends them on the session stream, kvstore's RPC for batched calls.
+"""
+
+import asyncio
+import importlib
+import os
+import selectors
+import socket
+import sys
+import threading
+import weakref
+from collections import deque
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from typing import Any, Final, TypeVar
+
+from kvclient._connection import process
+from kvclient._connection.clock import monotonic
+from kvclient._connection.context import remaining_s
+from kvclient._connection.manager import ConnectionManager
+from kvclient._connection.process import reset_clients_if_forked, unpatched_by_gevent, uses_gevent
+from kvclient._connection.retry import BACKOFF_MAX_S
+from kvclient._connection.session.pending import PendingCall
+from kvclient._connection.session.pipeline import StreamUnsupported
+from kvclient.errors import ClientClosed, Code, KvError, UnknownOutcome
+from kvclient.model.arguments import Duration
+
+T = TypeVar("T")
+
+_SIGNAL_POLL_S: Final = 0.5  # a signal that arrives just as the main thread blocks is handled only when it wakes
+
+_new_lock = unpatched_by_gevent("_thread", "allocate_lock")
+_new_reentrant_lock = unpatched_by_gevent("_thread", "RLock")
+_sleep = unpatched_by_gevent("time", "sleep")
+
+
+class BlockingDispatcher:
+    """The `Dispatcher` of a blocking client. Its coroutines block the thread instead of suspending.
+
+    Everything that a client creates refers to this object, but the background thread does not. So the connections
+    close when it is garbage collected.
+    """
+
+    def __init__(self, connections: ConnectionManager) -> None:
+        self._connections = connections
+        self._bridge = Bridge(connections)
+        weakref.finalize(self, self._bridge.close, wait=False).atexit = False
+
+    def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        return self._bridge.run(coroutine)
+
+    async def run_on_loop(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        return self._bridge.run(coroutine)
+
+    async def run_pipelined(self, call: PendingCall, timeout_s: Duration | None) -> Any:
+        connections = self._connections
+        call.deadline = monotonic() + connections.context.timeout_or_default(timeout_s)
+        if connections.can_pipeline(call):
+            try:
+                return self._bridge.execute(call)
+            except StreamUnsupported:
+                pass
+        return self._bridge.run(connections.run_unary(call.to_unary(), remaining_s(call.deadline, monotonic())))
+
+    def current_caller(self) -> object:
+        return threading.get_ident()
+
+    def close(self) -> None:
+        self._bridge.close(wait=True)
+
+
+class Bridge:
+    """Passes calls from blocking callers to a client's event loop, and their results back. Thread-safe.
+
+    Waking all threads of a response batch at once would make them contend for the GIL, and their next calls would
+    arrive one at a time. Instead the loop wakes one thread, each thread wakes the next, and the last wakes the loop,
+    which sends their new calls as one batch. With 32 threads, waking each directly costs the client over
+    half as much CPU time again per call.
+
+    KeyboardInterrupt can stop the main thread at any point, and a greenlet can be killed, so this chain of wakeups
+    never depends on such a caller. The thread that wakes such a caller also wakes the next one, and each call from such
+    a caller wakes the loop directly.
+    """
+
+    def __init__(self, connections: ConnectionManager) -> None:
+        self._connections = connections
+        self._is_closed = False
+        self.reset_after_fork()
+        process.objects_to_reset_after_fork.add(self)
+
+    def reset_after_fork(self) -> object:
+        """Forget the thread and its calls.
+
+        Returns:
+            The old state. A forked child keeps it alive, so that the finalizers of inherited objects do not run.
+        """
+        inherited = vars(self).copy()
+        self.pid = os.getpid()
+        self._main_thread = threading.main_thread().ident
+        self._lock = _new_reentrant_lock()  # a signal handler or finalizer may re-enter while the lock is held
+        self._loop: _Loop | None = None
+        self._tasks: dict[_Waiter, asyncio.Task[Any]] = {}
+        self._inbox: deque[PendingCall] = deque()  # calls not yet submitted to the pipeline
+        self.finished: list[_Waiter] = []  # callers that got their result in this iteration of the loop
+        self._ready: deque[_Waiter] = deque()  # callers that wait to be woken
+        self._drain_scheduled = False
+        self._is_concurrent = False  # whether the last response batch woke several callers
+        self._closer: _Waiter | None = None
+        return inherited
+
+    def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        """Run `coroutine` on the loop and block until it finishes. An interrupt cancels it."""
+        reset_clients_if_forked()
+        waiter = _Waiter(self, wakes_next=False)
+        try:
+            with self._lock:
+                self._start().call_soon_threadsafe(self._start_task, coroutine, waiter)
+            waiter.wait()
+        except ClientClosed:
+            coroutine.close()
+            raise
+        except BaseException:
+            self._schedule(self._cancel_task, waiter)
+            raise
+        result: T = waiter.result()
+        return result
+
+    def execute(self, call: PendingCall) -> Any:
+        """Submit `call` to the session stream and block until it returns a result or raises a `KvError`."""
+        reset_clients_if_forked()
+        waiter = call.future = _Waiter(self, wakes_next=threading.get_ident() != self._main_thread)
+        try:
+            with self._lock:
+                loop = self._start()
+                self._inbox.append(call)
+            if not waiter.wakes_next:
+                loop.notify()
+            elif not self._ready:  # otherwise the last thread in the chain wakes the loop
+                self._wake_loop()
+            waiter.wait()
+        except BaseException:  # interrupted
+            if waiter.pid == self.pid:
+                self._schedule(self._abandon, call)
+            raise
+        finally:
+            if waiter.wakes_next:
+                self._wake_next()
+        return waiter.result()
+
+    def close(self, *, wait: bool) -> None:
+        """Fail pending calls, close the connections and end the thread. A finalizer must not `wait` for that."""
+        reset_clients_if_forked()
+        with self._lock:
+            was_closed, self._is_closed = self._is_closed, True
+            if was_closed or self._loop is None or sys.is_finalizing():
+                return
+            closer = self._closer = _Waiter(self, wakes_next=False) if wait else None
+            self._schedule(self._loop.stop)
+        if closer is not None:
+            closer.wait()
+
+    def _start(self) -> "_Loop":
+        if self._is_closed or sys.is_finalizing():  # other threads no longer run during finalization
+            raise ClientClosed
+        if self._loop is None:
+            selector = _Selector(before_wait=self._start_wakeups)
+            loop = _Loop(selector, on_notified=self._drain_inbox)
+            process.start_thread(lambda: self._run_loop(loop, selector.fork_lock))
+            self._loop = loop
+        return self._loop
+
+    def _schedule(self, callback: Callable[..., None], *arguments: object) -> None:
+        try:
+            if self._loop is not None:
+                self._loop.call_soon_threadsafe(callback, *arguments)
+        except RuntimeError:
+            pass  # the loop is closed, and has failed all calls
+
+    def _wake_next(self) -> None:
+        while self._ready:
+            try:
+                waiter = self._ready.popleft()
+            except IndexError:  # another thread was faster
+                break
+            waiter.lock.release()
+            if waiter.wakes_next:
+                return
+        if self._inbox:
+            self._wake_loop()
+
+    def _wake_loop(self) -> None:
+        if not self._drain_scheduled and self._loop is not None:
+            self._drain_scheduled = True
+            self._loop.notify()
+
+    # The methods below run on the background thread.
+
+    def _run_loop(self, loop: asyncio.AbstractEventLoop, fork_lock: Any) -> None:
+        with fork_lock:
+            process.fork_locks.add(fork_lock)
+            try:
+                loop.run_forever()
+                loop.run_until_complete(self._shut_down())
+            finally:
+                process.fork_locks.discard(fork_lock)
+                loop.close()
+                self._start_wakeups()
+                if self._closer is not None:
+                    self._closer.lock.release()
+
+    async def _shut_down(self) -> None:
+        self._drain_inbox()
+        await self._connections.close()
+        if self._tasks:  # give each call time to wake from its retry backoff and report its own outcome
+            await asyncio.wait(self._tasks.values(), timeout=2 * BACKOFF_MAX_S)
+        tasks = asyncio.all_tasks() - {asyncio.current_task()}
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    def _start_task(self, coroutine: Coroutine[Any, Any, Any], waiter: "_Waiter") -> None:
+        def finish(task: "asyncio.Task[Any]") -> None:
+            del self._tasks[waiter]
+            waiter.error = ClientClosed() if task.cancelled() else task.exception()
+            waiter.set_result(None if waiter.error else task.result())
+
+        self._tasks[waiter] = process.start_task(coroutine)
+        self._tasks[waiter].add_done_callback(finish)
+
+    def _cancel_task(self, waiter: "_Waiter") -> None:
+        if waiter in self._tasks:
+            self._tasks[waiter].cancel()
+
+    def _start_wakeups(self) -> None:
+        """Start the chain just before the loop waits. A caller that woke earlier would sleep again, for the GIL."""
+        if self.finished:
+            self._ready += self.finished
+            self.finished.clear()
+            self._is_concurrent = len(self._ready) > 1
+            self._wake_next()
+
+    def _drain_inbox(self) -> None:
+        # Release the GIL while the inbox keeps growing, so that concurrent calls share a batch.
+        queue_length = 0 if self._is_concurrent else 1  # a lone caller does not wait
+        while len(self._inbox) > queue_length:
+            queue_length = len(self._inbox)
+            _sleep(0)
+        self._drain_scheduled = False
+        pipeline = None
+        while self._inbox:
+            call = self._inbox.popleft()
+            try:
+                pipeline = pipeline or self._connections.pipeline()
+                if pipeline is None:  # the caller must use a unary RPC instead
+                    raise StreamUnsupported(code=Code.UNIMPLEMENTED, message="", endpoint="")
+                pipeline.submit(call, flush_soon=False)
+            except KvError as error:
+                call.future.set_exception(error)
+        if pipeline is not None:
+            pipeline.flush()
+
+    def _abandon(self, call: PendingCall) -> None:
+        with suppress(ClientClosed):
+            if pipeline := self._connections.pipeline():
+                pipeline.abandon(call)
+
+
+class _Loop(asyncio.SelectorEventLoop):
+    """Calls `on_notified` after any thread calls `notify`, at a fraction of the cost of `call_soon_threadsafe`."""
+
+    time = staticmethod(monotonic)
+
+    def __init__(self, selector: selectors.BaseSelector, *, on_notified: Callable[[], None]) -> None:
+        super().__init__(selector)
+        receiver, self._sender = self._sockets = socket.socketpair()
+        for sock in self._sockets:
+            sock.setblocking(False)
+
+        def on_readable() -> None:
+            receiver.recv(256)
+            on_notified()
+
+        self.add_reader(receiver, on_readable)
+
+    def notify(self) -> None:
+        with suppress(OSError):  # the loop has unread notifications, or is closed and has failed all calls
+            self._sender.send(b"\0")
+
+    def close(self) -> None:
+        super().close()
+        for sock in self._sockets:
+            sock.close()
+
+
+class _Selector(getattr(selectors, "PollSelector", selectors.SelectSelector)):  # type: ignore[misc]
+    """Waits with `poll`, which unlike epoll has no kernel state for a child to inherit.
+
+    The loop's thread holds `fork_lock` except while it waits. The lock is taken before each fork, so that the process
+    forks only while that thread is idle.
+    """
+
+    if hasattr(selectors, "PollSelector"):
+        _selector_cls = unpatched_by_gevent("select", "poll")
+
+    def __init__(self, *, before_wait: Callable[[], None]) -> None:
+        super().__init__()
+        self._before_wait = before_wait
+        self.fork_lock = _new_reentrant_lock()
+
+    def select(self, timeout: float | None = None) -> Any:
+        self._before_wait()
+        self.fork_lock.release()
+        try:
+            return super().select(timeout)
+        finally:
+            self.fork_lock.acquire()
+
+
+class _GreenletLock:
+    """A held lock that any thread may release, and that blocks only the greenlet that waits for it."""
+
+    def __init__(self) -> None:
+        self._event = importlib.import_module("gevent.event").Event()
+        self._hub = sys.modules["gevent"].get_hub()  # gevent's event loop for this thread
+
+    def acquire(self, *, timeout: float) -> bool:
+        return bool(self._event.wait(timeout))
+
+    def release(self) -> None:
+        if self._hub.loop is not None:  # None once the greenlet's thread has ended
+            self._hub.loop.run_callback_threadsafe(self._event.set)
+
+
+class _Waiter:
+    """A minimal future for one blocked caller. `wakes_next` is true if that caller continues the wakeup chain."""
+
+    __slots__ = ("_bridge", "_is_done", "error", "lock", "pid", "value", "wakes_next")
+
+    def __init__(self, bridge: Bridge, *, wakes_next: bool) -> None:
+        self._bridge = bridge
+        self._is_done = False
+        self.pid = bridge.pid
+        self.value: Any = None
+        self.error: BaseException | None = None
+        self.lock: Any
+        if uses_gevent():
+            self.lock, self.wakes_next = _GreenletLock(), False
+        else:
+            self.lock, self.wakes_next = _new_lock(), wakes_next
+            self.lock.acquire()
+
+    def wait(self) -> None:
+        # A caller with `wakes_next` is neither the main thread nor a greenlet, so it need not wake up to check for
+        # signals or forks. -1 means no timeout.
+        while not self.lock.acquire(timeout=-1 if self.wakes_next else _SIGNAL_POLL_S):
+            if self.pid != os.getpid():  # unlike threads, greenlets keep running in a forked child
+                message = "the process forked during the call, which continues in the parent"
+                raise UnknownOutcome(code=Code.CANCELLED, message=message, endpoint="kvclient")
+
+    def done(self) -> bool:
+        return self._is_done
+
+    def set_result(self, result: Any) -> None:
+        self.value = result
+        self._is_done = True
+        self._bridge.finished.append(self)
+
+    def set_exception(self, error: BaseException) -> None:
+        self.error = error
+        self.set_result(None)
+
+    def result(self) -> Any:
+        error, self.error = self.error, None
+        if error is None:
+            return self.value
+        try:
+            raise error
+        finally:
+            del error  # break the reference cycle through the traceback, which would keep the client alive

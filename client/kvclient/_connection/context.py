@@ -1,0 +1,161 @@
+"""A client's settings, and the state that its calls share: the endpoints and the cluster id."""
+
+import random
+import socket
+from collections.abc import Callable, Iterable
+
+from kvclient._connection.clock import monotonic
+from kvclient._connection.credentials import Credentials
+from kvclient._connection.endpoints import UNIX_SCHEME, parse_endpoints, split_urls, try_parse_endpoint, url_scheme
+from kvclient._connection.retry import Failure, RetryState, cluster_change_failure, to_error, validate_timeout
+from kvclient.model.arguments import Duration, to_seconds
+from kvclient.model.results import Member
+
+DEFAULT_TIMEOUT_S = 5.0
+
+# How long a call waits for a connection before it tries the next endpoint.
+CONNECT_TIMEOUT_MAX_S = 0.5
+CONNECT_TIMEOUT_MIN_S = 0.05
+
+# Fail over when a server with requests in flight sends nothing for this long. With a single endpoint, there is no other
+# server to try, so the client waits much longer before it reconnects.
+STALL_TIMEOUT_MIN_S = 0.25
+STALL_TIMEOUT_MAX_S = 2.0
+STALL_TIMEOUT_SINGLE_S = 10.0
+
+
+class ClusterIdentity:
+    """Tracks which cluster a client is talking to. Used only on the client's event loop.
+
+    Attributes:
+        id: The cluster id in the latest response from a node with a leader; 0 before the first one.
+        id_change_listeners: Callbacks that receive a description of each change of `id`.
+    """
+
+    def __init__(self) -> None:
+        self.id = 0
+        self.id_change_listeners: set[Callable[[Failure], None]] = set()
+
+    def record_and_check_id(self, cluster_id: int, *, endpoint: str, expected: int = 0) -> None:
+        """Record the cluster id of a response and notify the listeners if it changed.
+
+        Args:
+            cluster_id: The id in the response; 0 is ignored.
+            endpoint: The server that responded.
+            expected: The cluster that the caller's watch or lease belongs to, or 0 for any.
+
+        Raises:
+            ClusterChanged: If the response is not from the expected cluster.
+        """
+        if not cluster_id:
+            return
+        old, self.id = self.id, cluster_id
+        if old not in (0, cluster_id):
+            for listener in list(self.id_change_listeners):
+                listener(cluster_change_failure(old=old, new=cluster_id, endpoint=endpoint))
+        if expected not in (0, cluster_id):
+            raise to_error(cluster_change_failure(old=expected, new=cluster_id, endpoint=endpoint))
+
+
+class ClientContext:
+    """A client's settings and the state shared by its calls.
+
+    Attributes:
+        endpoints: Never empty. The list is updated in place, so that running calls and watches see the change.
+        refresh_interval_s: Time between fetches of the member list, or None if the endpoints are fixed. Users set it
+            with the client option `refresh_members`.
+        check_connection: Sees each new connection before anything is sent, and may refuse it with `OSError`.
+    """
+
+    def __init__(
+        self,
+        endpoints: str | Iterable[str],
+        *,
+        timeout_s: Duration | None,
+        refresh_interval_s: Duration | None = None,
+        credentials: Credentials | None = None,
+    ) -> None:
+        self.credentials = credentials or Credentials()
+        refresh_interval_s = to_seconds(refresh_interval_s)
+        if refresh_interval_s is not None and not refresh_interval_s > 0:
+            raise ValueError(f"refresh_members must be a positive number of seconds, got {refresh_interval_s!r}")
+        self.refresh_interval_s = refresh_interval_s
+        urls = split_urls(endpoints)
+        self.endpoints = list(parse_endpoints(urls or endpoints))
+        self.uses_tls = bool(self.credentials.ca_cert or self.credentials.cert) or "https" in map(url_scheme, urls)
+        if self.uses_tls and "http" in map(url_scheme, urls):
+            raise ValueError(f"http:// endpoints cannot be combined with https:// or certificates: {','.join(urls)}")
+        if refresh_interval_s and self.credentials.user and not self.uses_tls:
+            raise ValueError("refresh_members with a password needs TLS, to verify the servers that it discovers")
+        self._advertised: set[str] = set()
+        self.timeout_s = validate_timeout(DEFAULT_TIMEOUT_S if timeout_s is None else timeout_s)
+        self.preferred_endpoint_index = 0  # the endpoint to try first
+        self.cluster = ClusterIdentity()
+        self.check_connection: Callable[[socket.socket], None] | None = None
+        self.single_endpoint = len(self.endpoints) == 1 and refresh_interval_s is None
+        share_s = self.timeout_s / (len(self.endpoints) + 1)  # leaves time to try every endpoint, and one of them again
+        self.connect_timeout_s = min(CONNECT_TIMEOUT_MAX_S, max(CONNECT_TIMEOUT_MIN_S, share_s))
+        self.stall_timeout_s = (
+            STALL_TIMEOUT_SINGLE_S
+            if self.single_endpoint
+            else min(STALL_TIMEOUT_MAX_S, max(STALL_TIMEOUT_MIN_S, share_s))
+        )
+        self.rng = random.Random()  # noqa: S311  # only for backoff jitter
+
+    def update_endpoints(self, members: Iterable[Member]) -> None:
+        """Add the voters' advertised addresses to the endpoints, and drop those that are no longer advertised.
+
+        A configured endpoint that was never advertised stays: it may be a proxy, and the only route to the cluster.
+        """
+        urls = [url for member in members if not member.is_learner for url in member.client_urls]
+        advertised = self.allowed_addresses(urls)
+        if not advertised:
+            return
+        preferred = self.endpoints[self.preferred_endpoint_index % len(self.endpoints)]
+        departed, self._advertised = self._advertised.difference(advertised), set(advertised)
+        self.endpoints[:] = dict.fromkeys(e for e in self.endpoints + advertised if e not in departed)
+        self.preferred_endpoint_index = self.endpoints.index(preferred) if preferred in self.endpoints else 0
+
+    def allowed_addresses(self, urls: Iterable[str]) -> list[str]:
+        """Return the `host:port` of each advertised URL that the client may connect to.
+
+        With TLS, each server proves its name in the handshake. Without TLS, an advertised server could be an impostor,
+        so a client that sends a password keeps to its configured endpoints. So does one that has only Unix sockets.
+        """
+        if all(endpoint.startswith(UNIX_SCHEME) for endpoint in self.endpoints):
+            return []
+        scheme = "https" if self.uses_tls else "http"
+        addresses = [
+            address for url in urls if url_scheme(url) in (scheme, "") and (address := try_parse_endpoint(url))
+        ]
+        if self.credentials.user and not self.uses_tls:
+            return [address for address in addresses if address in self.endpoints]
+        return addresses
+
+    def stall_timeout_after(self, stalls: int) -> float:
+        """Return the stall timeout after that many in a row. It doubles each time that all endpoints have had a turn.
+
+        If every server is slower than the timeout, the client would otherwise abandon each attempt before its answer.
+        """
+        rounds = min(stalls // len(self.endpoints), 10)
+        return min(self.stall_timeout_s * 2.0**rounds, max(self.stall_timeout_s, STALL_TIMEOUT_SINGLE_S))
+
+    def timeout_or_default(self, timeout_s: Duration | None) -> float:
+        """Return the validated per-call timeout, or the client's default for None."""
+        return self.timeout_s if timeout_s is None else validate_timeout(timeout_s)
+
+    def new_retry_state(self, *, is_read: bool, is_idempotent: bool, timeout_s: Duration | None) -> RetryState:
+        return RetryState(
+            is_read=is_read,
+            is_idempotent=is_idempotent,
+            endpoints=self.endpoints,
+            first_index=self.preferred_endpoint_index,
+            timeout_s=self.timeout_or_default(timeout_s),
+            now=monotonic(),
+            rng=self.rng,
+        )
+
+
+def remaining_s(deadline: float, now: float) -> float:
+    """Return the time until `deadline`, but at least 1 ms so that it is a valid timeout."""
+    return max(0.001, deadline - now)

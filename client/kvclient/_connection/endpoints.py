@@ -1,0 +1,136 @@
+"""Parses endpoints, and chooses the one to connect to next."""
+
+import ipaddress
+import os
+import random
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from kvclient._connection.retry import backoff_delay_s
+
+DEFAULT_ENDPOINT = "127.0.0.1:2379"
+DEFAULT_PORT = 2379
+UNIX_SCHEME: Final = "unix://"
+
+BAD_HINT_TTL_S: Final = 30.0  # how long to ignore an advertised leader address that did not work
+BAD_CONFIGURED_HINT_TTL_S: Final = 2.0  # shorter for a configured endpoint, which may just be restarting
+BAD_HINTS_MAX: Final = 64
+
+
+def parse_endpoints(endpoints: str | Iterable[str]) -> tuple[str, ...]:
+    """Normalize comma-separated endpoints to unique `host:port` or `unix:///path` strings, or raise ValueError."""
+    parsed = tuple(map(_parse_endpoint, split_urls(endpoints)))
+    if not parsed:
+        raise ValueError(f"no endpoint in {endpoints!r}; expected host:port, such as {DEFAULT_ENDPOINT}")
+    return tuple(dict.fromkeys(parsed))
+
+
+def try_parse_endpoint(url: str) -> str | None:
+    """Return `url` as `host:port`, or None if it is invalid."""
+    try:
+        return parse_endpoints(url)[0]
+    except ValueError:
+        return None
+
+
+def _parse_endpoint(endpoint: str) -> str:
+    scheme, separator, rest = endpoint.partition("://")
+    if scheme.lower() == "unix" and separator:
+        if not rest:
+            raise ValueError(f"endpoint {endpoint!r} has no path; expected one such as unix:///run/kv.sock")
+        return UNIX_SCHEME + os.path.abspath(rest)
+    if "@" in endpoint:  # not quoted, because it may hold a password
+        raise ValueError("an endpoint cannot contain a user or a password; pass them separately")
+    if separator:
+        if scheme.lower() not in ("http", "https"):
+            raise ValueError(
+                f"endpoint {endpoint!r}: only http://, https:// and unix:// are supported, not {scheme}://"
+            )
+        endpoint = rest.rstrip("/")
+    host, colon, port = endpoint.rpartition(":")
+    if not colon or endpoint.endswith("]"):  # "host", "[::1]"
+        host, port = endpoint, str(DEFAULT_PORT)
+    if not host or "/" in endpoint or (":" in host and not host.startswith("[")):
+        raise ValueError(
+            f"endpoint {endpoint!r} is not host:port; an IPv6 address needs brackets: [::1]:{DEFAULT_PORT}"
+        )
+    if not (port.isascii() and port.isdigit() and 0 < int(port) <= 65535):
+        raise ValueError(f"endpoint {endpoint!r}: the port {port!r} is not between 1 and 65535")
+    return f"{host}:{port}"
+
+
+def split_urls(endpoints: str | Iterable[str]) -> list[str]:
+    """Split comma-separated endpoints, keeping their schemes."""
+    text = endpoints if isinstance(endpoints, str) else ",".join(endpoints)
+    return [part.strip() for part in text.split(",") if part.strip()]
+
+
+def url_scheme(url: str) -> str:
+    """Return the scheme in lower case, or an empty string if there is none."""
+    return url.rpartition("://")[0].lower()
+
+
+def split_endpoint(endpoint: str) -> tuple[str, int]:
+    """Split `host:port`, removing the brackets from an IPv6 address."""
+    host, _, port = endpoint.rpartition(":")
+    return host.strip("[]"), int(port)
+
+
+def is_host_name(endpoint: str) -> bool:
+    """Return whether the host in `host:port` needs resolving, in which case it may stand for several servers."""
+    if endpoint.startswith(UNIX_SCHEME):
+        return False
+    try:
+        ipaddress.ip_address(split_endpoint(endpoint)[0])
+    except ValueError:
+        return True
+    return "%" in endpoint  # in a link-local address such as fe80::1%eth0, the interface name needs resolving
+
+
+class EndpointSelector:
+    """Chooses the endpoint for the next connection, starting at `first_index`.
+
+    Endpoints are tried round-robin, with exponential backoff once all have failed. Servers also send the leader's
+    advertised address as a hint, because connecting there saves a hop. That address may be unreachable from the
+    client's network or belong to another node, so a hint that did not work is ignored for a while.
+    """
+
+    def __init__(self, endpoints: Sequence[str], *, first_index: int, rng: random.Random) -> None:
+        self._endpoints = endpoints
+        self.index = first_index % len(endpoints)
+        self._rng = rng
+        self._failures = 0
+        self._bad_hints: dict[str, float] = {}  # for each address, the time until which it is ignored
+
+    @property
+    def endpoint(self) -> str:
+        """The endpoint to connect to next."""
+        return self._endpoints[self.index % len(self._endpoints)]  # the list can shrink
+
+    def on_connected(self, endpoint: str) -> None:
+        """Prefer `endpoint` and reset the backoff."""
+        self._failures = 0
+        if endpoint in self._endpoints:
+            self.index = self._endpoints.index(endpoint)
+
+    def on_failure(self, endpoint: str) -> float:
+        """Advance past a failed endpoint and return the seconds to wait before reconnecting."""
+        self._failures += 1
+        if endpoint == self.endpoint:
+            self.index = (self.index + 1) % len(self._endpoints)
+        rounds = self._failures // len(self._endpoints)
+        return backoff_delay_s(self._rng, rounds - 1) if rounds else 0.0
+
+    def choose_leader_address(self, addresses: Sequence[str], *, connected: str, now: float) -> str | None:
+        """Return a usable leader address other than the `connected` one, or None. Prefer configured endpoints."""
+        known = [address for address in addresses if address in self._endpoints]
+        for address in known or addresses:
+            if address != connected and now >= self._bad_hints.get(address, now):
+                return address
+        return None
+
+    def mark_bad_leader_address(self, endpoint: str, now: float) -> None:
+        """Temporarily ignore a leader address that was unreachable or belonged to another node."""
+        if len(self._bad_hints) >= BAD_HINTS_MAX:
+            self._bad_hints.clear()
+        self._bad_hints[endpoint] = now + (BAD_CONFIGURED_HINT_TTL_S if endpoint in self._endpoints else BAD_HINT_TTL_S)

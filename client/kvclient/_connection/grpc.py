@@ -1,0 +1,586 @@
+"""gRPC over one HTTP/2 connection, built on `h2` and asyncio. Unlike grpcio, it works after a fork and with gevent.
+
+The wire format is described in https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md. Failures are returned
+as values, and say whether the server can have seen the request.
+
+Two kinds of frames bypass h2: DATA, which it would copy several times and encode slowly, and a received GOAWAY, after
+which it would reject the responses that are still due. This module therefore does the flow control for data itself.
+"""
+
+import asyncio
+import io
+import logging
+import os
+import socket
+import ssl
+import struct
+from collections import deque
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Any, Final, Self, TypeAlias, cast
+from urllib.parse import unquote
+
+from h2 import events
+from h2.config import H2Configuration
+from h2.connection import H2Connection
+from h2.errors import ErrorCodes
+from h2.exceptions import H2Error, ProtocolError
+from h2.settings import SettingCodes
+
+from kvclient._connection.credentials import Credentials, explain_tls_error
+from kvclient._connection.endpoints import UNIX_SCHEME, split_endpoint
+from kvclient._connection.process import closed_in_forked_children, start_task
+from kvclient._connection.retry import CLOSED_DURING_CALL, Cause, Failure, to_error_code
+from kvclient.errors import Code
+
+Metadata: TypeAlias = Sequence[tuple[str, str]]
+
+STREAM_WINDOW_BYTES: Final = 2 << 20  # how far a server can get ahead of a slow reader
+CONNECTION_WINDOW_BYTES: Final = 1 << 30
+FRAME_BYTES_MAX: Final = 120 << 10
+STREAMS_MAX: Final = 128  # per connection, because h2 visits all streams whenever it opens one
+
+# A silent server is probed with a frame that it must acknowledge: after `PROBE_AFTER_S` if a call is waiting for data,
+# and otherwise after `IDLE_PROBE_AFTER_S`.
+LIVENESS_TICK_S: Final = 0.25
+PROBE_AFTER_S: Final = 0.75
+IDLE_PROBE_AFTER_S: Final = 10.0  # a connection without any stream is closed instead of probed
+PROBE_TIMEOUT_S: Final = 1.0  # if a probe is unanswered this long, the calls that are safe to retry fail early
+DEAD_AFTER_S: Final = 10.0  # the other calls fail this long after the probe timed out; also limits connecting
+SLOW_LINK_BYTES_PER_S: Final = 100_000  # a probe's timeout allows for uploading earlier data at this rate
+
+_FRAME_HEADER: Final = struct.Struct(">BHBBL")  # length (high byte, low bytes), type, flags, stream id
+_FRAME_HEADER_BYTES: Final = _FRAME_HEADER.size
+_TYPE_OFFSET: Final = 3  # within the frame header
+_MESSAGE_HEADER_BYTES: Final = 5  # compression flag, length (4 bytes)
+_DATA, _SETTINGS, _GOAWAY, _WINDOW_UPDATE = 0, 4, 7, 8  # frame types
+_END_STREAM, _PADDED = 1, 8  # flags of a DATA frame
+_GOAWAY_DEBUG_DATA: Final = slice(8, 300)  # in the payload, it follows the last stream id and the error code
+_TLS_ALERT: Final = b"\x15\x03"  # the first bytes of a TLS alert record
+_STREAM_ID_MAX: Final = 2**31 - 1
+_HTTP_STATUSES: Final = {b"401": Code.UNAUTHENTICATED, b"404": Code.UNIMPLEMENTED} | dict.fromkeys(
+    (b"429", b"502", b"503", b"504"), Code.UNAVAILABLE
+)
+
+# hpack logs every header at DEBUG level, which would put authentication tokens into the application's log.
+if logging.getLogger("hpack").level == logging.NOTSET:
+    logging.getLogger("hpack").setLevel(logging.INFO)
+
+
+class Stream:
+    """One RPC, created by `Connection.open`. Leaving the `with` block cancels it.
+
+    Attributes:
+        metadata: The request's headers.
+        is_safe_to_retry: Whether the caller can safely start the RPC again.
+        on_message: Receives each message as it arrives, in place of `read`.
+        unsent: Request bytes that wait for flow control.
+        is_request_complete: Whether the request ends after `unsent`.
+    """
+
+    def __init__(
+        self,
+        connection: "Connection",
+        stream_id: int,
+        metadata: Metadata,
+        *,
+        is_safe_to_retry: bool,
+        on_message: Callable[[bytes], None] | None,
+    ) -> None:
+        self.id = stream_id
+        self.metadata = metadata
+        self.is_safe_to_retry = is_safe_to_retry
+        self.on_message = on_message
+        self.unsent: deque[bytes | memoryview] = deque()
+        self.is_request_complete = False
+        self._connection = connection
+        self._message_header = b""
+        self._message_body = io.BytesIO()  # unlike a bytearray, it becomes bytes without a copy
+        self._messages: deque[bytes] = deque()
+        self._window_used_bytes = 0
+        self._has_ended = False
+        self._failure: Failure | None = None
+        self._reader: asyncio.Future[None] | None = None
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exc_info: object) -> None:
+        self.fail(Code.CANCELLED, "the call was cancelled")
+
+    def send(self, message: bytes, *, is_last: bool = False) -> None:
+        """Send a message without waiting. If the RPC has ended, `read` tells why."""
+        if not self._has_ended:
+            header = len(message).to_bytes(_MESSAGE_HEADER_BYTES)  # the first byte, 0, means uncompressed
+            self.unsent += (header + message,) if len(message) < FRAME_BYTES_MAX else (header, message)
+            self.is_request_complete = is_last
+            self._connection.send(self)
+
+    async def read(self) -> bytes | Failure | None:
+        """Return the next message, None if the RPC ended with status OK, or the failure."""
+        while not self._messages:
+            if self._has_ended:
+                return self._failure
+            self._replenish_window()
+            self._reader = self._connection.loop.create_future()
+            await self._reader
+        return self._messages.popleft()
+
+    async def call(self, request: bytes, timeout_s: float) -> bytes | Failure:
+        """Send the only request and return the only response."""
+        timer = self._connection.loop.call_later(
+            timeout_s, self.fail, Code.DEADLINE_EXCEEDED, "timed out waiting for a response"
+        )
+        try:
+            with self:
+                self.send(request, is_last=True)
+                response, status = await self.read(), await self.read()
+        finally:
+            timer.cancel()
+        if isinstance(status, Failure):
+            return status
+        if response is None or status is not None:
+            return Failure(Code.INTERNAL, "expected exactly one response message", self._connection.endpoint)
+        return response
+
+    def fail(self, code: Code, message: str, *, maybe_processed: bool = True, cause: Cause = Cause.OTHER) -> None:
+        """End the RPC with an error, unless it has ended."""
+        if not self._has_ended:
+            self._end(Failure(code, message, self._connection.endpoint, maybe_processed, cause), reset=True)
+
+    def on_data(self, data: memoryview, flow_controlled_bytes: int) -> None:
+        """Split response data into messages. The caller may reuse the buffer afterwards."""
+        self._window_used_bytes += flow_controlled_bytes
+        if self._window_used_bytes > STREAM_WINDOW_BYTES:
+            self.fail(Code.INTERNAL, "the server exceeded the flow control window")
+        start = 0
+        while start < len(data) and not self._has_ended:
+            body_start = start + _MESSAGE_HEADER_BYTES - len(self._message_header)
+            self._message_header += data[start:body_start]
+            if self._message_header[0]:
+                self.fail(Code.INTERNAL, "malformed response: not an uncompressed gRPC message")
+                return
+            end = body_start + int.from_bytes(self._message_header) - self._message_body.tell()
+            self._message_body.write(data[body_start:end])
+            if end > len(data):  # the header or the body continues in the next frame
+                break
+            start, message = end, self._message_body.getvalue()
+            self._message_header, self._message_body = b"", io.BytesIO()
+            if self.on_message is not None:
+                self.on_message(message)
+            else:
+                self._messages.append(message)
+                self._wake_reader()
+        if not self._messages:  # otherwise `read` does this later, so that a slow reader slows the server down
+            self._replenish_window()
+
+    def on_headers(self, headers: dict[bytes, bytes], *, is_last: bool) -> None:
+        """End the RPC if the response's headers or trailers contain its status."""
+        status, http_status = headers.get(b"grpc-status"), headers.get(b":status", b"200")
+        if status is None:
+            if http_status != b"200":
+                message = f"HTTP status {http_status.decode(errors='replace')} instead of a gRPC response"
+                self.fail(_HTTP_STATUSES.get(http_status, Code.UNKNOWN), message)
+        elif status != b"0":
+            message = " ".join(unquote(headers.get(b"grpc-message", b"")).split())
+            # The status is cut short because `int` raises an error for a very long string of digits.
+            self.fail(to_error_code(int(status[:9])) if status.isdigit() else Code.UNKNOWN, message)
+        elif self._message_header:
+            self.fail(Code.INTERNAL, "malformed response: truncated message")
+        elif is_last:
+            self._end(None, reset=bool(self.unsent) or not self.is_request_complete)
+
+    def _replenish_window(self) -> None:
+        if self._window_used_bytes >= STREAM_WINDOW_BYTES // 4 and not self._has_ended:
+            self._connection.send_window_update(self.id, self._window_used_bytes)
+            self._window_used_bytes = 0
+
+    def _end(self, failure: Failure | None, *, reset: bool) -> None:
+        self._has_ended, self._failure = True, failure
+        if not self._connection.loop.is_closed():
+            self._connection.remove(self, reset=reset)
+            self._wake_reader()
+
+    def _wake_reader(self) -> None:
+        if self._reader is not None and not self._reader.done():
+            self._reader.set_result(None)
+
+
+class Connection(asyncio.BufferedProtocol):
+    """A connection to one address. It starts to connect when created.
+
+    Args:
+        endpoint: The server as `host:port`. Its certificate must be valid for that host.
+        address: One of the socket addresses that the host resolves to.
+        tls: The certificates, or None for plaintext.
+        check: See `ClientContext.check_connection`.
+
+    Attributes:
+        handshake: Done once the server has sent its HTTP/2 settings or the connection has failed.
+        failure: Why the connection ended; None until then.
+        task: Runs until the socket is closed.
+    """
+
+    def __init__(
+        self,
+        endpoint: str,
+        family: int,
+        address: Any,
+        tls: Credentials | None,
+        check: Callable[[socket.socket], None] | None = None,
+    ) -> None:
+        self._check = check
+        self.endpoint = endpoint
+        self.address = address
+        self.loop = asyncio.get_running_loop()
+        self.started_at = self.loop.time()
+        self.handshake: asyncio.Future[None] = self.loop.create_future()
+        self.failure: Failure | None = None
+        self._tls = tls
+        self._transport: asyncio.Transport | None = None
+        self._closed: asyncio.Future[None] = self.loop.create_future()
+        self._h2 = _new_http2()
+        self._read_buffer = memoryview(bytearray(2 * (_FRAME_HEADER_BYTES + FRAME_BYTES_MAX)))
+        self._unparsed_bytes = 0  # an incomplete frame at the start of the buffer
+        self._streams: dict[int, Stream] = {}
+        self._streams_max = 0
+        self._is_draining = False
+        self._flush_scheduled = False
+        self._window_used_bytes = 0
+        self._handshake_duration_s = 0.0
+        # The next three fields are reset whenever anything is received.
+        self._silent_s = 0.0
+        self._probe_timeout_at_s: float | None = None  # the value of `_silent_s` at which the pending probe times out
+        self._bytes_sent_since_receive = 0
+        self.task = start_task(self._run(family))
+
+    @property
+    def is_usable(self) -> bool:
+        """Whether `open` may be called."""
+        return len(self._streams) < self._streams_max and not self._is_draining
+
+    def open(
+        self,
+        method: str,
+        metadata: Metadata,
+        *,
+        is_safe_to_retry: bool,
+        on_message: Callable[[bytes], None] | None = None,
+    ) -> Stream:
+        """Start an RPC to the path `method`. `Stream` describes the other arguments."""
+        stream_id = self._h2.get_next_available_stream_id()
+        headers = [
+            (b":method", b"POST"),
+            (b":scheme", b"https" if self._tls else b"http"),
+            (b":path", method.encode()),
+            (b":authority", b"localhost" if self.endpoint.startswith(UNIX_SCHEME) else self.endpoint.encode()),
+            (b"content-type", b"application/grpc"),
+            (b"te", b"trailers"),
+        ]
+        self._h2.send_headers(stream_id, [*headers, *metadata])
+        stream = Stream(self, stream_id, metadata, is_safe_to_retry=is_safe_to_retry, on_message=on_message)
+        self._streams[stream_id] = stream
+        if stream_id == _STREAM_ID_MAX:
+            self.drain()
+        return stream
+
+    def drain(self) -> None:
+        """Start no more RPCs, and close once the running ones have ended."""
+        self._is_draining = True
+        if not self._streams:
+            self.close("the connection was closed")
+
+    def close(self, reason: str, cause: Cause = Cause.OTHER) -> None:
+        """Fail all RPCs and close the socket."""
+        if self.failure is not None or self.loop.is_closed():
+            return
+        code = Code.CANCELLED if cause is Cause.CLIENT_CLOSED else Code.UNAVAILABLE
+        reason = f"TLS handshake failed: {reason}" if cause is Cause.TLS_HANDSHAKE else reason
+        self.failure = Failure(code, reason, self.endpoint, maybe_processed=False, cause=cause)
+        self._is_draining = True
+        for stream in list(self._streams.values()):
+            stream.fail(code, reason, cause=cause)
+        if not self.handshake.done():
+            self.handshake.set_result(None)
+        if self._transport is not None:
+            self._transport.abort()
+        else:
+            self.task.cancel()
+
+    # Connecting, and detecting a dead server
+
+    async def _run(self, family: int) -> None:
+        timer = self.loop.call_later(DEAD_AFTER_S, self._check_connected)
+        try:
+            protocol = 0 if self.endpoint.startswith(UNIX_SCHEME) else socket.IPPROTO_TCP
+            sock = socket.socket(family, socket.SOCK_STREAM, protocol)
+            with closed_in_forked_children(sock):
+                await self._connect(sock)
+                while not self._closed.done():
+                    await asyncio.wait([self._closed], timeout=LIVENESS_TICK_S)
+                    self._check_liveness()
+        except (OSError, ValueError) as error:  # ValueError: `ssl` rejects the host name
+            self.close(f"cannot connect: {_describe(error)}")
+        except asyncio.CancelledError:  # as when `asyncio.run` ends and the client was not closed
+            self.close(CLOSED_DURING_CALL, Cause.CLIENT_CLOSED)
+        finally:
+            timer.cancel()
+
+    async def _connect(self, sock: socket.socket) -> None:
+        try:
+            sock.setblocking(False)
+            await self.loop.sock_connect(sock, self.address)
+            if self._check is not None:
+                self._check(sock)
+        except BaseException:
+            sock.close()
+            raise
+        context = self._tls.tls_context() if self._tls else None
+        host = split_endpoint(self.endpoint)[0].rstrip(".") if self._tls else None
+        try:
+            await self.loop.create_connection(lambda: self, sock=sock, ssl=context, server_hostname=host)
+        except OSError as error:
+            self.connection_lost(error)
+
+    def _check_connected(self) -> None:
+        if not self.handshake.done():
+            self.close("timed out connecting", Cause.CONNECT_TIMEOUT)
+
+    def _check_liveness(self) -> None:
+        """Probe a silent server. Silence is counted in ticks, so that a pause of this process does not add to it."""
+        if self.failure is not None or not self.handshake.done():
+            return
+        self._silent_s += LIVENESS_TICK_S
+        if not self._streams and self._silent_s >= IDLE_PROBE_AFTER_S:
+            self.drain()
+        elif self._probe_timeout_at_s is None:
+            # A stream with `on_message` awaits data only after it has sent some. Any other stream always does.
+            has_reader = any(not stream.on_message for stream in self._streams.values())
+            awaits_data = has_reader or self._bytes_sent_since_receive > 0
+            if self._silent_s >= (PROBE_AFTER_S if awaits_data else IDLE_PROBE_AFTER_S):
+                self._send_probe()
+        elif self._silent_s >= self._probe_timeout_at_s:
+            self.drain()
+            for stream in list(self._streams.values()):
+                if stream.is_safe_to_retry or self._silent_s >= self._probe_timeout_at_s + DEAD_AFTER_S:
+                    stream.fail(Code.UNAVAILABLE, "the server is not responding")
+
+    def _send_probe(self) -> None:
+        latency_s = min(self._handshake_duration_s, PROBE_TIMEOUT_S)
+        upload_s = self._bytes_sent_since_receive / SLOW_LINK_BYTES_PER_S
+        extra_ticks = (latency_s + upload_s) // LIVENESS_TICK_S
+        self._probe_timeout_at_s = self._silent_s + PROBE_TIMEOUT_S + extra_ticks * LIVENESS_TICK_S
+        # The probe is an empty SETTINGS frame, because etcd would disconnect a client that sent PINGs so often.
+        self._h2.update_settings({})
+        self._flush()
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Send the HTTP/2 preface."""
+        self._transport = cast("asyncio.Transport", transport)
+        self._flush()
+        if self.failure is not None:
+            self._transport.abort()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        """Fail all RPCs. A server that rejects a handshake often just disconnects, so name the likely cause."""
+        if self.handshake.done():
+            self.close(f"connection lost: {_describe(exc)}" if exc else "the server closed the connection")
+        elif self._tls is None:
+            self.close("the server closed the connection at once; if it uses TLS, use https:// and its CA certificate")
+        else:
+            if isinstance(exc, ssl.SSLError):
+                reason = explain_tls_error(exc)
+            elif self._transport is None:
+                reason = "the server disconnected; it may not use TLS, or may require a client certificate"
+            elif self._tls.cert:
+                reason = "the server rejected the client certificate; check its CA, expiry and revocation"
+            else:
+                reason = "the server disconnected; it probably requires a client certificate"
+            self.close(reason, Cause.TLS_HANDSHAKE)
+        if not self._closed.done():
+            self._closed.set_result(None)
+
+    # Sending
+
+    def send(self, stream: Stream) -> None:
+        """Send as much of a stream's request as flow control allows."""
+        h2, unsent = self._h2, stream.unsent
+        if (h2_stream := h2.streams.get(stream.id)) is None or h2_stream.closed:
+            return  # the server has ended the stream, and that event is about to be handled
+        while unsent and (size := min(h2.local_flow_control_window(stream.id), h2.max_outbound_frame_size)) > 0:
+            chunk = unsent.popleft()
+            if len(chunk) > size:
+                view = memoryview(chunk)
+                chunk = view[:size]
+                unsent.appendleft(view[size:])
+            size = len(chunk)
+            self._bytes_sent_since_receive += size
+            if stream.is_request_complete and not unsent:  # h2 must learn that the stream is half-closed
+                h2.send_data(stream.id, chunk, end_stream=True)
+                self._flush_soon()
+            else:
+                h2.outbound_flow_control_window -= size
+                h2_stream.outbound_flow_control_window -= size
+                header = _FRAME_HEADER.pack(size >> 16, size & 0xFFFF, _DATA, 0, stream.id)
+                self._write(h2.data_to_send() + header + chunk)
+
+    def _flush_soon(self) -> None:
+        if len(self._streams) <= 2:  # deferring gains nothing if few calls are running
+            self._flush()
+        elif not self._flush_scheduled:  # concurrent calls share a system call
+            self._flush_scheduled = True
+            self.loop.call_soon(self._flush)
+
+    def send_window_update(self, stream_id: int, size_bytes: int) -> None:
+        """Let the server send more data on a stream, or on the connection if `stream_id` is 0."""
+        payload = size_bytes.to_bytes(4)
+        self._write(_FRAME_HEADER.pack(0, len(payload), _WINDOW_UPDATE, 0, stream_id) + payload)
+
+    def remove(self, stream: Stream, *, reset: bool) -> None:
+        """Forget a stream that has ended. With `reset`, send RST_STREAM if the stream is still open."""
+        del self._streams[stream.id]
+        if reset:
+            with suppress(H2Error):
+                self._h2.reset_stream(stream.id, ErrorCodes.CANCEL)
+            self._flush()
+        if self._is_draining:
+            self.drain()
+
+    def _flush(self) -> None:
+        self._flush_scheduled = False
+        self._write(self._h2.data_to_send())
+
+    def _write(self, data: bytes) -> None:
+        if data and self.failure is None and self._transport is not None and not self._transport.is_closing():
+            self._transport.write(data)
+
+    # Receiving
+
+    def get_buffer(self, sizehint: int) -> memoryview:  # noqa: ARG002
+        return self._read_buffer[self._unparsed_bytes :]
+
+    def buffer_updated(self, nbytes: int) -> None:
+        self._silent_s, self._probe_timeout_at_s, self._bytes_sent_since_receive = 0.0, None, 0
+        received = self._read_buffer[: self._unparsed_bytes + nbytes]
+        if not self.handshake.done() and len(received) > _TYPE_OFFSET and received[_TYPE_OFFSET] != _SETTINGS:
+            self.close(*_explain_bad_preface(bytes(received), uses_tls=self._tls is not None))
+        if self.failure is None:
+            try:
+                self._receive_frames(received)
+            except H2Error as error:
+                self.close(f"HTTP/2 protocol error: {error}")
+
+    def _receive_frames(self, received: memoryview) -> None:
+        """Handle the complete frames, and move the rest to the start of the buffer."""
+        start = 0
+        while self.failure is None and (body_start := start + _FRAME_HEADER_BYTES) <= len(received):
+            size_high, size_low, kind, flags, stream_id = _FRAME_HEADER.unpack_from(received, start)
+            if (size := size_high << 16 | size_low) > FRAME_BYTES_MAX:
+                raise ProtocolError(f"frame of {size} bytes")
+            if (end := body_start + size) > len(received):
+                break
+            if kind == _DATA:
+                self._on_data(stream_id & _STREAM_ID_MAX, flags, received[body_start:end])
+            elif kind == _GOAWAY and size >= _GOAWAY_DEBUG_DATA.start:
+                payload = bytes(received[body_start:end])
+                detail = payload[_GOAWAY_DEBUG_DATA].decode(errors="replace")
+                self._on_goaway(int.from_bytes(payload[:4]) & _STREAM_ID_MAX, detail)
+            else:
+                for event in self._h2.receive_data(bytes(received[start:end])):
+                    self._on_event(event)
+                self._flush()
+            start = end
+        self._unparsed_bytes = len(received) - start
+        received[: self._unparsed_bytes] = received[start:]
+
+    def _on_data(self, stream_id: int, flags: int, payload: memoryview) -> None:
+        size = len(payload)
+        if not stream_id:
+            raise ProtocolError("DATA frame without a stream")
+        if flags & _PADDED:  # the first byte is the length of the padding
+            if not size or payload[0] >= size:
+                raise ProtocolError("the padding is longer than its frame")
+            payload = payload[1 : size - payload[0]]
+        self._window_used_bytes += size
+        if self._window_used_bytes >= CONNECTION_WINDOW_BYTES // 16:
+            self.send_window_update(0, self._window_used_bytes)
+            self._window_used_bytes = 0
+        if stream := self._streams.get(stream_id):
+            stream.on_data(payload, size)
+            if flags & _END_STREAM:
+                stream.fail(Code.UNKNOWN, "the response has no gRPC status")
+
+    def _on_goaway(self, last_stream_id: int, detail: str) -> None:
+        """Drain the connection. The server ignores the streams above `last_stream_id` (RFC 9113, section 8.7)."""
+        reason = "the server is closing the connection" + (f": {' '.join(detail.split())}" if detail else "")
+        for stream in [stream for stream in self._streams.values() if stream.id > last_stream_id]:
+            stream.fail(Code.UNAVAILABLE, reason, maybe_processed=False)
+        self._is_draining = True
+        if not self._streams:
+            self.close(reason)
+
+    def _on_event(self, event: events.Event) -> None:
+        stream = self._streams.get(getattr(event, "stream_id", 0))
+        match event:
+            case events.ResponseReceived() | events.TrailersReceived() if stream:
+                stream.on_headers(dict(event.headers), is_last=event.stream_ended is not None)
+            case events.StreamEnded() if stream:
+                stream.fail(Code.UNKNOWN, "the response has no gRPC status")
+            case events.StreamReset() if stream:
+                message = f"the server reset the stream with HTTP/2 error {int(event.error_code or 0)}"
+                stream.fail(Code.UNAVAILABLE, message, maybe_processed=event.error_code != ErrorCodes.REFUSED_STREAM)
+            case events.RemoteSettingsChanged():
+                self._on_settings(event)
+            case events.WindowUpdated():
+                self._resume_sending()
+
+    def _on_settings(self, event: events.RemoteSettingsChanged) -> None:
+        if not self.handshake.done():
+            self._streams_max = STREAMS_MAX
+            self._handshake_duration_s = self.loop.time() - self.started_at
+            self.handshake.set_result(None)
+        if limit := event.changed_settings.get(SettingCodes.MAX_CONCURRENT_STREAMS):
+            self._streams_max = min(STREAMS_MAX, limit.new_value)
+        self._resume_sending()  # the settings may have enlarged the flow control windows
+
+    def _resume_sending(self) -> None:
+        for blocked in [stream for stream in self._streams.values() if stream.unsent]:
+            self.send(blocked)
+
+
+def _new_http2() -> H2Connection:
+    """Create the HTTP/2 state, with the preface ready to send."""
+    h2 = H2Connection(
+        H2Configuration(  # header checks are slow, and gRPC needs none of them
+            validate_outbound_headers=False,
+            normalize_outbound_headers=False,
+            validate_inbound_headers=False,
+            normalize_inbound_headers=False,
+        )
+    )
+    h2.initiate_connection()
+    h2.update_settings(
+        {
+            SettingCodes.ENABLE_PUSH: 0,
+            SettingCodes.INITIAL_WINDOW_SIZE: STREAM_WINDOW_BYTES,
+            SettingCodes.MAX_FRAME_SIZE: FRAME_BYTES_MAX,
+        }
+    )
+    h2.max_inbound_frame_size = FRAME_BYTES_MAX  # a large frame may arrive together with the settings' acknowledgement
+    h2.increment_flow_control_window(CONNECTION_WINDOW_BYTES)
+    return h2
+
+
+def _explain_bad_preface(reply: bytes, *, uses_tls: bool) -> tuple[str, Cause]:
+    """Return the likely reason that a server's first bytes are not a SETTINGS frame."""
+    if uses_tls and reply[_TYPE_OFFSET] == _GOAWAY:  # kvstore explains in this frame why it refuses a certificate
+        return reply[_FRAME_HEADER_BYTES:][_GOAWAY_DEBUG_DATA].decode(errors="replace"), Cause.TLS_HANDSHAKE
+    if reply.startswith(_TLS_ALERT) or b"TLS" in reply or b"HTTPS" in reply:
+        return "the server requires TLS; use https:// and its CA certificate", Cause.TLS_HANDSHAKE
+    return "the server does not speak gRPC; check the port", Cause.OTHER
+
+
+def _describe(error: Exception) -> str:
+    if isinstance(error, ssl.SSLError):
+        return explain_tls_error(error)
+    return os.strerror(error.errno) if isinstance(error, OSError) and error.errno else str(error)

@@ -1,0 +1,374 @@
+"""Connection management and unary RPCs, shared by `Client` and `AsyncClient`.
+
+The *session stream* is kvstore's RPC for batched, exactly-once calls. A `Pipeline` sends calls on that stream and
+receives their responses.
+
+Key-value calls and locks use the session stream if the server supports it; otherwise the client permanently falls back
+to standard etcd unary RPCs. All other calls, and requests too large for a batch, are always unary.
+"""
+
+import asyncio
+import math
+from collections import deque
+from collections.abc import Coroutine
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from typing import Any, Protocol, TypeVar, cast
+
+from kvproto.etcd.rpc_pb2 import LeaseRevokeResponse, TxnRequest, TxnResponse
+
+from kvclient._connection import calls
+from kvclient._connection.calls import Call
+from kvclient._connection.clock import monotonic
+from kvclient._connection.contention import Contention
+from kvclient._connection.context import ClientContext, remaining_s
+from kvclient._connection.pool import ConnectionPool, timeout_header
+from kvclient._connection.process import objects_to_reset_after_fork, start_task
+from kvclient._connection.retry import Attempt, Failure, is_stale_token, parse_new_cluster_id, to_error
+from kvclient._connection.session.pending import OVERHEAD_BYTES, PIPELINED_BYTES_MAX, PendingCall
+from kvclient._connection.session.pipeline import Pipeline, StreamUnsupported
+from kvclient.errors import ClientClosed, Code, FailedPrecondition, KvError, RequestRejected
+from kvclient.model.arguments import Duration
+from kvclient.model.keys import prefix_range
+from kvclient.model.results import EndpointStatus
+
+T = TypeVar("T")
+
+
+class Dispatcher(Protocol):
+    """Takes a client's work to its event loop: a `ConnectionManager`, or for `Client` a `BlockingDispatcher`."""
+
+    async def run_pipelined(self, call: PendingCall, timeout_s: Duration | None) -> Any:
+        """Execute a key-value call, on the session stream if possible."""
+
+    async def run_on_loop(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        """Execute a coroutine that uses the connections."""
+
+    def current_caller(self) -> object:
+        """Identify the task or thread that is making a call."""
+
+
+class ConnectionManager:
+    """Owns a client's connections, pipeline and background tasks.
+
+    They belong to one event loop. After that loop has closed, and in a forked child, the next call creates new ones.
+    """
+
+    def __init__(self, context: ClientContext, *, pipelined: bool) -> None:
+        self.context = context
+        self._pipelined = pipelined
+        self._pipeline: Pipeline | None = None
+        self._pool: ConnectionPool | None = None
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._closed = False
+        self.contended_keys: dict[bytes, Contention] = {}
+        self.schedulers: dict[bytes, asyncio.Task[None]] = {}  # by the name of their queue
+        self.cancelled_jobs: deque[tuple[bytes, int]] = deque(maxlen=10_000)  # the queue and id of each
+        objects_to_reset_after_fork.add(self)
+
+    def reset_after_fork(self) -> object:
+        """Forget the connections, the pipeline and the tasks without I/O.
+
+        Returns:
+            The forgotten objects. A forked child keeps a reference to them, so that their finalizers do not run.
+        """
+        inherited = (self._pool, self._pipeline, self._tasks)
+        if self._pool is not None:
+            self._pool.is_closed = True
+        self._pool, self._pipeline, self._tasks = None, None, set()
+        self.contended_keys = {}
+        self.context.cluster.id_change_listeners.clear()
+        self.context.rng.seed()  # otherwise all children would retry at the same moments
+        return inherited
+
+    def pool(self) -> ConnectionPool:
+        """Return the connection pool for the running event loop. Raises `ClientClosed` after `close`."""
+        if self._closed:
+            raise ClientClosed
+        self._check_loop()
+        if self._pool is None:
+            self._pool = ConnectionPool(self.context)
+            if self.context.refresh_interval_s is not None:
+                self.spawn(self._refresh_endpoints(self.context.refresh_interval_s))
+        return self._pool
+
+    def _check_loop(self) -> None:
+        if self._pool is not None and self._pool.loop is not asyncio.get_running_loop():
+            if not self._pool.loop.is_closed():
+                raise RuntimeError("this AsyncClient is in use on another event loop; create one client per loop")
+            self.reset_after_fork()  # the connections of a closed loop are as unusable as those of a parent process
+
+    def pipeline(self) -> Pipeline | None:
+        """Return the pipeline, or None if calls must be unary. Raises `ClientClosed` after `close`."""
+        pipeline = self._pipeline
+        if pipeline is None or not pipeline.loop.is_running():
+            if self._closed:
+                raise ClientClosed
+            if not self._pipelined:
+                return None
+            pipeline = self._pipeline = Pipeline(self.context, self.pool())
+        return pipeline if pipeline.is_supported else None
+
+    def can_pipeline(self, call: PendingCall) -> bool:
+        """Return whether `call` should try the session stream. Thread-safe."""
+        pipeline = self._pipeline
+        if not self._pipelined or (pipeline is not None and not pipeline.is_supported):
+            return False
+        if call.size_bytes > PIPELINED_BYTES_MAX + OVERHEAD_BYTES:
+            return False
+        # Opening a stream needs a leader, so a serializable read uses one only if it is open.
+        return call.unary_call is None or call.unary_call.needs_leader or (pipeline is not None and pipeline.is_open)
+
+    async def run(self, call: Call[T], timeout_s: Duration | None, *, is_idempotent: bool = False) -> T:
+        """Execute a key-value call on the session stream if possible, and otherwise with `run_unary`."""
+        result: T = await self.run_pipelined(PendingCall.from_call(call), timeout_s, is_idempotent=is_idempotent)
+        return result
+
+    async def run_pipelined(self, call: PendingCall, timeout_s: Duration | None, *, is_idempotent: bool = False) -> Any:
+        """Do the same as `run` for a call that is already prepared for the stream."""
+        timeout_s = self.context.timeout_or_default(timeout_s)
+        pipeline = self.pipeline()
+        if pipeline is not None and self.can_pipeline(call):
+            loop = pipeline.loop  # much cheaper than asyncio.get_running_loop()
+            call.deadline, call.future = loop.time() + timeout_s, loop.create_future()
+            pipeline.submit(call)
+            try:
+                return await call.future
+            except asyncio.CancelledError:
+                pipeline.abandon(call)
+                raise
+            except StreamUnsupported:
+                timeout_s = remaining_s(call.deadline, loop.time())
+        return await self.run_unary(call.to_unary(), timeout_s, is_idempotent=is_idempotent)
+
+    async def run_on_loop(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        """Await `coroutine`: the caller is on the client's loop already."""
+        return await coroutine
+
+    def current_caller(self) -> object:
+        """Return the current task, and bind the client, with its `contended_keys`, to that task's loop."""
+        self.pool()
+        return asyncio.current_task()
+
+    async def run_unary(
+        self,
+        call: Call[T],
+        timeout_s: Duration | None,
+        *,
+        cluster_id: int = 0,
+        is_idempotent: bool = False,
+    ) -> T:
+        """Execute a call as a unary RPC, with retries where they are safe.
+
+        A slow attempt that may be repeated keeps running while the next endpoint is tried, and its answer counts.
+
+        Args:
+            timeout_s: Time for all attempts; None for the client's default.
+            cluster_id: The only cluster that may execute the call. With 0, a write is restricted to the cluster that
+                the client saw last and a read is unrestricted.
+            is_idempotent: For writes only. Retry even after an attempt that may have been applied.
+
+        Raises:
+            KvError: If the call fails; `ClusterChanged` if it reaches another cluster.
+            StreamUnsupported: If the call has no unary RPC.
+        """
+        if not call.method:
+            raise StreamUnsupported(code=Code.UNIMPLEMENTED, message="", endpoint="")
+        if call.grants_leases:
+            return await self._run_with_separate_grants(call, timeout_s, is_idempotent=is_idempotent)
+        cluster = self.context.cluster
+        required_id = cluster_id or (0 if call.is_read else cluster.id)
+        retries = self.context.new_retry_state(is_read=call.is_read, is_idempotent=is_idempotent, timeout_s=timeout_s)
+        attempt = retries.first_attempt()
+        running: dict[asyncio.Task[bytes | Failure], str] = {}  # the unanswered attempts and their endpoints
+        is_safe_to_retry = call.is_read or is_idempotent
+        send = partial(self._send, call, cluster_id=required_id, can_fail_over=True, is_safe_to_retry=is_safe_to_retry)
+        try:
+            while True:
+                if attempt.backoff_s:
+                    await asyncio.sleep(attempt.backoff_s)
+                if running or (is_safe_to_retry and len(self.context.endpoints) > 1):
+                    until_deadline = replace(attempt, timeout_s=remaining_s(retries.deadline, monotonic()))
+                    running[asyncio.create_task(send(until_deadline))] = attempt.endpoint
+                    response, attempt = await _first_response(running, attempt)
+                else:  # the attempt has all the remaining time
+                    response = await send(attempt)
+                result = _decode(call, response, attempt.endpoint)
+                if not isinstance(result, Failure):
+                    if call.needs_leader and isinstance(response, bytes):
+                        # etcd ignores `required_id`, so check here which cluster answered. Only a read fails on a
+                        # mismatch, because a write has been applied by now.
+                        expected = required_id if call.is_read else 0
+                        cluster.record_and_check_id(
+                            _parse_cluster_id(response), endpoint=attempt.endpoint, expected=expected
+                        )
+                    return result
+                # If the call was refused because the server is in another cluster, remember that cluster's id.
+                cluster.record_and_check_id(parse_new_cluster_id(result), endpoint=attempt.endpoint)
+                attempt = retries.next_attempt(result, now=monotonic())
+        finally:
+            self.context.preferred_endpoint_index = retries.preferred_endpoint_index
+            if running:
+                for task in running:
+                    task.cancel()
+                await asyncio.gather(*running, return_exceptions=True)
+
+    async def grant_lease(self, lease_id: int, ttl_s: int, timeout_s: float) -> int:
+        """Grant a lease with a fresh client-chosen id and return its TTL in seconds."""
+        call = calls.grant_call(ttl_s, lease_id=lease_id)
+        try:
+            return (await self.run_unary(call, timeout_s, is_idempotent=True)).granted_ttl_s
+        except FailedPrecondition:  # an earlier attempt created the lease, but its response was lost
+            return ttl_s
+
+    async def _run_with_separate_grants(self, call: Call[T], timeout_s: Duration | None, *, is_idempotent: bool) -> T:
+        """Grant a transaction's leases first, as etcd needs, and revoke those that are known to be unused."""
+        deadline, txn = monotonic() + self.context.timeout_or_default(timeout_s), TxnRequest()
+        txn.CopyFrom(cast("TxnRequest", call.request))
+        success, failure = calls.pop_grants(txn.success), calls.pop_grants(txn.failure)
+        plain = Call(call.method, txn, TxnResponse, lambda reply: (reply.succeeded, call.parse(reply)), is_read=False)
+        leases, unused = success | failure, set[int]()
+        try:
+            for lease_id, ttl_s in leases.items():
+                await self.grant_lease(lease_id, ttl_s, remaining_s(deadline, monotonic()))
+            left_s = remaining_s(deadline, monotonic())
+            succeeded, result = await self.run_unary(plain, left_s, is_idempotent=is_idempotent)
+            unused = leases.keys() - (success if succeeded else failure)
+        except RequestRejected:
+            unused = set(leases)
+            raise
+        finally:
+            if not is_idempotent:  # otherwise an earlier attempt may have used them
+                for lease_id in unused:
+                    with suppress(KvError):
+                        await self.run_unary(calls.revoke_call(lease_id), remaining_s(deadline, monotonic()))
+        return result
+
+    async def read_prefix(self, prefix: bytes, revision: int = 0) -> dict[bytes, bytes]:
+        """Read the values under a prefix in pages, and return them by the rest of their keys."""
+        scan, values = calls.Scan(prefix_range(prefix), revision=revision, keys_only=False), {}
+        while scan.next_page_call is not None:
+            for kv in scan.consume_page(await self.run(scan.next_page_call, None)):
+                values[kv.key.removeprefix(prefix)] = kv.value
+        return values
+
+    async def fetch_statuses(self, timeout_s: float) -> tuple[EndpointStatus, ...]:
+
+        async def fetch_status(endpoint: str) -> EndpointStatus:
+            response = await self.call_endpoint(calls.status(endpoint), endpoint, timeout_s)
+            return EndpointStatus(endpoint, to_error(response)) if isinstance(response, Failure) else response
+
+        return tuple(await asyncio.gather(*map(fetch_status, self.context.endpoints)))
+
+    async def call_endpoint(
+        self, call: Call[T], endpoint: str, timeout_s: float, *, is_long_poll: bool = False
+    ) -> T | Failure:
+        """Send `call` to one specific endpoint. If the auth token is stale, log in again and retry once.
+
+        A long poll does not use its time to wait for a server that cannot be reached or has gone silent.
+        """
+        send = partial(self._send, call, can_fail_over=is_long_poll, is_safe_to_retry=is_long_poll)
+        deadline = monotonic() + timeout_s
+        response = await send(Attempt(endpoint, timeout_s=timeout_s))
+        if isinstance(response, Failure) and is_stale_token(response):
+            response = await send(Attempt(endpoint, timeout_s=remaining_s(deadline, monotonic())))
+        return _decode(call, response, endpoint)
+
+    async def _send(
+        self,
+        call: Call[T],
+        attempt: Attempt,
+        *,
+        cluster_id: int = 0,
+        can_fail_over: bool = False,
+        is_safe_to_retry: bool = False,
+    ) -> bytes | Failure:
+        """Make one attempt, and return the encoded response or why it failed.
+
+        With `can_fail_over`, connecting is limited to the connect timeout, which leaves time for another endpoint.
+        With `is_safe_to_retry`, the attempt may be given up early if the server goes silent.
+        """
+        metadata: tuple[tuple[str, str], ...] = calls.REQUIRE_LEADER if call.needs_leader else ()
+        if call.wants_error_details:
+            metadata += (("kvstore-error-details", "true"),)
+        if cluster_id:
+            metadata += (("kvstore-cluster-id", f"{cluster_id:x}"),)
+        pool, deadline = self.pool(), monotonic() + attempt.timeout_s
+        stream = await pool.open(
+            attempt.endpoint,
+            call.method,
+            (*metadata, timeout_header(attempt.timeout_s)),
+            connect_timeout_s=min(attempt.timeout_s, self.context.connect_timeout_s if can_fail_over else math.inf),
+            is_safe_to_retry=is_safe_to_retry,
+        )
+        if isinstance(stream, Failure):
+            return stream
+        response = await stream.call(call.request.SerializeToString(), deadline - monotonic())
+        # The pool returns the failure, made retryable if a stale auth token caused it.
+        return pool.discard_suspect_token_or_connection(stream, response) if isinstance(response, Failure) else response
+
+    async def _refresh_endpoints(self, interval_s: float) -> None:
+        """Refresh the endpoints until `close`. The read is linearizable, so it never returns a stale member list."""
+        with suppress(asyncio.CancelledError):  # otherwise the task keeps a traceback that holds connections
+            while not self._closed:
+                with suppress(KvError):
+                    self.context.update_endpoints(await self.run_unary(calls.members(with_details=False), None))
+                await asyncio.sleep(interval_s)
+
+    def spawn(self, coroutine: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
+        """Start a task that `close` will cancel. Raises `ClientClosed` after `close`."""
+        if self._closed:
+            coroutine.close()
+            raise ClientClosed
+        self.pool()  # binds the client to this loop
+        task = start_task(coroutine)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    def is_running(self, task: "asyncio.Task[None] | None") -> bool:
+        """Return whether a spawned task is unfinished and was not left behind by a fork. Thread-safe."""
+        return task in self._tasks
+
+    async def close(self) -> None:
+        """Cancel background tasks, fail pending calls and close all connections."""
+        self._check_loop()
+        self._closed = True
+        for task in self._tasks:
+            task.cancel()
+        while self._tasks:
+            await asyncio.wait(self._tasks)
+        pipeline, self._pipeline = self._pipeline, None
+        if pipeline is not None:
+            await pipeline.close()
+        if self._pool is not None:
+            await self._pool.close()
+
+
+def _decode(call: Call[T], response: bytes | Failure, endpoint: str) -> T | Failure:
+    """Parse a response. A malformed one becomes an INTERNAL failure, which leaves a write's outcome unknown."""
+    if isinstance(response, Failure):
+        return response
+    try:
+        return call.decode(response)
+    except ValueError as error:
+        return Failure(Code.INTERNAL, f"malformed response: {error}", endpoint)
+
+
+def _parse_cluster_id(response: bytes) -> int:
+    """Read the cluster id of any etcd response."""
+    # Every response has its header in field 1. `LeaseRevokeResponse` has no other field, so it can parse them all.
+    return LeaseRevokeResponse.FromString(response).header.cluster_id
+
+
+async def _first_response(
+    running: dict[asyncio.Task[bytes | Failure], str], newest: Attempt
+) -> tuple[bytes | Failure, Attempt]:
+    """Remove the first of the `running` attempts to finish, and return its outcome. Time out when `newest` would."""
+    done, _ = await asyncio.wait(running, timeout=newest.timeout_s, return_when=asyncio.FIRST_COMPLETED)
+    if not done:
+        return Failure(Code.DEADLINE_EXCEEDED, "timed out waiting for a response", newest.endpoint), newest
+    # If several have finished, prefer one that succeeded.
+    task = min(done, key=lambda task: isinstance(task.result(), Failure))
+    return task.result(), replace(newest, endpoint=running.pop(task))

@@ -1,0 +1,231 @@
+"""A client's connections: resolving and dialing endpoints, and logging in for the token that each RPC carries."""
+
+import asyncio
+import math
+import socket
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any, Final
+
+from google.protobuf.message import DecodeError
+from kvproto.etcd import rpc_pb2 as rpc
+
+from kvclient._connection.calls import REQUIRE_LEADER
+from kvclient._connection.clock import monotonic
+from kvclient._connection.context import ClientContext
+from kvclient._connection.endpoints import UNIX_SCHEME, is_host_name, split_endpoint
+from kvclient._connection.grpc import Connection, Metadata, Stream
+from kvclient._connection.process import run_in_thread, start_task, unpatched_by_gevent
+from kvclient._connection.retry import AUTH_DISABLED, AUTH_FAILED, CLOSED_DURING_CALL, Cause, Failure, is_stale_token
+from kvclient.errors import ClientClosed, Code
+
+NEXT_ADDRESS_AFTER_S: Final = 0.25  # RFC 8305's delay between the addresses of one name
+REDIAL_AFTER_S: Final = 1.0  # TCP's own retries back off, and would be slow to notice that a server is back
+CONNECTIONS_MAX: Final = 256  # per endpoint
+LOGIN_TIMEOUT_S: Final = 30.0
+WRONG_PASSWORD_PAUSE_S: Final = 1.0  # checking a password is expensive for the server
+
+
+class Channel:
+    """The connections to one endpoint.
+
+    There is usually one. Another is opened if the existing ones are at their limit of streams or are *draining*, which
+    means that they take no new calls and close once their current calls have ended.
+    """
+
+    def __init__(self, endpoint: str, context: ClientContext) -> None:
+        self.connections: list[Connection] = []
+        self._endpoint = endpoint
+        self._tls = context.credentials if context.uses_tls and not endpoint.startswith(UNIX_SCHEME) else None
+        self._check = context.check_connection
+        self._dialing: asyncio.Task[Failure | None] | None = None
+        self._addresses: list[tuple[int, Any]] = []
+        self._last_address: Any = None
+        self._is_closed = False
+
+    async def connect(self, timeout_s: float) -> Connection | Failure:
+        """Return a usable connection. Dialing continues after a timeout, so a later call may find it finished."""
+        deadline = monotonic() + timeout_s
+        while (connection := self._usable()) is None:
+            if self._is_closed:
+                raise ClientClosed
+            if monotonic() >= deadline:
+                return self._failure("timed out connecting", Cause.CONNECT_TIMEOUT)
+            if self._dialing is None or self._dialing.done():
+                self._dialing = start_task(self._dial())
+            dialing = self._dialing
+            await asyncio.wait([dialing], timeout=deadline - monotonic())
+            if dialing.done() and not dialing.cancelled() and (failure := dialing.result()):
+                return failure
+        return connection
+
+    def close(self) -> "list[asyncio.Task[Any]]":
+        """Close all connections, and return the tasks that will finish shortly."""
+        self._is_closed = True
+        for connection in self.connections:
+            connection.close(CLOSED_DURING_CALL, Cause.CLIENT_CLOSED)
+        dialing = [self._dialing] if self._dialing is not None and self._dialing.cancel() else []
+        return [*dialing, *(connection.task for connection in self.connections)]
+
+    def _usable(self) -> Connection | None:
+        for connection in self.connections:
+            if connection.is_usable:
+                return connection
+        return None
+
+    async def _dial(self) -> Failure | None:
+        """Start connecting to each address in turn, while the earlier attempts continue.
+
+        Returns:
+            None if an attempt has succeeded or none has failed yet. Otherwise a failure, preferably a TLS failure.
+        """
+        self.connections = [connection for connection in self.connections if not connection.task.done()]
+        if len(self.connections) >= CONNECTIONS_MAX:
+            return self._failure(f"all {CONNECTIONS_MAX} connections are at their limit of concurrent calls")
+        try:
+            addresses = await self._resolve()
+        except (OSError, UnicodeError) as error:
+            return self._failure(f"cannot resolve the host name: {error}")
+        attempts = []
+        for family, address in addresses:
+            attempts.append(Connection(self._endpoint, family, address, self._tls, self._check))
+            self.connections.append(attempts[-1])
+            handshakes = [connection.handshake for connection in self.connections if not connection.handshake.done()]
+            timeout_s = REDIAL_AFTER_S if len(attempts) == len(addresses) else NEXT_ADDRESS_AFTER_S
+            await asyncio.wait(handshakes, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+            if winner := self._usable():
+                self._last_address = winner.address
+                for connection in self.connections:
+                    if not connection.handshake.done():
+                        connection.drain()
+                return None
+        failures = [attempt.failure for attempt in attempts if attempt.failure]
+        return max(failures, key=lambda failure: failure.cause is Cause.TLS_HANDSHAKE, default=None)
+
+    async def _resolve(self) -> list[tuple[int, Any]]:
+        """Return the endpoint's (family, address) pairs, starting after the one that was used last."""
+        if self._endpoint.startswith(UNIX_SCHEME):
+            return [(socket.AF_UNIX, self._endpoint.removeprefix(UNIX_SCHEME))]
+        host, port = split_endpoint(self._endpoint)
+        if not is_host_name(self._endpoint):
+            return [(socket.AF_INET6 if ":" in host else socket.AF_INET, (host, port))]
+        try:
+            getaddrinfo = unpatched_by_gevent("socket", "getaddrinfo")
+            records = await run_in_thread(getaddrinfo, host, port, socket.AF_UNSPEC, socket.SOCK_STREAM)
+            self._addresses = list(dict.fromkeys((family, address) for family, *_, address in records))
+        except OSError:
+            if not self._addresses:  # otherwise keep using the previous addresses during a DNS outage
+                raise
+        addresses = self._addresses
+        first = next((index + 1 for index, (_, address) in enumerate(addresses) if address == self._last_address), 0)
+        return addresses[first:] + addresses[:first]
+
+    def _failure(self, message: str, cause: Cause = Cause.OTHER) -> Failure:
+        return Failure(Code.UNAVAILABLE, message, self._endpoint, maybe_processed=False, cause=cause)
+
+
+class ConnectionPool:
+    """Starts authenticated RPCs on any endpoint. Bound to one event loop in one process."""
+
+    def __init__(self, context: ClientContext) -> None:
+        self.loop = asyncio.get_running_loop()
+        self.channels: dict[str, Channel] = {}
+        self.is_closed = False
+        self._context = context
+        self._token = None if context.credentials.user else ""  # None until the next login; empty if none is needed
+        self._login: asyncio.Task[Failure | None] | None = None
+        self._next_login_at = 0.0
+
+    async def open(
+        self,
+        endpoint: str,
+        method: str,
+        metadata: Metadata,
+        *,
+        connect_timeout_s: float,
+        is_safe_to_retry: bool,
+        on_message: Callable[[bytes], None] | None = None,
+    ) -> Stream | Failure:
+        """Start an RPC, allowing `connect_timeout_s` to log in and connect.
+
+        `is_safe_to_retry` says whether the caller may start the RPC again. If `on_message` is given, it is called with
+        each response, and the caller does not read the responses from the stream.
+
+        Returns:
+            The stream, or a failure before anything was sent.
+
+        Raises:
+            ClientClosed: If the pool is closed.
+        """
+        deadline = monotonic() + connect_timeout_s
+        while True:
+            connection = await self._channel(endpoint).connect(deadline - monotonic())
+            if isinstance(connection, Failure):
+                return connection
+            if self._token is not None:
+                metadata = (*metadata, ("token", self._token)) if self._token else metadata
+                return connection.open(method, metadata, is_safe_to_retry=is_safe_to_retry, on_message=on_message)
+            if self._login is None or (self._login.done() and monotonic() >= self._next_login_at):
+                stream = connection.open("/etcdserverpb.Auth/Authenticate", REQUIRE_LEADER, is_safe_to_retry=True)
+                self._login = start_task(self._log_in(stream, endpoint))
+            login = self._login  # shared by all calls, and independent of their deadlines
+            await asyncio.wait([login], timeout=deadline - monotonic())
+            if not login.done():
+                message = "timed out logging in"
+                return Failure(Code.UNAVAILABLE, message, endpoint, maybe_processed=False, cause=Cause.CONNECT_TIMEOUT)
+            if failure := login.result():
+                return replace(failure, maybe_processed=False)
+
+    def discard_suspect_token_or_connection(self, stream: Stream, failure: Failure) -> Failure:
+        """Discard a stale token or suspect connection. Return `failure`, made retryable if the token caused it."""
+        if self._context.credentials.user and is_stale_token(failure):
+            if dict(stream.metadata).get("token", "") == self._token:
+                self._token = None
+            # The server did not act on the request, so a retry is as safe as if it had never been sent.
+            return replace(failure, code=Code.UNAVAILABLE, maybe_processed=False)
+        if failure.code is Code.UNAVAILABLE and is_host_name(failure.endpoint):
+            # The host name may also resolve to a healthier node, so make the next call dial again. A connection that
+            # was only just opened is kept, which limits the rate of redialing.
+            for connection in self.channels[failure.endpoint].connections:
+                if connection.is_usable and self.loop.time() - connection.started_at > NEXT_ADDRESS_AFTER_S:
+                    connection.drain()
+        return failure
+
+    async def close(self) -> None:
+        """Fail all RPCs and close all connections."""
+        self.is_closed = True
+        tasks = [task for channel in self.channels.values() for task in channel.close()]
+        await asyncio.gather(*tasks, *filter(None, [self._login]), return_exceptions=True)
+
+    def _channel(self, endpoint: str) -> Channel:
+        if self.is_closed:
+            raise ClientClosed
+        if endpoint not in self.channels:
+            self.channels[endpoint] = Channel(endpoint, self._context)
+        return self.channels[endpoint]
+
+    async def _log_in(self, stream: Stream, endpoint: str) -> Failure | None:
+        credentials = self._context.credentials
+        request = rpc.AuthenticateRequest(name=credentials.user, password=credentials.password)
+        response = await stream.call(request.SerializeToString(), LOGIN_TIMEOUT_S)
+        if isinstance(response, bytes):
+            try:
+                self._token = rpc.AuthenticateResponse.FromString(response).token
+            except DecodeError as error:
+                return Failure(Code.INTERNAL, f"malformed response: {error}", endpoint)
+        elif response.message.startswith(AUTH_DISABLED) or response.code is Code.UNIMPLEMENTED:
+            self._token = ""
+        elif response.message.startswith(AUTH_FAILED):
+            self._next_login_at = monotonic() + WRONG_PASSWORD_PAUSE_S
+            return response
+        elif response.code in (Code.RESOURCE_EXHAUSTED, Code.DEADLINE_EXCEEDED):  # too many logins at once
+            cause = Cause.CONNECT_TIMEOUT if response.code is Code.DEADLINE_EXCEEDED else Cause.OTHER
+            return replace(response, code=Code.UNAVAILABLE, cause=cause)
+        else:
+            return self.discard_suspect_token_or_connection(stream, response)
+        return None
+
+
+def timeout_header(timeout_s: float) -> tuple[str, str]:
+    """Return the header that tells the server when to give up, in whole seconds so that HPACK can reuse it."""
+    return ("grpc-timeout", f"{math.ceil(timeout_s)}S")

@@ -1,0 +1,464 @@
+"""The client side of the session protocol, as a state machine without I/O.
+
+Submitted calls are queued until `take_batch` packs as many as the send window allows into one message. Responses may
+arrive in any order. After a stream is lost, outstanding calls are resent on the next one; writes keep their session and
+sequence number so that the server can deduplicate them. A write is *in doubt* if an earlier attempt may have been
+applied. Times, such as `now`, are in seconds on a monotonic clock.
+
+At its deadline, a write that is in flight or in doubt fails with `UnknownOutcome`, and any other write with
+`Unavailable` (see `InFlightWrites`). Before it replaces the session or switches servers, the engine pauses and drains
+the stream, so that the switch leaves no write in doubt.
+"""
+
+import enum
+import math
+from collections import deque
+from collections.abc import Iterable
+from random import Random
+from typing import Any, Final
+
+from kvproto.session_pb2 import ClientBatch, Error, Opened, ReadResponse, ServerBatch, WriteResponse
+
+from kvclient import errors
+from kvclient._connection.calls import parse_put
+from kvclient._connection.retry import (
+    INVALID_TOKEN,
+    TOO_EXPENSIVE_MESSAGE,
+    Failure,
+    is_stale_token,
+    more_informative_failure,
+    to_error_code,
+)
+from kvclient._connection.session import pending
+from kvclient._connection.session.in_flight import BackoffQueue, InFlightReads, InFlightWrites, SendWindow
+from kvclient._connection.session.pending import BatchBuilder, Kind, PendingCall, State, parse_response
+from kvclient.errors import Code, KvError
+from kvclient.model.results import PutResult
+
+QUEUED_CALLS_MAX: Final = 100_000
+BATCH_BYTES_MAX: Final = 3 * 512 * 1024  # servers reject messages above about 2 MiB
+DEADLINE_RESOLUTION_S: Final = 0.01
+
+_SENT, _DONE, _QUEUED, _RETRY = State.SENT, State.DONE, State.QUEUED, State.RETRY  # faster to look up
+
+
+class DisconnectReason(enum.Enum):
+    """Why the current stream should be closed."""
+
+    STALLED = "the server is not responding"
+    NO_LEADER = "the server has no leader"
+    REPLACE_SESSION = "the session has expired or is about to"
+    LOG_IN = INVALID_TOKEN  # a failure with this message makes the connection pool log in again
+
+
+class SessionEngine:
+    """Tracks the calls of one client across streams and sessions.
+
+    Args:
+        endpoint: The initial server, used in error messages.
+        single_endpoint: Whether there is no other server to fail over to.
+        rng: Source of backoff jitter.
+        can_log_in: Whether the client has a password with which to replace a rejected authentication token.
+    """
+
+    def __init__(self, *, endpoint: str, single_endpoint: bool, rng: Random, can_log_in: bool = False) -> None:
+        self._can_log_in = can_log_in
+        self._needs_login = False
+        self.endpoint = endpoint
+        # Limits the requests and bytes in flight on the stream.
+        self._window = SendWindow()
+        # Holds calls that were rejected as UNAVAILABLE. If such rejections persist, the client tries another server.
+        self._backoff = BackoffQueue(single_endpoint=single_endpoint, rng=rng)
+        self._stream_failure: Failure | None = None  # why the last stream failed; None while one is open
+        self._queue: deque[PendingCall] = deque()  # finished calls are removed lazily
+        self._writes = InFlightWrites()
+        self._resume_token = b""  # a secret from the server, which proves that the session is this client's
+        self._reads = InFlightReads()
+        self._earliest_deadline = math.inf  # lower bound on the deadlines of all calls
+        self._results: list[tuple[PendingCall, Any]] = []
+        self._errors: list[tuple[PendingCall, KvError]] = []
+
+    # Calls
+
+    def submit(self, call: PendingCall) -> None:
+        """Queue a call, or raise `ResourceExhausted` if the queue is full."""
+        if len(self._queue) >= QUEUED_CALLS_MAX:
+            raise errors.ResourceExhausted(
+                code=Code.RESOURCE_EXHAUSTED, message=f"{QUEUED_CALLS_MAX} calls are queued", endpoint=self.endpoint
+            )
+        self._queue.append(call)
+        if call.deadline < self._earliest_deadline:  # noqa: PLR1730  # twice as fast as min()
+            self._earliest_deadline = call.deadline
+
+    def abandon(self, call: PendingCall) -> None:
+        """Cancel a call. If it has not been sent, it never will be."""
+        if call.state is _RETRY:
+            self._writes.remove(call)
+        call.state = _DONE
+
+    # Stream events
+
+    @property
+    def is_open(self) -> bool:
+        """Whether a stream is open."""
+        return self._window.is_open
+
+    @property
+    def has_queued_calls(self) -> bool:
+        """Whether `take_batch` has anything to do."""
+        return bool(self._queue or self._writes.retries or self._backoff.calls)
+
+    @property
+    def needs_stream(self) -> bool:
+        """Whether any call is waiting to be sent or resent."""
+        queues = (self._writes.retries, self._backoff.calls, self._queue)
+        return any(call.state is not _DONE for calls in queues for call in calls)
+
+    def open_request(self, now: float) -> ClientBatch:
+        """Return the first message of a new stream, which opens or resumes the session."""
+        if not self._window.is_open and self._writes.session_may_expire_soon(now):
+            self._reset_session("the session was idle")
+        batch = ClientBatch()
+        batch.open.session = self._writes.session
+        if self._writes.session:
+            batch.open.token = self._resume_token
+        return batch
+
+    def on_opened(self, opened: Opened, *, endpoint: str, stall_timeout_s: float, now: float) -> None:
+        """Start using a stream. If the server opened a different session, discard the old one.
+
+        `stall_timeout_s` is how long this server may send nothing while it has requests in flight.
+        """
+        self._window.open(opened, now, stall_timeout_s=stall_timeout_s)
+        if opened.session != self._writes.session:
+            self._reset_session("the server no longer knows the session")
+            self._writes.session = opened.session
+            self._resume_token = opened.token
+            self._writes.last_write_at = now
+        self.endpoint = endpoint
+        self._stream_failure = None
+        self._backoff.reset()
+
+    def on_batch(self, batch: ServerBatch, now: float) -> None:
+        """Process a batch of responses."""
+        self._window.last_activity_at = now
+        if sequences := batch.put_sequences[:]:  # slicing a repeated field is faster than iterating over it
+            for consecutive_puts in zip(sequences, batch.put_revisions, batch.put_counts, strict=False):
+                self._on_put_results(*consecutive_puts)
+        if batch.HasField("get_results"):
+            self._reads.on_get_results(batch.get_results, self._window, self._results)
+            self._backoff.reset()
+        for write in batch.writes[:]:
+            call = self._writes.by_sequence.get(write.sequence)
+            if call is not None and self._release_window(call):
+                self._on_response(call, write, now)
+        for read in batch.reads[:]:
+            call = self._reads.by_sequence.get(read.read_id)
+            if call is not None and self._release_window(call):
+                self._on_response(call, read, now)
+
+    def on_stream_lost(self, failure: Failure | None, now: float) -> None:
+        """Requeue the outstanding calls after a stream ended or failed to open."""
+        if failure is not None:
+            self._stream_failure = more_informative_failure(self._stream_failure, failure)
+        self._needs_login = False
+        self._window.close()
+        self._writes.on_stream_lost()
+        reads = self._reads.on_stream_lost()
+        reads += [call for call in self._backoff.pop_all() if call.is_read]
+        for call in reads:
+            call.state = _QUEUED
+        self._queue.extendleft(reversed(reads))
+        if self._writes.needs_new_session:
+            self._reset_session("the session has expired")
+        self.tick(now)
+
+    def on_resume_rejected(self, failure: Failure) -> None:
+        """Abandon a session that the server no longer knows. Call only while no stream is open."""
+        self._reset_session(failure.message)
+
+    def on_cluster_changed(self, failure: Failure) -> None:
+        """Handle a change of the cluster id: fail all pending writes and abandon the session. Reads are retried.
+
+        Call only while no stream is open.
+        """
+        for call in list(self._unfinished_calls()):
+            if not call.is_read:
+                kind = errors.ClusterChangedUnknownOutcome if call.in_doubt else errors.ClusterChanged
+                self._fail(call, failure.as_error(kind))
+        self._reset_session(failure.message)
+
+    def pause(self, now: float) -> None:
+        """Stop sending so that the stream drains before a switch to another server."""
+        self._window.pause(now)
+
+    def resume(self) -> None:
+        """Undo `pause`, unless the stream is also draining to replace the session or to log in."""
+        if not (self._writes.needs_new_session or self._needs_login):
+            self._window.resume()
+
+    def is_drained(self, now: float) -> bool:
+        """Return whether a paused stream has no unfinished call in flight or has exceeded the drain timeout."""
+        if not self._window.is_paused:
+            return False
+        in_flight = (*self._writes.by_sequence.values(), *self._reads.by_sequence.values())
+        return now >= self._window.drain_deadline or not any(call.state is _SENT for call in in_flight)
+
+    def disconnect_reason(self, now: float) -> DisconnectReason | None:
+        """Return a reason to close the stream, if any. The caller must then close it and call `on_stream_lost`."""
+        if not self._window.is_open:
+            return None
+        if self._writes.needs_new_session:
+            return DisconnectReason.REPLACE_SESSION if self.is_drained(now) else None
+        if self._needs_login:
+            return DisconnectReason.LOG_IN if self.is_drained(now) else None
+        if self._window.is_stalled(now):
+            return DisconnectReason.STALLED
+        if now >= self._backoff.no_leader_failover_at:
+            return DisconnectReason.NO_LEADER
+        return None
+
+    # Outputs
+
+    def take_batch(self, now: float) -> ClientBatch | None:
+        """Return a message with the queued calls that fit the send window, or None if there are none."""
+        window, writes = self._window, self._writes
+        if now >= self._backoff.retry_at:
+            for call in self._backoff.pop_all():
+                (writes.retries if call.state is _RETRY else self._queue).append(call)
+        # A retry just before the deadline could go unanswered, and turn a definite failure into an unknown outcome.
+        writes.drop_retries_near_deadline(now)
+        if not window.is_open or not (writes.retries or self._queue):
+            return None
+        self._replace_session_if_idle(now)
+        if window.is_paused:
+            return None
+        batch = BatchBuilder(writes.session)
+        batch.message.first_new_sequence = writes.next_sequence  # writes with lower sequence numbers are retries
+        requests = window.requests_in_flight
+        if writes.retries:
+            self._fill(batch, writes.retries)
+        if not writes.retries:
+            self._fill(batch, self._queue)
+        if window.requests_in_flight == requests:
+            return None
+        batch.finish()
+        message = batch.message
+        if not requests:
+            window.last_activity_at = now
+        if message.entries:
+            writes.last_write_at = now
+        message.acknowledged_below = writes.first_unacknowledged()  # servers may discard older cached responses
+        return message
+
+    def take_results(self) -> list[tuple[PendingCall, Any]]:
+        """Remove and return the calls that succeeded, with their results."""
+        results, self._results = self._results, []
+        return results
+
+    def take_errors(self) -> list[tuple[PendingCall, KvError]]:
+        """Remove and return the calls that failed, with their errors."""
+        failures, self._errors = self._errors, []
+        return failures
+
+    def tick(self, now: float) -> None:
+        """Fail the calls whose deadline has passed."""
+        if now < self._earliest_deadline:
+            return
+        next_deadline = math.inf
+        for call in self._unfinished_calls():
+            if call.deadline <= now:
+                error = pending.timeout_error(call, stream_failure=self._stream_failure, endpoint=self.endpoint)
+                self._fail(call, error, in_flight=call.state is _SENT)
+            elif call.deadline < next_deadline:
+                next_deadline = call.deadline
+        self._earliest_deadline = max(next_deadline, now + DEADLINE_RESOLUTION_S)
+        if self._queue:
+            self._queue = deque(call for call in self._queue if call.state is not _DONE)
+
+    def next_deadline(self) -> float:
+        """Return the time of the next timer event, or infinity if there is none."""
+        deadline = min(self._earliest_deadline, self._backoff.retry_at, self._window.next_deadline())
+        return min(deadline, self._backoff.no_leader_failover_at) if self._window.is_open else deadline
+
+    def fail_all(self, failure: Failure, error: KvError | None = None) -> None:
+        """Fail every call with `error` or `failure`; writes that may have been applied get `UnknownOutcome`."""
+        for call in list(self._unfinished_calls()):
+            self._fail(call, pending.abort_error(call, failure, error))
+        self._window.close()
+        self._writes.clear()
+        self._reads.by_sequence.clear()
+        self._queue.clear()
+        self._backoff.pop_all()
+
+    # Sending
+
+    def _fill(self, batch: BatchBuilder, source: deque[PendingCall]) -> None:
+        """Move calls from the front of `source` into `batch` until one does not fit."""
+        window, writes, reads = self._window, self._writes, self._reads
+        by_sequence, next_sequence = writes.by_sequence, writes.next_sequence
+        requests, size_bytes, requests_max = window.requests_in_flight, window.bytes_in_flight, window.requests_max
+        bytes_max = min(window.bytes_max, size_bytes + BATCH_BYTES_MAX)
+        # The server caches responses only for recent sequence numbers, so stay close to the oldest unanswered write.
+        sequence_limit = writes.first_unacknowledged() + requests_max
+        while source and requests < requests_max:
+            call = source[0]
+            if call.state is _DONE:
+                source.popleft()
+                continue
+            if size_bytes + call.size_bytes > bytes_max:
+                if requests or call.size_bytes <= bytes_max:
+                    break
+                self._fail(call, pending.too_large_error(call, endpoint=self.endpoint, bytes_max=window.bytes_max))
+                continue
+            if call.is_read:
+                call.sequence = sequence = reads.next_sequence
+                reads.next_sequence = sequence + 1
+                reads.by_sequence[sequence] = call
+                if call.kind is Kind.GET:
+                    batch.add_get(call)
+                else:
+                    batch.add_read(call)
+            else:
+                if not call.sequence:  # 0 means that the write has no sequence number yet
+                    if next_sequence >= sequence_limit:
+                        break
+                    call.sequence = sequence = next_sequence
+                    next_sequence = sequence + 1
+                    by_sequence[sequence] = call
+                if call.kind is Kind.PUT:
+                    batch.add_put(call)
+                else:
+                    batch.add_write(call)
+            source.popleft()
+            call.state = _SENT
+            requests += 1
+            size_bytes += call.size_bytes
+        writes.next_sequence = next_sequence
+        window.requests_in_flight, window.bytes_in_flight = requests, size_bytes
+
+    def _replace_session_if_idle(self, now: float) -> None:
+        """Avoid sending a write in a session that the server may be about to expire."""
+        if self._writes.session_may_expire_soon(now) and any(
+            not call.is_read and call.state is not _DONE for call in self._queue
+        ):
+            self._schedule_session_replacement(now)
+
+    def _schedule_session_replacement(self, now: float) -> None:
+        self._writes.needs_new_session = True
+        self._window.pause(now)
+
+    def _reset_session(self, message: str) -> None:
+        """Discard the session and fail its in-doubt writes with `message`."""
+        in_doubt = self._writes.reset_session()
+        self._errors += [(call, pending.session_expired_error(message, self.endpoint)) for call in in_doubt]
+
+    # Responses
+
+    def _on_put_results(self, first_sequence: int, first_revision: int, count: int) -> None:
+        """Complete `count` puts that have consecutive sequence numbers and were given consecutive revisions."""
+        window, pop, results = self._window, self._writes.by_sequence.pop, self._results
+        requests, size_bytes = window.requests_in_flight, window.bytes_in_flight
+        for revision, sequence in enumerate(range(first_sequence, first_sequence + count), start=first_revision):
+            call = pop(sequence, None)
+            if call is None:
+                continue
+            state = call.state
+            if state is not _RETRY:  # a call awaiting retry accepts the result but is not counted in the window
+                requests -= 1
+                size_bytes -= call.size_bytes
+            if state is not _DONE:
+                if call.parse is parse_put:  # true of every put, whereas Kind.PUT excludes puts with a lease
+                    call.state = _DONE
+                    results.append((call, PutResult(revision)))
+                else:
+                    self._fail_malformed(call, "got a put result for a request that is not a put")
+        window.requests_in_flight, window.bytes_in_flight = requests, size_bytes
+        self._backoff.reset()
+
+    def _release_window(self, call: PendingCall) -> bool:
+        """Remove an in-flight call from the send window and return whether its caller is still waiting."""
+        if call.state not in (_SENT, _DONE):
+            return False
+        self._window.remove(call)
+        if call.is_read:
+            del self._reads.by_sequence[call.sequence]
+        elif call.state is _DONE:
+            self._writes.remove(call)
+        return call.state is _SENT
+
+    def _on_response(self, call: PendingCall, response: WriteResponse | ReadResponse, now: float) -> None:
+        kind = response.WhichOneof("response")
+        if kind == "error":
+            self._on_rejection(call, response.error, now)
+            return
+        self._backoff.reset()
+        try:
+            result = parse_response(call, response, kind)
+        except ValueError as error:
+            self._fail_malformed(call, str(error))
+            return
+        self._finish(call)
+        self._results.append((call, result))
+
+    def _fail_malformed(self, call: PendingCall, message: str) -> None:
+        failure = Failure(Code.INTERNAL, f"malformed response: {message}", self.endpoint)
+        self._fail(call, pending.call_error(failure, maybe_applied=not call.is_read, is_read=call.is_read))
+
+    def _on_rejection(self, call: PendingCall, rejection: Error, now: float) -> None:
+        failure = Failure(to_error_code(rejection.code), rejection.message, self.endpoint)
+        if rejection.session_expired and not call.is_read:
+            self._on_session_expired(call, rejection.message, now)
+        elif self._can_log_in and is_stale_token(failure):
+            # For a write, the server has cached this rejection under its sequence number. No attempt was applied,
+            # and the retry needs a new number.
+            self._finish(call)
+            call.sequence, call.in_doubt = 0, False
+            call.state, call.failure = _QUEUED, failure
+            self._queue.append(call)
+            self._needs_login = True
+            self._window.pause(now)
+        elif failure.code is Code.UNAVAILABLE:
+            call.in_doubt = call.in_doubt or rejection.outcome_unknown  # a retry will reveal the outcome
+            call.failure = failure
+            call.state = _QUEUED if call.is_read else _RETRY
+            self._backoff.add(call, now)
+        elif rejection.outcome_unknown and not call.is_read:
+            self._fail(call, pending.call_error(failure, maybe_applied=True, is_read=False))
+        else:
+            # An invalid or too expensive request cannot have been applied by an earlier attempt either.
+            rejects_every_attempt = failure.code is Code.INVALID_ARGUMENT or failure.message.startswith(
+                TOO_EXPENSIVE_MESSAGE
+            )
+            maybe_applied = call.in_doubt and not rejects_every_attempt
+            self._fail(call, pending.call_error(failure, maybe_applied=maybe_applied, is_read=call.is_read))
+
+    def _on_session_expired(self, call: PendingCall, message: str, now: float) -> None:
+        """Keep the write for the next session, unless an earlier attempt may have been applied."""
+        self._schedule_session_replacement(now)
+        if call.in_doubt:
+            self._fail(call, pending.session_expired_error(message, self.endpoint))
+        else:
+            call.state = _RETRY  # resent in the new session
+
+    # Completion
+
+    def _unfinished_calls(self) -> Iterable[PendingCall]:
+        """Yield each unfinished call once."""
+        rejected_reads = [call for call in self._backoff.calls if call.is_read]
+        for calls in (self._writes.by_sequence.values(), self._reads.by_sequence.values(), rejected_reads, self._queue):
+            for call in list(calls):
+                if call.state is not _DONE:
+                    yield call
+
+    def _fail(self, call: PendingCall, error: KvError, *, in_flight: bool = False) -> None:
+        """Fail a call. An `in_flight` call stays in the send window until the server responds."""
+        if not in_flight:
+            self._finish(call)
+        call.state = _DONE
+        self._errors.append((call, error))
+
+    def _finish(self, call: PendingCall) -> None:
+        call.state = _DONE
+        if not call.is_read:
+            self._writes.remove(call)

@@ -1,0 +1,380 @@
+"""Connects a `SessionEngine` (batching and exactly-once retries) to gRPC streams.
+
+A batch is sent after the other tasks of the current loop iteration have run, so that their calls share it. Calls have
+no task or timer of their own: one timer tracks the earliest deadline.
+
+The pipeline connects on the first call. To switch to the leader it opens a second stream, drains the first (waits for
+its calls in flight) and then closes it. If the leader is unreachable, it keeps the current stream.
+"""
+
+import asyncio
+import logging
+import math
+from contextlib import suppress
+from typing import Final
+
+from google.protobuf.message import DecodeError
+from kvproto.session_pb2 import ClientBatch, Leader, ServerBatch
+
+from kvclient._connection.context import ClientContext
+from kvclient._connection.endpoints import EndpointSelector, is_host_name
+from kvclient._connection.grpc import Stream
+from kvclient._connection.pool import ConnectionPool
+from kvclient._connection.process import start_task
+from kvclient._connection.retry import CLOSED_DURING_CALL, Cause, Failure, is_access_denied, parse_new_cluster_id
+from kvclient._connection.session.engine import DisconnectReason, SessionEngine
+from kvclient._connection.session.pending import PendingCall
+from kvclient.errors import ClientClosed, Code, KvError
+
+logger = logging.getLogger(__name__)
+
+STREAM_METHOD: Final = "/kvstore.session.v1.Session/Stream"
+
+
+class StreamUnsupported(KvError):
+    """Internal signal that the server has no session API: the call was not sent and must use a unary RPC."""
+
+
+class Pipeline:
+    """Sends a client's calls over the session stream, reconnecting as needed. Bound to one event loop.
+
+    Args:
+        context: The client's settings.
+        pool: The client's connections.
+    """
+
+    def __init__(self, context: ClientContext, pool: ConnectionPool) -> None:
+        self.loop = asyncio.get_running_loop()
+        self._context = context
+        self._pool = pool
+        self._selector = EndpointSelector(
+            context.endpoints, first_index=context.preferred_endpoint_index, rng=context.rng
+        )
+        self._engine = SessionEngine(
+            endpoint=self._selector.endpoint,
+            # A host name may resolve to several servers.
+            single_endpoint=context.single_endpoint and not is_host_name(context.endpoints[0]),
+            can_log_in=bool(context.credentials.user),
+            rng=context.rng,
+        )
+        self._stream: _SessionStream | None = None  # active, or still opening
+        self._leader_stream: _SessionStream | None = None  # replaces `_stream` once that has drained
+        self._reconnect: asyncio.TimerHandle | None = None
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_at = math.inf
+        self._closing_tasks: set[asyncio.Task[None]] = set()
+        self._stalls = 0  # streams that timed out since a call last succeeded
+        self._has_connected = False
+        self._flush_scheduled = False
+        self.is_supported = True
+        context.cluster.id_change_listeners.add(self._on_cluster_changed)
+
+    @property
+    def is_open(self) -> bool:
+        """Whether a server is connected."""
+        return self._engine.is_open
+
+    # Calls
+
+    def submit(self, call: PendingCall, *, flush_soon: bool = True) -> None:
+        """Queue a call whose future will receive the outcome. Without `flush_soon`, the caller must `flush`.
+
+        Raises:
+            ResourceExhausted: If the queue is full.
+        """
+        self._engine.submit(call)
+        if flush_soon and not self._flush_scheduled:
+            self._schedule_flush()
+
+    def flush(self) -> None:
+        """Send the queued calls that fit the send window, or connect if there is no stream."""
+        self._flush_scheduled = False
+        engine, stream = self._engine, self._stream
+        if stream is None:
+            if self._reconnect is None and engine.needs_stream:
+                self._stream = self._open(self._selector.endpoint)
+        else:
+            while engine.has_queued_calls and (batch := engine.take_batch(self.loop.time())) is not None:
+                stream.send(batch)
+            if engine.has_queued_calls and engine.disconnect_reason(self.loop.time()):
+                self._advance()  # a session that may have expired while idle must be replaced first
+        self._resolve_futures()
+        self._arm_timer()
+
+    def _schedule_flush(self) -> None:
+        self._flush_scheduled = True
+        self.loop.call_soon(self.flush)
+
+    def abandon(self, call: PendingCall) -> None:
+        """Cancel a call. If it has not been sent, it never will be."""
+        self._engine.abandon(call)
+
+    async def close(self) -> None:
+        """Close the streams and fail all pending calls."""
+        self._shut_down(Failure(Code.CANCELLED, CLOSED_DURING_CALL, self._engine.endpoint, cause=Cause.CLIENT_CLOSED))
+        while self._closing_tasks:
+            await asyncio.wait(self._closing_tasks)
+
+    def _shut_down(self, failure: Failure, error: KvError | None = None) -> None:
+        self._context.cluster.id_change_listeners.discard(self._on_cluster_changed)
+        self._engine.fail_all(failure, error)
+        for handle in (self._timer, self._reconnect):
+            if handle is not None:
+                handle.cancel()
+        self._drop_streams()
+        self._timer = self._reconnect = None
+        self._resolve_futures()
+
+    # Stream events
+
+    def on_opened(self, stream: "_SessionStream", batch: ServerBatch) -> None:
+        """Handle the first message of a stream."""
+        if stream is self._leader_stream:
+            if not (batch.HasField("leader") and batch.leader.is_this_node):
+                self._abort_switch(stream)
+                return
+            self._engine.pause(self.loop.time())
+        else:
+            # This calls `_on_cluster_changed` if the cluster id differs from the last one seen.
+            self._context.cluster.record_and_check_id(batch.header.cluster_id, endpoint=stream.endpoint)
+            if stream is self._stream:  # a change of the cluster id drops all streams
+                self._activate(stream, batch)
+        self._advance()
+
+    def on_batch(self, stream: "_SessionStream", batch: ServerBatch) -> None:
+        """Handle a batch of responses and any leader hint in it."""
+        if stream is not self._stream:
+            return
+        self._engine.on_batch(batch, self.loop.time())
+        if batch.HasField("leader"):
+            self._follow_leader(batch.leader)
+        self._advance()
+
+    def on_failure(self, stream: "_SessionStream", failure: Failure) -> None:
+        """Handle the unexpected end of a stream."""
+        if stream is self._leader_stream:
+            self._abort_switch(stream)
+        elif stream is self._stream:
+            if failure.code is Code.UNIMPLEMENTED and not self._has_connected:
+                self.is_supported = False
+                self._shut_down(failure, failure.as_error(StreamUnsupported))
+                return
+            # A server that rejects the client's cluster id names its own in the error message.
+            self._context.cluster.record_and_check_id(parse_new_cluster_id(failure), endpoint=stream.endpoint)
+            if stream is not self._stream:  # a change of the cluster id drops all streams
+                return
+            self._stalls += stream.has_timed_out
+            self._fail_over(failure)
+            if stream.first_batch is None and failure.code is Code.NOT_FOUND:
+                self._engine.on_resume_rejected(failure)  # the server no longer knows the session
+            elif is_access_denied(failure):
+                self._engine.fail_all(failure)
+            self._advance()
+
+    def _on_cluster_changed(self, failure: Failure) -> None:
+        self._drop_streams()
+        self._engine.on_stream_lost(failure=None, now=self.loop.time())
+        self._engine.on_cluster_changed(failure)
+        self._advance()
+
+    # Connecting and failover
+
+    def _open(self, endpoint: str) -> "_SessionStream":
+        request = self._engine.open_request(self.loop.time())
+        request.open.cluster_id = self._context.cluster.id
+        return _SessionStream(
+            self,
+            endpoint,
+            self._pool,
+            request,
+            connect_timeout_s=self._context.connect_timeout_s,
+            stall_timeout_s=self._context.stall_timeout_after(self._stalls),
+        )
+
+    def _activate(self, stream: "_SessionStream", first: ServerBatch) -> None:
+        self._stream = stream
+        self._has_connected = True
+        self._selector.on_connected(stream.endpoint)
+        self._context.preferred_endpoint_index = self._selector.index
+        self._engine.on_opened(
+            first.opened, endpoint=stream.endpoint, stall_timeout_s=stream.stall_timeout_s, now=self.loop.time()
+        )
+        if first.HasField("leader"):
+            self._follow_leader(first.leader)
+
+    def _follow_leader(self, leader: Leader) -> None:
+        stream = self._stream
+        if stream is None or leader.is_this_node or not leader.node_id or self._leader_stream is not None:
+            return
+        addresses = self._context.allowed_addresses(leader.client_urls)
+        target = self._selector.choose_leader_address(addresses, connected=stream.endpoint, now=self.loop.time())
+        if target is not None:
+            self._leader_stream = self._open(target)
+
+    def _abort_switch(self, stream: "_SessionStream") -> None:
+        self._selector.mark_bad_leader_address(stream.endpoint, self.loop.time())
+        self._leader_stream = None
+        self._drop(stream)
+        self._engine.resume()
+        self._advance()
+
+    def _drop_streams(self) -> None:
+        """Close the current stream, and also `_leader_stream`, whose session and address may now be stale."""
+        for stream in (self._stream, self._leader_stream):
+            if stream is not None:
+                self._drop(stream)
+        self._stream = self._leader_stream = None
+
+    def _switch_to(self, stream: "_SessionStream") -> None:
+        old, self._leader_stream = self._stream, None
+        assert old is not None, "no stream to switch from"
+        assert stream.first_batch is not None, "the new stream is not open"
+        self._drop(old)
+        self._engine.on_stream_lost(failure=None, now=self.loop.time())
+        self._activate(stream, stream.first_batch)
+
+    def _fail_over(self, failure: Failure) -> None:
+        assert self._stream is not None, "no stream to fail over from"
+        backoff_s = self._selector.on_failure(self._stream.endpoint)
+        self._drop_streams()
+        self._engine.on_stream_lost(failure, self.loop.time())
+        if backoff_s:
+            self._reconnect = self.loop.call_later(backoff_s, self._on_reconnect_timer)
+
+    def _on_reconnect_timer(self) -> None:
+        self._reconnect = None
+        self._advance()
+
+    def _drop(self, stream: "_SessionStream") -> None:
+        task = stream.stop()
+        if task is not asyncio.current_task() and not task.done():
+            self._closing_tasks.add(task)
+            task.add_done_callback(self._closing_tasks.discard)
+
+    # Engine outputs
+
+    def _advance(self) -> None:
+        """Act on the engine's state after an event: switch streams, resolve futures and rearm the timer."""
+        engine, now = self._engine, self.loop.time()
+        reason = engine.disconnect_reason(now)
+        if reason is DisconnectReason.REPLACE_SESSION:
+            self._drop_streams()
+            engine.on_stream_lost(failure=None, now=now)
+        elif reason is not None:
+            assert self._stream is not None, "the engine is open without a stream"
+            self._stalls += reason is DisconnectReason.STALLED
+            failure = Failure(Code.UNAVAILABLE, reason.value, engine.endpoint)
+            self._fail_over(self._stream.discard_suspect_token_or_connection(failure))
+        if self._leader_stream is not None and self._leader_stream.first_batch is not None and engine.is_drained(now):
+            self._switch_to(self._leader_stream)
+        self._resolve_futures()
+        if engine.has_queued_calls and not self._flush_scheduled:
+            self._schedule_flush()
+        self._arm_timer()
+
+    def _resolve_futures(self) -> None:
+        if results := self._engine.take_results():
+            self._stalls = 0
+        for call, result in results:
+            future = call.future
+            if not future.done():
+                future.set_result(result)
+        for call, error in self._engine.take_errors():
+            if not call.future.done():
+                call.future.set_exception(error)
+
+    def _arm_timer(self) -> None:
+        at = self._engine.next_deadline()
+        if at < self._timer_at:
+            if self._timer is not None:
+                self._timer.cancel()
+            self._timer_at = at
+            self._timer = self.loop.call_at(at, self._on_timer)
+
+    def _on_timer(self) -> None:
+        self._timer = None
+        self._timer_at = math.inf
+        self._engine.tick(self.loop.time())
+        self._advance()
+
+
+class _SessionStream:
+    """One session RPC. Reports its events to the pipeline until stopped."""
+
+    def __init__(
+        self,
+        pipeline: Pipeline,
+        endpoint: str,
+        pool: ConnectionPool,
+        open_request: ClientBatch,
+        *,
+        connect_timeout_s: float,
+        stall_timeout_s: float,
+    ) -> None:
+        self.endpoint = endpoint
+        self.stall_timeout_s = stall_timeout_s
+        self.has_timed_out = False  # before the session was open
+        self.first_batch: ServerBatch | None = None
+        self._pipeline = pipeline
+        self._pool = pool
+        self._rpc: Stream  # set once connected
+        self._task = start_task(self._run(open_request, connect_timeout_s))
+
+    def send(self, batch: ClientBatch) -> None:
+        self._rpc.send(batch.SerializeToString())
+
+    def discard_suspect_token_or_connection(self, failure: Failure) -> Failure:
+        """Discard the auth token or the connection if it may have caused `failure`.
+
+        Returns:
+            The failure, which is made retryable if a stale token caused it.
+        """
+        return self._pool.discard_suspect_token_or_connection(self._rpc, failure)
+
+    def stop(self) -> "asyncio.Task[None]":
+        """Cancel the RPC and return its task, which will finish shortly."""
+        self._task.cancel()
+        return self._task
+
+    async def _run(self, open_request: ClientBatch, connect_timeout_s: float) -> None:
+        with suppress(ClientClosed):
+            rpc = await self._pool.open(
+                self.endpoint,
+                STREAM_METHOD,
+                metadata=(),
+                connect_timeout_s=connect_timeout_s,
+                is_safe_to_retry=True,  # servers deduplicate the writes that are resent on a new stream
+                on_message=self._on_message,
+            )
+            if isinstance(rpc, Failure):
+                self._pipeline.on_failure(self, rpc)
+                return
+            with rpc as self._rpc:
+                self.send(open_request)
+                self._pipeline.loop.call_later(self.stall_timeout_s, self._check_opened)
+                status = await rpc.read()  # waits for the RPC to end, since all messages go to `_on_message`
+            if not isinstance(status, Failure):
+                status = Failure(Code.UNAVAILABLE, "the server ended the stream", self.endpoint)
+            self._pipeline.on_failure(self, self.discard_suspect_token_or_connection(status))
+
+    def _check_opened(self) -> None:
+        if self.first_batch is None:
+            self.has_timed_out = True
+            self._rpc.fail(Code.UNAVAILABLE, "timed out opening a session", cause=Cause.CONNECT_TIMEOUT)
+
+    def _on_message(self, payload: bytes) -> None:
+        if self._task.cancelling():
+            return
+        try:
+            batch = ServerBatch.FromString(payload)
+            if self.first_batch is None:
+                if not batch.HasField("opened"):
+                    raise DecodeError("no session was opened")
+                self.first_batch = batch
+                self._pipeline.on_opened(self, batch)
+            self._pipeline.on_batch(self, batch)
+        except DecodeError as error:
+            self._rpc.fail(Code.INTERNAL, f"malformed response: {error}")
+        except Exception as error:
+            logger.exception("session stream failed", extra={"endpoint": self.endpoint})
+            self._rpc.fail(Code.INTERNAL, f"internal error: {error!r}")

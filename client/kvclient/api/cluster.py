@@ -1,0 +1,97 @@
+"""Membership changes through etcd's Cluster service: add, promote, update and remove members."""
+
+from typing import Any
+
+from google.protobuf.message import Message
+from kvproto.etcd import rpc_pb2 as rpc
+
+from kvclient._blocking import Blocking, blocking
+from kvclient._connection.calls import Call, parse_member
+from kvclient._connection.manager import ConnectionManager
+from kvclient.model.arguments import Duration
+from kvclient.model.results import Member
+
+__all__ = ["AsyncCluster", "Cluster"]
+
+
+def _to_url(address: str, connections: ConnectionManager) -> str:
+    """Add a missing scheme, on the assumption that peers use TLS if clients do."""
+    scheme = "https" if connections.context.uses_tls else "http"
+    return address if "://" in address else f"{scheme}://{address}"
+
+
+class AsyncCluster:
+    """The asyncio version of `Cluster`, available as `AsyncClient.cluster`."""
+
+    def __init__(self, connections: ConnectionManager) -> None:
+        self._connections = connections
+
+    async def add_member(
+        self, peer_address: str, *, learner: bool = False, member_id: int = 0, timeout: Duration | None = None
+    ) -> Member:
+        """Register a member before starting its node. A node started with `kv-server --join` can register itself.
+
+        Args:
+            peer_address: The `host:port` or URL at which other members reach the node.
+            learner: Keep the member a non-voting replica. Otherwise it starts to vote once it has caught up.
+            member_id: The new member's id; 0 lets the cluster choose. An etcd server ignores this argument.
+
+        Raises:
+            InvalidArgument: If the address is malformed.
+            FailedPrecondition: If the id or the address is in use.
+        """
+        url = _to_url(peer_address, self._connections)
+        request = rpc.MemberAddRequest(peerURLs=[url], isLearner=learner, ID=member_id)
+        return parse_member((await self._change("MemberAdd", request, timeout)).member)
+
+    async def promote_member(self, member_id: int, *, timeout: Duration | None = None) -> None:
+        """Make a learner a voter.
+
+        Raises:
+            NotFound: If there is no such member.
+            FailedPrecondition: If the member already votes or has not caught up.
+        """
+        await self._change("MemberPromote", rpc.MemberPromoteRequest(ID=member_id), timeout)
+
+    async def update_member(self, member_id: int, peer_address: str, *, timeout: Duration | None = None) -> None:
+        """Change the address at which other members reach a member. Restart its node on that address afterwards.
+
+        Args:
+            peer_address: The new address as `host:port`.
+
+        Raises:
+            NotFound: If there is no such member.
+            InvalidArgument: If the address is malformed.
+            FailedPrecondition: If the address is in use.
+        """
+        url = _to_url(peer_address, self._connections)
+        request = rpc.MemberUpdateRequest(ID=member_id, peerURLs=[url])
+        await self._change("MemberUpdate", request, timeout)
+
+    async def remove_member(self, member_id: int, *, timeout: Duration | None = None) -> None:
+        """Remove a member. Its node exits, after transferring leadership if it is the leader.
+
+        Raises:
+            NotFound: If there is no such member.
+            FailedPrecondition: If the member is the last voter.
+        """
+        await self._change("MemberRemove", rpc.MemberRemoveRequest(ID=member_id), timeout)
+
+    async def _change(self, name: str, request: Message, timeout: Duration | None) -> Any:
+        method, response_class = f"/etcdserverpb.Cluster/{name}", getattr(rpc, f"{name}Response")
+        call = Call(method, request, response_class, lambda response: response, is_read=False, wants_error_details=True)
+        return await self._connections.run_unary(call, timeout)
+
+
+class Cluster(Blocking[AsyncCluster]):
+    """Membership changes, available as `Client.cluster`. Each method returns once its change is in effect.
+
+    A change raises `Unavailable` if it would leave no quorum of running voters, and `FailedPrecondition` if another
+    change is in progress. After an `UnknownOutcome`, `Client.members` shows whether the change was made.
+    Timeouts are as for `Client`.
+    """
+
+    add_member = blocking(AsyncCluster.add_member)
+    promote_member = blocking(AsyncCluster.promote_member)
+    update_member = blocking(AsyncCluster.update_member)
+    remove_member = blocking(AsyncCluster.remove_member)

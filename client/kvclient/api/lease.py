@@ -1,0 +1,445 @@
+"""Leases: the RPCs of etcd's Lease service, automatic renewal, and the base classes of locks.
+
+A lease expires by the server's clock, which the client cannot read. The client therefore counts the TTL from the moment
+before it sent the request, and considers the lease lost no later than the server can expire it. A process can still be
+paused right after checking its lease, so resources outside the store must be protected with a fencing token.
+"""
+
+import asyncio
+import math
+import os
+import sys
+import time
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final, Self, TypeVar
+
+from kvproto.etcd import rpc_pb2 as rpc
+
+from kvclient._blocking import Blocking, blocking, documented_by
+from kvclient._connection.calls import Call, new_lease_id, revoke_call
+from kvclient._connection.context import remaining_s
+from kvclient._connection.manager import ConnectionManager
+from kvclient._connection.retry import Failure, parse_new_cluster_id
+from kvclient.errors import (
+    ClientClosed,
+    ClusterChanged,
+    ClusterChangedLeaseLost,
+    Code,
+    DeadlineExceeded,
+    KvError,
+    LeaseLost,
+    Unavailable,
+    UnknownOutcome,
+)
+from kvclient.model.arguments import Duration, to_lease_ttl_s, to_wait_s
+from kvclient.model.results import LeaseStatus
+
+__all__ = ["AsyncLease", "Lease"]
+
+DEFAULT_TTL_S: Final = 10  # outlasts a leader election, yet frees a crashed holder's lock quickly
+RENEWALS_PER_TTL: Final = 3  # renewing after a third of the TTL leaves two thirds for retries
+RETRY_INTERVAL_S: Final = 0.05
+INTERRUPTED_WAIT_S: Final = 1.0  # how long to wait for a revocation after Ctrl-C or a cancellation
+CLOCK_CHECK_S: Final = 1.0  # how often to read `clock`, since asyncio's timers stop while the machine is suspended
+
+T = TypeVar("T")
+
+# A lease can expire while this machine is suspended, so `clock` must count that time. CLOCK_BOOTTIME on Linux and
+# CLOCK_MONOTONIC on macOS do. `time.monotonic` does so only on Windows.
+_CLOCK_ID: Final = getattr(time, "CLOCK_MONOTONIC" if sys.platform == "darwin" else "CLOCK_BOOTTIME", None)
+clock: Callable[[], float] = time.monotonic if _CLOCK_ID is None else partial(time.clock_gettime, _CLOCK_ID)
+
+
+def keep_alive_call(lease_id: int) -> Call[int]:
+    # LeaseKeepAlive is a streaming RPC, but one request and one response look like a unary call on the wire.
+    # It counts as a read because it is safe to repeat.
+    request = rpc.LeaseKeepAliveRequest(ID=lease_id)
+    method = "/etcdserverpb.Lease/LeaseKeepAlive"
+    return Call(method, request, rpc.LeaseKeepAliveResponse, lambda response: response.TTL, is_read=True)
+
+
+def time_to_live_call(lease_id: int, *, keys: bool) -> Call[LeaseStatus | None]:
+    def parse(response: rpc.LeaseTimeToLiveResponse) -> LeaseStatus | None:
+        if response.TTL < 0:
+            return None
+        return LeaseStatus(response.ID, response.grantedTTL, response.TTL, tuple(response.keys))
+
+    request = rpc.LeaseTimeToLiveRequest(ID=lease_id, keys=keys)
+    return Call("/etcdserverpb.Lease/LeaseTimeToLive", request, rpc.LeaseTimeToLiveResponse, parse, is_read=True)
+
+
+def list_call() -> Call[tuple[int, ...]]:
+    def parse(response: rpc.LeaseLeasesResponse) -> tuple[int, ...]:
+        return tuple(lease.ID for lease in response.leases)
+
+    return Call(
+        "/etcdserverpb.Lease/LeaseLeases", rpc.LeaseLeasesRequest(), rpc.LeaseLeasesResponse, parse, is_read=True
+    )
+
+
+class LeaseDeadline:
+    """The earliest time at which a lease can expire, and the time at which to renew it."""
+
+    def __init__(self) -> None:
+        self.expires_at = 0.0
+        self.renew_at = 0.0
+
+    def reset(self, ttl_s: float, *, requested_at: float) -> None:
+        """Restart the TTL from the time the request was sent. A TTL of 0 means that the lease no longer exists."""
+        self.expires_at = requested_at + ttl_s
+        self.renew_at = requested_at + ttl_s / RENEWALS_PER_TTL
+
+
+class CancelScope:
+    """Cancels a block of the current task on demand, the way `asyncio.timeout` does at a deadline."""
+
+    def __init__(self) -> None:
+        task = asyncio.current_task()
+        assert task is not None, "CancelScope must be created inside a task"
+        self._task = task
+        self._cancelling = task.cancelling()
+        self._has_exited = False
+        self._was_cancelled = False
+
+    def cancel(self) -> None:
+        """Cancel the task, unless it has already left the scope."""
+        if not self._has_exited:
+            self._was_cancelled = True
+            self._task.cancel()
+
+    async def exit(self, exc_type: type[BaseException] | None) -> bool:
+        """Leave the scope, and return whether `exc_type` is a cancellation that only this scope requested."""
+        self._has_exited = True
+        if not self._was_cancelled:
+            return False
+        is_ours = self._task.uncancel() <= self._cancelling
+        if exc_type is None or not issubclass(exc_type, asyncio.CancelledError):
+            try:
+                await asyncio.sleep(0)  # absorb a cancellation that has not been delivered yet
+            except asyncio.CancelledError:
+                if not is_ours:
+                    raise
+            return False
+        return is_ours
+
+
+class KeepAlive:
+    """Grants one lease, renews it in the background and detects its loss. Bound to one event loop."""
+
+    def __init__(self, connections: ConnectionManager, *, ttl_s: int) -> None:
+        self.lease_id = new_lease_id()
+        self.cluster_id = 0  # the cluster that granted the lease
+        self.ttl_s = ttl_s
+        self.stopped = asyncio.Event()
+        self._scope: CancelScope | None = None
+        self._was_released = False
+        self._is_in_doubt = False  # whether an unfinished `start` may have attached keys to the lease
+        # The reason to report if the lease is lost. A failed renewal replaces it.
+        self._failure = Failure(Code.NOT_FOUND, "the TTL expired", connections.context.endpoints[0])
+        self._connections = connections
+        self._deadline = LeaseDeadline()
+        self._revocation: asyncio.Task[None] | None = None
+        self._task: asyncio.Task[None] | None = None
+        self._pid = os.getpid()
+        self._revocation_wait_deadline = math.inf
+
+    @property
+    def is_inherited(self) -> bool:
+        """Whether the lease belongs to the process that this one was forked from, which alone renews and revokes it."""
+        return self._pid != os.getpid()
+
+    @property
+    def is_held(self) -> bool:
+        """Whether the lease is certain to be alive now. Thread-safe."""
+        return not self.stopped.is_set() and not self.is_inherited and clock() < self._deadline.expires_at
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether the lease ended without being released."""
+        return not (self._was_released or self.is_held or self.is_inherited)
+
+    def lease_lost_error(self) -> LeaseLost:
+        """Return an exception that explains why the lease was lost."""
+        failure = self._failure
+        message = f"lease {self.lease_id:x} (TTL {self.ttl_s} s) was lost: {failure.message}"
+        # The failure contains a new cluster id if the cluster was replaced, for example by restoring a backup.
+        error_type = ClusterChangedLeaseLost if parse_new_cluster_id(failure) else LeaseLost
+        return error_type(code=failure.code, message=message, endpoint=failure.endpoint)
+
+    async def start(self, timeout_s: float, grant: Call[Any] | None = None) -> Any:
+        """Grant the lease and start renewing it. Return the result of `grant`, an idempotent call that grants it."""
+        deadline, result = clock() + timeout_s, None
+        while True:
+            requested_at = clock()
+            left_s = remaining_s(deadline, requested_at)
+            if grant is None:
+                self.ttl_s = await self._connections.grant_lease(self.lease_id, self.ttl_s, left_s)
+            else:
+                was_in_doubt, self._is_in_doubt = self._is_in_doubt, True
+                try:
+                    result = await self._connections.run(grant, left_s, is_idempotent=True)
+                except Unavailable:  # certainly not applied
+                    self._is_in_doubt = was_in_doubt
+                    raise
+            self._deadline.reset(self.ttl_s, requested_at=requested_at)
+            if clock() < self._deadline.renew_at:
+                break
+            # The grant was slow, so little or none of the TTL is certain to be left.
+            requested_at, call = clock(), keep_alive_call(self.lease_id)
+            ttl_s = await self._connections.run_unary(call, remaining_s(deadline, requested_at))
+            self._deadline.reset(ttl_s, requested_at=requested_at)
+            if self.is_held:
+                break
+        self._task = self._connections.spawn(self._renew_loop())
+        cluster = self._connections.context.cluster
+        self.cluster_id = cluster.id
+        cluster.id_change_listeners.add(self._on_cluster_changed)
+        self._task.add_done_callback(self._on_renewal_ended)  # runs even if the task is cancelled before it starts
+        self._is_in_doubt = False
+        return result
+
+    async def stop(self, timeout_s: float) -> None:
+        """Revoke the lease, which deletes its keys. If that fails, the lease expires by itself.
+
+        Cancellation does not interrupt the revocation, and a second call waits for the same one.
+        """
+        if self.is_inherited:
+            return
+        if self.is_held or self._is_in_doubt:
+            self._was_released, self._is_in_doubt = True, False
+            with suppress(ClientClosed):
+                self._revocation = self._connections.spawn(self._revoke(timeout_s))
+        self.stopped.set()
+        if self._task is not None:
+            self._task.cancel()
+        if self._revocation is not None:
+            await asyncio.wait([self._revocation], timeout=min(timeout_s, self._revocation_wait_deadline - clock()))
+
+    def limit_revocation_wait(self, exc_type: type[BaseException] | None, *, deadline: float = math.inf) -> None:
+        """Let `stop` wait for the revocation until `deadline`, and only briefly if `exc_type` is an interrupt."""
+        if exc_type is not None and not issubclass(exc_type, Exception):
+            deadline = min(deadline, clock() + INTERRUPTED_WAIT_S)
+        self._revocation_wait_deadline = deadline
+
+    async def _revoke(self, timeout_s: float) -> None:
+        """Retry the revocation for one TTL, so that an abandoned lock does not block others once an outage is over."""
+        deadline = clock() + self.ttl_s
+        # A task stores its exception, whose traceback would keep the connections from being garbage-collected.
+        with suppress(KvError, asyncio.CancelledError):
+            while clock() < deadline:
+                with suppress(Unavailable, DeadlineExceeded, UnknownOutcome):
+                    await self._connections.run(revoke_call(self.lease_id), timeout_s, is_idempotent=True)
+                    return
+                await asyncio.sleep(RETRY_INTERVAL_S)
+
+    def enter_scope(self) -> CancelScope:
+        """Cancel the current task if the lease is lost before `exit_scope` is called."""
+        self._scope = CancelScope()
+        return self._scope
+
+    async def exit_scope(self, exc_type: type[BaseException] | None) -> bool:
+        """Leave the scope, and return whether `exc_type` is the cancellation caused by losing the lease."""
+        scope, self._scope = self._scope, None
+        return scope is not None and await scope.exit(exc_type)
+
+    async def run_while_held(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        """Await `coroutine`. If the lease is lost, cancel the coroutine and raise `LeaseLost`."""
+        self.enter_scope()
+        try:
+            result = await coroutine
+        except BaseException as error:
+            if await self.exit_scope(type(error)) or isinstance(error, ClusterChanged):
+                raise self.lease_lost_error() from None
+            raise
+        await self.exit_scope(None)
+        if self.is_lost:
+            raise self.lease_lost_error()
+        return result
+
+    async def _renew_loop(self) -> None:
+        with suppress(asyncio.CancelledError):  # for the same reason as in `_revoke`
+            while (now := clock()) < self._deadline.expires_at and not self.is_inherited:
+                if now < self._deadline.renew_at:
+                    await asyncio.sleep(min(CLOCK_CHECK_S, self._deadline.renew_at - now))
+                else:
+                    await self._renew(now)
+
+    def _on_renewal_ended(self, _task: object) -> None:
+        self._connections.context.cluster.id_change_listeners.discard(self._on_cluster_changed)
+        self._mark_lost()
+
+    def _on_cluster_changed(self, failure: Failure) -> None:
+        """Give up the lease: the cluster was replaced or restored, so the data that the lease guarded may be lost."""
+        assert self._task is not None, "the listener is registered after the task starts"
+        self._failure = failure
+        self._task.cancel()
+        self._mark_lost()
+
+    def _mark_lost(self) -> None:
+        if not self.stopped.is_set() and not self.is_inherited:
+            self.stopped.set()
+            if self._scope is not None:
+                self._scope.cancel()
+
+    async def _renew(self, now: float) -> None:
+        try:
+            call = keep_alive_call(self.lease_id)
+            ttl_s = await self._connections.run_unary(call, self._deadline.expires_at - now, cluster_id=self.cluster_id)
+        except ClusterChanged:
+            self._deadline.reset(0, requested_at=now)  # `_on_cluster_changed` has recorded the reason
+        except KvError as error:
+            self._failure = Failure(error.code, f"keep-alive failed: {error.message}", error.endpoint)
+            await asyncio.sleep(min(RETRY_INTERVAL_S, max(0.0, self._deadline.expires_at - clock())))
+        else:
+            self._deadline.reset(ttl_s, requested_at=now)
+            if not ttl_s:
+                self._failure = Failure(Code.NOT_FOUND, "expired or revoked on the server", self._failure.endpoint)
+
+
+class AsyncLeaseHolder:
+    """Base class of `AsyncLease` and `AsyncLock`: a resource that is held while its lease is alive."""
+
+    def __init__(self, connections: ConnectionManager, *, ttl_s: Duration, timeout_s: float) -> None:
+        self._connections = connections
+        self._ttl_s = to_lease_ttl_s(ttl_s)
+        self._timeout_s = timeout_s
+        self._keep_alive: KeepAlive | None = None
+
+    @property
+    def is_held(self) -> bool:
+        """Whether the lease is still valid according to the local clock. Does not contact a server."""
+        return self._keep_alive is not None and self._keep_alive.is_held
+
+    @property
+    def lease_id(self) -> int:
+        """The lease id, for `put(..., lease=...)`. Available once acquired."""
+        return self._require_keep_alive().lease_id
+
+    async def wait_until_lost(self, *, timeout: Duration | None = None) -> bool:
+        """Wait until the lease is lost or released. Return False after `timeout`, for which None means no limit."""
+        try:
+            async with asyncio.timeout(to_wait_s(timeout)):
+                keep_alive = self._require_keep_alive()
+                return keep_alive.is_inherited or await keep_alive.stopped.wait()
+        except TimeoutError:
+            return False
+
+    async def _enter(self) -> None:
+        await self.acquire()
+
+    async def __aenter__(self) -> Self:
+        await self._enter()
+        keep_alive = self._require_keep_alive()
+        scope = keep_alive.enter_scope()
+        if keep_alive.is_lost:
+            scope.cancel()
+        return self
+
+    async def __aexit__(self, exc_type: type[BaseException] | None, *exc_info: object) -> None:
+        keep_alive = self._require_keep_alive()
+        was_lost = keep_alive.is_lost
+        was_cancelled = await keep_alive.exit_scope(exc_type)
+        keep_alive.limit_revocation_wait(exc_type)
+        await self._release()
+        if was_cancelled or (was_lost and exc_type is None):
+            raise keep_alive.lease_lost_error() from None
+
+    async def acquire(self) -> bool:
+        """Grant the lease and start renewing it. Losing it later does not interrupt the caller.
+
+        Raises:
+            RuntimeError: If the lease is already held.
+            KvError: If a request fails.
+        """
+        await self._start_lease()
+        return True
+
+    async def release(self) -> None:
+        """Revoke the lease, which deletes its keys. On failure the lease is left to expire."""
+        await self._release()
+
+    async def _release(self) -> None:
+        """Release the resource if it is held. The body of a `with` block may already have released it."""
+        if self._keep_alive is not None:
+            await self._keep_alive.stop(self._timeout_s)
+
+    def loss_error(self) -> LeaseLost | None:
+        """Return the reason that the lease was lost, or None if it was not."""
+        keep_alive = self._require_keep_alive()
+        return keep_alive.lease_lost_error() if keep_alive.is_lost else None
+
+    async def _start_lease(self) -> KeepAlive:
+        if self._keep_alive is not None and self._keep_alive.is_held:
+            raise RuntimeError("the lease has already been acquired")
+        self._keep_alive = keep_alive = KeepAlive(self._connections, ttl_s=self._ttl_s)
+        await keep_alive.start(self._timeout_s)
+        return keep_alive
+
+    def _require_keep_alive(self) -> KeepAlive:
+        if self._keep_alive is None:
+            raise RuntimeError("not acquired yet; use a with block or call acquire()")
+        return self._keep_alive
+
+
+class AsyncLease(AsyncLeaseHolder):
+    """The asyncio version of `Lease`, returned by `AsyncClient.lease`.
+
+        async with client.lease(ttl=10) as lease:
+            await client.put("worker/7", "alive", lease=lease.lease_id)
+            await work()
+
+    If the lease is revoked or cannot be renewed in time, the block is cancelled and `LeaseLost` is raised.
+    """
+
+
+class LeaseHolder(Blocking[AsyncLeaseHolder]):
+    """Base class of `Lease` and `Lock`: a resource that is held while its lease is alive."""
+
+    @property
+    def is_held(self) -> bool:
+        """Whether the lease is still valid according to the local clock. Does not contact a server."""
+        return self._inner.is_held
+
+    @property
+    def lease_id(self) -> int:
+        """The lease id, for `put(..., lease=...)`. Available once acquired."""
+        return self._inner.lease_id
+
+    wait_until_lost = blocking(AsyncLeaseHolder.wait_until_lost)
+
+    def __enter__(self) -> Self:
+        try:
+            self.acquire()
+        except BaseException:
+            self.release()
+            raise
+        return self
+
+    def __exit__(self, exc_type: type[BaseException] | None, *exc_info: object) -> None:
+        loss_error = self._inner.loss_error()
+        self._inner._require_keep_alive().limit_revocation_wait(exc_type)  # noqa: SLF001  # same module
+        with suppress(ClientClosed):
+            self._run(self._inner._release())  # noqa: SLF001  # same module
+        if loss_error is not None and exc_type is None:
+            raise loss_error
+
+    acquire = blocking(AsyncLeaseHolder.acquire)
+
+    @documented_by(AsyncLeaseHolder.release)
+    def release(self) -> None:
+        with suppress(ClientClosed):
+            self._run(self._inner.release())
+
+
+class Lease(LeaseHolder):
+    """An automatically renewed lease, returned by `Client.lease`. Its keys are deleted when it ends.
+
+        with client.lease(ttl=10) as lease:
+            client.put("worker/7", "alive", lease=lease.lease_id)
+            work()
+
+    If the lease is revoked or cannot be renewed in time, `is_held` becomes False and leaving the block raises
+    `LeaseLost`.
+    """

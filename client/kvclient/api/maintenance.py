@@ -1,0 +1,340 @@
+"""Operator calls: compaction and etcd's Maintenance service (alarms, hashes, leadership transfer, snapshots)."""
+
+import asyncio
+import errno
+import hashlib
+import os
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import fields
+from pathlib import Path
+from typing import BinaryIO, Final, TypeAlias, TypeVar
+
+from google.protobuf.message import DecodeError
+from kvproto.callers_pb2 import CallerListRequest, CallerListResponse
+from kvproto.etcd import rpc_pb2 as rpc
+from kvproto.history_pb2 import UsageRequest, UsageResponse
+from kvproto.log_pb2 import LogReadRequest, LogReadResponse
+
+from kvclient._blocking import Blocking, blocking
+from kvclient._connection.calls import REQUIRE_LEADER, Call, members, range_
+from kvclient._connection.clock import monotonic
+from kvclient._connection.context import remaining_s
+from kvclient._connection.endpoints import EndpointSelector
+from kvclient._connection.manager import ConnectionManager
+from kvclient._connection.process import run_in_thread
+from kvclient._connection.retry import Failure, decide_retry, more_informative_failure, to_error
+from kvclient.api.history import Moment, to_revision
+from kvclient.errors import Code, FutureRevision, NoLeader
+from kvclient.model.arguments import Duration
+from kvclient.model.keys import Text, single_key, to_bytes
+from kvclient.model.results import Alarm, CallerUsage, EndpointCallers, EndpointHash, PrefixUsage
+
+__all__ = ["AsyncMaintenance", "Maintenance"]
+
+_SERVICE: Final = "/etcdserverpb.Maintenance"
+_CATCH_UP_POLL_S: Final = 0.02
+_DIGEST_BYTES: Final = hashlib.sha256().digest_size
+
+Progress: TypeAlias = Callable[[int, int], None]
+T = TypeVar("T")
+
+
+def _parse_alarms(response: rpc.AlarmResponse) -> tuple[Alarm, ...]:
+    return tuple(Alarm(alarm.memberID, rpc.AlarmType.Name(alarm.alarm)) for alarm in response.alarms)
+
+
+def _hash_kv_call(endpoint: str, revision: int) -> Call[EndpointHash]:
+    def parse(response: rpc.HashKVResponse) -> EndpointHash:
+        return EndpointHash(endpoint, hash=response.hash, revision=revision, compact_revision=response.compact_revision)
+
+    request = rpc.HashKVRequest(revision=revision)
+    return Call(f"{_SERVICE}/HashKV", request, rpc.HashKVResponse, parse, is_read=True, needs_leader=False)
+
+
+class _TrailingDigest:
+    """Incrementally verifies a snapshot, which ends with the SHA-256 of its contents as in etcd."""
+
+    def __init__(self) -> None:
+        self._digest = hashlib.sha256()
+        self._tail = b""
+
+    def update(self, chunk: bytes) -> None:
+        data = self._tail + chunk
+        self._digest.update(data[:-_DIGEST_BYTES])
+        self._tail = data[-_DIGEST_BYTES:]
+
+    @property
+    def is_valid(self) -> bool:
+        return self._digest.digest() == self._tail
+
+
+async def _download(connections: ConnectionManager, file: BinaryIO, progress: Progress | None) -> int:
+    """Download a snapshot from the first endpoint that can provide one, and return its size."""
+    context = connections.context
+    selector = EndpointSelector(context.endpoints, first_index=context.preferred_endpoint_index, rng=context.rng)
+    # The deadline limits only retries. It neither interrupts a download nor keeps an endpoint from being tried once.
+    deadline = monotonic() + context.timeout_s
+    reported = None
+    while isinstance(result := await _download_from(connections, selector.endpoint, file, progress), Failure):
+        reported = more_informative_failure(reported, result)
+        backoff_s = selector.on_failure(selector.endpoint)  # moves to the next endpoint; no backoff until all fail
+        if backoff_s and (reported.code is not Code.UNAVAILABLE or monotonic() + backoff_s >= deadline):
+            raise to_error(reported)
+        await asyncio.sleep(backoff_s)
+        file.seek(0)
+        file.truncate()
+    return result
+
+
+async def _download_from(
+    connections: ConnectionManager, endpoint: str, file: BinaryIO, progress: Progress | None
+) -> int | Failure:
+    size, digest = 0, _TrailingDigest()
+    pool, connect_timeout_s = connections.pool(), connections.context.connect_timeout_s
+    # Retrying would be safe, but the pool gives up sooner on a silent server if `is_safe_to_retry` is set, and the
+    # download would then have to start over.
+    stream = await pool.open(
+        endpoint, f"{_SERVICE}/Snapshot", REQUIRE_LEADER, connect_timeout_s=connect_timeout_s, is_safe_to_retry=False
+    )
+    if isinstance(stream, Failure):
+        return stream
+    with stream:
+        stream.send(rpc.SnapshotRequest().SerializeToString(), is_last=True)
+        while isinstance(result := await stream.read(), bytes):
+            try:
+                response = rpc.SnapshotResponse.FromString(result)
+            except DecodeError as error:
+                return Failure(Code.INTERNAL, f"malformed response: {error}", endpoint)
+            digest.update(response.blob)
+            await run_in_thread(file.write, response.blob)
+            size += len(response.blob)
+            if progress is not None:
+                progress(size, response.remaining_bytes)
+    if result is not None:
+        # The pool discards its auth token or connection if either may have caused the failure. It returns the failure,
+        # marked as retryable if the token was stale.
+        return pool.discard_suspect_token_or_connection(stream, result)
+    if not digest.is_valid:
+        return Failure(Code.DATA_LOSS, "snapshot SHA-256 checksum mismatch", endpoint)
+    return size
+
+
+def _create_private(path: Path) -> BinaryIO:
+    """Create a file that only its owner can read, because a backup holds every key and password hash."""
+    path.unlink(missing_ok=True)  # a leftover file would keep its permissions
+    return open(path, "xb", opener=lambda name, flags: os.open(name, flags, 0o600))
+
+
+def _sync(file: BinaryIO) -> None:
+    file.flush()
+    os.fsync(file.fileno())
+    if sys.platform == "darwin":  # its fsync leaves the data in the drive's volatile cache
+        import fcntl  # noqa: PLC0415  # Windows lacks it
+
+        try:
+            fcntl.fcntl(file.fileno(), fcntl.F_FULLFSYNC)
+        except OSError as error:
+            if error.errno != errno.ENOTSUP:  # as on network file systems
+                raise
+
+
+class AsyncMaintenance:
+    """The asyncio version of `Maintenance`, available as `AsyncClient.maintenance`."""
+
+    def __init__(self, connections: ConnectionManager) -> None:
+        self._connections = connections
+
+    async def compact(self, revision: Moment, *, physical: bool = False, timeout: Duration | None = None) -> None:
+        """Discard history older than `revision`. Reads and watches of older revisions then raise `Compacted`.
+
+        Args:
+            revision: Oldest revision that stays readable, or a time such as `"1h"` ago.
+            physical: Wait until the old versions have been deleted from the database.
+
+        Raises:
+            Compacted: If `revision` is not newer than the last compaction.
+            FutureRevision: If `revision` is newer than the current revision.
+        """
+        deadline = monotonic() + self._connections.context.timeout_or_default(timeout)
+        revision = await to_revision(self._connections, revision, timeout)
+        request = rpc.CompactionRequest(revision=revision, physical=physical)
+        call = Call("/etcdserverpb.KV/Compact", request, rpc.CompactionResponse, lambda _: None, is_read=False)
+        await self._connections.run_unary(call, remaining_s(deadline, monotonic()))
+
+    async def alarms(self, *, timeout: Duration | None = None) -> tuple[Alarm, ...]:
+        """List the active alarms."""
+        call = Call(f"{_SERVICE}/Alarm", rpc.AlarmRequest(action="GET"), rpc.AlarmResponse, _parse_alarms, is_read=True)
+        return await self._connections.run_unary(call, timeout)
+
+    async def disarm(self, alarm: Alarm, *, timeout: Duration | None = None) -> None:
+        """Clear an alarm that `alarms` returned. Fix its cause first."""
+        request = rpc.AlarmRequest(action="DEACTIVATE", memberID=alarm.member_id, alarm=alarm.name)
+        call = Call(f"{_SERVICE}/Alarm", request, rpc.AlarmResponse, _parse_alarms, is_read=False)
+        await self._connections.run_unary(call, timeout)
+
+    async def hash_kv(self, revision: Moment = 0, *, timeout: Duration | None = None) -> tuple[EndpointHash, ...]:
+        """Hash the key history on every endpoint.
+
+        Hashes that differ at the same compact revision indicate corruption.
+
+        Args:
+            revision: The last revision to include, or a time; 0 for the latest.
+
+        Returns:
+            One entry per endpoint. A failure sets that entry's `error` instead of raising.
+        """
+        timeout_s = self._connections.context.timeout_or_default(timeout)
+        deadline = monotonic() + timeout_s
+        last = await to_revision(self._connections, revision, timeout_s)
+        if not last:  # any read returns the current revision
+            cheap_read = range_(single_key(b"\0"), count_only=True)
+            last = (await self._connections.run_unary(cheap_read, timeout_s)).revision
+
+        async def fetch_hash(endpoint: str) -> EndpointHash:
+            while True:
+                call, left_s = _hash_kv_call(endpoint, last), remaining_s(deadline, monotonic())
+                result = await self._connections.call_endpoint(call, endpoint, left_s)
+                if not isinstance(result, Failure):
+                    return result
+                error = to_error(result)
+                if not isinstance(error, FutureRevision) or monotonic() + 2 * _CATCH_UP_POLL_S >= deadline:
+                    return EndpointHash(endpoint, error)
+                await asyncio.sleep(_CATCH_UP_POLL_S)  # the endpoint has not applied the revision yet
+
+        return tuple(await asyncio.gather(*map(fetch_hash, self._connections.context.endpoints)))
+
+    async def callers(self, *, timeout: Duration | None = None) -> tuple[EndpointCallers, ...]:
+        """List the time and memory that each caller costs each endpoint. This needs the root role, and etcd lacks it.
+
+        Returns:
+            One entry per endpoint. A failure sets that entry's `error` instead of raising.
+        """
+        method, request = "/kvstore.callers.v1.Callers/CallerList", CallerListRequest()
+        call = Call(method, request, CallerListResponse, lambda response: response, is_read=True, needs_leader=False)
+        timeout_s = self._connections.context.timeout_or_default(timeout)
+
+        async def fetch(endpoint: str) -> EndpointCallers:
+            result = await self._connections.call_endpoint(call, endpoint, timeout_s)
+            if isinstance(result, Failure):
+                return EndpointCallers(endpoint, to_error(result))
+            names = [field.name for field in fields(CallerUsage)]
+            callers = tuple(CallerUsage(*(getattr(usage, name) for name in names)) for usage in result.callers)
+            return EndpointCallers(endpoint, None, callers, result.memory_max_bytes)
+
+        return tuple(await asyncio.gather(*map(fetch, self._connections.context.endpoints)))
+
+    async def usage(self, prefix: Text = b"", *, timeout: Duration | None = None) -> tuple[PrefixUsage, ...]:
+        """Add up the keys under `prefix` by what follows it, up to the next `/`. This needs the root role.
+
+        The node reads its whole history, so allow about a second per 300,000 changes. etcd lacks this call.
+
+        Returns:
+            At most 10,000 entries, largest first. If there would be more, the prefixes are cut shorter.
+        """
+
+        def parse(response: UsageResponse) -> tuple[PrefixUsage, ...]:
+            return tuple(PrefixUsage(u.prefix, u.keys, u.live_bytes, u.history_bytes) for u in response.prefixes)
+
+        method, request = "/kvstore.history.v1.History/Usage", UsageRequest(prefix=to_bytes(prefix))
+        return await self._connections.run_unary(Call(method, request, UsageResponse, parse, is_read=True), timeout)
+
+    async def move_leader(self, member_id: int, *, timeout: Duration | None = None) -> None:
+        """Transfer leadership to another voter.
+
+        Raises:
+            NoLeader: If the current leader is not among the client's endpoints.
+        """
+        timeout_s = self._connections.context.timeout_or_default(timeout)
+        deadline = monotonic() + timeout_s
+        # One unresponsive node makes `fetch_statuses` use its whole timeout, so keep half of the time for the transfer.
+        statuses = await self._connections.fetch_statuses(timeout_s / 2)
+        leaders = [status for status in statuses if status.member_id == status.leader != 0]
+        if not leaders:
+            text = "the leader is not among the endpoints"
+            raise NoLeader(code=Code.UNAVAILABLE, message=text, endpoint=",".join(self._connections.context.endpoints))
+        leader = max(leaders, key=lambda status: status.ballot_round)  # the counterpart of Raft's term
+        request = rpc.MoveLeaderRequest(targetID=member_id)
+        call = Call(f"{_SERVICE}/MoveLeader", request, rpc.MoveLeaderResponse, lambda _: None, is_read=False)
+        await self._call_endpoint(call, leader.endpoint, remaining_s(deadline, monotonic()))
+
+    async def defragment(self, *, timeout: Duration | None = None) -> None:
+        """Release unused database space on one endpoint at a time.
+
+        An etcd server blocks other requests while it defragments.
+
+        Args:
+            timeout: Time limit per endpoint in seconds.
+        """
+        method, request = f"{_SERVICE}/Defragment", rpc.DefragmentRequest()
+        call = Call(method, request, rpc.DefragmentResponse, lambda _: None, is_read=False, needs_leader=False)
+        for endpoint in tuple(self._connections.context.endpoints):
+            await self._call_endpoint(call, endpoint, self._connections.context.timeout_or_default(timeout))
+
+    async def snapshot(self, path: str | os.PathLike[str], *, progress: Progress | None = None) -> int:
+        """Save a consistent backup from the first endpoint that can provide one, and return its size in bytes.
+
+        Args:
+            path: The file to write, readable only by its owner. It appears only after its checksum has been verified.
+            progress: Called on the client's event loop with the bytes received and the bytes remaining.
+
+        Raises:
+            OSError: If the file cannot be written.
+        """
+        target = Path(path)
+        part = target.with_name(f"{target.name}.part")
+        try:
+            with await run_in_thread(_create_private, part) as file:
+                size = await _download(self._connections, file, progress)
+                await run_in_thread(_sync, file)
+            part.replace(target)  # Windows can neither rename nor delete an open file
+        except BaseException:
+            with suppress(OSError):
+                part.unlink()
+            raise
+        return size
+
+    async def read_log(self, first_slot: int, *, timeout: Duration | None = None) -> LogReadResponse:
+        """Return a page of the log, for `kv-admin archive`. This needs the root role, and etcd lacks it.
+
+        The page has `is_truncated` only if no endpoint or member that answers still has the slot.
+
+        Args:
+            first_slot: The position of the page's first value.
+        """
+        method, request = "/kvstore.log.v1.Log/LogRead", LogReadRequest(first_slot=first_slot)
+        call: Call[LogReadResponse] = Call(method, request, LogReadResponse, lambda page: page, is_read=True)
+        page = await self._connections.run_unary(call, timeout)
+        if not page.is_truncated:
+            return page
+        context, nodes = self._connections.context, await self._connections.run_unary(members(), timeout)
+        advertised = context.allowed_addresses(url for node in nodes for url in node.client_urls)
+        for endpoint in dict.fromkeys([*context.endpoints, *advertised]):
+            other = await self._connections.call_endpoint(call, endpoint, context.timeout_or_default(timeout))
+            if not isinstance(other, Failure) and other.values and other.header.cluster_id == page.header.cluster_id:
+                return other
+        return page
+
+    async def _call_endpoint(self, call: Call[T], endpoint: str, timeout_s: float) -> T:
+        result = await self._connections.call_endpoint(call, endpoint, timeout_s)
+        if isinstance(result, Failure):
+            # Nothing is retried here. `decide_retry` is called only for its error, which is `UnknownOutcome` if a write
+            # may have been applied.
+            raise decide_retry(result, is_read=call.is_read).error
+        return result
+
+
+class Maintenance(Blocking[AsyncMaintenance]):
+    """Operator calls, available as `Client.maintenance`. Timeouts and errors are as for `Client`."""
+
+    compact = blocking(AsyncMaintenance.compact)
+    alarms = blocking(AsyncMaintenance.alarms)
+    disarm = blocking(AsyncMaintenance.disarm)
+    hash_kv = blocking(AsyncMaintenance.hash_kv)
+    callers = blocking(AsyncMaintenance.callers)
+    usage = blocking(AsyncMaintenance.usage)
+    move_leader = blocking(AsyncMaintenance.move_leader)
+    defragment = blocking(AsyncMaintenance.defragment)
+    read_log = blocking(AsyncMaintenance.read_log)
+    snapshot = blocking(AsyncMaintenance.snapshot)

@@ -1,0 +1,524 @@
+"""Watches that deliver each change once and in order, resuming after connection and server failures.
+
+Each watch has its own gRPC stream and reads at most one response ahead. HTTP/2 flow control therefore throttles only
+the stream of a slow consumer, and events do not accumulate in the client.
+"""
+
+import asyncio
+import os
+import re
+import weakref
+from collections import deque
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from contextlib import suppress
+from copy import copy
+from typing import Final, Generic, NamedTuple, Self
+
+from google.protobuf.message import DecodeError
+from kvproto.etcd import rpc_pb2 as rpc
+
+from kvclient._blocking import BlockingIterator, documented_by
+from kvclient._connection.calls import REQUIRE_LEADER, parse_key_value, range_, status
+from kvclient._connection.context import remaining_s
+from kvclient._connection.endpoints import EndpointSelector
+from kvclient._connection.grpc import Stream
+from kvclient._connection.manager import ConnectionManager
+from kvclient._connection.retry import (
+    COMPACTED,
+    PERMISSION_DENIED,
+    STALE_TOKEN_MESSAGES,
+    TOO_EXPENSIVE_MESSAGE,
+    Cause,
+    Failure,
+    Retry,
+    decide_retry,
+    is_access_denied,
+    more_informative_failure,
+    to_error,
+)
+from kvclient.errors import ClientClosed, Code, Compacted, KvError, RequestRejected, ResourceExhausted
+from kvclient.model.arguments import Duration, to_wait_s
+from kvclient.model.keys import KeyRange, single_key
+from kvclient.model.results import Event, V
+from kvclient.model.values import (
+    Codec,
+    check_codec,
+    decode_event,
+)
+
+__all__ = ["AsyncWatch", "Watch"]
+
+_WATCH_METHOD: Final = "/etcdserverpb.Watch/Watch"
+_STABLE_STREAM_S: Final = 1.0  # only a stream that lasts this long resets the reconnect backoff
+
+
+class WatchCursor:
+    """Tracks the revision from which to resume a watch, without I/O.
+
+    A response with events is complete only up to its last event, because its header may show a later revision whose
+    events are still to come. Only a progress notification (no events) is complete up to its header's revision.
+
+    Attributes:
+        next_revision: The first revision not yet received; 0 until the server reports its current revision.
+        look_up_start: For a watch from a time, returns the revision that was current then.
+        past_revision: A revision that preceded the watch, although the server may not have applied it yet.
+        is_created: Whether any server has accepted the watch. After that, a server that refuses to resume it
+            makes the client try another server, unless access is denied or the events are compacted or too large.
+        cluster_id: The cluster that the revisions refer to; 0 while unknown.
+    """
+
+    def __init__(
+        self,
+        key_range: KeyRange,
+        *,
+        start_revision: int,
+        prev_kv: bool,
+        puts: bool = True,
+        deletes: bool = True,
+        namespace: bytes = b"",
+        look_up_start: Callable[[], Awaitable[int]] | None = None,
+    ) -> None:
+        self.look_up_start = look_up_start
+        self._namespace = namespace  # a prefix to remove from the keys of events
+        self.key_range = key_range
+        self.next_revision = start_revision
+        self.past_revision = 0
+        self.is_created = False
+        self.cluster_id = 0
+        self._request = rpc.WatchCreateRequest(
+            key=key_range.key,
+            range_end=key_range.range_end,
+            start_revision=start_revision,
+            prev_kv=prev_kv,
+            progress_notify=True,
+            filters=[
+                *([] if puts else [rpc.WatchCreateRequest.NOPUT]),
+                *([] if deletes else [rpc.WatchCreateRequest.NODELETE]),
+            ],
+        )
+
+    def request(self) -> bytes:
+        """Return the serialized request that creates or resumes the watch."""
+        self._request.start_revision = self.next_revision
+        return rpc.WatchRequest(create_request=self._request).SerializeToString()
+
+    def advance(self, response: rpc.WatchResponse, *, endpoint: str) -> tuple[Event, ...] | Failure:
+        """Return the new events in `response`, or the failure with which the server ended the watch.
+
+        Raises:
+            Compacted: If the next revision has been compacted.
+            RequestRejected: If the server rejects the initial request.
+            ResourceExhausted: If the events of one revision exceed the server's limit.
+        """
+        if response.compact_revision:
+            raise Compacted(
+                code=Code.OUT_OF_RANGE, message=COMPACTED, endpoint=endpoint, compact_revision=response.compact_revision
+            )
+        if response.canceled:
+            reason = response.cancel_reason or "the server canceled the watch"
+            if reason.startswith(TOO_EXPENSIVE_MESSAGE):  # resuming would fail at the same revision
+                raise ResourceExhausted(code=Code.RESOURCE_EXHAUSTED, message=reason, endpoint=endpoint)
+            message = reason.rpartition(" desc = ")[2]  # etcd may send "rpc error: code = ... desc = ..."
+            if message in STALE_TOKEN_MESSAGES:
+                return Failure(Code.UNAUTHENTICATED, message, endpoint)
+            if message == PERMISSION_DENIED:
+                return Failure(Code.PERMISSION_DENIED, message, endpoint)
+            if response.created and not self.is_created:
+                raise RequestRejected(code=Code.INVALID_ARGUMENT, message=reason, endpoint=endpoint)
+            return Failure(Code.UNAVAILABLE, reason, endpoint)
+        if response.created:
+            self.is_created = True
+            self.next_revision = self.next_revision or max(response.header.revision, self.past_revision) + 1
+            return ()
+        if not response.events:
+            self.next_revision = max(self.next_revision, response.header.revision + 1)
+            return ()
+        first = self.next_revision
+        self.next_revision = max(first, response.events[-1].kv.mod_revision + 1)
+        return tuple(
+            _parse_event(message, self._namespace) for message in response.events if message.kv.mod_revision >= first
+        )
+
+
+class EventBuffer:
+    """Events received but not yet consumed. All events up to `revision` have been consumed."""
+
+    def __init__(self, revision: int) -> None:
+        self.revision = revision
+        self._events: deque[Event] = deque()
+        self._complete_revision = revision
+
+    def add(self, events: Iterable[Event], *, complete_revision: int) -> None:
+        """Append `events`, which complete the history up to `complete_revision`."""
+        self._events.extend(events)
+        self._complete_revision = complete_revision
+        if not self._events:
+            self.revision = complete_revision
+
+    def take(self) -> Event | None:
+        """Remove and return the next event, or None if the buffer is empty."""
+        if not self._events:
+            return None
+        event = self._events.popleft()
+        if not self._events:
+            self.revision = self._complete_revision
+        elif self._events[0].revision != event.revision:
+            self.revision = event.revision
+        return event
+
+
+def _parse_event(message: rpc.Event, namespace: bytes) -> Event:
+    kv = message.kv
+    if namespace:
+        kv.key = kv.key.removeprefix(namespace)
+        if message.HasField("prev_kv"):
+            message.prev_kv.key = kv.key
+    return Event(
+        key=kv.key,
+        revision=kv.mod_revision,
+        kv=None if message.type == rpc.Event.DELETE else parse_key_value(kv),
+        prev_kv=parse_key_value(message.prev_kv) if message.HasField("prev_kv") else None,
+    )
+
+
+def _has_reliable_progress(version: str) -> bool:
+    """Return whether a server version answers progress requests correctly. Kubernetes requires the same versions.
+
+    Older etcd releases can report progress ahead of their events (https://github.com/etcd-io/etcd/issues/15220), or
+    stop answering on a watch without events (https://github.com/etcd-io/etcd/issues/17507).
+    """
+    numbers = tuple(map(int, re.findall(r"[0-9]{1,9}", version)))
+    return numbers >= (3, 5, 13) or (3, 4, 31) <= numbers < (3, 5)
+
+
+class _EventBatch(NamedTuple):
+    events: tuple[Event, ...]
+    complete_revision: int  # no event up to this revision is still to come
+
+
+class _WatchTask:
+    """The task that reads a watch's stream. It has `timeout_s` to create the watch, but reconnects indefinitely."""
+
+    def __init__(self, connections: ConnectionManager, cursor: WatchCursor, *, timeout_s: float) -> None:
+        context = connections.context
+        self._connections = connections
+        self._cursor = cursor
+        self._selector = EndpointSelector(
+            context.endpoints, first_index=context.preferred_endpoint_index, rng=context.rng
+        )
+        # How long to wait for a server's first response before trying another server.
+        self._stall_timeout_s = min(context.stall_timeout_s, timeout_s)
+        self._create_deadline = asyncio.get_running_loop().time() + timeout_s
+        self._batch: _EventBatch | None = None  # the response that has been read ahead
+        self._error: KvError | None = None
+        self._failure_to_report: Failure | None = None
+        self._created_revision = max(0, cursor.next_revision - 1)  # the cursor may move on before `wait_created` wakes
+        self._is_stopped = False
+        self._state_changed = asyncio.Event()  # set on creation, on each batch and on termination
+        self._batch_consumed = asyncio.Event()
+        self._stream: tuple[Stream, str] | None = None  # the latest stream to accept the watch, and its endpoint
+        self._server_version: str | None = None
+        self._pid = os.getpid()
+        self._task = connections.spawn(self._run())
+        self._task.add_done_callback(self._on_task_done)  # runs even if the task is cancelled before it starts
+
+    @property
+    def is_inherited(self) -> bool:
+        """Whether the task belongs to the process that this one was forked from."""
+        return self._pid != os.getpid()
+
+    async def wait_created(self) -> int:
+        """Wait until the watch is accepted or stopped, and return the revision after which events are delivered."""
+        while not (self._cursor.is_created or self._is_stopped):
+            if self._error is not None:
+                raise copy(self._error)
+            await self._wait_for_change()
+        return self._created_revision
+
+    async def fill(self, buffer: EventBuffer) -> bool:
+        """Add the next response to `buffer`. Return False if the watch was stopped; raise if it failed."""
+        while self._batch is None:
+            if self._is_stopped:
+                return False
+            if self._error is not None:
+                raise copy(self._error)
+            await self._wait_for_change()
+        (events, complete_revision), self._batch = self._batch, None
+        self._batch_consumed.set()
+        buffer.add(events, complete_revision=complete_revision)
+        return True
+
+    async def request_progress(self) -> None:
+        """Ask for a progress notification, unless the server's answer could make the watch skip events."""
+        if (current := self._stream) is None:
+            return
+        stream, endpoint = current
+        if self._server_version is None:
+            timeout_s = self._connections.context.connect_timeout_s
+            result = await self._connections.call_endpoint(status(endpoint), endpoint, timeout_s)
+            if isinstance(result, Failure) or current is not self._stream:
+                return
+            self._server_version = result.version
+        if _has_reliable_progress(self._server_version):
+            stream.send(rpc.WatchRequest(progress_request=rpc.WatchProgressRequest()).SerializeToString())
+
+    def copy_read_ahead(self, buffer: EventBuffer) -> None:
+        """Add to `buffer` the response, if any, that had been read ahead when the process forked."""
+        if self._batch is not None:
+            buffer.add(self._batch.events, complete_revision=self._batch.complete_revision)
+
+    def cancel(self) -> None:
+        self._is_stopped = True
+        self._batch = None
+        self._task.cancel()
+        self._state_changed.set()
+
+    async def stop(self) -> None:
+        if not self.is_inherited:
+            self.cancel()
+            await asyncio.wait([self._task])
+
+    async def _wait_for_change(self) -> None:
+        await self._state_changed.wait()
+        self._state_changed.clear()
+
+    async def _run(self) -> None:
+        loop = asyncio.get_running_loop()
+        try:
+            if not (cursor := self._cursor).next_revision:
+                if cursor.look_up_start is None:
+                    await self._read_past_revision()
+                else:
+                    cursor.next_revision = await cursor.look_up_start() + 1
+                cursor.cluster_id = self._connections.context.cluster.id
+            while True:
+                endpoint, started_at = self._selector.endpoint, loop.time()
+                failure = await self._read_stream(endpoint)
+                if loop.time() - started_at > _STABLE_STREAM_S:
+                    self._selector.on_connected(endpoint)
+                backoff_s = self._selector.on_failure(endpoint)
+                self._raise_if_fatal(failure)
+                await asyncio.sleep(self._cap_to_create_deadline(backoff_s))
+        except KvError as error:
+            self._error = copy(error)  # drops the traceback, which would keep the connections alive
+        except asyncio.CancelledError:
+            pass  # re-raising would store a traceback in the task, which would keep the connections alive
+
+    async def _read_past_revision(self) -> None:
+        """Keep a lagging server from delivering writes that were acknowledged before the watch started."""
+        # Any linearizable read will do. This one needs no more permission than the watch.
+        call = range_(single_key(self._cursor.key_range.key), count_only=True)
+        timeout_s = remaining_s(self._create_deadline, asyncio.get_running_loop().time())
+        self._cursor.past_revision = (await self._connections.run_unary(call, timeout_s)).revision
+
+    def _on_task_done(self, _task: object) -> None:
+        self._error = self._error or ClientClosed()
+        self._stream = None
+        self._state_changed.set()
+
+    def _cap_to_create_deadline(self, duration_s: float) -> float:
+        """Shorten a wait so that it ends by the deadline for creating the watch."""
+        left_s = self._create_deadline - asyncio.get_running_loop().time()
+        return duration_s if self._cursor.is_created else min(duration_s, left_s)
+
+    def _raise_if_fatal(self, failure: Failure) -> None:
+        # A running watch fails over even after a rejection: this server may be overloaded or outdated.
+        if self._cursor.is_created and not is_access_denied(failure):
+            return
+        if decide_retry(failure, is_read=True).retry is Retry.NEVER:
+            raise to_error(failure)
+        self._failure_to_report = more_informative_failure(self._failure_to_report, failure)
+        if asyncio.get_running_loop().time() >= self._create_deadline:
+            raise to_error(self._failure_to_report)
+
+    async def _read_stream(self, endpoint: str) -> Failure:
+        pool, connect_timeout_s = (
+            self._connections.pool(),
+            self._cap_to_create_deadline(self._connections.context.connect_timeout_s),
+        )
+        stream = await pool.open(
+            endpoint, _WATCH_METHOD, REQUIRE_LEADER, connect_timeout_s=connect_timeout_s, is_safe_to_retry=True
+        )
+        if isinstance(stream, Failure):
+            return stream
+        with stream:
+            stream.send(self._cursor.request())  # without half-closing, which a server may treat as the watch's end
+            failure = await self._read_responses(stream, endpoint)
+            # This returns `failure`, marked as retryable if its cause was a stale auth token.
+            return pool.discard_suspect_token_or_connection(stream, failure)
+
+    async def _read_responses(self, stream: Stream, endpoint: str) -> Failure:
+        try:
+            async with asyncio.timeout(self._cap_to_create_deadline(self._stall_timeout_s)):
+                payload = await stream.read()
+        except TimeoutError:
+            return Failure(Code.UNAVAILABLE, "timed out creating the watch", endpoint, cause=Cause.CONNECT_TIMEOUT)
+        while isinstance(payload, bytes):
+            try:
+                response = rpc.WatchResponse.FromString(payload)
+            except DecodeError as error:
+                return Failure(Code.INTERNAL, f"malformed response: {error}", endpoint)
+            if response.created:
+                cluster_id = response.header.cluster_id
+                # This raises `ClusterChanged` if the watch's revisions refer to a cluster other than this server's.
+                self._connections.context.cluster.record_and_check_id(
+                    cluster_id, endpoint=endpoint, expected=self._cursor.cluster_id
+                )
+                self._cursor.cluster_id = cluster_id
+            events = self._cursor.advance(response, endpoint=endpoint)
+            if isinstance(events, Failure):
+                return events
+            if response.created:
+                self._stream, self._server_version = (stream, endpoint), None
+                self._created_revision = self._cursor.next_revision - 1
+                self._state_changed.set()
+            else:
+                await self._deliver(events)
+            payload = await stream.read()
+        return payload or Failure(Code.UNAVAILABLE, "the server ended the stream", endpoint)
+
+    async def _deliver(self, events: tuple[Event, ...]) -> None:
+        self._batch = _EventBatch(events, complete_revision=self._cursor.next_revision - 1)
+        self._state_changed.set()
+        # The next batch may replace mere progress, so the cursor keeps up even if the application is not reading.
+        while events and self._batch is not None:
+            self._batch_consumed.clear()
+            await self._batch_consumed.wait()
+
+
+class AsyncWatch(AsyncIterator[Event[V]], Generic[V]):
+    """The asyncio version of `Watch`, returned by `AsyncClient.watch`.
+
+    Example:
+        ```python
+        async with client.watch("config/", prefix=True) as watch:
+            async for event in watch:
+                print(event.key, event.value, event.revision)
+        ```
+    """
+
+    def __init__(
+        self, connections: ConnectionManager, cursor: WatchCursor, *, timeout_s: float, values: Codec[V] | None = None
+    ) -> None:
+        self._values = check_codec(values)
+        self._connections = connections
+        self._cursor = cursor
+        if cursor.next_revision:
+            # Assume that the start revision refers to the cluster that this client has talked to so far.
+            cursor.cluster_id = connections.context.cluster.id
+        self._timeout_s = timeout_s
+        self._buffer = EventBuffer(max(0, cursor.next_revision - 1))
+        self._task: _WatchTask | None = None
+        self._is_closed = False
+
+    @property
+    def revision(self) -> int:
+        """The revision up to which all events have been consumed. To resume later, watch from `revision + 1`.
+
+        The events of a transaction share one revision, which counts only once the last of them has been consumed.
+        """
+        return self._buffer.revision
+
+    async def __aenter__(self) -> Self:
+        await self.start()
+        return self
+
+    async def __aexit__(self, *exc_info: object) -> None:
+        await self.close()
+
+    async def __anext__(self) -> Event[V]:
+        event = await self.next()
+        if event is None:
+            raise StopAsyncIteration
+        return event
+
+    async def next(self, *, timeout: Duration | None = None) -> Event[V] | None:
+        """Return the next event, or None on timeout or if the watch is closed.
+
+        Args:
+            timeout: How long to wait: 0 not at all, and None without limit.
+
+        Raises:
+            Compacted: If undelivered events have been compacted.
+            ClusterChanged: If the cluster was restored from a backup or replaced.
+            PermissionDenied: If the user may not, or may no longer, read the keys.
+            ClientClosed: If the client was closed.
+            UndecodableValue: If the event's value is not in the client's format. The next call continues after it.
+        """
+        wait_s, event = to_wait_s(timeout), self.next_nowait()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(wait_s):
+                while event is None and not self._is_closed:
+                    await self.start()
+                    event = self.next_nowait()
+                    if event is None and self._task is not None and await self._task.fill(self._buffer):
+                        event = self.next_nowait()
+        return event
+
+    async def close(self) -> None:
+        """Cancel the watch, waking any task that is waiting for an event."""
+        self._is_closed = True
+        if self._task is not None:
+            await self._task.stop()
+
+    async def start(self) -> None:
+        """Start the watch if necessary and wait until a server accepts it. Entering or iterating also does this."""
+        if self._task is not None and self._task.is_inherited:
+            self._task.copy_read_ahead(self._buffer)
+            self._task = None
+        if self._task is None and not self._is_closed:
+            self._task = _WatchTask(self._connections, self._cursor, timeout_s=self._timeout_s)
+            weakref.finalize(self, _cancel_threadsafe, asyncio.get_running_loop(), self._task).atexit = False
+        if self._task is not None and not self._cursor.is_created:
+            self._buffer.add((), complete_revision=await self._task.wait_created())
+
+    async def _request_progress(self) -> None:
+        """Ask the server to advance `revision` even without events. A later `next` receives the answer, if any."""
+        if self._task is not None:
+            await self._task.request_progress()
+
+    def next_nowait(self) -> Event[V] | None:
+        """Return the next buffered event, or None if there is none."""
+        event = None if self._is_closed else self._buffer.take()
+        return None if event is None else decode_event(self._values, event)
+
+
+class Watch(BlockingIterator[Event[V]]):
+    """An iterator over changes in revision order, returned by `Client.watch`.
+
+        with client.watch("config/", prefix=True) as watch:
+            for event in watch:
+                print(event.key, event.value, event.revision)
+
+    The watch starts when entered or first iterated. It then reconnects automatically, without losing or repeating
+    events, until it is closed or garbage collected. Iteration raises the same errors as `next`. Only one thread may
+    read at a time.
+    """
+
+    _inner: AsyncWatch[V]
+
+    @property
+    @documented_by(AsyncWatch.revision)
+    def revision(self) -> int:
+        return self._inner.revision
+
+    def __enter__(self) -> Self:
+        self._run(self._inner.start())
+        return self
+
+    def __exit__(self, *exc_info: object) -> None:
+        self.close()
+
+    def __next__(self) -> Event[V]:
+        return self._inner.next_nowait() or super().__next__()
+
+    @documented_by(AsyncWatch.next)
+    def next(self, *, timeout: Duration | None = None) -> Event[V] | None:
+        return self._inner.next_nowait() or self._run(self._inner.next(timeout=timeout))
+
+
+def _cancel_threadsafe(loop: asyncio.AbstractEventLoop, task: _WatchTask) -> None:
+    """Cancel the task of a garbage-collected watch. Finalizers can run on any thread."""
+    with suppress(RuntimeError):  # the loop is already closed
+        if not task.is_inherited:
+            loop.call_soon_threadsafe(task.cancel)

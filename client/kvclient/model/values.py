@@ -1,0 +1,128 @@
+"""Codecs, which convert a client's values to and from the bytes that the store holds."""
+
+import json
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from typing import Any, Final, Generic, cast
+
+from kvclient.model.keys import to_bytes, to_printable
+from kvclient.model.results import Event, KeyValue, RangeResult, TxnResult, V
+
+__all__ = ["BYTES", "JSON", "TEXT", "Codec", "UndecodableValue"]
+
+
+class UndecodableValue(ValueError):
+    """The stored `value` of `key` is not in the format of the client's codec."""
+
+    def __init__(self, message: str, key: bytes = b"", value: bytes = b"") -> None:
+        super().__init__(message)
+        self.key = key
+        self.value = value
+
+
+@dataclass(frozen=True, slots=True)
+class Codec(Generic[V]):
+    """The format of values, for the `values` option of a client or namespace: `BYTES`, `TEXT`, `JSON` or your own.
+
+        Codec(encode=lambda number: b"%d" % number, decode=int)
+
+    Equal values should have equal encodings. `Compare.value` compares the stored bytes, whereas `compare_and_swap` also
+    matches a value that another program has encoded differently, such as JSON with spaces.
+    Never use pickle: whoever can write a key could then run code in every reader.
+    """
+
+    encode: Callable[[V], bytes]
+    decode: Callable[[bytes], V]
+
+
+def _encode_text(text: str) -> bytes:
+    if not isinstance(text, str):
+        raise TypeError(f"with values=TEXT, a value must be a str, not {type(text).__name__}: {text!r}")
+    return text.encode()
+
+
+def _encode_json(value: Any) -> bytes:
+    return json.dumps(value, ensure_ascii=False, allow_nan=False, sort_keys=True, separators=(",", ":")).encode()
+
+
+BYTES: Final[Codec[bytes]] = Codec(to_bytes, bytes)
+"""The default: values are written as bytes or str, and read as bytes."""
+
+TEXT: Final[Codec[str]] = Codec(_encode_text, bytes.decode)
+"""Values are strings, stored as UTF-8."""
+
+JSON: Final[Codec[Any]] = Codec(_encode_json, json.loads)
+"""Values are anything that `json` can serialize, stored compactly and with sorted keys."""
+
+_BY_NAME: Final[dict[str, Codec[Any]]] = {"bytes": BYTES, "text": TEXT, "json": JSON}
+
+
+def check_codec(values: Codec[V] | str | None) -> Codec[V]:
+    """Return the codec for the `values` option, or raise TypeError."""
+    if isinstance(values, str):
+        values = _BY_NAME.get(values, values)
+    if not isinstance(values, Codec | None):
+        raise TypeError(f"values must be kvclient.TEXT, kvclient.JSON or another Codec, not {values!r}")
+    return values or cast("Codec[V]", BYTES)
+
+
+def encode_value(codec: Codec[V], value: V | str) -> bytes:
+    """Encode a value. The type includes str because `BYTES` accepts that too."""
+    return to_bytes(codec.encode(cast("V", value)))
+
+
+def decode_value(codec: Codec[V], key: bytes, raw: bytes) -> V:
+    """Decode the value of `key`, or raise `UndecodableValue`."""
+    try:
+        return codec.decode(raw)
+    except Exception as error:
+        message = f"cannot decode the value of {to_printable(key)}, which starts with {raw[:40]!r}: {error}"
+        raise UndecodableValue(message, key, raw) from error
+
+
+def has_one_encoding(codec: Codec[Any]) -> bool:
+    """Return whether different bytes are known to decode to different values."""
+    return codec is BYTES or codec is TEXT
+
+
+def holds_value(codec: Codec[V], kv: KeyValue, value: V | str) -> bool:
+    """Return whether `kv` holds `value`, in whichever encoding."""
+    try:
+        return encode_value(codec, decode_value(codec, kv.key, kv.value)) == encode_value(codec, value)
+    except ValueError:
+        return False
+
+
+def decode_kv(codec: Codec[V], kv: KeyValue) -> KeyValue[V]:
+    """Decode the value in `kv`."""
+    return cast("KeyValue[V]", kv if codec is BYTES else _replace(kv, value=decode_value(codec, kv.key, kv.value)))
+
+
+def decode_range(codec: Codec[V], result: RangeResult, *, keys_only: bool = False) -> RangeResult[V]:
+    """Decode the values in `result`, unless the read asked for none."""
+    if codec is not BYTES and not keys_only:
+        result = _replace(result, kvs=tuple(decode_kv(codec, kv) for kv in result))
+    return cast("RangeResult[V]", result)
+
+
+def decode_event(codec: Codec[V], event: Event) -> Event[V]:
+    """Decode the new and the previous value in `event`."""
+    if codec is not BYTES:
+        kv, prev_kv = (None if kv is None else decode_kv(codec, kv) for kv in (event.kv, event.prev_kv))
+        event = _replace(event, kv=kv, prev_kv=prev_kv)
+    return cast("Event[V]", event)
+
+
+def decode_txn(codec: Codec[V], txn: TxnResult) -> TxnResult[V]:
+    """Decode the values that a transaction has read."""
+    try:
+        if codec is not BYTES:
+            results = (decode_range(codec, one) if isinstance(one, RangeResult) else one for one in txn.results)
+            txn = _replace(txn, results=tuple(results))
+    except UndecodableValue as error:
+        error.add_note(f"The transaction was committed at revision {txn.revision}, with succeeded={txn.succeeded}.")
+        raise
+    return cast("TxnResult[V]", txn)
+
+
+_replace: Callable[..., Any] = replace  # untyped, because it changes the type of the values

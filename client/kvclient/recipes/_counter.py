@@ -1,0 +1,44 @@
+"""The request behind `Client.incr`, its errors, and its rules for servers that cannot apply it themselves."""
+
+import re
+from typing import Final
+
+from kvproto.command_pb2 import Increment, IncrementResponse
+from kvproto.etcd.rpc_pb2 import LeaseGrantRequest
+
+from kvclient._connection.calls import Call, new_lease_id
+from kvclient.errors import Code, FailedPrecondition, OutOfRange
+
+_VALUES: Final = range(-(2**63), 2**63)
+_DECIMAL: Final = re.compile(rb"-?[0-9]{1,19}")
+
+
+def increment_call(key: bytes, by: int, ttl_s: int) -> Call[tuple[int, bool]]:
+    """Build a call that returns the counter's value, and whether it was left unchanged to avoid an overflow."""
+    if not isinstance(by, int) or isinstance(by, bool):
+        raise TypeError(f"by must be an integer, not {by!r}")
+    if by not in _VALUES:
+        raise ValueError(f"by must fit in 64 bits, and {by} does not")
+
+    def parse(response: IncrementResponse) -> tuple[int, bool]:
+        (value,) = response.values
+        return value, bool(response.overflowed)
+
+    lease = LeaseGrantRequest(ID=new_lease_id(), TTL=ttl_s) if ttl_s else None
+    return Call("", Increment(key=key, deltas=[by], lease_if_missing=lease), IncrementResponse, parse, is_read=False)
+
+
+def add(value: bytes | None, *, by: int, endpoint: str) -> bytes:
+    """Return the counter `value` plus `by`, or raise the error that kvstore's state machine would."""
+    if value is not None and not (_DECIMAL.fullmatch(value) and int(value) in _VALUES):
+        message = "the value is not a 64-bit decimal integer"
+        raise FailedPrecondition(code=Code.FAILED_PRECONDITION, message=message, endpoint=endpoint)
+    current = int(value or 0)
+    if current + by not in _VALUES:
+        raise overflow_error(current, by, endpoint=endpoint)
+    return b"%d" % (current + by)
+
+
+def overflow_error(value: int, by: int, *, endpoint: str) -> OutOfRange:
+    message = f"the value is {value}, and adding {by} would overflow 64 bits"
+    return OutOfRange(code=Code.OUT_OF_RANGE, message=message, endpoint=endpoint)

@@ -1,0 +1,325 @@
+"""Groups, for service discovery and barriers. Each member is the key `NAME/<id>`, attached to the member's lease."""
+
+import asyncio
+import logging
+import secrets
+import threading
+from collections.abc import AsyncIterator, Generator
+from contextlib import suppress
+from typing import Any, Final, Generic, Self
+
+from kvclient._blocking import Blocking, BlockingIterator, blocking, documented_by, wrapping
+from kvclient._connection import calls
+from kvclient._connection.manager import ConnectionManager
+from kvclient.api.lease import AsyncLeaseHolder, LeaseHolder
+from kvclient.api.watch import AsyncWatch, WatchCursor
+from kvclient.errors import ClientClosed, Code, Compacted, DeadlineExceeded, FailedPrecondition, KvError, LeaseLost
+from kvclient.model.arguments import Duration, to_wait_s
+from kvclient.model.keys import Text, to_printable
+from kvclient.model.results import KeyValue, V
+from kvclient.model.transaction import Compare, Put, TransactionBuilder
+from kvclient.model.values import Codec, decode_value, encode_value
+from kvclient.recipes.locks import reserved_range
+
+__all__ = ["AsyncGroup", "AsyncGroupMember", "AsyncGroupWatch", "Group", "GroupMember", "GroupWatch"]
+
+logger = logging.getLogger(__name__)
+
+_REJOIN_INTERVAL_S: Final = 1.0
+
+
+class AsyncGroup(Generic[V]):
+    """The asyncio version of `Group`, returned by `AsyncClient.group`."""
+
+    def __init__(
+        self, connections: ConnectionManager, name: Text, *, ttl_s: int, namespace: bytes, values: Codec[V]
+    ) -> None:
+        self._connections = connections
+        self._range = reserved_range(name, namespace)
+        self._ttl_s = ttl_s
+        self._timeout_s = connections.context.timeout_s
+        self._values = values
+        # The members that have joined through this object and have yet to `wait_for`, with their thread or task.
+        self._arrivals: dict[AsyncGroupMember, object] = {}
+
+    def join(self, data: V | str = "", *, member_id: str | None = None) -> "AsyncGroupMember":
+        """Create a member, which joins when awaited or entered with `async with`. See `Group.join`."""
+        if member_id and "/" in member_id:
+            raise ValueError(f"the member id {member_id!r} contains '/', which separates the names of nested groups")
+        return AsyncGroupMember(self, member_id or secrets.token_hex(8), encode_value(self._values, data))
+
+    async def members(self) -> dict[str, V]:
+        """Return each member's data by its id, in the order of joining.
+
+        Raises:
+            FailedPrecondition: If an ordinary key lies directly under the group's name.
+        """
+        return (await self._read(revision=0))[0]
+
+    def watch(self) -> "AsyncGroupWatch[V]":
+        """Return an iterator over the result of `members`, now and after each change."""
+        return AsyncGroupWatch(self, revision=0)
+
+    async def wait_for(self, count: int, *, timeout: Duration | None = None) -> dict[str, V]:
+        """Wait until the group has at least `count` members, and return them.
+
+        After a thread or task has joined through this object, its first wait looks at every moment since the join. A
+        barrier thus opens for all who were there together, even if some have left before the others look.
+
+        Args:
+            timeout: How long to wait: 0 not at all, and None without limit.
+
+        Raises:
+            DeadlineExceeded: If there are still too few members after `timeout`.
+        """
+        return await self._wait_for(count, to_wait_s(timeout), caller=asyncio.current_task())
+
+    async def _wait_for(self, count: int, timeout_s: float | None, *, caller: object) -> dict[str, V]:
+        arrival = next((member for member, owner in self._arrivals.items() if owner == caller), None)
+        watch = AsyncGroupWatch(self, revision=0 if arrival is None else arrival._revision)
+        try:
+            members = await anext(watch)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(timeout_s):
+                    while len(members) < count:
+                        members = await anext(watch)
+        finally:
+            await watch.close()
+        if len(members) < count and arrival is not None:
+            members = await self.members()  # a short wait ends before the watch has caught up with the present
+        if len(members) < count:
+            message = f"{to_printable(self._range.key)} has {len(members)} of {count} members after {timeout_s} s"
+            endpoint = self._connections.context.endpoints[0]
+            raise DeadlineExceeded(code=Code.DEADLINE_EXCEEDED, message=message, endpoint=endpoint)
+        if arrival is not None:
+            self._arrivals.pop(arrival, None)
+        return members
+
+    async def _read(self, *, revision: int) -> tuple[dict[str, V], int]:
+        result = await self._connections.run(calls.range_(self._range, revision=revision), self._timeout_s)
+        by_arrival = sorted((kv for kv in result if not self._is_nested(kv.key)), key=lambda kv: kv.create_revision)
+        return {self._id_of(kv.key): self._data_of(kv) for kv in by_arrival}, revision or result.revision
+
+    def _is_nested(self, key: bytes) -> bool:
+        """Return whether a key belongs to a longer name, such as the group `NAME/web`."""
+        return b"/" in key.removeprefix(self._range.key)
+
+    def _id_of(self, key: bytes) -> str:
+        return key.removeprefix(self._range.key).decode(errors="backslashreplace")
+
+    def _data_of(self, kv: KeyValue) -> V:
+        if not kv.lease:
+            message = (
+                f"the key {to_printable(kv.key)} is not a member, but all keys under {to_printable(self._range.key)} "
+                "are reserved for this group; choose a name that is not a prefix of other keys"
+            )
+            endpoint = self._connections.context.endpoints[0]
+            raise FailedPrecondition(code=Code.FAILED_PRECONDITION, message=message, endpoint=endpoint)
+        return decode_value(self._values, kv.key, kv.value)
+
+
+class AsyncGroupMember(AsyncLeaseHolder):
+    """The asyncio version of `GroupMember`. Unlike a lock, it never cancels its `async with` block."""
+
+    def __init__(self, group: AsyncGroup[Any], member_id: str, data: bytes) -> None:
+        super().__init__(group._connections, ttl_s=group._ttl_s, timeout_s=group._timeout_s)
+        self._group = group
+        self._member_id = member_id
+        self._key = group._range.key + member_id.encode()
+        self._data = data
+        self._revision = 0
+        self._rejoiner: asyncio.Task[None] | None = None  # runs for as long as this is meant to be a member
+        self._loss: LeaseLost | None = None  # set if it has given up
+
+    @property
+    def member_id(self) -> str:
+        """The id under which the group lists this member."""
+        return self._member_id
+
+    def __await__(self) -> Generator[Any, None, Self]:
+        yield from self.acquire().__await__()
+        return self
+
+    async def __aenter__(self) -> Self:
+        return await self
+
+    async def __aexit__(self, exc_type: type[BaseException] | None, *exc_info: object) -> None:
+        self._require_keep_alive().limit_revocation_wait(exc_type)
+        await self._release()
+        if self._loss is not None and exc_type is None:
+            raise self._loss
+
+    def loss_error(self) -> LeaseLost | None:
+        """Return the reason that this member could not rejoin, or None."""
+        return self._loss
+
+    async def wait_until_lost(self, *, timeout: Duration | None = None) -> bool:
+        """Wait until this member has left for good. Return False after `timeout`, for which None means no limit."""
+        if self._require_keep_alive().is_inherited or self._rejoiner is None:
+            return True
+        return bool((await asyncio.wait([self._rejoiner], timeout=to_wait_s(timeout)))[0])
+
+    async def acquire(self) -> bool:
+        """Join the group again after leaving it. Does nothing while this is a member."""
+        await self._join(asyncio.current_task())
+        return True
+
+    async def _join(self, caller: object) -> None:
+        if self.is_held or self._connections.is_running(self._rejoiner):
+            return
+        self._loss = None
+        try:
+            lease_id = (await self._start_lease()).lease_id
+            call = calls.put(self._key, self._data, lease_id)
+            self._revision = (await self._connections.run_unary(call, self._timeout_s, is_idempotent=True)).revision
+            self._rejoiner = self._connections.spawn(self._rejoin_when_lost())
+        except BaseException as error:
+            self._require_keep_alive().limit_revocation_wait(type(error))
+            await self._release()
+            raise
+        self._group._arrivals[self] = caller
+
+    async def _rejoin_when_lost(self) -> None:
+        name = to_printable(self._key)
+        with suppress(asyncio.CancelledError, ClientClosed):  # a stored exception would keep the client alive
+            while self._loss is None:
+                await (keep_alive := self._require_keep_alive()).stopped.wait()
+                loss = keep_alive.lease_lost_error()
+                logger.warning("rejoining the group as %s: %s", name, loss)
+                if await self._rejoin({keep_alive.lease_id}):
+                    logger.warning("rejoined the group as %s", name)
+                else:
+                    logger.warning("not rejoining the group as %s, because another member has taken that id", name)
+                    self._loss = loss
+                    await super()._release()
+
+    async def _rejoin(self, own_leases: set[int]) -> bool:
+        """Put the key on a new lease, retrying until that succeeds. Return False if it belongs to another member."""
+        while True:
+            try:
+                call = calls.get(self._key)
+                kv = await self._connections.run_unary(call, self._timeout_s)
+                if kv is not None and kv.lease not in own_leases:
+                    return False
+                if not self.is_held:
+                    await self._start_lease()
+                own_leases.add(self.lease_id)
+                is_unchanged = Compare.mod(self._key) == (kv.mod_revision if kv else 0)
+                txn = TransactionBuilder[Any]().when(is_unchanged).then(Put(self._key, self._data, self.lease_id))
+                if (await self._connections.run_unary(calls.transaction(txn), self._timeout_s)).succeeded:
+                    return True
+            except ClientClosed:
+                raise
+            except KvError as error:
+                logger.info("cannot rejoin the group as %s yet: %s", to_printable(self._key), error)
+            await asyncio.sleep(_REJOIN_INTERVAL_S)
+
+    async def _release(self) -> None:
+        self._group._arrivals.pop(self, None)
+        if self._rejoiner is not None and self._connections.is_running(rejoiner := self._rejoiner):
+            self._rejoiner = None
+            rejoiner.cancel()
+        await super()._release()
+
+
+class AsyncGroupWatch(AsyncIterator[dict[str, V]], Generic[V]):
+    """The asyncio version of `GroupWatch`."""
+
+    def __init__(self, group: AsyncGroup[V], *, revision: int) -> None:
+        self._group = group
+        self._first_revision = revision
+        self._members: dict[str, V] = {}
+        self._watch: AsyncWatch | None = None
+        self._is_closed = False
+
+    async def __anext__(self) -> dict[str, V]:
+        while not self._is_closed:
+            try:
+                await self._advance()
+            except Compacted:
+                self._watch, self._first_revision = None, 0
+            else:
+                if not self._is_closed:
+                    return dict(self._members)
+        raise StopAsyncIteration
+
+    async def _advance(self) -> None:
+        group = self._group
+        if self._watch is None:
+            self._members, revision = await group._read(revision=self._first_revision)
+            cursor = WatchCursor(group._range, start_revision=revision + 1, prev_kv=False)
+            self._watch = AsyncWatch(group._connections, cursor, timeout_s=group._timeout_s)
+            return
+        while (event := await self._watch.next()) is not None and group._is_nested(event.key):
+            pass
+        if event is None:
+            self._is_closed = True
+        elif event.kv is None:
+            self._members.pop(group._id_of(event.key), None)
+        else:
+            self._members[group._id_of(event.key)] = group._data_of(event.kv)
+
+    async def close(self) -> None:
+        """End the iteration, waking any task that is waiting for a change."""
+        self._is_closed = True
+        if self._watch is not None:
+            await self._watch.close()
+
+
+class GroupWatch(BlockingIterator[dict[str, V]]):
+    """An iterator over a group's members, returned by `Group.watch`. It runs until closed or garbage collected."""
+
+
+class Group(Blocking[AsyncGroup[V]]):
+    """A set of live members, each with some data such as its address. Returned by `Client.group`.
+
+    Example:
+        ```python
+        workers = client.group("workers")
+        with workers.join("10.0.0.7:8080"):
+            addresses = workers.wait_for(3).values()
+        ```
+    """
+
+    def join(self, data: V | str = "", *, member_id: str | None = None) -> "GroupMember":
+        """Join the group now. The member leaves when it is released, its `with` block ends or its process dies.
+
+        Args:
+            data: What the other members see, in the client's `values` format.
+            member_id: An id without `/`; random by default. A member with the same id is replaced, so that a restarted
+                process need not wait for its old lease to expire.
+        """
+        member = GroupMember(self._inner.join(data, member_id=member_id), self._run)
+        member.acquire()
+        return member
+
+    members = blocking(AsyncGroup.members)
+    watch = wrapping(AsyncGroup.watch, GroupWatch)
+
+    @documented_by(AsyncGroup.wait_for)
+    def wait_for(self, count: int, *, timeout: Duration | None = None) -> dict[str, V]:
+        return self._run(self._inner._wait_for(count, to_wait_s(timeout), caller=threading.get_ident()))
+
+
+class GroupMember(LeaseHolder):
+    """A membership, returned by `Group.join`.
+
+    If its lease is lost, as after a long pause or an outage, it logs a warning and rejoins with a new lease. It gives
+    up only if another member has taken its id. Leaving its `with` block then raises `LeaseLost`.
+    """
+
+    _inner: AsyncGroupMember
+
+    @property
+    def member_id(self) -> str:
+        """The id under which the group lists this member."""
+        return self._inner.member_id
+
+    @documented_by(AsyncGroupMember.wait_until_lost)
+    def wait_until_lost(self, *, timeout: Duration | None = None) -> bool:
+        return self._run(self._inner.wait_until_lost(timeout=timeout))
+
+    @documented_by(AsyncGroupMember.acquire)
+    def acquire(self) -> bool:
+        self._run(self._inner._join(threading.get_ident()))
+        return True

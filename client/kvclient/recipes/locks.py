@@ -1,0 +1,497 @@
+"""Distributed locks and leader elections, compatible with etcd's `clientv3/concurrency` package.
+
+Each contender creates the key `NAME/<lease id in hex>`, attached to its lease, so a crashed contender leaves the queue
+when the lease expires. The key with the lowest create revision holds the lock, and that revision is the fencing token.
+A waiter watches only its predecessor, the key just ahead of its own, so a release wakes one waiter.
+An election is a lock whose key carries a value.
+
+The keys of the lock NAME/part lie in the range of the lock NAME. etcd's clients wait for them; this one skips them.
+"""
+
+import asyncio
+import math
+import os
+from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from contextlib import suppress
+from functools import partial
+from types import EllipsisType
+from typing import Any, Self, TypeVar
+
+from kvproto.etcd import rpc_pb2 as rpc
+
+from kvclient._blocking import Blocking, BlockingIterator, blocking, documented_by, wrapping
+from kvclient._connection.calls import TXN_METHOD, Call, grant_operation, range_, strip_namespace, transaction
+from kvclient._connection.context import remaining_s
+from kvclient._connection.manager import ConnectionManager
+from kvclient.api.lease import AsyncLeaseHolder, KeepAlive, LeaseHolder, clock
+from kvclient.api.watch import AsyncWatch, WatchCursor
+from kvclient.errors import (
+    ClientClosed,
+    ClusterChanged,
+    Code,
+    Compacted,
+    DeadlineExceeded,
+    FailedPrecondition,
+    KvError,
+    LeaseLost,
+    NotAcquired,
+    Unavailable,
+    UnknownOutcome,
+)
+from kvclient.model.arguments import Duration, to_lease_ttl_s, to_wait_s
+from kvclient.model.keys import KeyRange, Text, prefix_range, single_key, to_bytes, to_printable
+from kvclient.model.results import Event, KeyValue, RangeResult
+from kvclient.model.transaction import Compare, Put, TransactionBuilder
+
+__all__ = [
+    "AsyncElection",
+    "AsyncLeaderObserver",
+    "AsyncLeadership",
+    "AsyncLock",
+    "Election",
+    "LeaderObserver",
+    "Leadership",
+    "Lock",
+]
+
+T = TypeVar("T")
+
+
+def reserved_range(name: Text, namespace: bytes) -> KeyRange:
+    """Return the keys that belong to the lock, group or queue `name`."""
+    if not name:
+        raise ValueError("a lock, election, group or queue needs a non-empty name")
+    return prefix_range(namespace + to_bytes(name) + b"/")
+
+
+def _contenders(connections: ConnectionManager, queue: KeyRange, kvs: Sequence[KeyValue]) -> list[KeyValue]:
+    """Leave out the contenders for longer names such as NAME/part. Raise if a key is data, which is never released."""
+    for kv in kvs:
+        if not (kv.lease and kv.key.endswith(b"/%x" % kv.lease)):
+            message = (
+                f"the key {to_printable(kv.key)} is not a contender, but all keys under {to_printable(queue.key)} are "
+                "reserved for this lock or election; choose a name that is not a prefix of other keys"
+            )
+            endpoint = connections.context.endpoints[0]
+            raise FailedPrecondition(code=Code.FAILED_PRECONDITION, message=message, endpoint=endpoint)
+    return [kv for kv in kvs if kv.key == queue.key + b"%x" % kv.lease]
+
+
+def _enqueue_call(queue: KeyRange, put: rpc.PutRequest, ttl_s: int) -> Call[tuple[int, bool]]:
+    """Build an idempotent call that creates a key and its lease. It returns the revision, and True if it was first."""
+
+    def parse(response: rpc.TxnResponse) -> tuple[int, bool]:
+        if response.succeeded:
+            first = response.responses[0]  # only the session stream carries the count
+            return response.header.revision, first.HasField("response_count") and not first.response_count.count
+        return response.responses[0].response_range.kvs[0].create_revision, False
+
+    count = rpc.RequestOp(request_count=rpc.RangeRequest(key=queue.key, range_end=queue.range_end))
+    request = rpc.TxnRequest(
+        compare=[rpc.Compare(key=put.key, target="CREATE", result="EQUAL", create_revision=0)],
+        success=[count, grant_operation(ttl_s, put.lease), rpc.RequestOp(request_put=put)],
+        failure=[rpc.RequestOp(request_range=rpc.RangeRequest(key=put.key))],
+    )
+    return Call(TXN_METHOD, request, rpc.TxnResponse, parse, is_read=False, grants_leases=True)
+
+
+async def _find_holder(
+    connections: ConnectionManager, queue: KeyRange, *, cluster_id: int = 0
+) -> tuple[KeyValue | None, int]:
+    """Return the holder's key, if any, and the store's revision."""
+    for limit in (1, 0):  # all keys are needed only if the first belongs to a longer name
+        call = _by_create_revision(queue, "ASCEND", limit=limit)
+        response = await connections.run_unary(call, None, cluster_id=cluster_id)
+        contenders = _contenders(connections, queue, response.kvs)
+        if contenders or not response.more:
+            break
+    return next(iter(contenders), None), response.revision
+
+
+def _by_create_revision(queue: KeyRange, order: str, *, limit: int, up_to: int = 0) -> Call[RangeResult]:
+    """Build a call that reads `limit` of the keys that were created `up_to` a revision. For both, 0 means all."""
+    call = range_(queue, limit=limit)
+    call.request.MergeFrom(rpc.RangeRequest(sort_target="CREATE", sort_order=order, max_create_revision=up_to))
+    return call
+
+
+async def wait_for_event(watch: AsyncWatch, is_awaited: Callable[[Event], bool], deadline: float) -> None:
+    """Wait for an event until `deadline` on `clock`, and close `watch`. An outage or compaction also ends the wait."""
+    with suppress(Compacted, Unavailable, DeadlineExceeded):
+        try:  # not `async with`, which would start the watch without regard to the deadline
+            while clock() < deadline:
+                event = await watch.next(timeout=None if deadline == math.inf else max(0.0, deadline - clock()))
+                if event is None or is_awaited(event):
+                    return
+        finally:
+            await watch.close()
+
+
+class AsyncLock(AsyncLeaseHolder):
+    """The asyncio version of `Lock`, returned by `AsyncClient.lock`.
+
+        async with client.lock("nightly-report", ttl=10) as lock:
+            await write_report(token=lock.fencing_token)
+
+    If the lock's lease is lost, the block is cancelled and `LeaseLost` is raised.
+    """
+
+    def __init__(
+        self,
+        connections: ConnectionManager,
+        name: Text,
+        *,
+        ttl_s: Duration,
+        wait_s: Duration | None,
+        value: Text = b"",
+        namespace: bytes = b"",
+    ) -> None:
+        super().__init__(connections, ttl_s=ttl_s, timeout_s=connections.context.timeout_s)
+        self._queue = reserved_range(name, namespace)
+        self._namespace = namespace
+        self._name = name
+        self._value = to_bytes(value)
+        self._wait_s = to_wait_s(wait_s)
+        self._lookahead = 1  # how many of the contenders ahead `_blockers` must see; 0 for all
+        self._create_revision = 0
+        self._is_acquired = False
+        # Threads or tasks that share this object take turns, so that it has one lease at a time.
+        self._mutex = asyncio.Lock()
+        self._mutex_owner: object | None = None
+        self._pid = os.getpid()
+
+    @property
+    def key(self) -> bytes:
+        """The key that represents this holder, relative to the lock's namespace if it has one."""
+        return self._stored_key.removeprefix(self._namespace)
+
+    @property
+    def _stored_key(self) -> bytes:
+        return self._queue.key + b"%x" % self.lease_id
+
+    @property
+    def fencing_token(self) -> int:
+        """A number that increases with each new holder.
+
+        Send it with every request to the protected resource. The resource should reject a token lower than the
+        highest it has seen, because the sender has lost the lock.
+
+        Raises:
+            RuntimeError: If the lock has never been acquired.
+        """
+        if not self._create_revision:
+            raise RuntimeError("the lock has not been acquired; use a with block or call acquire()")
+        return self._create_revision
+
+    @property
+    def is_held(self) -> bool:
+        """Whether the lock is acquired and its lease is still valid according to the local clock."""
+        return self._is_acquired and super().is_held
+
+    def locked(self) -> bool:
+        """Check the local state of the lock. `is_held` also checks its lease."""
+        return self._is_acquired and self._pid == os.getpid()
+
+    async def acquire(self, blocking: bool = True, timeout: Duration | EllipsisType | None = ...) -> bool:
+        """Take the lock, like `threading.Lock.acquire`. Threads or tasks may share one lock object.
+
+        Args:
+            blocking: If False, give up at once if the lock is taken.
+            timeout: How long to wait for other holders: 0 not at all, and None or -1 without limit. By default it is
+                the `timeout` that the lock was created with. The requests use the client's timeout.
+
+        Returns:
+            True if the lock is now held, and False if it was still taken when last seen.
+
+        Raises:
+            ValueError: If `timeout` is negative but not -1, or is combined with `blocking=False`.
+            LeaseLost: If the lock's lease was lost while waiting.
+            FailedPrecondition: If an ordinary key lies under the lock's name.
+            KvError: If a request fails, for example because the cluster is unreachable.
+        """
+        return await self._acquire(object(), blocking=blocking, timeout=timeout)
+
+    async def release(self) -> None:
+        """Free the lock; call this even if it was lost. If the cluster is unreachable, the lock is left to expire.
+
+        Raises:
+            RuntimeError: If the lock has not been acquired, or has already been released.
+        """
+        if not self._is_acquired:
+            raise RuntimeError("cannot release a lock that has not been acquired")
+        await self._release()
+
+    async def _enter(self) -> None:
+        await self._enqueue_and_wait(object(), self._wait_s)
+
+    async def _acquire(self, owner: object, *, blocking: bool, timeout: Duration | EllipsisType | None) -> bool:
+        if not blocking and timeout not in (..., None, -1):
+            raise ValueError("cannot specify a timeout for a non-blocking call")
+        wait_s = self._wait_s if isinstance(timeout, EllipsisType) else to_wait_s(None if timeout == -1 else timeout)
+        try:
+            await self._enqueue_and_wait(owner, wait_s if blocking else 0)
+        except NotAcquired:
+            return False
+        return True
+
+    async def _enqueue_and_wait(self, owner: object, wait_s: float | None) -> None:
+        """Take the lock or raise. `owner` is unique to this attempt, so that its cleanup cannot undo other attempts."""
+        wait_until = math.inf if wait_s is None else clock() + wait_s
+        if self._pid != os.getpid():  # a forked child contends with its parent like any other process
+            self._pid, self._mutex = os.getpid(), asyncio.Lock()
+            self._keep_alive, self._is_acquired = None, False
+        try:
+            async with asyncio.timeout(wait_s):
+                await self._mutex.acquire()
+        except TimeoutError:
+            message = f"not acquired within {wait_s} s; this lock object is in use"
+            raise self._error(NotAcquired, Code.DEADLINE_EXCEEDED, message) from None
+        self._mutex_owner = owner
+        deadline = clock() + self._timeout_s  # for all requests up to the first look at the queue
+        self._keep_alive = keep_alive = KeepAlive(self._connections, ttl_s=self._ttl_s)
+        try:
+            put = rpc.PutRequest(key=self._stored_key, value=self._value, lease=keep_alive.lease_id)
+            call = _enqueue_call(self._queue, put, self._ttl_s)
+            create_revision, is_alone = await keep_alive.start(self._timeout_s, call)
+            if not is_alone:
+                await keep_alive.run_while_held(self._wait_until_first(create_revision, wait_until, deadline))
+        except BaseException as error:
+            is_outage = isinstance(error, Unavailable | DeadlineExceeded | UnknownOutcome)
+            # Leaving the queue revokes the lease. After Ctrl-C or a cancellation, wait for that only briefly.
+            keep_alive.limit_revocation_wait(type(error), deadline=deadline if is_outage else math.inf)
+            await self._leave_queue(owner)
+            raise
+        self._create_revision, self._is_acquired = create_revision, True
+
+    async def _release(self) -> None:
+        if self._is_acquired:
+            await self._leave_queue(self._mutex_owner)
+
+    async def _leave_queue(self, owner: object) -> None:
+        """Revoke the lease of `owner`, which deletes its key."""
+        if self._mutex_owner is not owner or self._pid != os.getpid():
+            return
+        self._is_acquired = False
+        try:
+            if self._keep_alive is not None:
+                await self._keep_alive.stop(self._timeout_s)
+        finally:
+            if self._mutex_owner is owner:  # after Ctrl-C, both `Lock.acquire` and `_enqueue_and_wait` get here
+                self._mutex_owner = None
+                self._mutex.release()
+
+    async def _wait_until_first(self, create_revision: int, wait_until: float, deadline: float) -> None:
+        """Wait for other contenders until `wait_until`. The server's first answer may take until `deadline`."""
+        blocker, limit = None, self._lookahead and self._lookahead + 1  # this contender's own key comes first
+        while blocker is None or clock() < wait_until:
+            call = _by_create_revision(self._queue, "DESCEND", limit=limit, up_to=create_revision)
+            left_s = remaining_s(max(deadline, wait_until) if blocker is None else wait_until, clock())
+            try:
+                position = await self._connections.run(call, min(self._timeout_s, left_s))
+            except (Unavailable, DeadlineExceeded):
+                if blocker is None and clock() >= wait_until:
+                    raise
+                await asyncio.sleep(0)  # a call can fail without suspending, and this loop would then starve all others
+                continue  # the queue position is safe while the lease is alive
+            if not position.kvs or position.kvs[0].key != self._stored_key:
+                raise self._error(LeaseLost, Code.NOT_FOUND, f"{to_printable(self._stored_key)} was deleted")
+            ahead = _contenders(self._connections, self._queue, position.kvs[1:])
+            if 1 + len(ahead) < len(position.kvs) == limit:
+                limit = 0  # the keys of longer names may hide contenders
+                continue
+            if not (blockers := [contender.key for contender in self._blockers(ahead[: self._lookahead or None])]):
+                return
+            blocker = blockers[0]
+            if clock() < wait_until:
+                await self._wait_for_delete(blockers, since=position.revision, deadline=wait_until)
+        message = f"not acquired within {self._wait_s} s; blocked by {to_printable(blocker)}"
+        raise self._error(NotAcquired, Code.DEADLINE_EXCEEDED, message)
+
+    def _blockers(self, ahead: Sequence[KeyValue]) -> Sequence[KeyValue]:
+        """Return contenders of which at least one must leave before this one's turn, or none if it has come."""
+        return ahead
+
+    async def _wait_for_delete(self, keys: list[bytes], *, since: int, deadline: float) -> None:
+        """Wait until one of `keys` is deleted after revision `since`. May return early, so the caller must check."""
+        key_range = single_key(keys[0]) if len(keys) == 1 else self._queue
+        cursor = WatchCursor(key_range, start_revision=since + 1, prev_kv=False, puts=False)
+        await wait_for_event(
+            AsyncWatch(self._connections, cursor, timeout_s=self._timeout_s), lambda event: event.key in keys, deadline
+        )
+
+    def _error(self, kind: type[KvError], code: Code, message: str) -> KvError:
+        message = f"{to_printable(to_bytes(self._name))}: {message}"
+        return kind(code=code, message=message, endpoint=self._connections.context.endpoints[0])
+
+
+class Lock(LeaseHolder):
+    """A fair, non-reentrant distributed lock, returned by `Client.lock`.
+
+        with client.lock("nightly-report", ttl=10) as lock:
+            write_report(token=lock.fencing_token)
+
+    Outside a `with` block, call `acquire` and `release`. Losing the lock's lease does not interrupt the thread: check
+    `is_held` before each step that relies on the lock. Leaving the block raises `LeaseLost` if the lock was lost.
+    """
+
+    _inner: AsyncLock
+
+    def __enter__(self) -> Self:
+        self._attempt(partial(self._inner._enqueue_and_wait, wait_s=self._inner._wait_s))  # noqa: SLF001
+        return self
+
+    @documented_by(AsyncLock.acquire)
+    def acquire(self, blocking: bool = True, timeout: Duration | EllipsisType | None = ...) -> bool:
+        return self._attempt(partial(self._inner._acquire, blocking=blocking, timeout=timeout))  # noqa: SLF001
+
+    def _attempt(self, take: Callable[[object], Coroutine[Any, Any, T]]) -> T:
+        owner = object()
+        try:
+            return self._run(take(owner))
+        except BaseException:  # after Ctrl-C, leave the queue before the caller closes the client
+            with suppress(ClientClosed):
+                self._run(self._inner._leave_queue(owner))  # noqa: SLF001
+            raise
+
+    @documented_by(AsyncLock.release)
+    def release(self) -> None:
+        super().release()
+
+    @documented_by(AsyncLock.locked)
+    def locked(self) -> bool:
+        return self._inner.locked()
+
+    @property
+    def key(self) -> bytes:
+        """The key that represents this holder, relative to the lock's namespace if it has one."""
+        return self._inner.key
+
+    @property
+    @documented_by(AsyncLock.fencing_token)
+    def fencing_token(self) -> int:
+        return self._inner.fencing_token
+
+
+class AsyncElection:
+    """The asyncio version of `Election`, returned by `AsyncClient.election`."""
+
+    def __init__(self, connections: ConnectionManager, name: Text, *, ttl_s: Duration, namespace: bytes) -> None:
+        self._connections = connections
+        self._name = name
+        self._ttl_s = to_lease_ttl_s(ttl_s)
+        self._queue = reserved_range(name, namespace)
+        self._namespace = namespace
+
+    def campaign(self, value: Text, *, timeout: Duration | None = None) -> "AsyncLeadership":
+        """Create a candidacy. Entering it or calling `acquire` waits until this client is the leader.
+
+        Args:
+            value: The value that observers see while this client leads, such as its address.
+            timeout: How long to wait for the leadership, as for `Client.lock`.
+        """
+        return AsyncLeadership(
+            self._connections, self._name, ttl_s=self._ttl_s, wait_s=timeout, value=value, namespace=self._namespace
+        )
+
+    async def leader(self) -> KeyValue | None:
+        """Return the leader's key and value, or None if there are no candidates."""
+        leader, _ = await _find_holder(self._connections, self._queue)
+        return leader and strip_namespace(leader, self._namespace)
+
+    def observe(self) -> "AsyncLeaderObserver":
+        """Iterate over the current leader and then each change, with None for no leader.
+
+        A slow consumer may skip intermediate leaders but always receives the latest.
+        """
+        return AsyncLeaderObserver(self._connections, self._queue, namespace=self._namespace)
+
+
+class AsyncLeadership(AsyncLock):
+    """An `AsyncLock` that publishes a value, returned by `AsyncElection.campaign`."""
+
+    async def proclaim(self, value: Text) -> None:
+        """Show observers a new value, without a new election.
+
+        Raises:
+            LeaseLost: If this client is no longer the leader.
+        """
+        is_leader = Compare.create(self._stored_key) == self.fencing_token
+        call = transaction(TransactionBuilder().when(is_leader).then(Put(self._stored_key, value, self.lease_id)))
+        keep_alive = self._require_keep_alive()
+        with suppress(ClusterChanged):  # another cluster now answers, so the leadership is lost
+            result = await self._connections.run_unary(call, None, is_idempotent=True, cluster_id=keep_alive.cluster_id)
+            if result.succeeded:
+                return
+        raise keep_alive.lease_lost_error()
+
+
+class AsyncLeaderObserver(AsyncIterator[KeyValue | None]):
+    """An async iterator over an election's leaders. It runs until closed or garbage collected."""
+
+    def __init__(self, connections: ConnectionManager, key_range: KeyRange, *, namespace: bytes) -> None:
+        self._namespace = namespace
+        self._connections = connections
+        self._key_range = key_range
+        self._watch: AsyncWatch | None = None
+        self._cluster_id = 0
+        self._has_yielded = False
+        self._is_closed = False
+        self._leader: KeyValue | None = None
+
+    async def __anext__(self) -> KeyValue | None:
+        while not self._is_closed:
+            if self._watch is not None and not await self._wait_for_change(self._watch):
+                break
+            leader, revision = await _find_holder(self._connections, self._key_range, cluster_id=self._cluster_id)
+            self._cluster_id = self._connections.context.cluster.id
+            if self._watch is None:
+                cursor = WatchCursor(self._key_range, start_revision=revision + 1, prev_kv=False)
+                self._watch = AsyncWatch(self._connections, cursor, timeout_s=self._connections.context.timeout_s)
+            if leader != self._leader or not self._has_yielded:
+                self._leader, self._has_yielded = leader, True
+                return leader and strip_namespace(leader, self._namespace)
+        raise StopAsyncIteration
+
+    async def close(self) -> None:
+        """End the iteration, waking any task that is waiting for the next leader."""
+        self._is_closed = True
+        if self._watch is not None:
+            await self._watch.close()
+
+    async def _wait_for_change(self, watch: AsyncWatch) -> bool:
+        """Wait for a change among the candidates. Return False if the watch was closed."""
+        try:
+            event = await watch.next()
+        except Compacted:
+            self._watch = None
+            return True
+        while watch.next_nowait() is not None:
+            pass  # one read of the leader covers all buffered events
+        return event is not None
+
+
+class Leadership(Lock):
+    """A `Lock` that publishes a value, returned by `Election.campaign`. Releasing it resigns the leadership."""
+
+    _inner: AsyncLeadership
+
+    proclaim = blocking(AsyncLeadership.proclaim)
+
+
+class LeaderObserver(BlockingIterator[KeyValue | None]):
+    """An iterator over an election's leaders. It runs until closed or garbage collected."""
+
+
+class Election(Blocking[AsyncElection]):
+    """A leader election among clients, returned by `Client.election`.
+
+    Example:
+        ```python
+        with client.election("scheduler").campaign("10.0.0.7:8080") as leadership:
+            schedule(token=leadership.fencing_token)
+        ```
+    """
+
+    campaign = wrapping(AsyncElection.campaign, Leadership)
+    leader = blocking(AsyncElection.leader)
+    observe = wrapping(AsyncElection.observe, LeaderObserver)

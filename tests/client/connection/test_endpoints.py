@@ -1,0 +1,135 @@
+"""Endpoint parsing, connect timeouts and endpoint selection.
+
+A *hint* is a leader address that a server advertises. A bad hint is one that did not work, and is ignored for a while.
+That time is shorter if the address is also one of the configured endpoints.
+"""
+
+from random import Random
+
+import pytest
+from kvclient._connection.context import ClientContext
+from kvclient._connection.endpoints import (
+    BAD_CONFIGURED_HINT_TTL_S,
+    BAD_HINT_TTL_S,
+    BAD_HINTS_MAX,
+    EndpointSelector,
+    parse_endpoints,
+)
+
+
+def make_selector(*endpoints: str, first_index: int = 0) -> EndpointSelector:
+    return EndpointSelector(endpoints, first_index=first_index, rng=Random(1))
+
+
+def test_backoff_starts_once_every_endpoint_has_failed():
+    selector = make_selector("a:1", "b:1", "c:1")
+    visited, backoffs = [], []
+    for _ in range(30):
+        visited.append(selector.endpoint)
+        backoffs.append(selector.on_failure(selector.endpoint))
+    assert visited[:4] == ["a:1", "b:1", "c:1", "a:1"]
+    assert backoffs[:2] == [0.0, 0.0]
+    assert 0.01 <= backoffs[2] <= 0.02
+    assert 0.02 <= backoffs[5] <= 0.04
+    assert 0.125 <= backoffs[-1] <= 0.25, "the backoff is capped"
+    selector.on_connected("b:1")
+    assert (selector.endpoint, selector.on_failure("b:1"), selector.endpoint) == ("b:1", 0.0, "c:1")
+
+
+def test_failure_of_an_unconfigured_address_does_not_change_the_next_endpoint():
+    selector = make_selector("a:1", "b:1")
+    assert selector.on_failure("elsewhere:1") == 0.0
+    assert selector.endpoint == "a:1"
+
+
+def test_single_endpoint_is_retried_after_backoff():
+    selector = make_selector("a:1")
+    assert selector.on_failure("a:1") > 0
+    assert selector.endpoint == "a:1"
+
+
+def test_leader_address_selection():
+    selector = make_selector("a:1", "b:1", first_index=1)
+    assert selector.index == 1
+
+    def select(*urls: str, now: float = 0.0) -> str | None:
+        """Return the address that a client connected to "a:1" switches to if the leader advertises `urls`."""
+        plaintext_addresses = ClientContext("a:1", timeout_s=1).allowed_addresses(urls)
+        return selector.choose_leader_address(plaintext_addresses, connected="a:1", now=now)
+
+    assert select("http://elsewhere:1", "http://b:1") == "b:1", "configured endpoints are preferred"
+    assert select("http://elsewhere:1/") == "elsewhere:1"
+    assert select() is None
+    assert select("http://a:1") is None, "the client is already connected to it"
+    assert select("https://b:1") is select("unix:x") is None, "this client speaks only plaintext TCP"
+    for address, seconds in (("b:1", BAD_CONFIGURED_HINT_TTL_S), ("elsewhere:1", BAD_HINT_TTL_S)):
+        selector.mark_bad_leader_address(address, now=5.0)
+        assert select(address, now=5.0) is select(address, now=4.9 + seconds) is None
+        assert select(address, now=5.0 + seconds) == address
+
+
+def test_bad_hints_are_bounded():
+    """The selector remembers only a limited number of advertised leader addresses that did not work."""
+    selector = make_selector("a:1")
+    for number in range(10_000):
+        selector.mark_bad_leader_address(f"h{number}:1", now=0.0)
+    assert len(selector._bad_hints) <= BAD_HINTS_MAX
+
+
+@pytest.mark.parametrize(
+    ("endpoints", "parsed"),
+    [
+        ("a:1", ("a:1",)),
+        ("a:1,b:2", ("a:1", "b:2")),
+        (" a:1 , b:2 ,", ("a:1", "b:2")),
+        (["a:1", "b:2,c:3"], ("a:1", "b:2", "c:3")),
+        (("a:1" for _ in range(1)), ("a:1",)),
+        ("a:1,a:1,b:2", ("a:1", "b:2")),
+        ("a", ("a:2379",)),
+        ("http://a:1", ("a:1",)),
+        ("https://a:1", ("a:1",)),
+        ("HTTP://a/", ("a:2379",)),
+        ("[::1]:1", ("[::1]:1",)),
+        ("[::1]", ("[::1]:2379",)),
+        ("http://[::1]:65535/", ("[::1]:65535",)),
+    ],
+)
+def test_parse_endpoints(endpoints, parsed):
+    assert parse_endpoints(endpoints) == parsed
+
+
+@pytest.mark.parametrize(
+    ("endpoints", "reason"),
+    [
+        ("", "no endpoint"),
+        (" , ", "no endpoint"),
+        ([], "no endpoint"),
+        ("ftp://host", "only http://"),
+        ("unix://", "has no path"),
+        (":1", "not host:port"),
+        ("::1", "needs brackets"),
+        ("a/b:1", "not host:port"),
+        ("http://a:1/v3", "not host:port"),
+        ("a:", "port ''"),
+        ("a:0", "port '0'"),
+        ("a:65536", "port '65536'"),
+        ("a:x", "port 'x'"),
+        ("a:-1", "port '-1'"),
+        ("a:²", "port '²'"),
+    ],
+)
+def test_invalid_endpoints(endpoints, reason):
+    with pytest.raises(ValueError, match=r"endpoint") as error:
+        parse_endpoints(endpoints)
+    assert reason in str(error.value)
+
+
+def test_connect_timeout_is_a_share_of_the_call_timeout():
+    def connect_ms(endpoint_count: int, timeout_s: float) -> int:
+        return ClientContext(list("abc"[:endpoint_count]), timeout_s=timeout_s).connect_timeout_s * 1000
+
+    # The call timeout is divided by the number of endpoints plus one.
+    assert connect_ms(1, 1.0) == 500
+    assert connect_ms(3, 1.0) == 250
+    assert connect_ms(1, 60.0) == 500, "upper bound"
+    assert connect_ms(3, 0.01) == 50, "lower bound"

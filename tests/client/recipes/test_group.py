@@ -1,0 +1,120 @@
+"""Groups against kvstore and etcd."""
+
+import asyncio
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+
+import pytest
+from kvclient import JSON, AsyncClient, Client, DeadlineExceeded, FailedPrecondition, LeaseLost, NotFound
+
+from tests.virtual.cluster import VirtualCluster
+from tests.waiting import WAIT_S, block_until, until
+
+
+def test_members_are_listed_and_watched(endpoint) -> None:
+    with Client(endpoint, timeout=WAIT_S) as client:
+        group = client.namespace("app/", values=JSON).group("web")
+        changes = group.watch()
+        assert next(changes) == group.members() == {}
+        with group.join({"port": 1}, member_id="z"):
+            other = group.join([2])
+            assert list(group.members().items()) == [("z", {"port": 1}), (other.member_id, [2])]
+            other.release()
+        assert [len(next(changes)) for _ in range(4)] == [1, 2, 1, 0]
+        changes.close()
+        assert list(changes) == []
+        client.put("app/web/data", "1")
+        with pytest.raises(FailedPrecondition, match="app/web/data"):
+            group.members()
+
+
+def test_nested_group_is_separate(endpoint) -> None:
+    with Client(endpoint, timeout=WAIT_S) as client:
+        outer, inner = client.group("svc"), client.group("svc/web")
+        changes = outer.watch()
+        assert next(changes) == {}
+        with inner.join(member_id="a"), outer.join(member_id="web"):
+            assert next(changes) == outer.members() == {"web": b""}
+            assert inner.members() == {"a": b""}
+        changes.close()
+        with pytest.raises(ValueError, match="'web/a' contains '/'"):
+            outer.join(member_id="web/a")
+
+
+def test_restarted_member_replaces_its_old_self(endpoint) -> None:
+    with Client(endpoint, timeout=WAIT_S) as client:
+        group = client.group("web")
+        old = group.join("old", member_id="a")
+        with group.join("new", member_id="a"):
+            old.release()
+            assert group.members() == {"a": b"new"}
+
+
+def test_barrier_opens_for_a_member_that_looks_late(endpoint) -> None:
+    with Client(endpoint, timeout=WAIT_S) as client, ThreadPoolExecutor(2) as pool:
+        group = client.group("start")
+
+        def pass_barrier() -> int:
+            with group.join():
+                return len(group.wait_for(3, timeout=WAIT_S))
+
+        with group.join():
+            assert list(pool.map(lambda _: pass_barrier(), range(2))) == [3, 3]
+            assert len(group.wait_for(3, timeout=WAIT_S)) == 3
+
+
+async def test_asyncio_group(endpoint) -> None:
+    async with AsyncClient(endpoint) as client:
+        group = client.group("web")
+        waiting = asyncio.create_task(group.wait_for(2))
+        first = await group.join("a", member_id="a")
+        await client.maintenance.compact((await client.put("other", "")).revision)
+        async with group.join("b", member_id="b"):
+            assert await waiting == await group.wait_for(2) == {"a": b"a", "b": b"b"}
+        with pytest.raises(DeadlineExceeded, match="1 of 3 members"):
+            await group.wait_for(3, timeout=1)
+        await first.release()
+        assert await group.members() == {}
+
+
+def test_member_rejoins_after_losing_its_lease(endpoint) -> None:
+    with Client(endpoint, timeout=WAIT_S) as client:
+        group = client.group("web", ttl=2)
+        with group.join("data", member_id="a") as member:
+            with suppress(NotFound):  # a stall may have ended it already
+                client.revoke_lease(member.lease_id)
+            block_until(lambda: group.members() == {"a": b"data"})
+            assert not member.wait_until_lost(timeout=0)
+
+
+@pytest.mark.slow
+async def test_member_rejoins_after_an_outage_unless_replaced(virtual_cluster: VirtualCluster, caplog) -> None:
+    client = virtual_cluster.client()
+    group = client.group("web", ttl=3)
+    async with group.join("data", member_id="a") as member:
+        old = await group.join("old", member_id="b")
+        await client.group("web", ttl=600).join("new", member_id="b")
+        await virtual_cluster.kill(1, 2)
+        await asyncio.sleep(10)
+        assert not member.is_held
+        await virtual_cluster.restart(1, 2)
+        await until(lambda: member.is_held)
+        await asyncio.sleep(10)  # the old leases end
+        assert await group.members() == {"a": b"data", "b": b"new"}
+        assert await old.wait_until_lost(timeout=0)
+        assert isinstance(old.loss_error(), LeaseLost)
+    assert await group.members() == {"b": b"new"}
+    assert [record.args[0] for record in caplog.records if record.name == "kvclient.recipes.group"].count("web/a") >= 2
+
+
+def test_shell_commands(cli) -> None:
+    script = "import os; raise SystemExit(7 if os.environ['KV_MEMBER_ID'] == 'a' else 0)"
+    assert cli("group", "join", "--id", "a", "--barrier", "1", "web", "x", "--", sys.executable, "-c", script).code == 7
+    assert cli("group", "join", "--id", "a/b", "web", "x").code == 2
+    assert cli("group", "wait", "web", "1", "--wait", "0").code == 1
+    with (
+        Client(cli.environment["KV_ENDPOINTS"], timeout=WAIT_S) as client,
+        client.group("web").join("data", member_id="b"),
+    ):
+        assert cli.ok("group", "list", "web") == cli.ok("group", "wait", "web", "1") == b"b\tdata\n"

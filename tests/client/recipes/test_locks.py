@@ -1,0 +1,196 @@
+"""Locks and elections against kvstore and etcd."""
+
+import asyncio
+import shutil
+import subprocess
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from kvclient import AsyncClient, Client, LeaseLost, NotAcquired
+from kvclient._connection.manager import ConnectionManager
+
+from tests.waiting import WAIT_S, block_until
+
+ETCDCTL = shutil.which("etcdctl")
+
+
+def queue_length(client, name: str) -> int:
+    """Count the contenders for a lock, including its holder."""
+    return client.get(f"{name}/", prefix=True, count_only=True).count
+
+
+def test_mutual_exclusion_and_increasing_fencing_tokens(client, endpoint):
+    holders, tokens = [], []
+
+    def work(number: int) -> None:
+        with Client(endpoint, timeout=WAIT_S) as contender, contender.lock("job") as lock:
+            holders.append(number)
+            assert holders == [number], "two holders at once"
+            assert lock.is_held
+            tokens.append(lock.fencing_token)
+            holders.remove(number)
+
+    with client.lock("job") as lock, ThreadPoolExecutor(4) as pool:
+        tokens.append(lock.fencing_token)
+        workers = [pool.submit(work, number) for number in range(4)]
+        block_until(lambda: queue_length(client, "job") == 5)
+        assert len(tokens) == 1
+        lock.release()
+        for worker in workers:
+            worker.result()
+    assert tokens == sorted(set(tokens))
+    assert len(tokens) == 5
+    assert queue_length(client, "job") == 0
+    assert client.list_leases() == ()
+
+
+def test_acquire_and_release_without_a_with_block(client):
+    lock = client.lock("job")
+    lock.acquire()
+    assert client.get(lock.key).create_revision == lock.fencing_token
+    assert lock.key == b"job/%x" % lock.lease_id
+    lock.release()
+    assert client.get(lock.key) is None
+
+
+def test_waiter_leaves_the_queue_on_timeout(client):
+    with client.lock("job") as lock:
+        with pytest.raises(NotAcquired, match=rf"job: not acquired within 0.1 s; blocked by {lock.key.decode()}"):
+            client.lock("job", timeout=0.1).__enter__()
+        assert queue_length(client, "job") == 1
+    with client.lock("job", timeout=0.0):
+        pass
+
+
+def test_locks_with_a_common_name_prefix_are_independent(client):
+    with client.lock("job"), client.lock("job2", timeout=0.0), client.lock("jo", timeout=0.0):
+        pass
+    with pytest.raises(ValueError, match="non-empty name"):
+        client.lock("")
+
+
+def test_waiter_fails_if_its_key_is_deleted(client, endpoint):
+    def wait() -> None:
+        with Client(endpoint, timeout=WAIT_S) as contender, contender.lock("job"):
+            pytest.fail("acquired a lock without a key")
+
+    with client.lock("job"), ThreadPoolExecutor(1) as pool:
+        future = pool.submit(wait)
+        block_until(lambda: queue_length(client, "job") == 2)
+        last = max(client.get("job/", prefix=True), key=lambda kv: kv.create_revision)
+        client.delete("job/", prefix=True)
+        with pytest.raises(LeaseLost, match=f"job: {last.key.decode()} was deleted"):
+            future.result()
+
+
+@pytest.mark.needs("etcdctl")
+def test_lock_interoperates_with_etcdctl(client, endpoint):
+    command = [str(ETCDCTL), f"--endpoints={endpoint}", "lock", "job", "echo", "etcdctl has it"]
+    with client.lock("job"):
+        other = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
+        block_until(lambda: queue_length(client, "job") == 2)
+        with pytest.raises(NotAcquired):
+            client.lock("job", timeout=0.1).__enter__()
+        assert other.poll() is None
+    out, _ = other.communicate(timeout=20)
+    assert out == "etcdctl has it\n"
+    with client.lock("job", timeout=20.0):
+        pass
+
+
+def test_campaign_proclaim_and_observe(client, endpoint):
+    election = client.election("scheduler")
+    leaders = election.observe()
+    assert next(leaders) is None
+    with election.campaign("ada") as leadership:
+        assert next(leaders).value == b"ada"
+        assert election.leader().value == b"ada"
+        with pytest.raises(NotAcquired):
+            election.campaign("grace", timeout=0.1).__enter__()
+        leadership.proclaim("ada, at work")
+        assert next(leaders).value == b"ada, at work"
+        assert election.leader().create_revision == leadership.fencing_token
+    assert next(leaders) is None
+    leaders.close()
+    assert list(leaders) == []
+
+
+def test_observer_closed_before_its_first_read_yields_nothing(connect, server):
+    leaders = connect(server.endpoint).election("scheduler").observe()
+    leaders.close()
+    with pytest.raises(StopIteration):
+        next(leaders)
+
+
+def test_proclaim_fails_after_losing_leadership(client):
+    with client.election("scheduler").campaign("ada") as leadership:
+        client.delete(leadership.key)
+        with pytest.raises(LeaseLost):
+            leadership.proclaim("still here")
+
+
+@pytest.mark.parametrize("acquire_method", ["acquire", "__aenter__"])
+async def test_lock_cancelled_while_enqueuing_leaves_no_key(endpoint, monkeypatch, acquire_method):
+    send = ConnectionManager.run
+    enqueued = asyncio.Event()
+
+    async def withhold_response(connections, call, *args, **kwargs):
+        result = await send(connections, call, *args, **kwargs)
+        # This transaction creates the contender's key, which is its place in the lock's queue.
+        if call.method.endswith("/Txn"):
+            enqueued.set()
+            await asyncio.Event().wait()
+        return result
+
+    async with AsyncClient(endpoint) as client:
+        monkeypatch.setattr(ConnectionManager, "run", withhold_response)
+        task = asyncio.create_task(getattr(client.lock("job", ttl=600), acquire_method)())
+        await enqueued.wait()
+        while not task.done():  # cancelling repeatedly also interrupts the lock's cleanup
+            task.cancel()
+            await asyncio.sleep(0)
+        monkeypatch.undo()
+
+        async with client.lock("job", ttl=600, timeout=30) as successor:
+            assert successor.is_held
+
+
+def test_acquire_and_release_behave_like_threading_lock(client):
+    held, other = client.lock("job"), client.lock("job")
+    assert held.acquire(blocking=False) is True
+    for lock in (held, other):
+        assert lock.acquire(False) is False
+        assert lock.acquire(timeout=0) is False
+    assert held.acquire(timeout=0.01) is False
+    assert (held.locked(), held.is_held, other.locked(), queue_length(client, "job")) == (True, True, False, 1)
+    for blocking, timeout in ((False, 1), (True, -2), (True, float("nan"))):
+        with pytest.raises(ValueError, match="timeout"):
+            other.acquire(blocking, timeout)
+    with ThreadPoolExecutor() as pool:
+        waiter = pool.submit(other.acquire, timeout=60)
+        block_until(lambda: queue_length(client, "job") == 2)
+        assert not other.is_held
+        held.release()
+        assert waiter.result() is True
+    with pytest.raises(RuntimeError):
+        held.release()
+
+
+def test_zero_timeout_takes_a_free_lock_like_a_non_blocking_call(client):
+    lock = client.lock("job")
+    assert lock.acquire(timeout=0) is True
+    assert lock.is_held
+
+
+def test_threads_share_one_lock_object(client):
+    lock = client.lock("job")
+
+    def increment(_) -> int:
+        with lock:
+            client.put("n", str(int(client.get("n").value) + 1))
+            return lock.fencing_token
+
+    client.put("n", "0")
+    with ThreadPoolExecutor(4) as pool:
+        assert len(set(pool.map(increment, range(8)))) == 8
+    assert (client.get("n").value, client.list_leases()) == (b"8", ())

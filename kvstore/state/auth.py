@@ -130,11 +130,9 @@ class Auth:
         self._reset_caches()
 
     def _reset_caches(self) -> None:
+        """Derive these from the users and roles, which change only in `apply`. Nothing else may be remembered."""
         self._owners = {credential: user for user in self.users.values() for credential in (user.id, user.password_id)}
         self._permissions: dict[int, Permissions] = {}
-        # Maps a lease id to permissions that are known to allow writing all its keys. Without this cache, attaching
-        # n keys to a lease would take n² checks.
-        self._lease_writers: dict[int, Permissions] = {}
 
     # Authorization
 
@@ -180,13 +178,17 @@ class Auth:
     def check_lease(self, credential: int, lease_id: int, *, read: bool = False) -> Resumable[None]:
         """Raise `AccessDenied` unless the credential may write all keys of a lease (read them, if `read`)."""
         permissions = self.permissions(credential)
-        if permissions.is_root or (not read and self._lease_writers.get(lease_id) is permissions):
+        if permissions.is_root:
             return
         permitted = permissions.readable if read else permissions.writable
-        for keys in self._keyspace.lease_key_pages(lease_id):
-            if not permitted.covers_all(keys):
+        # One key vouches for its whole permitted interval, or attaching n keys to a lease would take n² checks.
+        start: bytes | None = b""
+        while start is not None and (keys := self._keyspace.index.lease_page(lease_id, start, 1)):
+            interval = permitted.interval_around(keys[0])
+            if interval is None:
                 raise PermissionDenied
-            yield 1 + len(keys) // 8  # eight checks cost one work unit
+            start = interval.end
+            yield 1
 
     def may_get(self, credential: int, keys: Sequence[bytes]) -> bool:
         """Return whether the credential permits reading all `keys`. Faster than `check_get` for each."""
@@ -225,14 +227,8 @@ class Auth:
 
     def authorize_leases(self, credential: int, leases: set[int]) -> Resumable[None]:
         """Raise `AccessDenied` unless the credential may write all keys of the leases."""
-        # This must run before any key is attached to a lease, because it replaces the lease's entry in
-        # `_lease_writers`. The permissions cached there might not cover the new key.
-        permissions = self.permissions(credential)
         for lease_id in sorted(leases):
             yield from self.check_lease(credential, lease_id)
-            if len(self._lease_writers) >= _CACHE_MAX:
-                self._lease_writers.clear()
-            self._lease_writers[lease_id] = permissions
 
     # Users and roles
 

@@ -63,6 +63,13 @@ class KeySet:
             return end is None
         return key <= range_end and (end is None or (key < end and range_end <= end))
 
+    def interval_around(self, key: bytes) -> Interval | None:
+        """Return the longest interval of the set that contains `key`, or None if the set lacks the key."""
+        if not self.covers(key):
+            return None
+        index = bisect_right(self._starts, key) - 1
+        return Interval(self._starts[index], self._ends[index])
+
     def covers_all(self, keys: Sequence[bytes]) -> bool:
         """Return whether the set contains all `keys`. At least one key must be given."""
         return self.covers(min(keys), max(keys) + b"\0") or all(map(self.covers, keys))

@@ -55,9 +55,8 @@ MUTANTS: Final = (
         test=f"{_STATE_TESTS}::test_every_part_of_a_write_needs_permission",
     ),
     Mutant(
-        "trusts an earlier check of a lease's keys",
-        # The patched line caches the permissions against which the lease's keys were last checked.
-        Edit(Auth.authorize_leases, "[lease_id] = permissions", ".setdefault(lease_id, permissions)"),
+        "checks only the first key of a lease",
+        Edit(Auth.check_lease, "start = interval.end", "start = None"),
         test=f"{_STATE_TESTS}::test_lease_with_a_forbidden_key_can_be_neither_used_nor_revoked",
     ),
     Mutant(

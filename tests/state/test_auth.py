@@ -9,7 +9,7 @@ entry that changes users, roles or tokens and needs no permission. `grant` and `
 from itertools import product
 
 import pytest
-from kvproto.command_pb2 import AuthCommand, Entry, OpenRetrySession, PutBatch, UpdateLeases
+from kvproto.command_pb2 import AuthCommand, Entry, Increment, OpenRetrySession, PutBatch, UpdateLeases
 from kvproto.etcd.rpc_pb2 import AlarmRequest, Compare
 
 from kvstore.state import auth
@@ -123,6 +123,25 @@ def test_lease_with_a_forbidden_key_can_be_neither_used_nor_revoked():
     let_leases_become_due(store)
     # Expiry needs no permission.
     assert run(store, UpdateLeases(expire=[7])).lease_ids == (7,)
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_revoking_a_missing_lease_earns_no_right_to_its_later_keys(restarts):
+    store = store_with_auth()
+    assert "lease not found" in outcome(store, "nobody", revoke(77))
+    if restarts:
+        store = crash_and_reopen(store)
+    assert outcome(store, "alice", Increment(key=b"a/n", deltas=[1], lease_if_missing=grant(77))) == "ok"
+    assert outcome(store, "nobody", revoke(77)) == DENIED
+    assert store.get(b"a/n")[0] == b"1"
+
+
+def test_check_of_a_lease_costs_one_step_per_permitted_interval():
+    store = store_with_auth()
+    keys = [b"%b/%d" % (prefix, number) for prefix in (b"a", b"w") for number in range(500)]
+    for command in (grant(7), *(put(key, lease=7) for key in keys)):
+        assert outcome(store, "alice", command) == "ok"
+    assert sum(store.authorize_lease_in_steps(store.auth.users["alice"].id, 7)) == 2
 
 
 def test_retry_keeps_its_result_after_a_revocation():

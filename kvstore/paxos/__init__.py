@@ -5,7 +5,8 @@ docs/guides/paxos-library.md lists the duties of its caller, the *driver*, and e
 Each log position, a `Slot`, is one instance of Paxos. A value is *chosen* once a quorum has accepted it in one
 `Ballot`. It is *decided* on a node once that node knows the chosen values of its slot and of all earlier slots.
 
-Read `messages`, `acceptor`, `phase_one` and `proposer` for the algorithm, then `election` and `follower`.
+Read `messages`, `acceptor`, `phase_one`, `proposer` and `leader` for the algorithm, then `election` and `follower`.
+`shared_votes` and `flow_control` only make it faster.
 
 Lamport, "Paxos Made Simple" (2001):
 
@@ -14,6 +15,7 @@ Lamport, "Paxos Made Simple" (2001):
     §2.2  value selection (P2c)   PhaseOne
     §2.2  phase 2a (Accept)       Proposer.propose
     §2.2  phase 2b (Accepted)     Acceptor.on_accept
+    §2.3  a value is chosen       LeaderState.record_votes
     §2.3  learning                Proposer.decide_chosen (leader), Learner.decide_below (followers)
     §2.4  distinguished proposer  Election
     §2.5  stable storage          DurabilityBarrier
@@ -27,7 +29,7 @@ Chandra, Griesemer and Redstone, "Paxos Made Live" (2007):
 Ongaro, "Consensus: Bridging Theory and Practice" (2014), cited as the Raft thesis:
 
     §3.10 leadership transfer     Proposer.transfer_leadership
-    §6.4  read index              LeaderState.take_confirmed_reads
+    §6.4  read index              PendingReads
     §9.6  pre-vote                Follower.start_pre_vote
 
 Sets of nodes are `dict[AcceptorId, None]`, whose iteration order is defined, so that a simulation replays exactly.

@@ -39,6 +39,10 @@ class CatchUpScheduler:
             if self.retry_at is None:
                 self._source = source
 
+    def is_idle(self, decided_end: Slot) -> bool:
+        """Return whether no peer is known to be ahead of `decided_end`, and no request is outstanding."""
+        return decided_end >= self.peers_decided_end and self.retry_at is None
+
     def start_request(self, *, learned_end: Slot, peers: tuple[AcceptorId, ...], now: float) -> AcceptorId | None:
         """Return the peer to send CatchUp to, or None if no request is due. A timeout moves on to the next peer."""
         if learned_end >= self.peers_decided_end or not peers:

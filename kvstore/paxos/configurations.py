@@ -5,22 +5,17 @@ A configuration is a list of members. Its *epoch* is its sequence number.
 A configuration decided in slot s takes effect at slot s + α. No slot ≥ s + α is proposed before s is decided, so the
 leader always knows the voters of a slot that it proposes in.
 
-A configuration is *active* while it applies to an undecided slot. Phase 1 and leadership confirmation cover all
-undecided slots, so they need a *joint quorum*: a majority of every active configuration.
+A configuration is *active* while it applies to an undecided slot, and *retired* afterwards. Phase 1 and leadership
+confirmation cover all undecided slots, so they need a *joint quorum*: a majority of every active configuration.
 
 The paper's α is `reconfig_delay_slots`, which is fixed at cluster bootstrap.
 """
 
-from bisect import bisect_right
 from collections.abc import Collection, Mapping
-from itertools import repeat
 from math import inf
-from operator import attrgetter
 
 from kvstore.paxos.durability import EffectiveConfiguration
 from kvstore.paxos.types import AcceptorId, Configuration, Slot
-
-_from_slot = attrgetter("from_slot")
 
 
 def is_quorum(configuration: Configuration, nodes: Collection[AcceptorId]) -> bool:
@@ -46,7 +41,7 @@ class ConfigurationSchedule:
 
     def effective_from(self, slot: Slot) -> Slot:
         """Return the first slot of the configuration in effect at `slot`."""
-        return self._entries[bisect_right(self._entries, slot, key=_from_slot) - 1].from_slot
+        return max(entry.from_slot for entry in self._entries if entry.from_slot <= slot)
 
     def active(self, decided_end: Slot) -> tuple[Configuration, ...]:
         """Return the configurations that apply to slots ≥ `decided_end`, in slot order."""
@@ -82,7 +77,7 @@ class ConfigurationSchedule:
 
     def is_joint_quorum(self, decided_end: Slot, nodes: Collection[AcceptorId]) -> bool:
         """Return whether `nodes` include a majority of every active configuration."""
-        return all(map(is_quorum, self.active(decided_end), repeat(nodes)))
+        return all(is_quorum(configuration, nodes) for configuration in self.active(decided_end))
 
     def highest_reached_by_quorum(self, decided_end: Slot, values: Mapping[AcceptorId, float]) -> float:
         """Return the highest value that a joint quorum has reached.
@@ -91,7 +86,7 @@ class ConfigurationSchedule:
         """
         floors = []
         for configuration in self.active(decided_end):
-            descending = sorted(map(values.get, configuration.voters, repeat(-inf)), reverse=True)
+            descending = sorted([values.get(voter, -inf) for voter in configuration.voters], reverse=True)
             floors.append(descending[configuration.quorum_size - 1])
         return min(floors)
 

@@ -32,6 +32,7 @@ from kvstore.paxos.messages import (
     Transfer,
 )
 from kvstore.paxos.proposer import Proposer
+from kvstore.paxos.shared_votes import SharedVoteCounter
 from kvstore.paxos.timeouts import AdaptiveTimeouts
 from kvstore.paxos.types import (
     ZERO_BALLOT,
@@ -79,12 +80,10 @@ class Paxos:
         self._outbox = Outbox(self._acceptor_id, self._barrier)
         self._acceptor = Acceptor(config, recovered, barrier=self._barrier, outbox=self._outbox)
         self._learner = Learner(
-            config,
-            recovered,
-            acceptor=self._acceptor,
-            barrier=self._barrier,
-            outbox=self._outbox,
-            on_decided=self._on_slot_decided,
+            config, recovered, acceptor=self._acceptor, outbox=self._outbox, on_decided=self._on_slot_decided
+        )
+        self._shared_votes = SharedVoteCounter(
+            config, acceptor=self._acceptor, learner=self._learner, barrier=self._barrier
         )
         self._timeouts = AdaptiveTimeouts(config)
         self._catch_up = CatchUpScheduler(config, self._timeouts)
@@ -118,7 +117,7 @@ class Paxos:
 
     def receive(self, sender: AcceptorId, message: Message, now: float) -> None:
         """Handle a peer's message. Messages may be lost, duplicated or reordered."""
-        self._now = max(self._now, now)
+        self._advance_clock(now)
         self._dispatch(sender, message)
         self._make_progress()
 
@@ -128,7 +127,7 @@ class Paxos:
         Call this about once per heartbeat interval while it holds. Set `may_be_decided` if the connection carries
         `Decided` messages, which are then not requested again.
         """
-        self._now = max(self._now, now)
+        self._advance_clock(now)
         self._on_sign_of_life(peer)
         self._outbox.send(peer, Receiving())  # the peer gets no answers meanwhile, because its requests are held up
         if may_be_decided:
@@ -148,7 +147,7 @@ class Paxos:
             NotLeader: If this node is not the leader or is transferring leadership.
             TooManySlotsInFlight: If `proposal_capacity` is 0.
         """
-        self._now = max(self._now, now)
+        self._advance_clock(now)
         value = Payload(value) if isinstance(value, bytes) else value
         proposal_id = self._proposer.propose(value, self._now, awaited_by)
         self._make_progress()
@@ -157,7 +156,7 @@ class Paxos:
     def pad_with_noops(self, now: float) -> None:
         """Propose no-ops up to the slot where a decided configuration takes effect ("Paxos Made Simple", §3)."""
         if self._proposer.needs_noop_padding:
-            self._now = max(self._now, now)
+            self._advance_clock(now)
             self._proposer.pad_with_noops(self._now)
             self._make_progress()
 
@@ -172,7 +171,7 @@ class Paxos:
         Raises:
             NotLeader: If this node is not the leader.
         """
-        self._now = max(self._now, now)
+        self._advance_clock(now)
         return self._proposer.confirm_leadership(asker, self._now)
 
     def transfer_leadership(self, target: AcceptorId, now: float, *, at_once: bool = False) -> None:
@@ -181,19 +180,19 @@ class Paxos:
         Raises:
             NotLeader: If this node is not the leader.
         """
-        self._now = max(self._now, now)
+        self._advance_clock(now)
         self._proposer.transfer_leadership(target, self._now, at_once=at_once)
         self._make_progress()
 
     def on_link_lost(self, acceptor_id: AcceptorId, now: float) -> None:
         """Report a broken connection. If `acceptor_id` is the leader, a pre-vote starts before the election timeout."""
-        self._now = max(self._now, now)
+        self._advance_clock(now)
         if self._proposer.role is Role.FOLLOWER and self._election.leader == acceptor_id:
             self._follower.on_leader_disconnected(self._now)
 
     def tick(self, now: float) -> None:
         """Fire expired timers. Call this no later than `next_deadline`."""
-        self._now = max(self._now, now)
+        self._advance_clock(now)
         if self._now < self.next_deadline():
             return
         if self._proposer.role is not Role.LEADER and self._now >= self._election.deadline:
@@ -204,7 +203,7 @@ class Paxos:
 
     def on_persisted(self, write_id: WriteId, now: float) -> None:
         """Report that all writes up to and including `write_id` are durable."""
-        self._now = max(self._now, now)
+        self._advance_clock(now)
         for to, message in self._barrier.on_persisted(write_id):
             self._outbox.send(to, message)
         self._make_progress()
@@ -213,7 +212,7 @@ class Paxos:
         self, *, decided_end: Slot, configurations: tuple[EffectiveConfiguration, ...], now: float
     ) -> None:
         """Skip ahead to a peer's snapshot, which covers the slots below `decided_end` and contains `configurations`."""
-        self._now = max(self._now, now)
+        self._advance_clock(now)
         if decided_end <= self._learner.decided_end:
             return
         self._proposer.step_down(self._now)
@@ -230,11 +229,9 @@ class Paxos:
 
     def take_effects(self) -> Effects:
         """Return and clear the work accumulated since the last call."""
-        if (leader_state := self._proposer.leader_state) is not None:
-            self._proposer.flush(leader_state, self.context, self._now)
+        self._proposer.flush(self.context, self._now)
         effects, self._outbox.effects = self._outbox.effects, Effects()
-        if self._barrier.records:
-            effects.log_write = self._barrier.take_write()
+        effects.log_write = self._barrier.take_write()
         leadership = self._election.leader, self._election.ballot, self._proposer.role
         if leadership != self._leadership_reported:
             self._leadership_reported = leadership
@@ -243,17 +240,8 @@ class Paxos:
 
     def next_deadline(self) -> float:
         """Return the time of the next timer. Any input may change it."""
-        if (leader_state := self._proposer.leader_state) is None:
-            soonest = self._election.deadline
-        else:
-            soonest = min(leader_state.heartbeat_at, leader_state.announce_at)
-            if leader_state.transfer is not None:
-                soonest = min(soonest, leader_state.transfer.deadline)
-        if (phase_one := self._proposer.phase_one) is not None:
-            soonest = min(soonest, phase_one.resend_at)
-        if self._catch_up.retry_at is not None:
-            soonest = min(soonest, self._catch_up.retry_at)
-        return soonest
+        deadline = self._proposer.next_deadline()
+        return deadline if self._catch_up.retry_at is None else min(deadline, self._catch_up.retry_at)
 
     @property
     def is_leader(self) -> bool:
@@ -355,25 +343,22 @@ class Paxos:
 
     # Input handling
 
+    def _advance_clock(self, now: float) -> None:
+        self._now = max(self._now, now)
+
     def _dispatch(self, sender: AcceptorId, message: Message) -> None:
         match message:
             case Accept():  # phase 2a
-                is_current = self._acceptor.on_accept(sender, message, decided_end=self._learner.decided_end)
-                if is_current and sender != self._acceptor_id:
-                    self._follower.follow(sender, message, self._now)
-            case Accepted() if sender == message.ballot.acceptor_id != self._acceptor_id:  # the leader's own vote
-                self._learner.count_shared_votes(sender, message)
+                self._on_accept(sender, message)
             case Accepted():  # phase 2b
-                self._proposer.on_accepted(sender, message, self._now)
+                self._on_accepted(sender, message)
             case Heartbeat():
                 self._follower.on_heartbeat(sender, message, self.context, self._now)
             case HeartbeatReply():
                 self._catch_up.record_peer_progress(sender, message.decided_end)
                 self._proposer.on_heartbeat_reply(sender, message, self._now)
             case Prepare():  # phase 1a
-                is_new = message.ballot > self._acceptor.promised
-                if self._acceptor.on_prepare(sender, message, decided_end=self._learner.decided_end):
-                    self._follower.on_promised(message.ballot, is_new=is_new, now=self._now)
+                self._on_prepare(sender, message)
             case Promise():  # phase 1b
                 self._catch_up.record_peer_progress(sender, message.decided_end)
                 self._proposer.on_promise(sender, message, self._now)
@@ -397,31 +382,51 @@ class Paxos:
             case _:
                 assert_never(message)
 
+    def _on_prepare(self, sender: AcceptorId, message: Prepare) -> None:
+        is_new = message.ballot > self._acceptor.promised
+        has_promised = self._acceptor.on_prepare(sender, message, decided_end=self._learner.decided_end)
+        if has_promised:
+            self._follower.on_promised(message.ballot, is_new=is_new, now=self._now)
+
+    def _on_accept(self, sender: AcceptorId, message: Accept) -> None:
+        is_current = self._acceptor.on_accept(sender, message, decided_end=self._learner.decided_end)
+        if is_current and sender != self._acceptor_id:
+            self._follower.follow(sender, message, self._now)
+
+    def _on_accepted(self, sender: AcceptorId, message: Accepted) -> None:
+        """Count a vote. One from a peer in that peer's own ballot is a leader's shared vote."""
+        is_from_peer = sender != self._acceptor_id
+        is_in_own_ballot = sender == message.ballot.acceptor_id
+        if is_from_peer and is_in_own_ballot:
+            self._shared_votes.count(sender, message)
+        else:
+            self._proposer.on_accepted(sender, message, self._now)
+
     def _make_progress(self) -> None:
-        """Send and decide everything that the last input made possible.
+        """Send and decide everything that the last input made possible."""
+        self._advance_own_proposals()
+        self._shared_votes.learn_chosen()
+        self._learner.decide_learned()
+        self._proposer.send_transfer_if_ready()
+        self._request_missing_slots()
+
+    def _advance_own_proposals(self) -> None:
+        """Handle this node's messages to itself, and decide the proposals that are chosen.
 
         This needs a loop: deciding a slot lets a new leader propose another of the values that it recovered in
         phase 1, and this node is among the receivers of that Accept.
         """
-        to_self, proposer, learner = self._outbox.to_self, self._proposer, self._learner
         while True:
-            while to_self:
-                self._dispatch(self._acceptor_id, to_self.popleft())
-            if (leader_state := proposer.leader_state) is not None:
-                proposer.decide_chosen(leader_state, self._now)
-                if leader_state.next_slot < leader_state.phase_one.recovered_end:
-                    proposer.propose_recovered_values(leader_state, self._now)
-            if not to_self:
-                break
-        if learner.chosen_once_durable:
-            learner.learn_from_shared_votes()
-        learner.decide_learned()
-        if (leader_state := proposer.leader_state) is not None and leader_state.transfer is not None:
-            proposer.send_transfer_if_ready(leader_state, leader_state.transfer)
-        if learner.decided_end < self._catch_up.peers_decided_end or self._catch_up.retry_at is not None:
-            self._request_missing_slots()
+            while self._outbox.to_self:
+                self._dispatch(self._acceptor_id, self._outbox.to_self.popleft())
+            self._proposer.decide_chosen(self._now)
+            self._proposer.propose_recovered_values(self._now)
+            if not self._outbox.to_self:
+                return
 
     def _request_missing_slots(self) -> None:
+        if self._catch_up.is_idle(self._learner.decided_end):
+            return
         # Fetch from the first slot not yet learned. Undecided slots below that one are only waiting for a log write.
         learned_end = self._learner.learned_end
         source = self._catch_up.start_request(learned_end=learned_end, peers=self._catch_up_peers, now=self._now)
@@ -445,7 +450,8 @@ class Paxos:
         was_candidate = self._proposer.role is Role.CANDIDATE
         if was_candidate:
             self._proposer.step_down(self._now)
-        if self._follower.start_pre_vote(self._now) or was_candidate:
+        has_started = self._follower.start_pre_vote(self._now)
+        if has_started or was_candidate:
             return
         # No pre-vote started, because this node is not a voter. It may have been promoted in a slot that it has not
         # learned yet, so it asks a peer for newer slots.
@@ -457,8 +463,7 @@ class Paxos:
     # Learning
 
     def _on_slot_decided(self, slot: Slot, value: Value) -> None:
-        if self._proposer.phase_one is not None:
-            self._proposer.on_decided(slot, value, self._now)
+        self._proposer.on_decided(slot, value, self._now)
 
     def _on_catch_up(self, sender: AcceptorId, message: CatchUp) -> None:
         response = self._learner.serve_catch_up(sender, message)

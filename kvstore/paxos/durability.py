@@ -115,7 +115,7 @@ class DurabilityBarrier:
 
     def __init__(self, *, durable_promise: Ballot) -> None:
         self.durable_promise = durable_promise  # highest promise known to be on disk
-        self.records: list[Record] = []  # of the next write
+        self._records: list[Record] = []  # of the next write
         self.latest_write_id = WriteId(0)  # of the write that contains the most recent record
         self._durable_write_id = WriteId(0)
         self._waiting: deque[tuple[WriteId, AcceptorId, Message]] = deque()
@@ -123,9 +123,9 @@ class DurabilityBarrier:
 
     def record(self, record: Record) -> None:
         """Add `record` to the next write."""
-        if not self.records:
+        if not self._records:
             self.latest_write_id = WriteId(self.latest_write_id + 1)
-        self.records.append(record)
+        self._records.append(record)
         if isinstance(record, PromiseRecord):
             self._promises.append((self.latest_write_id, record.ballot))
 
@@ -136,40 +136,45 @@ class DurabilityBarrier:
     def hold(self, to: AcceptorId, message: Message) -> bool:
         """Hold `message` until all records so far are durable. Return False, holding nothing, if they already are."""
         write_id = self.latest_write_id
-        if write_id <= self._durable_write_id:
+        if self.is_durable(write_id):
             return False
-        if not (self._waiting and self._coalesce_accepted(write_id, to, message)):
+        is_merged = self._coalesce_accepted(write_id, to, message)
+        if not is_merged:
             self._waiting.append((write_id, to, message))
         return True
 
-    def take_write(self) -> LogWrite:
-        """Remove `records`, of which there must be some, and return them as one write."""
-        write = LogWrite(self.latest_write_id, tuple(self.records))
-        self.records.clear()
+    def take_write(self) -> LogWrite | None:
+        """Return the records added since the last call as one write, or None if there are none."""
+        if not self._records:
+            return None
+        write = LogWrite(self.latest_write_id, tuple(self._records))
+        self._records.clear()
         return write
 
     def on_persisted(self, write_id: WriteId) -> list[tuple[AcceptorId, Message]]:
         """Mark all writes up to `write_id` as durable, and return the messages that waited, with their receivers."""
-        taken_id = self.latest_write_id - bool(self.records)
+        taken_id = self.latest_write_id - 1 if self._records else self.latest_write_id
         assert write_id <= taken_id, f"write {write_id} was reported persisted but never handed out"
         self._durable_write_id = max(self._durable_write_id, write_id)
-        while self._promises and self._promises[0][0] <= self._durable_write_id:
-            self.durable_promise = max(self.durable_promise, self._promises.popleft()[1])
+        while self._promises and self.is_durable(self._promises[0][0]):
+            _, ballot = self._promises.popleft()
+            self.durable_promise = max(self.durable_promise, ballot)
         released = []
-        while self._waiting and self._waiting[0][0] <= self._durable_write_id:
-            released.append(self._waiting.popleft()[1:])
+        while self._waiting and self.is_durable(self._waiting[0][0]):
+            _, to, message = self._waiting.popleft()
+            released.append((to, message))
         return released
 
     def _coalesce_accepted(self, write_id: WriteId, to: AcceptorId, new: Message) -> bool:
         """Try to merge an Accepted into the last waiting message. Their slot ranges must be adjacent."""
+        if not self._waiting:
+            return False
         last_write_id, last_to, previous = self._waiting[-1]
-        if (
-            last_write_id != write_id
-            or last_to != to
-            or not (isinstance(previous, Accepted) and isinstance(new, Accepted))
-            or previous.ballot != new.ballot
-            or previous.end != new.start
-        ):
+        if last_write_id != write_id or last_to != to:
+            return False
+        if not (isinstance(previous, Accepted) and isinstance(new, Accepted)):
+            return False
+        if previous.ballot != new.ballot or previous.end != new.start:
             return False
         self._waiting[-1] = (write_id, to, Accepted(previous.ballot, previous.start, new.end))
         return True

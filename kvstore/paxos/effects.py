@@ -99,7 +99,8 @@ class Outbox:
 
     def send_when_durable(self, to: AcceptorId, message: Message) -> None:
         """Send `message` once all records so far are durable."""
-        if not self._barrier.hold(to, message):
+        is_held = self._barrier.hold(to, message)
+        if not is_held:
             self.send(to, message)
 
 

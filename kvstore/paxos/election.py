@@ -100,7 +100,7 @@ class Election:
         self.deadline = now + self._draw_s(delay)
 
     def _draw_s(self, delay: Delay) -> float:
-        lowest, highest, unit = delay._value_  # `value` is a Python-level descriptor, and this runs for each Accept
+        lowest, highest, unit = delay.value
         factor: float = self._rng.uniform(lowest, highest)
         if unit is Unit.ADAPTIVE_TIMEOUT:  # an election is under way, so the others have had their head start
             return factor * self._timeouts.election_timeout_s

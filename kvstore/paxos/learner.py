@@ -4,7 +4,7 @@ A node learns that a value is chosen in one of four ways:
 
 - As leader, it counts a quorum of votes (`decide_chosen`).
 - As follower, it voted for the value and then receives the leader's `decided_end` (`decide_below`).
-- As follower, it counts its own vote and one that the leader shares, if the two are a quorum (`count_shared_votes`).
+- As follower, it counts its own vote and one that the leader shares, if the two are a quorum (module `shared_votes`).
 - It fetches the value from a peer (`learn`) when it has fallen behind.
 
 A value is *chosen* once a quorum has accepted it. A slot (log position) is *decided* once this node knows its chosen
@@ -18,11 +18,11 @@ If a chosen value overwrites a different one in the log, the slot is decided onl
 from collections.abc import Callable
 
 from kvstore.paxos.acceptor import Acceptor, size_of
-from kvstore.paxos.configurations import ConfigurationSchedule, is_quorum
-from kvstore.paxos.durability import DurabilityBarrier, EffectiveConfiguration, RecoveredState
+from kvstore.paxos.configurations import ConfigurationSchedule
+from kvstore.paxos.durability import EffectiveConfiguration, RecoveredState
 from kvstore.paxos.effects import DecidedValue, LogRead, Outbox
-from kvstore.paxos.messages import Accepted, CatchUp, Decided, DecidedEntry, SnapshotOffer
-from kvstore.paxos.types import AcceptorId, Ballot, Configuration, PaxosConfig, ProposalId, Slot, Value, WriteId
+from kvstore.paxos.messages import CatchUp, Decided, DecidedEntry, SnapshotOffer
+from kvstore.paxos.types import AcceptorId, Ballot, Configuration, PaxosConfig, ProposalId, Slot, Value
 
 
 class Learner:
@@ -38,13 +38,11 @@ class Learner:
         recovered: RecoveredState,
         *,
         acceptor: Acceptor,
-        barrier: DurabilityBarrier,
         outbox: Outbox,
         on_decided: Callable[[Slot, Value], None],
     ) -> None:
         self._config = config
         self._acceptor = acceptor
-        self._barrier = barrier
         self._outbox = outbox
         self._on_decided = on_decided
         # A decided configuration takes effect `reconfig_delay_slots` slots later.
@@ -57,8 +55,6 @@ class Learner:
         self._cached_bytes = 0
         self._snapshot_end = Slot(0)  # first slot after the last installed snapshot
         self._proposals: dict[Slot, list[tuple[ProposalId, Value]]] = {}
-        # Values that are chosen as soon as the write with this node's vote is durable.
-        self.chosen_once_durable: dict[Slot, tuple[WriteId, DecidedEntry]] = {}
 
     # Deciding
 
@@ -67,27 +63,27 @@ class Learner:
         slot = self.decided_end
         stored = self._acceptor.accepted.get(slot)
         assert stored is not None, f"slot {slot} is decided without a record of it"
-        assert stored.value is value or stored.value == value, (
-            f"slot {slot}: decided {value} but recorded {stored.value}"
-        )
+        assert stored.value == value, f"slot {slot}: decided {value} but recorded {stored.value}"
         self._on_decided(slot, value)
-        winning_id: ProposalId | None = None
-        for proposal_id, proposed in self._proposals.pop(slot, ()):
-            if proposed == value:
-                winning_id = proposal_id
-            else:
-                self._outbox.effects.proposals_lost.append(proposal_id)
-        self._outbox.effects.decided.append(DecidedValue(slot, value, winning_id))
+        proposal_id = self._settle_proposals(slot, value)
+        self._outbox.effects.decided.append(DecidedValue(slot, value, proposal_id))
         self.decided_end = Slot(slot + 1)
         if isinstance(value, Configuration):
             self.configurations.decide(slot, value)
         self.configurations.drop_superseded(self.decided_end)
         self._cached_bytes += size_of(value)
-        while (
-            self.decided_end - self.first_cached_slot > self._config.cached_slots_max
-            or self._cached_bytes > self._config.cached_bytes_max
-        ):
+        while self._is_cache_too_large():
             self._evict_oldest()
+
+    def _settle_proposals(self, slot: Slot, value: Value) -> ProposalId | None:
+        """Return the local proposal that has won `slot` with `value`, if any, and report the others as lost."""
+        winner = None
+        for proposal_id, proposed in self._proposals.pop(slot, ()):
+            if proposed == value:
+                winner = proposal_id
+            else:
+                self._outbox.effects.proposals_lost.append(proposal_id)
+        return winner
 
     def decide_chosen(self, value: Value, *, ballot: Ballot) -> bool:
         """Decide the next slot, in which a quorum accepted `value`. Return False if a log write must finish first."""
@@ -98,24 +94,6 @@ class Learner:
             return False
         self.decide(value)
         return True
-
-    def count_shared_votes(self, leader: AcceptorId, votes: Accepted) -> None:
-        """Note the slots in which the leader's votes and this node's make a quorum, for `learn_from_shared_votes`."""
-        known_end = self.decided_end + self._config.reconfig_delay_slots  # the voters of later slots may yet change
-        pair = (leader, self._config.acceptor_id)
-        for slot in map(Slot, range(max(votes.start, self.decided_end), min(votes.end, known_end))):
-            stored = self._acceptor.accepted.get(slot)
-            if stored is not None and stored.ballot == votes.ballot and is_quorum(self.configurations.at(slot), pair):
-                entry = DecidedEntry(slot, stored.ballot, stored.value)
-                self.chosen_once_durable.setdefault(slot, (self._barrier.latest_write_id, entry))
-
-    def learn_from_shared_votes(self) -> None:
-        """Learn the values that `count_shared_votes` noted, where this node's own vote is durable by now."""
-        for slot, (write_id, entry) in list(self.chosen_once_durable.items()):
-            if self._barrier.is_durable(write_id):
-                del self.chosen_once_durable[slot]
-                if slot >= self.decided_end:
-                    self._acceptor.learn(entry)
 
     def decide_learned(self) -> None:
         """Decide consecutive slots for as long as their chosen values are known."""
@@ -231,6 +209,10 @@ class Learner:
         """Evict the cached slots below `first_slot`."""
         while self.first_cached_slot < first_slot:
             self._evict_oldest()
+
+    def _is_cache_too_large(self) -> bool:
+        cached_slots = self.decided_end - self.first_cached_slot
+        return cached_slots > self._config.cached_slots_max or self._cached_bytes > self._config.cached_bytes_max
 
     def _evict_oldest(self) -> None:
         stored = self._acceptor.accepted.get(self.first_cached_slot)

@@ -26,6 +26,7 @@ from kvstore.paxos.messages import (
     Transfer,
 )
 from kvstore.paxos.phase_one import PhaseOne
+from kvstore.paxos.shared_votes import share_votes
 from kvstore.paxos.timeouts import AdaptiveTimeouts
 from kvstore.paxos.types import (
     AcceptorId,
@@ -124,10 +125,13 @@ class Proposer:
         A promise that reports many votes is split into pages, each of which is requested with another Prepare.
         """
         phase_one = self.phase_one
-        if phase_one is None or phase_one.ballot != message.ballot or not phase_one.receive(sender, message):
+        if phase_one is None or phase_one.ballot != message.ballot:
             return
-        if self.leader_state is not None:  # a late promise may report further slots as decided
-            self.leader_state.next_slot = max(self.leader_state.next_slot, phase_one.reported_decided_end)
+        is_new_page = phase_one.receive(sender, message)
+        if not is_new_page:
+            return
+        if self.leader_state is not None:
+            self.leader_state.skip_reported_slots()
         next_page_start = phase_one.next_page_start(sender)
         if next_page_start is not None:
             assert self._barrier.durable_promise >= phase_one.ballot
@@ -176,8 +180,11 @@ class Proposer:
         self._send_accepts(leader_state, value, now, awaited_by)
         return proposal_id
 
-    def propose_recovered_values(self, leader_state: LeaderState, now: float) -> None:
+    def propose_recovered_values(self, now: float) -> None:
         """Run phase 2a for the values recovered in phase 1, within the limit on slots in flight."""
+        leader_state = self.leader_state
+        if leader_state is None:
+            return
         while (value := leader_state.next_recovered_value()) is not None:
             if leader_state.next_slot >= self._learner.decided_end + self._config.inflight_slots_max:
                 return
@@ -197,17 +204,22 @@ class Proposer:
 
     def on_accepted(self, sender: AcceptorId, message: Accepted, now: float) -> None:
         """Count the votes of `sender` if they are for the current ballot."""
-        if self.leader_state is not None and message.ballot == self.leader_state.ballot:
-            self.leader_state.record_votes(sender, start=message.start, end=message.end)
-            self._detector.heard_from(sender, now)
-            if sender == self._acceptor_id:
-                for follower, votes in self.leader_state.share_votes(message):
-                    self._outbox.send(follower, votes)
+        leader_state = self.leader_state
+        if leader_state is None or message.ballot != leader_state.ballot:
+            return
+        leader_state.record_votes(sender, start=message.start, end=message.end)
+        self._detector.heard_from(sender, now)
+        if sender == self._acceptor_id:
+            share_votes(leader_state, message, self._outbox)
 
-    def decide_chosen(self, leader_state: LeaderState, now: float) -> None:
+    def decide_chosen(self, now: float) -> None:
         """Decide, in slot order, the proposals that a quorum has accepted."""
+        leader_state = self.leader_state
+        if leader_state is None:
+            return
         while (proposal := leader_state.in_flight.get(self._learner.decided_end)) is not None and proposal.chosen:
-            if not self._learner.decide_chosen(proposal.value, ballot=leader_state.ballot):
+            is_decided = self._learner.decide_chosen(proposal.value, ballot=leader_state.ballot)
+            if not is_decided:
                 break  # A write to the local log must finish first.
             # Any follower may have clients that wait for a recovered value.
             is_awaited = proposal.awaited_by or self._learner.decided_end <= leader_state.phase_one.recovered_end
@@ -220,8 +232,8 @@ class Proposer:
             self.step_down(now)
         if self.leader_state is not None:
             self.leader_state.on_decided(slot, now=now)
-        if isinstance(value, Configuration) and (phase_one := self.phase_one) is not None:
-            phase_one.resend_at = now  # Extend phase 1 to the new voters.
+        if isinstance(value, Configuration) and self.phase_one is not None:
+            self.phase_one.resend_at = now  # Extend phase 1 to the new voters.
             if self.leader_state is not None:
                 known = self._configurations.members_of_undecided_slots(slot)
                 self._expect_replies([member for member in value.members if member not in known], now)
@@ -277,15 +289,23 @@ class Proposer:
         transfer = None if self.leader_state is None else self.leader_state.transfer
         if transfer is not None and now >= transfer.deadline:
             self.step_down(now)
-        if (phase_one := self.phase_one) is not None and now >= phase_one.resend_at:
+        if self.phase_one is not None and now >= self.phase_one.resend_at:
             self.send_prepares(now)
 
-    def flush(self, leader_state: LeaderState, context: bytes, now: float) -> None:
+    def next_deadline(self) -> float:
+        """Return when to call `tick` or `flush` next: for an election, a heartbeat, a retransmission or a transfer."""
+        deadline = self._election.deadline if self.leader_state is None else self.leader_state.next_deadline()
+        return deadline if self.phase_one is None else min(deadline, self.phase_one.resend_at)
+
+    def flush(self, context: bytes, now: float) -> None:
         """Do what all inputs since the last effects can share: release confirmed reads, and send a heartbeat if due."""
-        if leader_state.reads:
-            self._outbox.effects.reads_ready += leader_state.take_confirmed_reads(self._learner.decided_end)
-        is_awaited = leader_state.reads and leader_state.reads[-1].heartbeat_number > leader_state.heartbeat_number
-        if is_awaited or now >= leader_state.heartbeat_at or now >= leader_state.announce_at:
+        leader_state = self.leader_state
+        if leader_state is None:
+            return
+        if leader_state.reads.waiting:
+            confirmed = leader_state.reads.take_confirmed(self._learner.decided_end, leader_state.acked_heartbeats())
+            self._outbox.effects.reads_ready += confirmed
+        if leader_state.is_heartbeat_due(now):
             self._send_heartbeat(leader_state, context, now)
 
     def _send_heartbeat(self, leader_state: LeaderState, context: bytes, now: float) -> None:
@@ -294,7 +314,7 @@ class Proposer:
             self.step_down(now)
             return
         decided_end = self._learner.decided_end
-        leader_state.start_heartbeat()
+        leader_state.start_heartbeat(now)
         heartbeat = Heartbeat(
             leader_state.ballot,
             decided_end,
@@ -306,7 +326,6 @@ class Proposer:
         for member in self._configurations.members_of_undecided_slots(decided_end):
             if member != self._acceptor_id:
                 self._outbox.send(member, heartbeat)
-        leader_state.heartbeat_at = now + self._config.heartbeat_s
         leader_state.mark_announced(decided_end)
 
     def _is_stalled(self, leader_state: LeaderState, now: float) -> bool:
@@ -337,16 +356,20 @@ class Proposer:
 
     def confirm_leadership(self, asker: Asker | None, now: float) -> ReadId:
         """Queue a read. See `Paxos.confirm_leadership` for the result and errors."""
-        if self.leader_state is None:
+        leader_state = self.leader_state
+        if leader_state is None:
             raise NotLeader
         read_id = ReadId(self._next_read_id)
         self._next_read_id += 1
+        decided_end = self._learner.decided_end
         voucher = self._acceptor_id
-        if asker is not None and asker.promised <= self.leader_state.ballot:
+        if asker is not None and asker.promised <= leader_state.ballot:
             voucher = asker.acceptor_id
-        self.leader_state.add_read(read_id, decided_end=self._learner.decided_end, voucher=voucher)
-        if asker is not None and self.leader_state.announced_end < self._learner.decided_end:
-            self.leader_state.schedule_announcement(now)  # the asker cannot serve its reads until it knows of these
+        leader_state.reads.add(
+            read_id, decided_end=decided_end, latest_heartbeat=leader_state.heartbeat_number, voucher=voucher
+        )
+        if asker is not None and leader_state.announced_end < decided_end:
+            leader_state.schedule_announcement(now)  # the asker cannot serve its reads until it knows of these
         return read_id
 
     # Leadership transfer (Raft thesis, §3.10)
@@ -362,9 +385,14 @@ class Proposer:
         else:
             self.leader_state.transfer = PendingTransfer(target, now + self._timeouts.election_timeout_s)
 
-    def send_transfer_if_ready(self, leader_state: LeaderState, transfer: PendingTransfer) -> None:
+    def send_transfer_if_ready(self) -> None:
         """Send the pending Transfer once every proposal is decided."""
-        if not transfer.sent and not leader_state.in_flight and leader_state.next_recovered_value() is None:
+        leader_state = self.leader_state
+        if leader_state is None or leader_state.transfer is None:
+            return
+        transfer = leader_state.transfer
+        is_all_decided = not leader_state.in_flight and leader_state.next_recovered_value() is None
+        if is_all_decided and not transfer.sent:
             transfer.sent = True
             self._outbox.send(transfer.target, Transfer(leader_state.ballot))
 
@@ -387,9 +415,10 @@ class Proposer:
     def step_down(self, now: float) -> None:
         """Become a follower and fail pending reads. Proposals in flight may still be chosen under a later leader."""
         if self.leader_state is not None:
-            self._outbox.effects.reads_failed += [read.read_id for read in self.leader_state.reads]
+            self._outbox.effects.reads_failed += [read.read_id for read in self.leader_state.reads.waiting]
         self.role = Role.FOLLOWER
-        self.phase_one = self.leader_state = None
+        self.phase_one = None
+        self.leader_state = None
         if self._election.leader == self._acceptor_id:
             self._election.leader = None
         self._election.restart_timer(Delay.CAMPAIGN, now)

@@ -69,7 +69,7 @@ class Applier:
         self._corruption_check = corruption_check
         self._config = config
         self._membership = membership
-        self.backlog: deque[_QueuedSlot] = deque()  # the decided slots that wait to be applied
+        self._backlog: deque[_QueuedSlot] = deque()  # the decided slots that wait to be applied
         self._backlog_bytes = 0
         self._suspended: Resumable[None] | None = None
         self._ending_leases_by_slot: deque[list[int]] = deque()  # the leases that each waiting slot may end
@@ -96,6 +96,11 @@ class Applier:
         self.unpersisted_configuration_slot = inf
 
     @property
+    def has_backlog(self) -> bool:
+        """Whether decided slots are waiting to be applied."""
+        return bool(self._backlog)
+
+    @property
     def is_full(self) -> bool:
         """Whether the replica must stop taking in new slots to bound its memory."""
         return self._backlog_bytes >= self._config.backlog_bytes_max
@@ -120,7 +125,7 @@ class Applier:
                     self._membership.adopt_newest_configuration()
                 case Noop():
                     queued = _QueuedSlot(slot_value.slot)
-            self.backlog.append(queued)
+            self._backlog.append(queued)
             self._backlog_bytes += queued.size_bytes + _SLOT_OVERHEAD_BYTES
 
     def apply(self) -> int:
@@ -132,7 +137,8 @@ class Applier:
         Raises:
             StateCorrupt: If the database is corrupt or differs from that of a majority.
         """
-        budget, size_bytes = self._config.apply_work_max, 0
+        budget = self._config.apply_work_max
+        size_bytes = 0
         resumed, self._suspended = self._suspended, None
         if resumed is None:
             self._store.begin_applying()
@@ -140,8 +146,8 @@ class Applier:
             # A slot that spans iterations gets a smaller budget. This keeps the iterations short, which matters
             # because a lease renewal takes several iterations to be answered.
             budget = min(budget, WORK_PER_ITERATION)
-        while self.backlog and budget > 0:
-            work = resumed or self._apply_slot(self.backlog[0])
+        while self._backlog and budget > 0:
+            work = resumed or self._apply_slot(self._backlog[0])
             for cost in work:
                 budget -= cost
                 if budget < 0:
@@ -155,8 +161,7 @@ class Applier:
                 budget = 0 if resumed else budget - 1 - slot_bytes // BYTES_PER_WORK_UNIT
         if self._suspended is None:
             self._store.end_applying()
-        if self.backlog:
-            self._scan_new_backlog_slots()
+        self._scan_new_backlog_slots()
         return size_bytes
 
     def _apply_slot(self, queued: _QueuedSlot) -> Resumable[None]:
@@ -177,7 +182,7 @@ class Applier:
         self._corruption_check.on_applied(Slot(slot + 1), self._schedule)
 
     def _dequeue(self) -> int:
-        size_bytes = self.backlog.popleft().size_bytes
+        size_bytes = self._backlog.popleft().size_bytes
         self._backlog_bytes -= size_bytes + _SLOT_OVERHEAD_BYTES
         if self._ending_leases_by_slot:
             for lease_id in self._ending_leases_by_slot.popleft():
@@ -188,8 +193,8 @@ class Applier:
 
     def _scan_new_backlog_slots(self) -> None:
         """For each backlog slot not scanned yet, record the leases that it may end."""
-        while len(self._ending_leases_by_slot) < len(self.backlog):
-            batch = self.backlog[len(self._ending_leases_by_slot)].batch
+        while len(self._ending_leases_by_slot) < len(self._backlog):
+            batch = self._backlog[len(self._ending_leases_by_slot)].batch
             lease_ids: list[int] = []
             if batch is not None:
                 for entry in batch.entries:

@@ -56,7 +56,7 @@ class Renewals:
         self._pending: dict[int, _Renewal] = {}
         self._pending_count = 0
         self._waiting: dict[int, dict[int, _Renewal]] = {}  # by lease id, then by request id
-        self.queued: dict[int, None] = {}  # an ordered set of lease ids
+        self._queued: dict[int, None] = {}  # an ordered set of lease ids
         self._responses = responses
 
     def add(self, lease_ids: Sequence[int]) -> int:
@@ -70,7 +70,7 @@ class Renewals:
         self._pending_count += len(renewal.lease_ids)
         for lease_id in renewal.lease_ids:
             self._waiting.setdefault(lease_id, {})[request_id] = renewal
-            self.queued[lease_id] = None
+            self._queued[lease_id] = None
         return request_id
 
     def cancel(self, request_id: int) -> None:
@@ -81,9 +81,14 @@ class Renewals:
                 if lease_id not in renewal.ttls_s:
                     self._stop_waiting(lease_id, request_id)
 
+    @property
+    def has_queued(self) -> bool:
+        """Whether renewals are waiting to be sent."""
+        return bool(self._queued)
+
     def take_messages(self, now: float) -> Iterator[RenewLeases]:
         """Dequeue all renewals."""
-        queued, self.queued = iter(self.queued), {}
+        queued, self._queued = iter(self._queued), {}
         while lease_ids := tuple(islice(queued, _RENEWALS_MAX)):
             yield RenewLeases(self.sent.track(set(lease_ids), now), lease_ids)
 
@@ -108,10 +113,10 @@ class Renewals:
         del self._waiting[lease_id][request_id]
         if not self._waiting[lease_id]:
             del self._waiting[lease_id]
-            self.queued.pop(lease_id, None)
+            self._queued.pop(lease_id, None)
 
     def _requeue(self, lease_ids: set[int]) -> None:
-        self.queued |= dict.fromkeys(sorted(lease_ids & self._waiting.keys()))
+        self._queued |= dict.fromkeys(sorted(lease_ids & self._waiting.keys()))
 
 
 @dataclass(slots=True)
@@ -184,7 +189,8 @@ class LeaseManager:
         downtime, leases = self._stopwatch.downtime, self._store.leases
         if downtime is None:
             return False
-        is_uncounted = self._stopwatch.started_ms == -inf or bool(self._proposals.in_flight or self._applier.backlog)
+        has_unapplied_batches = bool(self._proposals.in_flight) or self._applier.has_backlog
+        is_uncounted = self._stopwatch.started_ms == -inf or has_unapplied_batches
         is_replaying = self._store.applied_end < downtime.batches_end
         return is_replaying or (leases.count > 0 and (is_uncounted or leases.earliest_expiry_ms <= leases.clock.now_ms))
 
@@ -231,7 +237,7 @@ class LeaseManager:
         return (self._stopwatch.started_ms + self._store.leases.tick_ms) / 1000 if self._store.leases.count else inf
 
     def _next_expiry_at(self) -> float:
-        if self._applier.backlog or not self._store.leases.count:  # the backlog may hold the same expiries
+        if self._applier.has_backlog or not self._store.leases.count:  # the backlog may hold the same expiries
             return inf
         wait_ms = self._store.leases.earliest_expiry_ms - self._store.leases.clock.now_ms + 1  # 1 for rounding
         return max((self._stopwatch.started_ms + wait_ms) / 1000, self._grace_end)

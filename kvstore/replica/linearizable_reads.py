@@ -34,33 +34,33 @@ class LinearizableReads:
     def __init__(self, config: ReplicaConfig) -> None:
         self._pending_requests_max = config.pending_requests_max
         self._next_request_id = 1
-        self.pending: dict[int, int] = {}  # each read's first attempt, by request id, in order of arrival
+        self._pending: dict[int, int] = {}  # each read's first attempt, by request id, in order of arrival
         self._next_attempt = config.first_message_id
         self._latest_attempt = 0  # 0 once it has failed or timed out
         self._confirmed_attempt = 0  # the highest so far
         self.sent_at = inf
         self._confirming: dict[ReadId, int | RemoteReader] = {}  # a leader's own attempts, and those of its followers
-        self.awaiting_apply: list[tuple[Slot, int]] = []  # (read index, attempt)
+        self._awaiting_apply: list[tuple[Slot, int]] = []  # (read index, attempt)
 
     def add(self) -> int:
         """Queue a local read and return its request id. Raises `Overloaded` at the limit."""
-        if len(self.pending) >= self._pending_requests_max:
+        if len(self._pending) >= self._pending_requests_max:
             raise Overloaded
         request_id = self._next_request_id
         self._next_request_id += 1
-        self.pending[request_id] = self._next_attempt
+        self._pending[request_id] = self._next_attempt
         return request_id
 
     def cancel(self, request_id: int) -> None:
         """Drop a read, so that `take_ready_to_serve` never returns it."""
-        self.pending.pop(request_id, None)
+        self._pending.pop(request_id, None)
 
     @property
     def needs_attempt(self) -> bool:
         """Whether a read is neither confirmed nor covered by the latest attempt."""
-        if not self.pending:
+        if not self._pending:
             return False
-        return next(reversed(self.pending.values())) > max(self._latest_attempt, self._confirmed_attempt)
+        return next(reversed(self._pending.values())) > max(self._latest_attempt, self._confirmed_attempt)
 
     def start_attempt(self, *, sent_at: float = inf) -> int:
         """Return the number of a new attempt. A leader's own have no `sent_at`, because they cannot be lost."""
@@ -87,20 +87,23 @@ class LinearizableReads:
                 self.retry()
         elif self._confirmed_attempt < attempt < self._next_attempt:
             self._confirmed_attempt = attempt
-            self.awaiting_apply.append((index, attempt))
+            self._awaiting_apply.append((index, attempt))
             if attempt == self._latest_attempt:
                 self.sent_at = inf
 
     def take_ready_to_serve(self, applied_end: Slot) -> list[int]:
         """Remove and return the ids of the reads that have a read index of at most `applied_end`."""
-        attempt = max([attempt for index, attempt in self.awaiting_apply if index <= applied_end], default=0)
-        ready, oldest_waiting = [], self._next_attempt
-        for request_id, first_attempt in self.pending.items():
+        if not self._awaiting_apply:
+            return []
+        attempt = max([attempt for index, attempt in self._awaiting_apply if index <= applied_end], default=0)
+        ready = []
+        oldest_waiting = self._next_attempt
+        for request_id, first_attempt in self._pending.items():
             if first_attempt > attempt:
                 oldest_waiting = first_attempt
                 break
             ready.append(request_id)
         for request_id in ready:
-            del self.pending[request_id]
-        self.awaiting_apply = [(index, later) for index, later in self.awaiting_apply if later >= oldest_waiting]
+            del self._pending[request_id]
+        self._awaiting_apply = [(index, later) for index, later in self._awaiting_apply if later >= oldest_waiting]
         return ready

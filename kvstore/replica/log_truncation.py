@@ -50,9 +50,7 @@ class LogRetention:
         if slots >= self._slots_max // _SEGMENTS or self._segment_bytes >= self._bytes_max // _SEGMENTS:
             self._segments.append(_Segment(applied_end, self._segment_bytes))
             self._segment_start, self._segment_bytes = applied_end, 0
-        while self._bytes > self._bytes_max or applied_end - self.first_slot > self._slots_max:
-            if len(self._segments) <= 1 or not self._exceeds_pinned_limits(applied_end):
-                break
+        while len(self._segments) > 1 and self._exceeds_limits(applied_end):
             self.first_slot, size = self._segments.popleft()
             self._bytes -= size
 
@@ -73,7 +71,8 @@ class LogRetention:
         self._bytes = self._segment_bytes = 0
         self.first_slot = self._segment_start = applied_end
 
-    def _exceeds_pinned_limits(self, applied_end: Slot) -> bool:
+    def _exceeds_limits(self, applied_end: Slot) -> bool:
+        """Return whether the log is too large, given the pins on its oldest segment."""
         extras = [extra for slot, extra in self._pins.values() if self.first_slot <= slot < self._segments[0].end]
         slots_max = self._slots_max * (_PINNED_FACTOR if extras else 1)
         return self._bytes > self._bytes_max + max(extras, default=0) or applied_end - self.first_slot > slots_max

@@ -176,8 +176,10 @@ class Replica:
         self.health = Health(paxos, store, self._handover, submit=self.writes.submit_without_deduplication)
         self._corrupt_alarm = corrupt_alarm_entry(config.acceptor_id)
         self._corruption: StateCorrupt | None = None  # set while quarantined
-        self._quarantine_reported = self._alarm_decided = False
-        self._persisted_at = self._check_at = -inf
+        self._quarantine_reported = False
+        self._alarm_decided = False
+        self._persisted_at = -inf
+        self._check_at = -inf
         self._iteration = _Iteration()
 
     def receive(self, sender: AcceptorId, message: Message | ReplicaMessage, now: float) -> None:
@@ -190,7 +192,7 @@ class Replica:
                 self._handover.on_heartbeat(message, now)
             case Accept() | Decided():
                 # While backlogged, leave it to retransmission or catch-up to bring these slots again.
-                if not (self._applier.backlog and self.is_backlogged):
+                if not self.is_backlogged:
                     self._paxos.receive(sender, message, now)
             case Forward() | ForwardRejected() | ReadIndex() | ReadIndexReply() | RenewLeases() | RenewLeasesReply():
                 self._router.receive(sender, message, now)
@@ -318,30 +320,13 @@ class Replica:
 
     def run_loop_iteration(self, now: float) -> Iterator[Step]:
         """Run one iteration. The driver must perform the steps in order and delay other inputs meanwhile."""
-        iteration = self._iteration
         self._paxos.tick(now)
         try:
-            if now >= self._check_at:
-                self._run_periodic_checks(now)
-            if self._corruption is not None:
-                self._router.flush_writes(now)
-            elif self.membership.has_work:
-                self._dispatch_during_reconfiguration(now)
-            else:
-                self._router.dispatch(now)
-            write = self._collect_effects()
-            while iteration.messages or write is not None:
-                if iteration.messages:
-                    messages, iteration.messages = iteration.messages, []
-                    yield Send(messages)
-                if write is not None:
-                    yield AppendLog(write)
-                    write = self._collect_effects()
+            self._run_periodic_checks(now)
+            self._dispatch_requests(now)
+            yield from self._send_and_append()
             now = max(now, self._persisted_at)  # the log write may have been slow
-            if iteration.log_reads:
-                log_reads, iteration.log_reads = iteration.log_reads, []
-                for log_read in log_reads:
-                    yield ReadLog(log_read)
+            yield from self._serve_log_reads()
             if self._corruption is not None:
                 yield from self._finish_quarantined(self._corruption, now)
             else:
@@ -353,22 +338,50 @@ class Replica:
 
     def _run_periodic_checks(self, now: float) -> None:
         """Run the policies that no request waits for. Heartbeats and election timers wake the node often enough."""
+        if now < self._check_at:
+            return
         self._check_at = now + self._paxos.config.heartbeat_s / 2
         self._handover.run(now)
-        if self._corruption is None:
-            self.health.run(now)
-            commands = [] if self._paxos.leadership_changed else self._maintenance.take_due_commands(now)
-            for entry in commands if self._paxos.is_leader else ():
+        if self._corruption is not None:
+            return
+        self.health.run(now)
+        if self._paxos.leadership_changed:
+            return
+        commands = self._maintenance.take_due_commands(now)  # a follower keeps the timers running too
+        if self._paxos.is_leader:
+            for entry in commands:
                 self.writes.submit_without_deduplication(entry)
 
-    def _dispatch_during_reconfiguration(self, now: float) -> None:
-        """Propose in order of priority: a membership change, client writes, then no-ops.
+    def _dispatch_requests(self, now: float) -> None:
+        """Propose in order of priority: a membership change, client writes, then no-ops. A follower forwards instead.
 
         The no-ops pad the log up to the slot at which a decided membership change takes effect.
         """
-        self.membership.run(now)
-        self._router.dispatch(now)
-        self._paxos.pad_with_noops(now)
+        if self._corruption is not None:
+            self._router.flush_writes(now)
+        elif self.membership.has_work:
+            self.membership.run(now)
+            self._router.dispatch(now)
+            self._paxos.pad_with_noops(now)
+        else:
+            self._router.dispatch(now)
+
+    def _send_and_append(self) -> Iterator[Step]:
+        """Send the messages that are ready, append to the log, and repeat with those that waited for the log."""
+        iteration = self._iteration
+        while True:
+            write = self._collect_effects()
+            if iteration.messages:
+                messages, iteration.messages = iteration.messages, []
+                yield Send(messages)
+            if write is None:
+                return
+            yield AppendLog(write)
+
+    def _serve_log_reads(self) -> Iterator[Step]:
+        log_reads, self._iteration.log_reads = self._iteration.log_reads, []
+        for log_read in log_reads:
+            yield ReadLog(log_read)
 
     def _report_membership(self) -> Iterator[Step]:
         if results := self.membership.take_results():
@@ -384,14 +397,13 @@ class Replica:
         leadership, iteration.leadership = iteration.leadership, None
         if leadership is not None:
             self._leases.on_leadership_changed(now)
-        if iteration.decided or self._applier.backlog:
+        if iteration.decided or self._applier.has_backlog:
             self._apply(now)
         if leadership is not None:
             self._proposals.requeue_writes_in_flight()
-        if iteration.lost_proposals:
-            self._proposals.discard_lost(iteration.lost_proposals)
-        if self._reads.awaiting_apply:
-            self._responses += map(ReadAllowed, self._reads.take_ready_to_serve(Slot(self.store.applied_end)))
+        self._proposals.discard_lost(iteration.lost_proposals)
+        for request_id in self._reads.take_ready_to_serve(Slot(self.store.applied_end)):
+            self._responses.append(ReadAllowed(request_id))
         if self._responses:
             responses = self._responses.copy()
             self._responses.clear()
@@ -401,8 +413,11 @@ class Replica:
             self._maintenance.on_leadership_changed(now, has_leader=leadership.leader is not None)
             self._check_at = -inf  # at once, because an embedded store may be open only for a moment
             yield ReportLeadership(leadership)
-        if self.store.is_slot_partly_applied:
-            return  # the store commits, syncs and collects garbage only between slots
+        if not self.store.is_slot_partly_applied:
+            yield from self._maintain(now)
+
+    def _maintain(self, now: float) -> Iterator[Step]:
+        """Commit, sync, truncate and collect garbage as due. The store allows these only between slots."""
         # Sync the store once it reaches the slot at which a new configuration takes effect. The leader starts no
         # further membership change until a quorum has done so.
         if self.store.applied_end >= self._applier.unpersisted_configuration_slot:
@@ -444,7 +459,7 @@ class Replica:
         if self._corruption is not None:
             deadline = min(self._paxos.next_deadline(), self._router.next_forward_retry_at())
             return deadline if self._quarantine_reported else -inf
-        if self._iteration.messages or self._applier.backlog or self._check_at == -inf:
+        if self._iteration.messages or self._applier.has_backlog or self._check_at == -inf:
             return -inf
         return min(
             self._router.next_deadline(),

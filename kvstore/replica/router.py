@@ -113,31 +113,44 @@ class Router:
 
     def dispatch(self, now: float) -> None:
         """Dispatch all requests that are due."""
+        self._end_backoff_if_due(now)
+        self._retry_reads_and_renewals(now)
+        # While decided slots wait to be applied, the overdue writes are probably among them and need no resending.
+        if not self._applier.has_backlog:
+            self._retry_forwards(now)
+        if self._renewals.has_queued:
+            self._dispatch_renewals(now)
+        if self._reads.needs_attempt:
+            self._dispatch_reads(now)
+        # A leader change requeues all writes in flight later in this loop iteration. Any sent now would go out twice.
+        if self._paxos.leadership_changed:
+            return
+        if self._paxos.is_leader:
+            self._propose(now)
+        elif self._writes.queue.request_count:
+            self._forward(is_due=self._forward_is_due, now=now)
+
+    def _end_backoff_if_due(self, now: float) -> None:
         if now >= self._backoff_until:
             self._backoff_until = -inf
-        reads, renewals, is_leader = self._reads, self._renewals, self._paxos.is_leader
-        if reads.sent_at < inf or renewals.sent.unanswered:
-            timeout_s = 0.0 if self._paxos.leadership_changed else self._retry_timeout_s
-            if reads.sent_at + timeout_s <= now:
-                reads.retry()
-            if renewals.sent.unanswered:
-                renewals.sent.retry_overdue(now, timeout_s)
-        # While decided slots wait to be applied, the overdue writes are probably among them and need no resending.
-        if self._writes.forwards.unanswered and not self._applier.backlog:
-            self._retry_forwards(now)
-        if renewals.queued and (leader := self._config.acceptor_id if is_leader else self._available_leader()):
-            self._leases.dispatch(leader, now)
-        if reads.pending and reads.needs_attempt:
-            self._dispatch_reads(now)
-        are_leases_due = is_leader and self._leases.next_proposal_at() <= now
-        # A leader change requeues all writes in flight later in this loop iteration. Any sent now would go out twice.
-        if not (are_leases_due or self._writes.queue.request_count) or self._paxos.leadership_changed:
+
+    def _retry_reads_and_renewals(self, now: float) -> None:
+        if not self._awaits_reply:
             return
-        if are_leases_due and self._paxos.proposal_capacity:
+        timeout_s = 0.0 if self._paxos.leadership_changed else self._retry_timeout_s
+        if self._reads.sent_at + timeout_s <= now:
+            self._reads.retry()
+        self._renewals.sent.retry_overdue(now, timeout_s)
+
+    def _dispatch_renewals(self, now: float) -> None:
+        leader = self._config.acceptor_id if self._paxos.is_leader else self._available_leader()
+        if leader is not None:
+            self._leases.dispatch(leader, now)
+
+    def _propose(self, now: float) -> None:
+        if self._leases.next_proposal_at() <= now and self._paxos.proposal_capacity:
             self._leases.propose_due(now)
-        if not is_leader:
-            self._forward(is_due=self._forward_is_due, now=now)
-        elif not self._applier.backlog:  # backpressure: decide slots no faster than they are applied
+        if not self._applier.has_backlog:  # backpressure: decide slots no faster than they are applied
             self._proposals.propose_queued(now)
 
     def flush_writes(self, now: float) -> None:
@@ -146,8 +159,7 @@ class Router:
         The replica calls this instead of `dispatch` once its database is found corrupt: it can no longer serve reads or
         leases, but other nodes can still apply its writes.
         """
-        if now >= self._backoff_until:
-            self._backoff_until = -inf
+        self._end_backoff_if_due(now)
         self._retry_forwards(now)
         if self._paxos.is_leader:
             while self._paxos.proposal_capacity and (proposal := self._writes.queue.take()) is not None:
@@ -174,20 +186,24 @@ class Router:
         has_writes = self._writes.queue.request_count > 0
         if has_writes and self._proposals.should_propose_now:
             return -inf
-        deadline = self.next_forward_retry_at() if self._writes.forwards.unanswered else inf
-        if self._reads.sent_at < inf or self._renewals.sent.unanswered:
-            timeout_s = self._retry_timeout_s
-            deadline = min(deadline, self._reads.sent_at + timeout_s, self._renewals.sent.next_retry_at(timeout_s))
-        if (
-            self._paxos.is_leader
-            and (lease_due := self._leases.next_proposal_at()) < deadline
-            and self._paxos.proposal_capacity
-        ):
-            deadline = lease_due
+        deadline = min(self.next_forward_retry_at(), self._next_reply_timeout_at(), self._next_lease_proposal_at())
         if self._backoff_until > -inf:
-            has_queued = has_writes or self._reads.needs_attempt or self._renewals.queued
+            has_queued = has_writes or self._reads.needs_attempt or self._renewals.has_queued
             return min(deadline, self._backoff_until) if has_queued else deadline
-        return -inf if has_writes and self._forward_is_due and self._available_leader() is not None else deadline
+        can_forward = has_writes and self._forward_is_due and self._available_leader() is not None
+        return -inf if can_forward else deadline
+
+    def _next_reply_timeout_at(self) -> float:
+        if not self._awaits_reply:
+            return inf
+        timeout_s = self._retry_timeout_s
+        return min(self._reads.sent_at + timeout_s, self._renewals.sent.next_retry_at(timeout_s))
+
+    def _next_lease_proposal_at(self) -> float:
+        if not self._paxos.is_leader:
+            return inf
+        due_at = self._leases.next_proposal_at()
+        return due_at if due_at < inf and self._paxos.proposal_capacity else inf
 
     def next_forward_retry_at(self) -> float:
         """Return when the oldest forward times out."""
@@ -233,6 +249,11 @@ class Router:
         """Return the leader if it is a reachable peer and no backoff is active."""
         leader = self._paxos.leader
         return leader if leader in self._reachable and self._backoff_until == -inf else None
+
+    @property
+    def _awaits_reply(self) -> bool:
+        """Whether the leader has yet to answer a read index request or a renewal."""
+        return self._reads.sent_at < inf or bool(self._renewals.sent.unanswered)
 
     @property
     def _retry_timeout_s(self) -> float:

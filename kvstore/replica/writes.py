@@ -14,8 +14,7 @@ changes, and clients read their own writes on that node.
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
-from itertools import chain, starmap
-from operator import attrgetter
+from itertools import chain
 
 from kvproto.command_pb2 import CommandBatch, Entry, OpenRetrySession, Origin
 
@@ -32,7 +31,6 @@ from kvstore.state.put_batch import count_requests
 from kvstore.state.results import Rejection, Result, RetrySessionOpened
 
 _CANCELLED_MAX = 1024  # cancelled requests tolerated in the queue before it is purged
-_request_count = attrgetter("request_count")
 
 
 class WritePipeline:
@@ -73,7 +71,8 @@ class WritePipeline:
         if self._sessionless_count + write.request_count > self._config.sessionless_writes_max:
             raise Overloaded
         self._sessionless_count += write.request_count
-        if self._unnumbered or not self._try_to_number(write):
+        is_numbered = not self._unnumbered and self._try_to_number(write)  # it must not overtake waiting writes
+        if not is_numbered:
             self._unnumbered[write] = None
         return write
 
@@ -96,7 +95,9 @@ class WritePipeline:
             if self._own_open_request_id not in self._opening:
                 self._own_open_request_id = self.open_session()
             return False
-        pending, entry, sequence = self._pending[self._session], write.entry, self._next_sequence
+        pending = self._pending[self._session]
+        entry = write.entry
+        sequence = self._next_sequence
         lowest = next(iter(pending), sequence)
         room = min(lowest + self._window - sequence, self._config.pending_requests_max - self.pending_count)
         if write.request_count > room:
@@ -105,7 +106,8 @@ class WritePipeline:
         entry.acknowledged_below = lowest  # lets the state machine forget the results of lower numbers
         self._next_sequence += write.request_count
         self.pending_count += write.request_count
-        pending[sequence], write.is_wanted = write, True
+        pending[sequence] = write
+        write.is_wanted = True
         self.queue.add(write)
         return True
 
@@ -146,11 +148,13 @@ class WritePipeline:
 
     def submit(self, session: int, entries: Sequence[Entry]) -> None:
         """Queue an attached session's entries, given in sequence order. Raises `Overloaded` if they do not fit."""
-        writes, pending = list(map(Write, entries)), self._pending[session]
-        if self.pending_count + sum(map(_request_count, writes)) > self._config.pending_requests_max:
+        writes = [Write(entry) for entry in entries]
+        pending = self._pending[session]
+        if self.pending_count + sum(write.request_count for write in writes) > self._config.pending_requests_max:
             raise Overloaded
         for write in writes:
-            if (previous := pending.get(sequence := write.entry.sequence)) is not None:
+            sequence = write.entry.sequence
+            if (previous := pending.get(sequence)) is not None:
                 write.attempts = previous.attempts
                 self._forget(previous)
             self.pending_count += write.request_count
@@ -209,31 +213,34 @@ class WritePipeline:
             return
         by_session: dict[int, list[tuple[int, Result]]] = {}
         for entry, result in zip(batch.entries[:], results, strict=True):
-            if (pending := self._pending.get(session := entry.session)) is None:
-                if type(result) is RetrySessionOpened:
+            session, sequence = entry.session, entry.sequence
+            pending = self._pending.get(session)
+            if pending is None:
+                if isinstance(result, RetrySessionOpened):
                     self._complete_open_session(entry.open_session, result.session)
-            elif (write := pending.get(sequence := entry.sequence)) is None:
                 continue
-            elif session in self._own_sessions:
+            write = pending.get(sequence)
+            if write is None:
+                continue
+            if session in self._own_sessions:
                 self._complete_sessionless(write, self._complete(pending.pop(sequence), result))
             # The client may have sent the same puts through another node, grouped differently. The pending entry then
             # waits until it is applied itself.
             elif write.request_count == count_requests(entry):
                 by_session.setdefault(session, []).append((sequence, self._complete(pending.pop(sequence), result)))
-        self.responses += starmap(SessionResults, by_session.items())
-        if self._unnumbered:
-            self._number_waiting_writes()
+        self.responses += [SessionResults(session, completed) for session, completed in by_session.items()]
+        self._number_waiting_writes()
         if not self.pending_count and not self._opening:
             self.forwards.unanswered.clear()
 
     def _complete(self, write: Write, result: Result) -> Result:
         self._forget(write)
-        if write.attempts > 1 and type(result) is Rejection and result.session_expired:
+        if write.attempts > 1 and isinstance(result, Rejection) and result.session_expired:
             return replace(result, outcome_unknown=True)  # an earlier copy may have been applied in time
         return result
 
     def _complete_sessionless(self, write: Write, result: Result) -> None:
-        if type(result) is Rejection and result.session_expired:
+        if isinstance(result, Rejection) and result.session_expired:
             if write.entry.session == self._session:
                 self._session = 0
             if not result.outcome_unknown:
@@ -293,7 +300,8 @@ class Proposals:
         queued = self._writes.queue.request_count
         if not queued or not self._paxos.proposal_capacity:
             return False
-        return queued >= min(sum(map(_request_count, self.in_flight.values())), self._config.batch_requests_max)
+        in_flight = sum(proposal.request_count for proposal in self.in_flight.values())
+        return queued >= min(in_flight, self._config.batch_requests_max)
 
     def propose_queued(self, now: float) -> None:
         """Propose all batches that are due."""

@@ -17,6 +17,7 @@ from kvstore.paxos.leader import LeaderState
 from kvstore.paxos.learner import Learner
 from kvstore.paxos.phase_one import PhaseOne
 from kvstore.paxos.proposer import Proposer
+from kvstore.paxos.read_index import PendingReads
 from kvstore.paxos.types import Configuration
 from kvstore.peers.transport.thrifty import ThriftySender, _FastestMajority
 from tests.mutants.mutant import Edit, Mutant
@@ -90,8 +91,8 @@ MUTANTS: Final = (
         ),
         Edit(
             LeaderState.has_promise_quorum,
-            "is_quorum(self._configurations.at(slot), self.phase_one.promised_by)",
-            "len(self.phase_one.promised_by) >= self._configurations.at(slot).quorum_size - 1",
+            "is_quorum(self.configurations.at(slot), self.phase_one.promised_by)",
+            "len(self.phase_one.promised_by) >= self.configurations.at(slot).quorum_size - 1",
         ),
         Edit(
             Proposer._become_leader,
@@ -136,8 +137,8 @@ MUTANTS: Final = (
         ),
         Edit(
             LeaderState.record_votes,
-            "is_quorum(self._configurations.at(slot), proposal.accepted_by)",
-            "len(proposal.accepted_by) >= self._configurations.at(slot).quorum_size",
+            "is_quorum(self.configurations.at(slot), proposal.accepted_by)",
+            "len(proposal.accepted_by) >= self.configurations.at(slot).quorum_size",
         ),
     ),
     Mutant(
@@ -145,7 +146,7 @@ MUTANTS: Final = (
         Edit(
             LeaderState.record_votes,
             "slot), proposal.accepted_by)",
-            "slot), (self._acceptor_id, *proposal.accepted_by))",
+            "slot), (self.acceptor_id, *proposal.accepted_by))",
         ),
         test="tests/paxos/test_replication.py::test_leaders_own_vote_counts_only_when_durable",
     ),
@@ -200,7 +201,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "reports a proposal as decided when another value won its slot",
-        Edit(Learner.decide, "if proposed == value:", "if True:"),
+        Edit(Learner._settle_proposals, "if proposed == value:", "if True:"),
     ),
     Mutant(
         "never switches the catch-up source",
@@ -221,8 +222,8 @@ MUTANTS: Final = (
         "counts the votes of non-voting members",
         Edit(
             LeaderState.record_votes,
-            "is_quorum(self._configurations.at(slot), proposal.accepted_by)",
-            "len(proposal.accepted_by) >= self._configurations.at(slot).quorum_size",
+            "is_quorum(self.configurations.at(slot), proposal.accepted_by)",
+            "len(proposal.accepted_by) >= self.configurations.at(slot).quorum_size",
         ),
         test="tests/paxos/test_leader.py::test_slot_is_chosen_by_quorum_of_distinct_voters",
     ),
@@ -230,8 +231,8 @@ MUTANTS: Final = (
         "uses a configuration before it takes effect",
         Edit(
             LeaderState.record_votes,
-            "self._configurations.at(slot)",
-            "self._configurations.entries()[-1].configuration",
+            "self.configurations.at(slot)",
+            "self.configurations.entries()[-1].configuration",
         ),
         test="tests/paxos/test_membership.py::test_slot_is_chosen_by_its_own_configuration",
     ),
@@ -256,18 +257,18 @@ MUTANTS: Final = (
     ),
     Mutant(
         "confirms a read with an earlier heartbeat round",
-        Edit(LeaderState.add_read, "self.heartbeat_number + 1", "self.heartbeat_number"),
+        Edit(PendingReads.add, "latest_heartbeat + 1", "latest_heartbeat"),
     ),
     Mutant(
         "serves reads before the slots recovered in phase 1 are decided",
-        Edit(LeaderState.take_confirmed_reads, "decided_end < self.phase_one.recovered_end or ", ""),
-        Edit(LeaderState.take_confirmed_reads, "max(self.phase_one.recovered_end, ", "(0 or "),
+        Edit(PendingReads._has_finished_recovery, "decided_end < self._phase_one.recovered_end", "False"),
+        Edit(PendingReads.take_confirmed, "max(self._phase_one.recovered_end, ", "(0 or "),
         test="tests/paxos/test_reads.py::test_read_waits_for_recovered_slots",
     ),
     Mutant(
         "returns a read index below the decided end at arrival",
-        # `read.index` is the decided end when the read arrived, and `end` is a lower bound that applies to all reads.
-        Edit(LeaderState.take_confirmed_reads, "max(read.index, end)", "end"),
+        # `read.index` is the decided end when the read arrived, and `index_min` applies to all reads.
+        Edit(PendingReads.take_confirmed, "max(read.index, index_min)", "index_min"),
     ),
     # A busy leader sends at once to the majority that answers fastest, and delays Accepts and heartbeats to the others.
     Mutant(

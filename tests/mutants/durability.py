@@ -41,7 +41,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "releases messages one write too early",
-        Edit(DurabilityBarrier.hold, "self.latest_write_id", "self.latest_write_id - bool(self.records)"),
+        Edit(DurabilityBarrier.hold, "self.latest_write_id", "self.latest_write_id - bool(self._records)"),
     ),
     Mutant(
         "treats all pending writes as durable when the first completes",
@@ -54,15 +54,15 @@ MUTANTS: Final = (
     ),
     Mutant(
         "merges a vote into an Accepted that waits for an earlier write",
-        Edit(DurabilityBarrier._coalesce_accepted, "last_write_id != write_id\n        or ", ""),
+        Edit(DurabilityBarrier._coalesce_accepted, "last_write_id != write_id or ", ""),
         Edit(DurabilityBarrier._coalesce_accepted, "(write_id, to, Accepted(", "(last_write_id, to, Accepted("),
     ),
     Mutant(
         "treats a write as durable when it starts",
         Edit(
-            Replica.run_loop_iteration,
+            Replica._send_and_append,
             "yield AppendLog(write)",
-            "self._paxos.on_persisted(write.write_id, now)\n                yield AppendLog(write)",
+            "self._paxos.on_persisted(write.write_id, self._persisted_at)\n        yield AppendLog(write)",
         ),
     ),
     Mutant(

@@ -39,7 +39,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "sends Accepts to a member that lags too far to vote",
-        Edit(LeaderState.try_send, "report.lag_slots >= self._config.lookahead_slots", "False"),
+        Edit(LeaderState.try_send, "follower.report.lag_slots >= self._config.lookahead_slots", "False"),
         test=f"{_CATCH_UP}[beyond the lookahead]",
     ),
     Mutant(

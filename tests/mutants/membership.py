@@ -64,9 +64,11 @@ MUTANTS: Final = (
     ),
     Mutant(
         "counts votes in the newest configuration instead of the slot's",
-        Edit(LeaderState.record_votes, "self._configurations.at(slot)", "self._configurations.newest.configuration"),
+        Edit(LeaderState.record_votes, "self.configurations.at(slot)", "self.configurations.newest.configuration"),
     ),
-    Mutant("does not extend phase 1 to new voters", Edit(Proposer.on_decided, "phase_one.resend_at = now", "pass")),
+    Mutant(
+        "does not extend phase 1 to new voters", Edit(Proposer.on_decided, "self.phase_one.resend_at = now", "pass")
+    ),
     Mutant(
         "does not pad the log after a change", Edit(Proposer.needs_noop_padding, "self.proposal_capacity > 0", "False")
     ),

@@ -2,9 +2,9 @@
 
 from typing import Final
 
-from kvstore.paxos.leader import LeaderState
-from kvstore.paxos.learner import Learner
 from kvstore.paxos.proposer import Proposer
+from kvstore.paxos.read_index import PendingReads
+from kvstore.paxos.shared_votes import SharedVoteCounter, share_votes
 from tests.mutants.mutant import Edit, Mutant
 
 _TESTS: Final = "tests/paxos/test_shared_votes.py"
@@ -12,11 +12,11 @@ _TESTS: Final = "tests/paxos/test_shared_votes.py"
 MUTANTS: Final = (
     Mutant(
         "leaves shared votes out of the read index",
-        Edit(LeaderState.add_read, "max(decided_end, self.shared_end)", "decided_end"),
+        Edit(PendingReads.add, "max(decided_end, self._shared_end)", "decided_end"),
     ),
     Mutant(
         "returns a read index before deciding the slots of its shared votes",
-        Edit(LeaderState.take_confirmed_reads, " and read.index <= decided_end", ""),
+        Edit(PendingReads.take_confirmed, "read.index <= decided_end", "True"),
         test=f"{_TESTS}::test_read_waits_for_shared_votes",
     ),
     Mutant(
@@ -24,7 +24,7 @@ MUTANTS: Final = (
         Edit(
             Proposer._send_accepts,
             "leader_state.mark_announced(",
-            "[self._outbox.send(*each) for each in leader_state.share_votes(Accepted(accept.ballot, slot, slot + 1))]\n"
+            "share_votes(leader_state, Accepted(accept.ballot, slot, slot + 1), self._outbox)\n"
             "    leader_state.mark_announced(",
         ),
         test=f"{_TESTS}::test_leader_shares_its_votes_once_durable_with_the_follower_that_waits",
@@ -36,41 +36,37 @@ MUTANTS: Final = (
     ),
     Mutant(
         "relies on a shared vote although the follower lacks an earlier decision",
-        Edit(LeaderState.share_votes, "start <= self.announced_end", "True"),
+        Edit(share_votes, "start <= leader.announced_end", "True"),
         test=f"{_TESTS}::test_decision_is_announced_at_once_if_the_follower_has_missed_an_earlier_one",
     ),
     Mutant(
         "counts a shared vote before its own is durable",
-        Edit(Learner.learn_from_shared_votes, "self._barrier.is_durable(write_id)", "True"),
+        Edit(SharedVoteCounter.learn_chosen, "self._barrier.is_durable(write_id)", "True"),
         test=f"{_TESTS}::test_follower_decides_once_its_own_vote_is_durable",
     ),
     Mutant(
         "counts a shared vote with its own from another ballot",
-        Edit(Learner.count_shared_votes, " and stored.ballot == votes.ballot", ""),
+        Edit(SharedVoteCounter.count, " or own.ballot != votes.ballot", ""),
         test=f"{_TESTS}::test_votes_in_different_ballots_decide_nothing",
     ),
     Mutant(
         "takes a shared vote and its own for a quorum of any voters",
-        Edit(Learner.count_shared_votes, " and is_quorum(self.configurations.at(slot), pair)", ""),
+        Edit(SharedVoteCounter.count, "is_quorum(self._learner.configurations.at(slot), pair)", "True"),
         test=f"{_TESTS}::test_two_votes_that_are_no_quorum_decide_nothing",
     ),
     Mutant(
         "counts a shared vote in a slot whose voters are unknown",
-        Edit(Learner.count_shared_votes, "min(votes.end, known_end)", "votes.end"),
+        Edit(SharedVoteCounter.count, "min(votes.end, known_end)", "votes.end"),
         test=f"{_TESTS}::test_shared_vote_does_not_count_in_a_slot_whose_voters_are_unknown",
     ),
     Mutant(
         "lets a follower with a higher promise vouch for a read",
-        Edit(Proposer.confirm_leadership, " and asker.promised <= self.leader_state.ballot", ""),
+        Edit(Proposer.confirm_leadership, " and asker.promised <= leader_state.ballot", ""),
         test=f"{_TESTS}::test_asker_with_a_higher_promise_does_not_vouch",
     ),
     Mutant(
         "lets a follower vouch for the reads of other nodes",
-        Edit(
-            LeaderState.take_confirmed_reads,
-            "_confirmed_number(read.voucher,",
-            "_confirmed_number(self.reads[-1].voucher,",
-        ),
+        Edit(PendingReads.take_confirmed, "confirmed[read.voucher]", "confirmed[self.waiting[-1].voucher]"),
         test=f"{_TESTS}::test_asker_vouches_for_its_own_reads_only",
     ),
 )

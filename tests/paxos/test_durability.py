@@ -33,7 +33,7 @@ def record(barrier: DurabilityBarrier, number: int = 0) -> None:
 
 def test_message_passes_without_pending_records(barrier: DurabilityBarrier) -> None:
     assert not barrier.hold(*accepted(0))
-    assert not barrier.records
+    assert barrier.take_write() is None
 
 
 def test_message_waits_for_its_write(barrier: DurabilityBarrier) -> None:
@@ -41,7 +41,7 @@ def test_message_waits_for_its_write(barrier: DurabilityBarrier) -> None:
     assert barrier.hold(*accepted(0))
     write = barrier.take_write()
     assert write == LogWrite(WriteId(1), (AcceptRecord(slot(0), BALLOT, payload("0")),))
-    assert not barrier.records
+    assert barrier.take_write() is None
     assert barrier.hold(*accepted(9)), "the write is taken but not durable"
     assert barrier.on_persisted(write.write_id) == [accepted(0), accepted(9)]
     assert not barrier.hold(*accepted(1))

@@ -174,9 +174,8 @@ def test_read_index_covers_retired_configuration() -> None:
         (EffectiveConfiguration(slot(0), configuration_of(1, 2, 3)),), reconfig_delay_slots=8
     )
     leader = make_leader(schedule=schedule)
-    leader.add_read(ReadId(1), decided_end=slot(0), voucher=node(1))
-    leader.heartbeat_number = 1  # as if the leader had sent a heartbeat after the read arrived
+    leader.reads.add(ReadId(1), decided_end=slot(0), latest_heartbeat=0, voucher=node(1))
     # `epoch` numbers the configurations. One that is decided in slot 0 takes effect `reconfig_delay_slots` later.
     schedule.decide(slot(0), configuration_of(1, epoch=2))
     schedule.drop_superseded(decided_end=slot(9))
-    assert leader.take_confirmed_reads(decided_end=slot(9)) == [ReadReady(ReadId(1), index=slot(8))]
+    assert leader.reads.take_confirmed(decided_end=slot(9), acked={}) == [ReadReady(ReadId(1), index=slot(8))]

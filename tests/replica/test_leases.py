@@ -412,7 +412,7 @@ def test_reply_does_not_count_for_a_renewal_that_arrived_after_the_message() -> 
     renewals.add([LEASE_ID])
     renewals.on_reply(RenewLeasesReply(message.message_id, {LEASE_ID: TTL_S}))
     assert results == [LeasesRenewed(earlier, {LEASE_ID: TTL_S})]
-    assert renewals.queued
+    assert renewals.has_queued
 
 
 def test_cancelled_renewals_do_not_accumulate_without_leader() -> None:

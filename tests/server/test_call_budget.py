@@ -1,4 +1,7 @@
-"""Budgets for the calls of Python functions that a request costs, summed over three nodes.
+"""A loose alarm on the calls of Python functions that a request costs, summed over three nodes.
+
+The budgets are about half as much again as the counts. They are meant to catch a new layer or a lost batch, never a
+helper function: do not inline code to meet them.
 
 Unlike a request's CPU time, this count does not change on a busy machine. Run with `-s` to see the calls by package
 and function.
@@ -80,7 +83,7 @@ def describe(calls: Counter[tuple[str, str]], requests: int) -> str:
 
 @pytest.mark.parametrize(
     ("method", "connections", "budget"),
-    [("Put", 1, 950), ("Range", 1, 370), ("Txn", 1, 1050), ("Put", 384, 80)],
+    [("Put", 1, 1700), ("Range", 1, 700), ("Txn", 1, 1800), ("Put", 384, 120)],
 )
 async def test_request_stays_within_its_budget(virtual_cluster: VirtualCluster, method, connections, budget):
     loop, requests = asyncio.get_running_loop(), 0

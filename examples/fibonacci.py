@@ -21,7 +21,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Self, TypeVar
 
-from kvclient import Client, KeyValue, KvError
+from kvclient import Client, KvError
+from kvclient.types import KeyValue
 
 from kvstore.net.ports import free_base_port
 from kvstore.testing.devcluster.cluster import LocalCluster

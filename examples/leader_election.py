@@ -25,7 +25,8 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import NoReturn, TypeVar
 
-from kvclient import Client, Compare, KeyValue, KvError, Leadership, Put
+from kvclient import Client, Compare, KvError, Put
+from kvclient.types import KeyValue, Leadership
 
 from kvstore.net.ports import free_base_port
 from kvstore.testing.devcluster.cluster import LocalCluster

@@ -1,10 +1,10 @@
-"""A Griffe extension that shows the methods which `kvclient._blocking` derives. Griffe reads them as attributes."""
+"""A Griffe extension that shows the methods that `kvclient.blocking` derives. Griffe reads them as attributes."""
 
 from typing import Any
 
 from griffe import Attribute, Class, Docstring, Expr, ExprCall, ExprName, ExprSubscript, Extension, Function, Module
 
-_MODULE = "kvclient._blocking."
+_MODULE = "kvclient.blocking._derive."
 
 
 class DerivedMethods(Extension):

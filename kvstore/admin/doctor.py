@@ -12,8 +12,9 @@ from ssl import SSLContext
 from typing import Final, NamedTuple
 from urllib.request import HTTPSHandler, ProxyHandler, build_opener
 
-from kvclient import Client, EndpointStatus, KvError, Member
+from kvclient import Client, KvError
 from kvclient.model.keys import to_printable
+from kvclient.types import EndpointStatus, Member
 from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.samples import Sample
 

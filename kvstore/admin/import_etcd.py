@@ -17,7 +17,9 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
 
-from kvclient import Client, Compacted, KeyValue, RangeResult, Unsupported, Watch
+from kvclient import Client, Compacted
+from kvclient.errors import Unsupported
+from kvclient.types import KeyValue, RangeResult, Watch
 from kvproto.command_pb2 import AuthCommand
 from kvproto.etcd import rpc_pb2 as rpc
 

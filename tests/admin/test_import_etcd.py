@@ -7,7 +7,8 @@ from itertools import count
 from pathlib import Path
 
 import pytest
-from kvclient import AuthenticationFailed, Client, Compacted, KvError, PermissionDenied, Unauthenticated
+from kvclient import Client, Compacted, KvError, PermissionDenied
+from kvclient.errors import AuthenticationFailed, Unauthenticated
 
 from kvstore.admin.errors import AdminError
 from kvstore.admin.import_etcd import import_etcd

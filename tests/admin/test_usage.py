@@ -4,8 +4,8 @@ import json
 
 import pytest
 from click.testing import CliRunner
-from kvclient import PrefixUsage
 from kvclient.cli.commands import main
+from kvclient.types import PrefixUsage
 
 from kvstore.state.mvcc import history_scans
 

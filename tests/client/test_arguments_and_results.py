@@ -241,7 +241,7 @@ import kvclient, kvstore
 
 def takes_client(client: kvclient.Client) -> None:
     assert_type(client.get("", prefix=True)[0].value, bytes)
-    assert_type(client.get("a", revision="15m"), kvclient.KeyValue[bytes] | None)
+    assert_type(client.get("a", revision="15m"), kvclient.types.KeyValue[bytes] | None)
     client.txn().then(kvclient.Put("a", "text"), kvclient.Put("b", b"bytes")).commit()
     takes_client(client.namespace("a/"))
     text = client.namespace("a/", values=kvclient.TEXT)
@@ -250,7 +250,7 @@ def takes_client(client: kvclient.Client) -> None:
     client.auth.add_user("name", passwd="")  # type: ignore[call-arg]
     assert_type(text.group("g").members(), dict[str, str])
     assert_type(text.queue("q").get().is_held, bool)
-    assert_type(client.election("e").campaign("me"), kvclient.Leadership)
+    assert_type(client.election("e").campaign("me"), kvclient.types.Leadership)
 
 takes_client(kvstore.open("data"))
 assert_type(kvstore.open("data", values=kvclient.TEXT).mirror("")["k"], str)

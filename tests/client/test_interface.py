@@ -11,24 +11,16 @@ from unittest.mock import AsyncMock, Mock
 
 import kvclient
 import pytest
-from kvclient import (
-    Compare,
-    EndpointStatus,
-    FutureRevision,
-    Get,
-    InvalidArgument,
-    Member,
-    Put,
-    RangeResult,
-    TxnResult,
-    __version__,
-)
-from kvclient.api import auth, cluster, maintenance
-from kvclient.recipes import locks
+from kvclient import Compare, Get, InvalidArgument, Put, __version__, types
+from kvclient.errors import FutureRevision
 from kvclient.recipes._update import AsyncUpdater, Updater
+from kvclient.types import EndpointStatus, Member, RangeResult, TxnResult
 from kvproto.command_pb2 import Entry, PublishMember
 
 from tests.api import fake_replica
+from tests.docs.pages import ROOT
+
+EXPORTS = {name: getattr(module, name) for module in (kvclient, types) for name in module.__all__}
 
 
 @pytest.fixture
@@ -36,37 +28,26 @@ def client(connect, server):
     return connect(server.endpoint)
 
 
+def short(annotation: object) -> str:
+    return re.sub(r"Async|kvclient(\.[a-z_]+)+\.", "", str(annotation))
+
+
 def public_signatures(cls: type) -> dict[str, str]:
-    """Map each public method and property to its signature, with `Async` removed from type names."""
+    """Map each public method and property to its signature, with `Async` and modules removed from type names."""
     members = {name: member for name, member in inspect.getmembers(cls) if not name.startswith("_")}
     signatures = {name: inspect.signature(getattr(each, "fget", each), eval_str=True) for name, each in members.items()}
-    return {
-        name: re.sub(r"Async|a?sync_client", "", f"{type(member).__name__} {signatures[name]}")
-        for name, member in members.items()
-    }
+    return {name: short(f"{type(member).__name__} {signatures[name]}") for name, member in members.items()}
 
 
-@pytest.mark.parametrize(
-    ("module", "name"),
-    [
-        *((kvclient, name) for name in ("Client", "Transaction", "Watch", "Lease", "Lock", "Election", "Leadership")),
-        (locks, "LeaderObserver"),
-        (kvclient, "Mirror"),
-        *((kvclient, name) for name in ("Semaphore", "ReadWriteLock", "Group", "GroupMember", "Queue", "Job")),
-        (kvclient, "Namespace"),
-        (auth, "Auth"),
-        (maintenance, "Maintenance"),
-        (cluster, "Cluster"),
-    ],
-)
-def test_sync_and_async_signatures_match(module, name):
-    async_signatures = public_signatures(getattr(module, f"Async{name}"))
+@pytest.mark.parametrize("name", [name for name in EXPORTS if f"Async{name}" in EXPORTS])
+def test_sync_and_async_signatures_match(name):
+    async_signatures = public_signatures(EXPORTS[f"Async{name}"])
     for helper in ("start", "next_nowait", "loss_error"):  # async-only members that the sync classes use internally
         async_signatures.pop(helper, None)
     if "update" in async_signatures:  # the async version also accepts a coroutine function as its callback
-        async_signatures["update"] = async_signatures["update"].replace(str(AsyncUpdater), str(Updater))
-    assert public_signatures(getattr(module, name)) == async_signatures
-    assert [member for member in async_signatures if not inspect.getdoc(getattr(getattr(module, name), member))] == []
+        async_signatures["update"] = async_signatures["update"].replace(short(AsyncUpdater), short(Updater))
+    assert public_signatures(EXPORTS[name]) == async_signatures
+    assert [member for member in async_signatures if not inspect.getdoc(getattr(EXPORTS[name], member))] == []
 
 
 def test_mock_of_the_blocking_client_is_not_asynchronous():
@@ -110,11 +91,11 @@ def test_update_passes_on_what_its_function_raises(server):
             client.update("a", lambda _: b"".join(next(iter(())) for _ in "a"))
 
 
-def test_every_error_is_exported():
-    errors = {
-        name for name, each in vars(kvclient.errors).items() if inspect.isclass(each) and issubclass(each, Exception)
-    }
-    assert errors <= set(kvclient.__all__)
+def test_every_exported_name_is_in_one_module_and_in_the_reference():
+    assert not set(kvclient.__all__) & set(types.__all__)
+    reference = "".join(page.read_text() for page in (ROOT / "docs/reference/python").glob("*.md"))
+    names = [name for name in kvclient.__all__ + types.__all__ if not hasattr(kvclient.errors, name)]
+    assert [name for name in names if not re.search(rf"\b{name}\b", reference)] == []
 
 
 def test_namespace_stands_in_for_a_client(client):
@@ -122,12 +103,15 @@ def test_namespace_stands_in_for_a_client(client):
         assert shop.endpoints == client.endpoints
         shop.put("motd", "hello")
     assert client.get("shop/motd").value == b"hello", "closing the namespace left the client open"
-    assert issubclass(kvclient.Namespace, kvclient.Client)
+    assert issubclass(kvclient.types.Namespace, kvclient.Client)
 
 
 def test_sync_and_async_constructors_match():
     assert inspect.signature(kvclient.Client) == inspect.signature(kvclient.AsyncClient)
-    assert set(inspect.signature(kvclient.Client).parameters) == {"endpoints", *kvclient.ClientOptions.__annotations__}
+    assert set(inspect.signature(kvclient.Client).parameters) == {
+        "endpoints",
+        *kvclient.types.ClientOptions.__annotations__,
+    }
 
 
 def test_read_only_transaction_is_not_proposed(client, server):

@@ -1,7 +1,8 @@
 """Key-value semantics of both clients against kvstore, and of the asyncio client against etcd."""
 
 import pytest
-from kvclient import Compare, Delete, DeleteResult, Get, KeyValue, Put, PutResult, RangeResult, TxnResult
+from kvclient import Compare, Delete, Get, Put
+from kvclient.types import DeleteResult, KeyValue, PutResult, RangeResult, TxnResult
 
 from tests.client.clients import client_factory
 

@@ -3,10 +3,11 @@
 import asyncio
 
 import pytest
-from kvclient import AsyncClient, Compare, InvalidArgument, Put, PutResult, UnknownOutcome
+from kvclient import AsyncClient, Compare, InvalidArgument, Put, UnknownOutcome
 from kvclient._connection.manager import ConnectionManager
 from kvclient._connection.retry import Failure
 from kvclient.errors import Code
+from kvclient.types import PutResult
 
 from kvstore.state.store import Store
 

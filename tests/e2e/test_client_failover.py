@@ -4,7 +4,8 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from kvclient import LeaseLost, Lock
+from kvclient import LeaseLost
+from kvclient.types import Lock
 
 from kvstore.testing.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import connect, followers_of

@@ -5,7 +5,8 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from kvclient import AsyncClient, KeyValue, KvError
+from kvclient import AsyncClient, KvError
+from kvclient.types import KeyValue
 
 from kvstore.sim.linearizability.checker import check
 from kvstore.testing.devcluster.cluster import LocalCluster

@@ -7,7 +7,8 @@ from collections.abc import Iterator
 
 import grpc
 import pytest
-from kvclient import AsyncClient, Client, Get, InvalidArgument, Put, PutResult
+from kvclient import AsyncClient, Client, Get, InvalidArgument, Put
+from kvclient.types import PutResult
 from kvproto.etcd import rpc_pb2 as rpc
 
 from tests.e2e.nodes import Node, peer_list, unstarted_nodes

@@ -15,10 +15,11 @@ from pathlib import Path
 
 import grpc
 import pytest
-from kvclient import AsyncClient, Client, ClusterChanged, ClusterChangedLeaseLost, Compacted, UnknownOutcome
+from kvclient import AsyncClient, Client, ClusterChanged, Compacted, UnknownOutcome
 from kvclient._connection.session.pipeline import STREAM_METHOD
 from kvclient.api import lease
 from kvclient.cli.common import ExitCode
+from kvclient.errors import ClusterChangedLeaseLost
 from kvproto.session_pb2 import ClientBatch, Open
 
 from kvstore.admin.restore import restore

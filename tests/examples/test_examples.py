@@ -12,7 +12,8 @@ from dataclasses import replace
 from types import ModuleType
 
 import pytest
-from kvclient import Client, KeyValue
+from kvclient import Client
+from kvclient.types import KeyValue
 
 from examples import demo, fibonacci, leader_election
 from examples.leader_election import ELECTION, JOURNAL, append_entry, verify_journal

@@ -4,7 +4,8 @@ import asyncio
 import time
 
 import pytest
-from kvclient import DeadlineExceeded, NoLeader, UnknownOutcome
+from kvclient import DeadlineExceeded, UnknownOutcome
+from kvclient.errors import NoLeader
 
 from tests.virtual.cluster import VirtualCluster
 

@@ -8,7 +8,8 @@ from pathlib import Path
 from typing import Any
 
 import psutil
-from kvclient import AlreadyExists, AsyncClient, FailedPrecondition, KvError
+from kvclient import AsyncClient, FailedPrecondition, KvError
+from kvclient.errors import AlreadyExists
 
 from kvstore.net.tls import CertsDirectory
 from kvstore.net.tls.authority import Authority

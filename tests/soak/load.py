@@ -15,7 +15,8 @@ from collections import Counter
 from contextlib import suppress
 from random import Random
 
-from kvclient import AsyncClient, DeadlineExceeded, Event, KvError, ResourceExhausted, Unavailable
+from kvclient import AsyncClient, DeadlineExceeded, KvError, ResourceExhausted, Unavailable
+from kvclient.types import Event
 
 from kvstore.sim.linearizability.history import Recorder
 from kvstore.sim.linearizability.model import Action, Delete, KeyValue, Put, Range, Response

@@ -130,7 +130,7 @@ def range_(
 ) -> Call[RangeResult]:
     """Build a Range call, raising TypeError for an unknown option."""
     if unknown := options.keys() - RangeOptions.__optional_keys__:
-        raise TypeError(f"unexpected keyword argument {min(unknown)!r}; see kvclient.RangeOptions")
+        raise TypeError(f"unexpected keyword argument {min(unknown)!r}; see kvclient.types.RangeOptions")
     request = _range_request(key_range)
     request.limit = options.get("limit", 0)
     request.revision = revision

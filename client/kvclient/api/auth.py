@@ -6,13 +6,10 @@ from typing import Any, Literal, get_args
 from google.protobuf.message import Message
 from kvproto.etcd import rpc_pb2 as rpc
 
-from kvclient._blocking import Blocking, blocking
 from kvclient._connection.calls import Call
 from kvclient._connection.manager import ConnectionManager
 from kvclient.model.arguments import Duration
 from kvclient.model.keys import KeyRange, Text, prefix_range, to_bytes
-
-__all__ = ["Access", "AsyncAuth", "Auth", "AuthStatus", "Permission"]
 
 Access = Literal["read", "write", "readwrite"]
 ACCESS_TYPES: tuple[Access, ...] = get_args(Access)  # in the order of etcd's `Permission.Type`
@@ -208,33 +205,3 @@ class AsyncAuth:
         response_class = getattr(rpc, type(request).__name__.replace("Request", "Response"))
         call = Call(f"/etcdserverpb.Auth/{name}", request, response_class, lambda response: response, is_read=is_read)
         return await self._connections.run_unary(call, timeout)
-
-
-class Auth(Blocking[AsyncAuth]):
-    """User and role administration, available as `Client.auth`.
-
-        client.auth.add_role("shop")
-        client.auth.grant_permission("shop", "readwrite", "shop/", prefix=True)
-        client.auth.add_user("web", "secret")
-        client.auth.grant_role("web", "shop")
-
-    Once authentication is enabled, the methods raise `PermissionDenied` unless the client has the role "root" or reads
-    its own user or roles. Timeouts and other errors are as for `Client`.
-    """
-
-    enable = blocking(AsyncAuth.enable)
-    disable = blocking(AsyncAuth.disable)
-    status = blocking(AsyncAuth.status)
-    add_user = blocking(AsyncAuth.add_user)
-    delete_user = blocking(AsyncAuth.delete_user)
-    change_password = blocking(AsyncAuth.change_password)
-    users = blocking(AsyncAuth.users)
-    user_roles = blocking(AsyncAuth.user_roles)
-    grant_role = blocking(AsyncAuth.grant_role)
-    revoke_role = blocking(AsyncAuth.revoke_role)
-    add_role = blocking(AsyncAuth.add_role)
-    delete_role = blocking(AsyncAuth.delete_role)
-    roles = blocking(AsyncAuth.roles)
-    role_permissions = blocking(AsyncAuth.role_permissions)
-    grant_permission = blocking(AsyncAuth.grant_permission)
-    revoke_permission = blocking(AsyncAuth.revoke_permission)

@@ -5,13 +5,10 @@ from typing import Any
 from google.protobuf.message import Message
 from kvproto.etcd import rpc_pb2 as rpc
 
-from kvclient._blocking import Blocking, blocking
 from kvclient._connection.calls import Call, parse_member
 from kvclient._connection.manager import ConnectionManager
 from kvclient.model.arguments import Duration
 from kvclient.model.results import Member
-
-__all__ = ["AsyncCluster", "Cluster"]
 
 
 def _to_url(address: str, connections: ConnectionManager) -> str:
@@ -81,17 +78,3 @@ class AsyncCluster:
         method, response_class = f"/etcdserverpb.Cluster/{name}", getattr(rpc, f"{name}Response")
         call = Call(method, request, response_class, lambda response: response, is_read=False, wants_error_details=True)
         return await self._connections.run_unary(call, timeout)
-
-
-class Cluster(Blocking[AsyncCluster]):
-    """Membership changes, available as `Client.cluster`. Each method returns once its change is in effect.
-
-    A change raises `Unavailable` if it would leave no quorum of running voters, and `FailedPrecondition` if another
-    change is in progress. After an `UnknownOutcome`, `Client.members` shows whether the change was made.
-    Timeouts are as for `Client`.
-    """
-
-    add_member = blocking(AsyncCluster.add_member)
-    promote_member = blocking(AsyncCluster.promote_member)
-    update_member = blocking(AsyncCluster.update_member)
-    remove_member = blocking(AsyncCluster.remove_member)

@@ -17,7 +17,6 @@ from typing import Any, Final, Self, TypeVar
 
 from kvproto.etcd import rpc_pb2 as rpc
 
-from kvclient._blocking import Blocking, blocking, documented_by
 from kvclient._connection.calls import Call, new_lease_id, revoke_call
 from kvclient._connection.context import remaining_s
 from kvclient._connection.manager import ConnectionManager
@@ -36,8 +35,6 @@ from kvclient.errors import (
 from kvclient.model.arguments import Duration, to_lease_ttl_s, to_wait_s
 from kvclient.model.results import LeaseStatus
 
-__all__ = ["AsyncLease", "Lease"]
-
 DEFAULT_TTL_S: Final = 10  # outlasts a leader election, yet frees a crashed holder's lock quickly
 RENEWALS_PER_TTL: Final = 3  # renewing after a third of the TTL leaves two thirds for retries
 RETRY_INTERVAL_S: Final = 0.05
@@ -53,6 +50,7 @@ clock: Callable[[], float] = time.monotonic if _CLOCK_ID is None else partial(ti
 
 
 def keep_alive_call(lease_id: int) -> Call[int]:
+    """Build a call that renews a lease and returns its TTL, or 0 if it does not exist."""
     # LeaseKeepAlive is a streaming RPC, but one request and one response look like a unary call on the wire.
     # It counts as a read because it is safe to repeat.
     request = rpc.LeaseKeepAliveRequest(ID=lease_id)
@@ -61,6 +59,8 @@ def keep_alive_call(lease_id: int) -> Call[int]:
 
 
 def time_to_live_call(lease_id: int, *, keys: bool) -> Call[LeaseStatus | None]:
+    """Build a call that looks up a lease without renewing it."""
+
     def parse(response: rpc.LeaseTimeToLiveResponse) -> LeaseStatus | None:
         if response.TTL < 0:
             return None
@@ -71,6 +71,8 @@ def time_to_live_call(lease_id: int, *, keys: bool) -> Call[LeaseStatus | None]:
 
 
 def list_call() -> Call[tuple[int, ...]]:
+    """Build a call that returns the ids of all leases."""
+
     def parse(response: rpc.LeaseLeasesResponse) -> tuple[int, ...]:
         return tuple(lease.ID for lease in response.leases)
 
@@ -391,55 +393,4 @@ class AsyncLease(AsyncLeaseHolder):
             await work()
 
     If the lease is revoked or cannot be renewed in time, the block is cancelled and `LeaseLost` is raised.
-    """
-
-
-class LeaseHolder(Blocking[AsyncLeaseHolder]):
-    """Base class of `Lease` and `Lock`: a resource that is held while its lease is alive."""
-
-    @property
-    def is_held(self) -> bool:
-        """Whether the lease is still valid according to the local clock. Does not contact a server."""
-        return self._inner.is_held
-
-    @property
-    def lease_id(self) -> int:
-        """The lease id, for `put(..., lease=...)`. Available once acquired."""
-        return self._inner.lease_id
-
-    wait_until_lost = blocking(AsyncLeaseHolder.wait_until_lost)
-
-    def __enter__(self) -> Self:
-        try:
-            self.acquire()
-        except BaseException:
-            self.release()
-            raise
-        return self
-
-    def __exit__(self, exc_type: type[BaseException] | None, *exc_info: object) -> None:
-        loss_error = self._inner.loss_error()
-        self._inner._require_keep_alive().limit_revocation_wait(exc_type)  # noqa: SLF001  # same module
-        with suppress(ClientClosed):
-            self._run(self._inner._release())  # noqa: SLF001  # same module
-        if loss_error is not None and exc_type is None:
-            raise loss_error
-
-    acquire = blocking(AsyncLeaseHolder.acquire)
-
-    @documented_by(AsyncLeaseHolder.release)
-    def release(self) -> None:
-        with suppress(ClientClosed):
-            self._run(self._inner.release())
-
-
-class Lease(LeaseHolder):
-    """An automatically renewed lease, returned by `Client.lease`. Its keys are deleted when it ends.
-
-        with client.lease(ttl=10) as lease:
-            client.put("worker/7", "alive", lease=lease.lease_id)
-            work()
-
-    If the lease is revoked or cannot be renewed in time, `is_held` becomes False and leaving the block raises
-    `LeaseLost`.
     """

@@ -17,7 +17,6 @@ from kvproto.etcd import rpc_pb2 as rpc
 from kvproto.history_pb2 import UsageRequest, UsageResponse
 from kvproto.log_pb2 import LogReadRequest, LogReadResponse
 
-from kvclient._blocking import Blocking, blocking
 from kvclient._connection.calls import REQUIRE_LEADER, Call, members, range_
 from kvclient._connection.clock import monotonic
 from kvclient._connection.context import remaining_s
@@ -30,8 +29,6 @@ from kvclient.errors import Code, FutureRevision, NoLeader
 from kvclient.model.arguments import Duration
 from kvclient.model.keys import Text, single_key, to_bytes
 from kvclient.model.results import Alarm, CallerUsage, EndpointCallers, EndpointHash, PrefixUsage
-
-__all__ = ["AsyncMaintenance", "Maintenance"]
 
 _SERVICE: Final = "/etcdserverpb.Maintenance"
 _CATCH_UP_POLL_S: Final = 0.02
@@ -323,18 +320,3 @@ class AsyncMaintenance:
             # may have been applied.
             raise decide_retry(result, is_read=call.is_read).error
         return result
-
-
-class Maintenance(Blocking[AsyncMaintenance]):
-    """Operator calls, available as `Client.maintenance`. Timeouts and errors are as for `Client`."""
-
-    compact = blocking(AsyncMaintenance.compact)
-    alarms = blocking(AsyncMaintenance.alarms)
-    disarm = blocking(AsyncMaintenance.disarm)
-    hash_kv = blocking(AsyncMaintenance.hash_kv)
-    callers = blocking(AsyncMaintenance.callers)
-    usage = blocking(AsyncMaintenance.usage)
-    move_leader = blocking(AsyncMaintenance.move_leader)
-    defragment = blocking(AsyncMaintenance.defragment)
-    read_log = blocking(AsyncMaintenance.read_log)
-    snapshot = blocking(AsyncMaintenance.snapshot)

@@ -17,7 +17,6 @@ from typing import Final, Generic, NamedTuple, Self
 from google.protobuf.message import DecodeError
 from kvproto.etcd import rpc_pb2 as rpc
 
-from kvclient._blocking import BlockingIterator, documented_by
 from kvclient._connection.calls import REQUIRE_LEADER, parse_key_value, range_, status
 from kvclient._connection.context import remaining_s
 from kvclient._connection.endpoints import EndpointSelector
@@ -45,8 +44,6 @@ from kvclient.model.values import (
     check_codec,
     decode_event,
 )
-
-__all__ = ["AsyncWatch", "Watch"]
 
 _WATCH_METHOD: Final = "/etcdserverpb.Watch/Watch"
 _STABLE_STREAM_S: Final = 1.0  # only a stream that lasts this long resets the reconnect backoff
@@ -481,40 +478,6 @@ class AsyncWatch(AsyncIterator[Event[V]], Generic[V]):
         """Return the next buffered event, or None if there is none."""
         event = None if self._is_closed else self._buffer.take()
         return None if event is None else decode_event(self._values, event)
-
-
-class Watch(BlockingIterator[Event[V]]):
-    """An iterator over changes in revision order, returned by `Client.watch`.
-
-        with client.watch("config/", prefix=True) as watch:
-            for event in watch:
-                print(event.key, event.value, event.revision)
-
-    The watch starts when entered or first iterated. It then reconnects automatically, without losing or repeating
-    events, until it is closed or garbage collected. Iteration raises the same errors as `next`. Only one thread may
-    read at a time.
-    """
-
-    _inner: AsyncWatch[V]
-
-    @property
-    @documented_by(AsyncWatch.revision)
-    def revision(self) -> int:
-        return self._inner.revision
-
-    def __enter__(self) -> Self:
-        self._run(self._inner.start())
-        return self
-
-    def __exit__(self, *exc_info: object) -> None:
-        self.close()
-
-    def __next__(self) -> Event[V]:
-        return self._inner.next_nowait() or super().__next__()
-
-    @documented_by(AsyncWatch.next)
-    def next(self, *, timeout: Duration | None = None) -> Event[V] | None:
-        return self._inner.next_nowait() or self._run(self._inner.next(timeout=timeout))
 
 
 def _cancel_threadsafe(loop: asyncio.AbstractEventLoop, task: _WatchTask) -> None:

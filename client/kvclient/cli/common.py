@@ -17,12 +17,12 @@ from typing import Any, BinaryIO, Final, NoReturn
 import click
 
 from kvclient.api.history import Moment, parse_moment
-from kvclient.api.lease import LeaseHolder
+from kvclient.blocking.api import LeaseHolder
+from kvclient.blocking.client import Client
+from kvclient.blocking.recipes import Job
 from kvclient.cli.credentials import CredentialOptions
 from kvclient.errors import KvError, NotAcquired, QueueEmpty, UnknownOutcome
 from kvclient.model.keys import to_printable
-from kvclient.recipes.work_queue import Job
-from kvclient.sync_client import Client
 
 BYTES = os.fsencode  # click type that recovers an argument's raw bytes
 INT64_MAX = 2**63 - 1

@@ -10,8 +10,8 @@ from typing import Any, Final, TypeVar, Unpack
 import click
 
 from kvclient.async_client import AsyncClient
+from kvclient.blocking.client import Client
 from kvclient.options import ClientOptions, read_password
-from kvclient.sync_client import Client
 
 _AnyClient = TypeVar("_AnyClient", Client, AsyncClient)
 

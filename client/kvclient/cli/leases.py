@@ -7,6 +7,7 @@ from typing import Final
 import click
 
 from kvclient.api.lease import DEFAULT_TTL_S
+from kvclient.blocking.recipes import Lock
 from kvclient.cli import render
 from kvclient.cli.common import (
     BYTES,
@@ -21,7 +22,6 @@ from kvclient.cli.common import (
     until_interrupted,
 )
 from kvclient.model.arguments import to_wait_s
-from kvclient.recipes.locks import Lock
 
 TTL_OPTION: Final = click.option(
     "--ttl",

@@ -3,15 +3,13 @@
 import asyncio
 import logging
 import secrets
-import threading
 from collections.abc import AsyncIterator, Generator
 from contextlib import suppress
 from typing import Any, Final, Generic, Self
 
-from kvclient._blocking import Blocking, BlockingIterator, blocking, documented_by, wrapping
 from kvclient._connection import calls
 from kvclient._connection.manager import ConnectionManager
-from kvclient.api.lease import AsyncLeaseHolder, LeaseHolder
+from kvclient.api.lease import AsyncLeaseHolder
 from kvclient.api.watch import AsyncWatch, WatchCursor
 from kvclient.errors import ClientClosed, Code, Compacted, DeadlineExceeded, FailedPrecondition, KvError, LeaseLost
 from kvclient.model.arguments import Duration, to_wait_s
@@ -20,8 +18,6 @@ from kvclient.model.results import KeyValue, V
 from kvclient.model.transaction import Compare, Put, TransactionBuilder
 from kvclient.model.values import Codec, decode_value, encode_value
 from kvclient.recipes.locks import reserved_range
-
-__all__ = ["AsyncGroup", "AsyncGroupMember", "AsyncGroupWatch", "Group", "GroupMember", "GroupWatch"]
 
 logger = logging.getLogger(__name__)
 
@@ -264,62 +260,3 @@ class AsyncGroupWatch(AsyncIterator[dict[str, V]], Generic[V]):
         self._is_closed = True
         if self._watch is not None:
             await self._watch.close()
-
-
-class GroupWatch(BlockingIterator[dict[str, V]]):
-    """An iterator over a group's members, returned by `Group.watch`. It runs until closed or garbage collected."""
-
-
-class Group(Blocking[AsyncGroup[V]]):
-    """A set of live members, each with some data such as its address. Returned by `Client.group`.
-
-    Example:
-        ```python
-        workers = client.group("workers")
-        with workers.join("10.0.0.7:8080"):
-            addresses = workers.wait_for(3).values()
-        ```
-    """
-
-    def join(self, data: V | str = "", *, member_id: str | None = None) -> "GroupMember":
-        """Join the group now. The member leaves when it is released, its `with` block ends or its process dies.
-
-        Args:
-            data: What the other members see, in the client's `values` format.
-            member_id: An id without `/`; random by default. A member with the same id is replaced, so that a restarted
-                process need not wait for its old lease to expire.
-        """
-        member = GroupMember(self._inner.join(data, member_id=member_id), self._run)
-        member.acquire()
-        return member
-
-    members = blocking(AsyncGroup.members)
-    watch = wrapping(AsyncGroup.watch, GroupWatch)
-
-    @documented_by(AsyncGroup.wait_for)
-    def wait_for(self, count: int, *, timeout: Duration | None = None) -> dict[str, V]:
-        return self._run(self._inner._wait_for(count, to_wait_s(timeout), caller=threading.get_ident()))
-
-
-class GroupMember(LeaseHolder):
-    """A membership, returned by `Group.join`.
-
-    If its lease is lost, as after a long pause or an outage, it logs a warning and rejoins with a new lease. It gives
-    up only if another member has taken its id. Leaving its `with` block then raises `LeaseLost`.
-    """
-
-    _inner: AsyncGroupMember
-
-    @property
-    def member_id(self) -> str:
-        """The id under which the group lists this member."""
-        return self._inner.member_id
-
-    @documented_by(AsyncGroupMember.wait_until_lost)
-    def wait_until_lost(self, *, timeout: Duration | None = None) -> bool:
-        return self._run(self._inner.wait_until_lost(timeout=timeout))
-
-    @documented_by(AsyncGroupMember.acquire)
-    def acquire(self) -> bool:
-        self._run(self._inner._join(threading.get_ident()))
-        return True

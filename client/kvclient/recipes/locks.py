@@ -11,22 +11,19 @@ The keys of the lock NAME/part lie in the range of the lock NAME. etcd's clients
 import asyncio
 import math
 import os
-from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import suppress
-from functools import partial
 from types import EllipsisType
-from typing import Any, Self, TypeVar
+from typing import TypeVar
 
 from kvproto.etcd import rpc_pb2 as rpc
 
-from kvclient._blocking import Blocking, BlockingIterator, blocking, documented_by, wrapping
 from kvclient._connection.calls import TXN_METHOD, Call, grant_operation, range_, strip_namespace, transaction
 from kvclient._connection.context import remaining_s
 from kvclient._connection.manager import ConnectionManager
-from kvclient.api.lease import AsyncLeaseHolder, KeepAlive, LeaseHolder, clock
+from kvclient.api.lease import AsyncLeaseHolder, KeepAlive, clock
 from kvclient.api.watch import AsyncWatch, WatchCursor
 from kvclient.errors import (
-    ClientClosed,
     ClusterChanged,
     Code,
     Compacted,
@@ -42,17 +39,6 @@ from kvclient.model.arguments import Duration, to_lease_ttl_s, to_wait_s
 from kvclient.model.keys import KeyRange, Text, prefix_range, single_key, to_bytes, to_printable
 from kvclient.model.results import Event, KeyValue, RangeResult
 from kvclient.model.transaction import Compare, Put, TransactionBuilder
-
-__all__ = [
-    "AsyncElection",
-    "AsyncLeaderObserver",
-    "AsyncLeadership",
-    "AsyncLock",
-    "Election",
-    "LeaderObserver",
-    "Leadership",
-    "Lock",
-]
 
 T = TypeVar("T")
 
@@ -324,54 +310,6 @@ class AsyncLock(AsyncLeaseHolder):
         return kind(code=code, message=message, endpoint=self._connections.context.endpoints[0])
 
 
-class Lock(LeaseHolder):
-    """A fair, non-reentrant distributed lock, returned by `Client.lock`.
-
-        with client.lock("nightly-report", ttl=10) as lock:
-            write_report(token=lock.fencing_token)
-
-    Outside a `with` block, call `acquire` and `release`. Losing the lock's lease does not interrupt the thread: check
-    `is_held` before each step that relies on the lock. Leaving the block raises `LeaseLost` if the lock was lost.
-    """
-
-    _inner: AsyncLock
-
-    def __enter__(self) -> Self:
-        self._attempt(partial(self._inner._enqueue_and_wait, wait_s=self._inner._wait_s))  # noqa: SLF001
-        return self
-
-    @documented_by(AsyncLock.acquire)
-    def acquire(self, blocking: bool = True, timeout: Duration | EllipsisType | None = ...) -> bool:
-        return self._attempt(partial(self._inner._acquire, blocking=blocking, timeout=timeout))  # noqa: SLF001
-
-    def _attempt(self, take: Callable[[object], Coroutine[Any, Any, T]]) -> T:
-        owner = object()
-        try:
-            return self._run(take(owner))
-        except BaseException:  # after Ctrl-C, leave the queue before the caller closes the client
-            with suppress(ClientClosed):
-                self._run(self._inner._leave_queue(owner))  # noqa: SLF001
-            raise
-
-    @documented_by(AsyncLock.release)
-    def release(self) -> None:
-        super().release()
-
-    @documented_by(AsyncLock.locked)
-    def locked(self) -> bool:
-        return self._inner.locked()
-
-    @property
-    def key(self) -> bytes:
-        """The key that represents this holder, relative to the lock's namespace if it has one."""
-        return self._inner.key
-
-    @property
-    @documented_by(AsyncLock.fencing_token)
-    def fencing_token(self) -> int:
-        return self._inner.fencing_token
-
-
 class AsyncElection:
     """The asyncio version of `Election`, returned by `AsyncClient.election`."""
 
@@ -468,30 +406,3 @@ class AsyncLeaderObserver(AsyncIterator[KeyValue | None]):
         while watch.next_nowait() is not None:
             pass  # one read of the leader covers all buffered events
         return event is not None
-
-
-class Leadership(Lock):
-    """A `Lock` that publishes a value, returned by `Election.campaign`. Releasing it resigns the leadership."""
-
-    _inner: AsyncLeadership
-
-    proclaim = blocking(AsyncLeadership.proclaim)
-
-
-class LeaderObserver(BlockingIterator[KeyValue | None]):
-    """An iterator over an election's leaders. It runs until closed or garbage collected."""
-
-
-class Election(Blocking[AsyncElection]):
-    """A leader election among clients, returned by `Client.election`.
-
-    Example:
-        ```python
-        with client.election("scheduler").campaign("10.0.0.7:8080") as leadership:
-            schedule(token=leadership.fencing_token)
-        ```
-    """
-
-    campaign = wrapping(AsyncElection.campaign, Leadership)
-    leader = blocking(AsyncElection.leader)
-    observe = wrapping(AsyncElection.observe, LeaderObserver)

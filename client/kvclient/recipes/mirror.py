@@ -12,7 +12,6 @@ from contextlib import suppress
 from copy import copy
 from typing import Final, Generic, Self
 
-from kvclient._blocking import Runner, documented_by
 from kvclient._connection import calls
 from kvclient._connection.context import remaining_s
 from kvclient._connection.manager import ConnectionManager
@@ -28,8 +27,6 @@ from kvclient.model.values import (
     check_codec,
     decode_value,
 )
-
-__all__ = ["AsyncMirror", "Mirror", "MirrorSnapshot"]
 
 logger = logging.getLogger(__name__)
 
@@ -224,7 +221,7 @@ class MirrorUpdater(Generic[V]):
         self.error = copy(error)  # without the traceback
 
 
-class _MirrorBase(Mapping[str, V]):
+class MirrorBase(Mapping[str, V]):
     """The methods that `Mirror` and `AsyncMirror` share."""
 
     def __init__(self, updater: MirrorUpdater[V]) -> None:
@@ -286,7 +283,7 @@ class _MirrorBase(Mapping[str, V]):
         raise NotImplementedError
 
 
-class AsyncMirror(_MirrorBase[V]):
+class AsyncMirror(MirrorBase[V]):
     """The asyncio version of `Mirror`. Start it with `async with` or `start`; reads need no `await`."""
 
     async def __aenter__(self) -> Self:
@@ -322,45 +319,3 @@ class AsyncMirror(_MirrorBase[V]):
             with suppress(RuntimeError):  # this thread has no event loop
                 asyncio.get_running_loop()
                 self._updater.resume()
-
-
-class Mirror(_MirrorBase[V]):
-    """A thread-safe, read-only mapping of the keys under a prefix, returned by `Client.mirror`.
-
-        with client.mirror("config/") as config:
-            print(config.get("log-level", b"info"))  # the key config/log-level
-
-    Keys are strings without the prefix. The mirror loads them when entered or first read, which
-    can raise a `KvError`. Later reads are local and succeed even during an outage; `staleness` tells how far to trust
-    them. Two reads may see different revisions, so use `snapshot` for keys that belong together.
-
-    After a compaction or a restore from backup, the mirror lists the keys again. In a forked child it starts with the
-    parent's contents and resumes updating at the first read. It runs until it or its client is closed.
-    """
-
-    def __init__(self, inner: AsyncMirror[V], run: Runner) -> None:
-        super().__init__(inner._updater)  # noqa: SLF001  # same module
-        self._run = run
-
-    def __enter__(self) -> Self:
-        self._start()
-        return self
-
-    def __exit__(self, *exc_info: object) -> None:
-        self.close()
-
-    @documented_by(AsyncMirror.wait_for)
-    def wait_for(self, revision: Moment, *, timeout: Duration | None = None) -> bool:
-        return self._run(self._updater.wait_for(revision, to_wait_s(timeout)))
-
-    def close(self) -> None:
-        """Stop updating. The last contents stay readable."""
-        with suppress(ClientClosed):
-            self._run(self._updater.close())
-
-    def _start(self) -> None:
-        try:
-            self._run(self._updater.start())
-        except ClientClosed:
-            if self._updater.snapshot is None:
-                raise

@@ -5,24 +5,20 @@ both are fair, and a writer is not starved by readers.
 """
 
 import asyncio
-import threading
 from collections.abc import Callable, Sequence
 from types import EllipsisType
 from typing import Any, Final, Generic, TypeVar
 
-from kvclient._blocking import Blocking, Runner, documented_by, wrapping
 from kvclient._connection.manager import ConnectionManager
 from kvclient.model.arguments import Duration
 from kvclient.model.keys import Text
 from kvclient.model.results import KeyValue
-from kvclient.recipes.locks import AsyncLock, Lock
-
-__all__ = ["AsyncReadWriteLock", "AsyncSemaphore", "ReadWriteLock", "Semaphore"]
+from kvclient.recipes.locks import AsyncLock
 
 _READER: Final = b"read"  # the value of a reader's key
 _PERMIT: Final = b"permit"  # the value of a permit's key
 
-L = TypeVar("L", Lock, AsyncLock)
+L = TypeVar("L")
 
 
 class _Permit(AsyncLock):
@@ -45,7 +41,7 @@ class _ReadLock(AsyncLock):
         return [contender for contender in ahead if contender.value != _READER][:1]
 
 
-class _HeldPermits(Generic[L]):
+class HeldPermits(Generic[L]):
     """The permits that one semaphore object holds: by whom each was taken, and whether for a `with` block."""
 
     def __init__(self, current_owner: Callable[[], object]) -> None:
@@ -53,6 +49,7 @@ class _HeldPermits(Generic[L]):
         self._permits: dict[L, tuple[object, bool]] = {}
 
     def add(self, permit: L, *, is_block: bool) -> None:
+        """Record a permit that the caller has just acquired."""
         self._permits[permit] = self._current_owner(), is_block
 
     def find(self, *, is_block: bool | None = None) -> L:
@@ -64,6 +61,7 @@ class _HeldPermits(Generic[L]):
         return next((permit for permit in reversed(owners) if owners[permit] == caller), next(iter(owners)))
 
     def take(self, *, is_block: bool) -> L:
+        """Remove and return the permit that `find` chooses."""
         while self._permits.pop(permit := self.find(is_block=is_block), None) is None:
             pass  # another thread took it first
         return permit
@@ -80,7 +78,7 @@ class AsyncSemaphore:
             raise ValueError(f"limit must be a positive integer, not {limit!r}")
         self._new_permit: Callable[[], AsyncLock] = lambda: _Permit(connections, name, limit=limit, **lock_options)
         self._new_permit()  # checks the arguments
-        self._held: _HeldPermits[AsyncLock] = _HeldPermits(asyncio.current_task)
+        self._held: HeldPermits[AsyncLock] = HeldPermits(asyncio.current_task)
 
     async def __aenter__(self) -> AsyncLock:
         permit = await self._new_permit().__aenter__()
@@ -111,45 +109,6 @@ class AsyncSemaphore:
         return self._held.find().fencing_token
 
 
-class Semaphore:
-    """A fair distributed semaphore, returned by `Client.semaphore`. Threads may share one object.
-
-        with client.semaphore("exports", limit=3) as permit:
-            export(token=permit.fencing_token)
-
-    Each acquisition has its own lease. Entering the block returns it as a `Lock`, whose `is_held` says whether that
-    lease is still alive. Leaving the block raises `LeaseLost` if it is not.
-    """
-
-    def __init__(self, inner: AsyncSemaphore, run: Runner) -> None:
-        self._new_permit: Callable[[], Lock] = lambda: Lock(inner._new_permit(), run)  # noqa: SLF001  # same module
-        self._held: _HeldPermits[Lock] = _HeldPermits(threading.get_ident)
-
-    def __enter__(self) -> Lock:
-        permit = self._new_permit().__enter__()
-        self._held.add(permit, is_block=True)
-        return permit
-
-    def __exit__(self, exc_type: type[BaseException] | None, *exc_info: object) -> None:
-        self._held.take(is_block=True).__exit__(exc_type)
-
-    @documented_by(AsyncSemaphore.acquire)
-    def acquire(self, blocking: bool = True, timeout: Duration | EllipsisType | None = ...) -> bool:
-        permit = self._new_permit()
-        if is_acquired := permit.acquire(blocking, timeout):
-            self._held.add(permit, is_block=False)
-        return is_acquired
-
-    @documented_by(AsyncSemaphore.release)
-    def release(self) -> None:
-        self._held.take(is_block=False).release()
-
-    @property
-    @documented_by(AsyncSemaphore.fencing_token)
-    def fencing_token(self) -> int:
-        return self._held.find().fencing_token
-
-
 class AsyncReadWriteLock:
     """The asyncio version of `ReadWriteLock`, returned by `AsyncClient.rwlock`."""
 
@@ -166,16 +125,3 @@ class AsyncReadWriteLock:
     def write(self) -> AsyncLock:
         """Create a lock that waits for all that arrived before it. `Client.lock` with the same name is a writer too."""
         return AsyncLock(self._connections, self._name, **self._options)
-
-
-class ReadWriteLock(Blocking[AsyncReadWriteLock]):
-    """A fair distributed lock for many readers or one writer, returned by `Client.rwlock`.
-
-        with client.rwlock("schema").read():
-            query()
-
-    It is not reentrant: a second `read` inside the first waits for ever if a writer has arrived in between.
-    """
-
-    read = wrapping(AsyncReadWriteLock.read, Lock)
-    write = wrapping(AsyncReadWriteLock.write, Lock)

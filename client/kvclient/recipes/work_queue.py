@@ -20,7 +20,6 @@ from typing import Any, Final, Generic, Self, TypeVar, cast
 from kvproto.etcd.rpc_pb2 import QueueOp, QueueResult
 
 from kvclient import errors
-from kvclient._blocking import Blocking, documented_by, inline, run_inline
 from kvclient._connection import calls
 from kvclient._connection.manager import ConnectionManager, Dispatcher
 from kvclient._connection.retry import Failure
@@ -33,8 +32,6 @@ from kvclient.model.transaction import Operation, QueueOperation, TransactionBui
 from kvclient.model.values import Codec, decode_txn, decode_value, encode_value
 from kvclient.recipes.locks import reserved_range
 from kvclient.recipes.schedules import Schedule, Scheduler
-
-__all__ = ["AsyncJob", "AsyncQueue", "FailedJob", "Job", "Queue", "QueueStats"]
 
 F = TypeVar("F", bound=Callable[..., Any])
 T = TypeVar("T")
@@ -448,82 +445,3 @@ class AsyncJob(Generic[V]):
         if self._taken is None:
             raise RuntimeError("the job has not been taken yet; use async with or await")
         return self._taken
-
-
-class Queue(Blocking[AsyncQueue[V]]):
-    """A job queue, returned by `Client.queue`. Threads may share one object. `len(queue)` is its `size`.
-
-        jobs = client.queue("thumbnails")
-        jobs.put("cat.jpg")
-        with jobs.get() as job:
-            resize(job.value)
-
-    A job is never lost, but it runs again if its worker dies or is cut off before finishing it.
-    """
-
-    def __len__(self) -> int:
-        return self.size()
-
-    @documented_by(AsyncQueue.enqueue)
-    def enqueue(self, value: V | str, *, delay: Duration = 0, unique: Text | None = None) -> QueueOperation:
-        return self._inner.enqueue(value, delay=delay, unique=unique)
-
-    put = inline(AsyncQueue.put)
-
-    def get(self, *, timeout: Duration | None = None) -> "Job[V]":
-        """Take the job that has been due longest. Once this queue has reached the cluster, the call outlasts outages.
-
-        Args:
-            timeout: How long to wait for a job: 0 not at all, and None without limit.
-
-        Raises:
-            QueueEmpty: If there is no job within `timeout`.
-        """
-        return Job(run_inline(self._inner.get(timeout=timeout).__aenter__), self._run)
-
-    stats = inline(AsyncQueue.stats)
-    size = inline(AsyncQueue.size)
-    failed = inline(AsyncQueue.failed)
-    retry = inline(AsyncQueue.retry)
-    discard = inline(AsyncQueue.discard)
-    schedule = inline(AsyncQueue.schedule)
-    unschedule = inline(AsyncQueue.unschedule)
-    schedules = inline(AsyncQueue.schedules)
-
-
-class Job(Blocking[AsyncJob[V]]):
-    """A job that this worker has taken, returned by `Queue.get`. The client keeps it for as long as the work takes.
-
-    Ending its `with` block calls `finish`, after an exception `fail`, and after Ctrl-C or `sys.exit(0)` `release`.
-    Once the block has called one of these, even in vain, its end never finishes the job: the job runs again.
-    """
-
-    @property
-    def job_id(self) -> int:
-        """The number that `Queue.put` returned."""
-        return self._inner.job_id
-
-    @property
-    def value(self) -> V:
-        """The value that was put."""
-        return self._inner.value
-
-    @property
-    def attempt(self) -> int:
-        """The number of this attempt, from 1."""
-        return self._inner.attempt
-
-    @property
-    @documented_by(AsyncJob.is_held)
-    def is_held(self) -> bool:
-        return self._inner.is_held
-
-    finish = inline(AsyncJob.finish)
-    fail = inline(AsyncJob.fail)
-    release = inline(AsyncJob.release)
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *exc_info: Any) -> None:
-        run_inline(partial(self._inner.__aexit__, *exc_info))

@@ -7,7 +7,8 @@ from dataclasses import replace
 
 import pytest
 from cryptography.hazmat.primitives.serialization import Encoding
-from kvclient import AsyncClient, TlsError
+from kvclient import AsyncClient
+from kvclient.errors import TlsError
 
 from kvstore.callers import Scheduler
 from kvstore.net import listener

@@ -5,20 +5,10 @@ import re
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from kvclient import (
-    JSON,
-    AsyncClient,
-    Client,
-    Compacted,
-    FutureRevision,
-    OutOfRange,
-    PermissionDenied,
-    Put,
-    RollbackConflict,
-    RollbackTooLarge,
-)
+from kvclient import JSON, AsyncClient, Client, Compacted, PermissionDenied, Put
 from kvclient._connection import calls
 from kvclient.api.history import History, format_time, parse_moment
+from kvclient.errors import FutureRevision, OutOfRange, RollbackConflict, RollbackTooLarge
 
 from tests.client.cli.runner import CliRunner
 from tests.virtual.threaded import InProcessCluster

@@ -7,8 +7,9 @@ import asyncio
 import time
 
 import pytest
-from kvclient import AsyncClient, Event, LeaseLost, NotFound, Put, RequestRejected
+from kvclient import AsyncClient, LeaseLost, NotFound, Put, RequestRejected
 from kvclient.api.lease import CancelScope, LeaseDeadline
+from kvclient.types import Event
 
 from tests.api.frontend.helpers import serve
 from tests.waiting import until

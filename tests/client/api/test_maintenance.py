@@ -3,7 +3,8 @@
 import hashlib
 
 import pytest
-from kvclient import Alarm, Compacted
+from kvclient import Compacted
+from kvclient.types import Alarm
 
 
 def test_compaction_fails_older_reads_and_watches(client):

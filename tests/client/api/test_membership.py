@@ -3,9 +3,10 @@
 import json
 
 import pytest
-from kvclient import Client, FailedPrecondition, InvalidArgument, Member, NotFound, Unavailable
+from kvclient import Client, FailedPrecondition, InvalidArgument, NotFound, Unavailable
 from kvclient._connection.context import ClientContext
 from kvclient._connection.endpoints import EndpointSelector
+from kvclient.types import Member
 
 from tests.client.cli.runner import CliRunner, error_line
 from tests.waiting import WAIT_S, block_until

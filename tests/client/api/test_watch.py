@@ -10,11 +10,12 @@ from concurrent.futures import ThreadPoolExecutor
 
 import grpc
 import pytest
-from kvclient import AsyncClient, ClientClosed, Compacted, Event, KeyValue, Put, RequestRejected, ResourceExhausted
+from kvclient import AsyncClient, ClientClosed, Compacted, Put, RequestRejected, ResourceExhausted
 from kvclient._connection.retry import Failure
 from kvclient.api.watch import EventBuffer, WatchCursor
 from kvclient.errors import Code
 from kvclient.model.keys import prefix_range, single_key
+from kvclient.types import Event, KeyValue
 from kvproto.etcd import rpc_pb2 as rpc
 
 from tests.api.frontend.helpers import serve

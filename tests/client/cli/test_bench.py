@@ -8,9 +8,9 @@ import re
 from itertools import pairwise
 
 import pytest
-from kvclient import Code
 from kvclient.cli.bench import KINDS, Histogram
 from kvclient.cli.common import ExitCode
+from kvclient.errors import Code
 from kvproto.session_pb2 import ClientBatch
 
 from tests.client.cli.runner import TIMEOUTS, CliRunner, error_line

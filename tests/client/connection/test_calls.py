@@ -9,11 +9,12 @@ import pickle
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from kvclient import Compare, Delete, Get, KeyValue, Put, PutResult, RangeResult
+from kvclient import Compare, Delete, Get, Put
 from kvclient._connection import calls
 from kvclient._connection.calls import PAGE_KEYS_MAX, Scan
 from kvclient.model.keys import bounded_range, prefix_range, single_key, to_bytes
 from kvclient.model.transaction import TransactionBuilder
+from kvclient.types import KeyValue, PutResult, RangeResult
 from kvproto.etcd import rpc_pb2 as rpc
 
 # keys

@@ -13,9 +13,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from kvclient import AsyncClient, AuthenticationFailed, Client, PermissionDenied, TlsError, Unauthenticated, Unavailable
+from kvclient import AsyncClient, Client, PermissionDenied, Unavailable
 from kvclient._connection.context import ClientContext
 from kvclient._connection.credentials import Credentials
+from kvclient.errors import AuthenticationFailed, TlsError, Unauthenticated
 
 from kvstore.net.ports import free_base_port
 from kvstore.net.tls.authority import Authority, ensure_certificates

@@ -13,15 +13,12 @@ from kvclient import (
     Compare,
     DeadlineExceeded,
     Delete,
-    FutureRevision,
-    NoLeader,
     Put,
     ResourceExhausted,
-    ServerFailed,
     Unavailable,
     UnknownOutcome,
-    Unsupported,
 )
+from kvclient.errors import FutureRevision, NoLeader, ServerFailed, Unsupported
 from kvproto.etcd import rpc_pb2 as rpc
 
 from tests.client import raw_server as raw

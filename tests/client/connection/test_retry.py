@@ -7,27 +7,18 @@ from random import Random
 import kvclient
 import pytest
 from kvclient import (
-    AlreadyExists,
     ClientClosed,
-    Code,
     Compacted,
     DeadlineExceeded,
     FailedPrecondition,
-    FutureRevision,
     InvalidArgument,
     KvError,
-    NoLeader,
     NotFound,
-    OutOfRange,
     PermissionDenied,
     RequestRejected,
     ResourceExhausted,
-    ServerFailed,
-    TlsError,
-    Unauthenticated,
     Unavailable,
     UnknownOutcome,
-    Unsupported,
 )
 from kvclient._connection.retry import (
     BACKOFF_INITIAL_S,
@@ -41,6 +32,17 @@ from kvclient._connection.retry import (
     decide_retry,
     more_informative_failure,
     validate_timeout,
+)
+from kvclient.errors import (
+    AlreadyExists,
+    Code,
+    FutureRevision,
+    NoLeader,
+    OutOfRange,
+    ServerFailed,
+    TlsError,
+    Unauthenticated,
+    Unsupported,
 )
 
 TEXT = "etcdserver: some text"
@@ -141,9 +143,7 @@ def test_write_with_unknown_outcome_is_never_retried():
             assert not isinstance(decision.error, ServerFailed | DeadlineExceeded | ClientClosed), (code, text)
 
 
-ERROR_TYPES = [
-    kind for kind in map(vars(kvclient).get, kvclient.__all__) if isinstance(kind, type) and issubclass(kind, KvError)
-]
+ERROR_TYPES = [kind for kind in vars(kvclient.errors).values() if isinstance(kind, type) and issubclass(kind, KvError)]
 
 
 @pytest.mark.parametrize("kind", ERROR_TYPES)

@@ -4,7 +4,8 @@ import asyncio
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from kvclient import AsyncClient, Client, FailedPrecondition, InvalidArgument, OutOfRange
+from kvclient import AsyncClient, Client, FailedPrecondition, InvalidArgument
+from kvclient.errors import OutOfRange
 
 from tests.virtual.threaded import InProcessCluster
 from tests.waiting import WAIT_S, block_until

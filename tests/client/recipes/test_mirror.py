@@ -8,9 +8,10 @@ import asyncio
 import time
 
 import pytest
-from kvclient import AsyncClient, AsyncWatch, Client, Delete, KvError, Put
+from kvclient import AsyncClient, Client, Delete, KvError, Put
 from kvclient._connection import calls
 from kvclient.api.watch import _has_reliable_progress
+from kvclient.types import AsyncWatch
 
 from tests.waiting import WAIT_S, block_until, until
 

@@ -15,26 +15,24 @@ import pytest
 from kvclient import (
     Client,
     ClientClosed,
-    Code,
     Compare,
     FailedPrecondition,
     Increment,
     InvalidArgument,
-    Job,
     JobLost,
     KvError,
     PermissionDenied,
     Put,
     QueueEmpty,
-    QueueStats,
     ResourceExhausted,
     Unavailable,
     UnknownOutcome,
-    Unsupported,
 )
 from kvclient._connection.session.engine import SessionEngine
+from kvclient.errors import Code, Unsupported
 from kvclient.recipes.schedules import next_due_ms
 from kvclient.recipes.work_queue import AsyncJob, AsyncQueue
+from kvclient.types import Job, QueueStats
 
 from kvstore.api import all_methods
 from kvstore.replica.cluster_clock import ClusterClock

@@ -22,14 +22,12 @@ from kvclient import (
     Get,
     InvalidArgument,
     KvError,
-    NoLeader,
     Put,
-    PutResult,
-    RetrySessionExpired,
     Unavailable,
     UnknownOutcome,
 )
-from kvclient.errors import Code
+from kvclient.errors import Code, NoLeader, RetrySessionExpired
+from kvclient.types import PutResult
 from kvproto.session_pb2 import Error, ServerBatch
 
 from tests.client.connection.session.driver import add_put_results

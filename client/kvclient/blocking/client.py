@@ -4,25 +4,20 @@ Its methods are the coroutines of an `AsyncClient` whose dispatcher blocks while
 They therefore run on the caller's thread, and so does the application's code that they call, such as a codec.
 """
 
-# ruff: noqa: SLF001  # the two clients are one implementation
-
 from collections.abc import Callable, Coroutine, Iterable
 from functools import partial
 from os import PathLike
 from typing import Any, Literal, Self, TypeVar, Unpack, overload
 
-from kvclient._blocking import Blocking, Runner, documented_by, inline, inline_iterator, run_inline, wrapping
 from kvclient._connection.bridge import BlockingDispatcher
 from kvclient._connection.calls import RangeOptions
 from kvclient._connection.context import DEFAULT_TIMEOUT_S
 from kvclient._connection.endpoints import DEFAULT_ENDPOINT
-from kvclient.api.auth import Auth
-from kvclient.api.cluster import Cluster
 from kvclient.api.history import Moment
-from kvclient.api.lease import Lease
-from kvclient.api.maintenance import Maintenance
-from kvclient.api.watch import Watch
 from kvclient.async_client import AsyncClient, AsyncTransaction
+from kvclient.blocking._derive import Blocking, Runner, documented_by, inline, inline_iterator, run_inline, wrapping
+from kvclient.blocking.api import Auth, Cluster, Lease, Maintenance, Watch
+from kvclient.blocking.recipes import Election, Group, Lock, Mirror, Queue, ReadWriteLock, Semaphore
 from kvclient.model.arguments import Duration
 from kvclient.model.keys import Text
 from kvclient.model.results import KeyValue, RangeResult, TxnResult, V
@@ -30,11 +25,6 @@ from kvclient.model.transaction import TransactionBuilder
 from kvclient.model.values import Codec
 from kvclient.options import ClientOptions, parse_environment, parse_url
 from kvclient.recipes._update import Updater
-from kvclient.recipes.group import Group
-from kvclient.recipes.locks import Election, Lock
-from kvclient.recipes.mirror import Mirror
-from kvclient.recipes.semaphore import ReadWriteLock, Semaphore
-from kvclient.recipes.work_queue import Queue
 
 __all__ = ["Client", "Namespace", "Transaction"]
 

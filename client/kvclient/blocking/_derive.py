@@ -3,8 +3,6 @@
 The API reference is built from the source text, so `docs/config/derived_methods.py` knows these functions by name.
 """
 
-# the derived functions are methods of `Blocking`
-
 import inspect
 import operator
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator

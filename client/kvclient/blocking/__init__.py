@@ -1,0 +1,1 @@
+"""The blocking classes, which are derived from their asyncio twins."""

@@ -1,0 +1,122 @@
+"""The types that the clients return and accept, for annotations. An application does not create these itself."""
+
+from kvclient._connection.calls import RangeOptions
+from kvclient.api.auth import AsyncAuth, AuthStatus, Permission
+from kvclient.api.cluster import AsyncCluster
+from kvclient.api.history import Change, Diff, Difference, Moment, Rollback
+from kvclient.api.lease import AsyncLease
+from kvclient.api.maintenance import AsyncMaintenance
+from kvclient.api.watch import AsyncWatch
+from kvclient.async_client import AsyncNamespace, AsyncTransaction
+from kvclient.blocking.api import Auth, Cluster, Lease, Maintenance, Watch
+from kvclient.blocking.client import Namespace, Transaction
+from kvclient.blocking.recipes import (
+    Election,
+    Group,
+    GroupMember,
+    GroupWatch,
+    Job,
+    LeaderObserver,
+    Leadership,
+    Lock,
+    Mirror,
+    Queue,
+    ReadWriteLock,
+    Semaphore,
+)
+from kvclient.model.arguments import Duration, LeaseRef
+from kvclient.model.results import (
+    Alarm,
+    CallerUsage,
+    DeleteResult,
+    EndpointCallers,
+    EndpointHash,
+    EndpointStatus,
+    Event,
+    KeyValue,
+    LeaseStatus,
+    Member,
+    PrefixUsage,
+    PutResult,
+    RangeResult,
+    TxnResult,
+)
+from kvclient.model.transaction import Comparison
+from kvclient.options import ClientOptions
+from kvclient.recipes.group import AsyncGroup, AsyncGroupMember, AsyncGroupWatch
+from kvclient.recipes.locks import AsyncElection, AsyncLeaderObserver, AsyncLeadership, AsyncLock
+from kvclient.recipes.mirror import AsyncMirror, MirrorSnapshot
+from kvclient.recipes.schedules import Schedule
+from kvclient.recipes.semaphore import AsyncReadWriteLock, AsyncSemaphore
+from kvclient.recipes.work_queue import AsyncJob, AsyncQueue, FailedJob, QueueStats
+
+__all__ = [
+    "Alarm",
+    "AsyncAuth",
+    "AsyncCluster",
+    "AsyncElection",
+    "AsyncGroup",
+    "AsyncGroupMember",
+    "AsyncGroupWatch",
+    "AsyncJob",
+    "AsyncLeaderObserver",
+    "AsyncLeadership",
+    "AsyncLease",
+    "AsyncLock",
+    "AsyncMaintenance",
+    "AsyncMirror",
+    "AsyncNamespace",
+    "AsyncQueue",
+    "AsyncReadWriteLock",
+    "AsyncSemaphore",
+    "AsyncTransaction",
+    "AsyncWatch",
+    "Auth",
+    "AuthStatus",
+    "CallerUsage",
+    "Change",
+    "ClientOptions",
+    "Cluster",
+    "Comparison",
+    "DeleteResult",
+    "Diff",
+    "Difference",
+    "Duration",
+    "Election",
+    "EndpointCallers",
+    "EndpointHash",
+    "EndpointStatus",
+    "Event",
+    "FailedJob",
+    "Group",
+    "GroupMember",
+    "GroupWatch",
+    "Job",
+    "KeyValue",
+    "LeaderObserver",
+    "Leadership",
+    "Lease",
+    "LeaseRef",
+    "LeaseStatus",
+    "Lock",
+    "Maintenance",
+    "Member",
+    "Mirror",
+    "MirrorSnapshot",
+    "Moment",
+    "Namespace",
+    "Permission",
+    "PrefixUsage",
+    "PutResult",
+    "Queue",
+    "QueueStats",
+    "RangeOptions",
+    "RangeResult",
+    "ReadWriteLock",
+    "Rollback",
+    "Schedule",
+    "Semaphore",
+    "Transaction",
+    "TxnResult",
+    "Watch",
+]

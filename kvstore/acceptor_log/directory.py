@@ -25,6 +25,7 @@ from typing import TypeVar
 
 from kvstore.acceptor_log.errors import DirectoryLocked, DirectoryUnusable, DiskFull, OlderFormat
 from kvstore.system import platform
+from kvstore.system.safe_paths import check_leftovers, resolve_directory
 from kvstore.system.sqlite import is_from_development_build
 
 logger = logging.getLogger(__name__)
@@ -36,12 +37,17 @@ _OWN_PREFIXES = (
     "acceptor.db",
     "audit.log",
     "diverged",
+    "embedded.toml",
     "high-water",
     "lock",
     "log-rolled-back",  # marks the acceptor log as an outdated copy
     "new-cluster",
+    "node.",  # the log and a lock of an embedded node
     "old-cluster",  # the files that `kv-admin force-new-cluster` replaced
+    "owners.lock",
     "reserve",  # disk space that is released when the disk is full
+    "reset-root-password",
+    "settings.toml",
     "state.db",
     "state-",  # marker files that record whether state.db is corrupt or was closed cleanly
 )
@@ -65,7 +71,7 @@ class DataDirectory:
     """The data directory at `path`, which is created if missing.
 
     Raises:
-        DirectoryUnusable: If it cannot be created or is not a directory.
+        DirectoryUnusable: If it cannot be created, is not a directory, or is open to any user (see `safe_paths`).
         OlderFormat: If an earlier build wrote it.
     """
 
@@ -81,13 +87,11 @@ class DataDirectory:
         self._open_files = tuple(map(str, (self._lock_file, self.acceptor_db, self.acceptor_db_wal)))
         self._lock_fd: int | None = None
         with translate_os_errors(path):
-            if not path.exists():
-                path.parent.mkdir(parents=True, exist_ok=True)
-                path.mkdir(mode=0o700)
-                sync_directory(path.parent)
-            status = path.stat()
-        if not stat.S_ISDIR(status.st_mode):
-            raise DirectoryUnusable(path, reason="it is not a directory")
+            created: list[Path] = []
+            resolve_directory(path, created=created)
+            for directory in created:
+                sync_directory(directory.parent)
+            check_leftovers(path, (name for name in os.listdir(path) if name.startswith(_OWN_PREFIXES)))
         refuse_older_format(path)
 
     def lock(self) -> None:

@@ -68,7 +68,7 @@ class DirectoryVolume:
         try:
             self._reserve.unlink(missing_ok=True)
             if size_bytes:
-                with open(os.open(self._reserve, os.O_CREAT | os.O_WRONLY, 0o600), "wb") as file:
+                with open(os.open(self._reserve, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600), "wb") as file:
                     platform.allocate(file.fileno(), size_bytes)
             else:
                 logger.warning("the disk is full; deleted the reserve file", extra={"path": self._reserve})

@@ -6,14 +6,23 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from kvstore.admin.errors import AdminError
+from kvstore.system.safe_paths import resolve_directory
+
 
 @contextmanager
 def keeping_owner(directory: Path) -> Iterator[None]:
     """Give whatever root creates in `directory` to its owner, even if the block fails.
 
     A directory that does not exist yet goes to the owner of its nearest existing ancestor.
+
+    Raises:
+        AdminError: If the path is unusable, or any user could have planted it in order to be given the files.
     """
-    top = directory.resolve()
+    try:
+        top = resolve_directory(directory)
+    except OSError as error:
+        raise AdminError(f"cannot use {directory}: {error.strerror}") from error
     while not top.parent.exists():
         top = top.parent
     owner = (top if top.exists() else top.parent).stat()

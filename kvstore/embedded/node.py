@@ -8,7 +8,8 @@ The users of a directory coordinate only through file locks, which the kernel re
 - `node.lock` gives one user at a time the *turn* to start or replace the node. No user is special.
 
 The directory also gets `settings.toml`, with the settings of the last successful `open`, as well as `node.log` and the
-socket, `node.sock`.
+socket, `node.sock`. No other user can write to the directory or change where its path leads
+(`kvstore.system.safe_paths`), and none can open a file in it, so none can take one of these locks.
 """
 
 import _thread
@@ -24,16 +25,25 @@ import tempfile
 import threading
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, Self
 
 from kvstore.embedded.settings import OWN_SETTINGS, OpenError, Settings, convert, from_toml, merge, resolve, to_toml
 from kvstore.system import processes
 from kvstore.system.node_output import JSON_START_ERROR_VARIABLE, find_start_error
-from kvstore.system.owners import DISMISSED, EMBEDDED_CONFIG, has_owners, hold_directory
+from kvstore.system.owners import (
+    DISMISSED,
+    EMBEDDED_CONFIG,
+    OWNERS_LOCK,
+    has_owners,
+    hold_directory,
+    remove_unused_lock,
+)
 from kvstore.system.platform import fsync, monotonic_clock, peer_user_id
 from kvstore.system.processes import KV_SERVER, Process, wait_until
 from kvstore.system.release import RELEASE
+from kvstore.system.safe_paths import check_own, open_own, resolve_directory
 from kvstore.system.sqlite import APPLICATION_ID
 
 logger = logging.getLogger(__name__)
@@ -43,10 +53,14 @@ _POLL_INTERVAL_S: Final = 0.1
 _RESTART_DELAY_MAX_S: Final = 5.0
 _LOG_BYTES_MAX: Final = 10 << 20  # a larger log is renamed at the next start
 _SOCKET_PATH_BYTES_MAX: Final = 100  # the limit is 108 on Linux and 104 on macOS
+# For the sockets of directories with longer paths. Not $TMPDIR, which may be long too.
+_SOCKETS_PREFIX: Final = "/tmp/kvstore-"  # noqa: S108  # checked by `_try_to_make_private`
 _KEPT_SETTINGS: Final = "settings.toml"
 _RELEASE_PREFIX: Final = "# release "
 _STORE_FILES: Final = ("acceptor.db", "high-water", "state.db", _KEPT_SETTINGS)
-_OWN_FILE: Final = re.compile(r"(acceptor\.db|high-water|node\.(log|lock|sock)|state[.-]).*|lock|embedded\.toml")
+_OWN_FILE: Final = re.compile(
+    r"(acceptor\.db|high-water|node\.(log|lock|sock)|state[.-]).*|(owners\.)?lock|embedded\.toml"
+)
 # What else a directory can hold before it has an acceptor log.
 _EXPECTED_FILE: Final = re.compile(r"\..*|lost\+found|reserve|audit\.log")
 
@@ -63,18 +77,20 @@ class EmbeddedNode:
                 "a frozen program has no Python interpreter to run the node with; run kv-server beside it, "
                 "and connect with kvclient.Client"
             )
-        self._directory = resolve(path)
+        self._directory = resolve(path, partial(resolve_directory, exclusive=True))
         self._given = convert(settings)
         self._settings: Settings = {}  # the kept settings with the given ones, as of this user's last turn
         self._environment = processes.import_environment() | {JSON_START_ERROR_VARIABLE: "1"}
         self._config = self._directory / EMBEDDED_CONFIG
         self._log = self._directory / "node.log"
         self._identity: os.stat_result | None = None  # of the directory, once this user has owned it
+        self._lock_identity: os.stat_result | None = None  # of the owners' lock file that it holds
         self._owner_fds: list[int] = []  # at most one; a list, because `pop` is atomic and a finalizer cannot lock
         self._is_released = False
         self._turn = ExitStack()  # an opener that starts a node keeps its turn until that node has started
         self._child: Process | None = None  # the last node that this user started
-        self._created: list[Path] = []  # the directories that this user created, innermost first
+        self._created: list[Path] = []  # the directories that this user created, outermost first
+        self._had_lock_file = True
         self._previous_config = b""
         self.endpoint = ""
 
@@ -82,7 +98,7 @@ class EmbeddedNode:
         with ExitStack() as on_failure, self._reporting_os_errors():
             on_failure.push(self)
             self._check_directory()
-            self.endpoint = f"unix://{_socket_path(self._directory)}"
+            self._had_lock_file = (self._directory / OWNERS_LOCK).exists()
             if not wait_until(self._try_to_create_and_own, timeout_s=_TIMEOUT_S):
                 raise OpenError(f"{self._directory} is locked by a node that has been stopping for {_TIMEOUT_S:g} s")
             if not wait_until(self._try_to_start_or_attach, timeout_s=2 * _TIMEOUT_S):
@@ -100,8 +116,11 @@ class EmbeddedNode:
                     if not path.stat().st_size:
                         path.unlink()
         self.close()
+        with suppress(OSError), _fork_lock:
+            if self._identity is not None and not self._had_lock_file:
+                remove_unused_lock(self._directory)
         with suppress(OSError):  # a directory that is in use is not empty
-            for directory in self._created:
+            for directory in reversed(self._created):
                 directory.rmdir()
 
     def wait_started(self) -> None:
@@ -144,9 +163,7 @@ class EmbeddedNode:
         """Stop using the node, without waiting for anything. Idempotent."""
         self._is_released = True
         _nodes.discard(self)
-        with suppress(IndexError):
-            if self._is_directory(fd := self._owner_fds.pop()):
-                os.close(fd)
+        self._unlock()
 
     def close(self) -> None:
         """Release the node and, if it has no other user, wait until it has stopped."""
@@ -165,15 +182,16 @@ class EmbeddedNode:
     # The directory
 
     def _check_directory(self) -> None:
+        """Refuse a directory that is not this user's store, and cannot become one."""
         if not self._directory.exists():
             return
-        if (owner := self._directory.stat().st_uid) != 0:  # root owns the top of a volume
-            _check_owner(self._directory, owner)
+        if (status := self._directory.lstat()).st_uid != 0:  # root owns the top of a volume
+            check_own(self._directory, status)
         names = sorted(os.listdir(self._directory))
         for name in names:
             with suppress(FileNotFoundError):
-                if name == _KEPT_SETTINGS or _OWN_FILE.fullmatch(name):
-                    _check_owner(self._directory / name, (self._directory / name).lstat().st_uid)
+                if name != "lost+found" and not name.startswith("."):
+                    self._check_entry(self._directory / name)
         if not os.access(self._directory, os.W_OK):
             raise OpenError(f"cannot open {self._directory}: the directory is not writable")
         if any(name.startswith(("acceptor.db", "high-water")) for name in names):
@@ -189,55 +207,81 @@ class EmbeddedNode:
                     f"as {name!r}; choose a new or empty directory"
                 )
 
+    def _check_entry(self, path: Path) -> None:
+        """Refuse what another user left in the directory while it was open to that user."""
+        status = path.lstat()
+        is_store_file = path.name == _KEPT_SETTINGS or _OWN_FILE.fullmatch(path.name)
+        if is_store_file or status.st_uid not in (0, os.geteuid()):  # root may have put certificates here
+            check_own(path, status)
+
     def _try_to_create_and_own(self) -> bool:
-        self._created += [path for path in (self._directory, *self._directory.parents) if not path.exists()]
-        self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self._check_path(created=self._created)
         with suppress(FileNotFoundError):  # a failed user has cleaned up
-            identity = self._directory.stat()
-            self._check_directory()  # another user may have been faster
-            self._identity = identity
-            return self._try_to_own()
+            self._identity = self._directory.lstat()
+            if self._try_to_own():
+                self._check_directory()  # now that it is held, no failed user can remove it
+                return True
         return False
+
+    def _check_path(self, created: list[Path] | None = None) -> None:
+        if (target := resolve_directory(self._directory, exclusive=True, created=created)) != self._directory:
+            raise OpenError(f"cannot open {self._directory}: it has been replaced by a link to {target}")
 
     def _try_to_own(self) -> bool:
         """Hold the directory, unless its node is stopping. A program that daemonizes closes the earlier descriptor."""
-        if any(map(self._is_directory, self._owner_fds)):
-            return True
-        try:
-            fd = hold_directory(self._directory, blocking=False)
-        except BlockingIOError:
-            return False
-        for node in list(_nodes):
-            with suppress(ValueError):
-                node._owner_fds.remove(fd)  # noqa: SLF001  # it was closed, or the number would not be free
-        if self._identity is None or not os.path.samestat(self._identity, os.fstat(fd)) or not os.fstat(fd).st_nlink:
-            os.close(fd)
-            return False
-        self._owner_fds[:] = [fd]
+        return any(map(self._is_lock_file, self._owner_fds)) or self._try_to_lock()
+
+    def _try_to_lock(self) -> bool:
+        """Lock the file that is in the directory now, in place of any that this user holds."""
+        with ExitStack() as on_failure:
+            try:
+                fd = hold_directory(self._directory, blocking=False)
+            except BlockingIOError:
+                return False
+            on_failure.callback(os.close, fd)
+            for node in [*_nodes, self]:
+                with suppress(ValueError):
+                    node._owner_fds.remove(fd)  # noqa: SLF001  # it was closed, or the number would not be free
+            self._check_path()
+            status = os.fstat(fd)
+            if self._identity is None or not os.path.samestat(self._identity, self._directory.lstat()):
+                return False
+            if not os.path.samestat(status, (self._directory / OWNERS_LOCK).lstat()):
+                return False
+            on_failure.pop_all()
+        self._unlock()
+        self._lock_identity = status
+        self._owner_fds.append(fd)
         if self._is_released:  # meanwhile, by another thread
             self.release()
         return not self._is_released
 
-    def _is_directory(self, fd: int) -> bool:
+    def _unlock(self) -> None:
+        with suppress(IndexError):
+            fd = self._owner_fds.pop()
+            if self._is_lock_file(fd):
+                os.close(fd)
+
+    def _is_lock_file(self, fd: int) -> bool:
         with suppress(OSError):
-            return self._identity is not None and os.path.samestat(self._identity, os.fstat(fd))
+            return self._lock_identity is not None and os.path.samestat(self._lock_identity, os.fstat(fd))
         return False
 
     def _is_deleted(self) -> bool:
         """Return whether the directory that this user opened has been deleted, moved or emptied."""
         with suppress(FileNotFoundError, NotADirectoryError):
-            if self._identity is not None and os.path.samestat(self._identity, self._directory.stat()):
+            if self._identity is not None and os.path.samestat(self._identity, self._directory.lstat()):
                 return not any((self._directory / name).exists() for name in _STORE_FILES)
         return True
 
     def _read(self, name: str) -> str | None:
-        with suppress(FileNotFoundError), open(self._directory / name, encoding="utf-8", opener=_open_own) as file:
+        with suppress(FileNotFoundError), open(self._directory / name, encoding="utf-8", opener=open_own) as file:
             return file.read()
         return None
 
     def _keep_settings(self) -> None:
         if self._read(_KEPT_SETTINGS) != (text := to_toml(self._settings)):
-            with open(new := self._directory / ".settings.new", "w", encoding="utf-8", opener=_open_own) as file:
+            with open(new := self._directory / ".settings.new", "w", encoding="utf-8", opener=open_own) as file:
                 file.write(text)
                 file.flush()
                 fsync(file.fileno())
@@ -246,7 +290,7 @@ class EmbeddedNode:
     # Starting and replacing the node
 
     def _is_running(self) -> bool:
-        with _fork_lock, suppress(FileNotFoundError), self._config.open("rb") as file:
+        with _fork_lock, suppress(FileNotFoundError), open(self._config, "rb", opener=open_own) as file:
             try:
                 fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
             except BlockingIOError:
@@ -265,7 +309,7 @@ class EmbeddedNode:
         """Take the turn, until `turn` is closed. That deletes the file, so a forked child cannot keep the turn."""
         path = self._directory / "node.lock"
         with ExitStack() as stack, suppress(BlockingIOError, FileNotFoundError):
-            stack.callback(os.close, fd := _open_own(path, os.O_RDWR | os.O_CREAT))
+            stack.callback(os.close, fd := open_own(path, os.O_RDWR | os.O_CREAT))
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
             if os.path.samestat(os.fstat(fd), path.stat()):
                 stack.callback(path.unlink, missing_ok=True)
@@ -279,6 +323,7 @@ class EmbeddedNode:
         """Make sure that a node runs with the given settings. Return False if another user has the turn."""
         if not self._try_to_take_turn(self._turn):
             return False
+        self._choose_endpoint()
         running = self._read(EMBEDDED_CONFIG) if self._is_running() else None
         kept = self._read(_KEPT_SETTINGS)
         self._settings = merge(from_toml((running or "") if kept is None else kept), self._given)
@@ -287,12 +332,20 @@ class EmbeddedNode:
                 self._turn.close()
                 return True
             self._try_settings()
-            with open(self._config, "a", encoding="utf-8", opener=_open_own) as file:
+            with open(self._config, "a", encoding="utf-8", opener=open_own) as file:
                 file.write(DISMISSED)
             if not wait_until(lambda: not self._is_running(), timeout_s=_TIMEOUT_S):
                 raise OpenError(f"cannot replace the node of {self._directory}: it has not stopped in {_TIMEOUT_S:g} s")
         self._start()
         return True
+
+    def _choose_endpoint(self) -> None:
+        """Agree with the other users on the node's socket, and create its directory. This user must have the turn."""
+        path = self._directory / "node.sock"
+        if len(os.fsencode(path)) > _SOCKET_PATH_BYTES_MAX or "," in str(path):  # a comma separates endpoints
+            name = f"{hashlib.sha256(os.fsencode(self._directory)).hexdigest()[:32]}.sock"
+            path = _find_sockets_directory(f"{self._read(EMBEDDED_CONFIG)}\n{self.endpoint}") / name
+        self.endpoint = f"unix://{path}"
 
     def _try_settings(self) -> None:
         """Raise `OpenError` if a node would refuse the settings, so that a typo does not interrupt the other users."""
@@ -310,7 +363,6 @@ class EmbeddedNode:
 
     def _start(self) -> None:
         """Start a node. This user must have the turn, and none may be running."""
-        _socket_path(self._directory)  # creates its directory again
         # A node whose files were deleted does not count as running, and takes a moment to notice.
         wait_until(lambda: not self._is_listening(), timeout_s=_RESTART_DELAY_MAX_S)
         if self._child is not None:
@@ -318,7 +370,7 @@ class EmbeddedNode:
         if self._log.exists() and self._log.stat().st_size > _LOG_BYTES_MAX:
             self._log.replace(f"{self._log}.1")
         with _fork_lock, ExitStack() as stack:
-            stack.callback(os.close, fd := _open_own(self._config, os.O_RDWR | os.O_CREAT))
+            stack.callback(os.close, fd := open_own(self._config, os.O_RDWR | os.O_CREAT))
             fcntl.flock(fd, fcntl.LOCK_EX)  # waits only for a user that is polling
             self._previous_config = os.pread(fd, 1 << 20, 0)
             os.ftruncate(fd, 0)
@@ -364,7 +416,12 @@ class EmbeddedNode:
 
     def _restart(self) -> None:
         with ExitStack() as turn:
-            if self._try_to_take_turn(turn) and not self._is_running():
+            if not self._try_to_take_turn(turn) or self._is_running():
+                return
+            with _fork_lock:
+                is_owner = self._try_to_lock()  # the file that this user has locked may have been deleted
+            if is_owner:
+                self._choose_endpoint()
                 if (kept := self._read(_KEPT_SETTINGS)) is not None:
                     self._settings = from_toml(kept)
                 self._keep_settings()
@@ -378,26 +435,9 @@ class EmbeddedNode:
             raise OpenError(f"cannot open {self._directory}: {error}") from error
 
 
-def _check_owner(path: str | Path, owner: int) -> None:
-    """Refuse what another user could have planted, or would be locked out of by this user's files."""
-    if owner != os.geteuid():
-        raise OpenError(
-            f"cannot open {path}: it belongs to user {owner}, and this process runs as user {os.geteuid()}; "
-            "run it as the owner, or choose another directory"
-        )
-
-
 def _check_peer(sock: socket.socket) -> None:
     if (user := peer_user_id(sock)) != os.geteuid():
         raise PermissionError(f"the socket is served by user {user}, and this process runs as user {os.geteuid()}")
-
-
-def _open_own(path: str | Path, flags: int) -> int:
-    with ExitStack() as on_failure:
-        on_failure.callback(os.close, fd := os.open(path, flags | os.O_NOFOLLOW, 0o600))
-        _check_owner(path, os.fstat(fd).st_uid)
-        on_failure.pop_all()
-    return fd
 
 
 def _is_older(config: str) -> bool:
@@ -412,17 +452,24 @@ def _is_state_database(path: Path) -> bool:
         return int.from_bytes(file.read(72)[68:]) == APPLICATION_ID  # its place in SQLite's header
 
 
-def _socket_path(directory: Path) -> Path:
-    path = directory / "node.sock"
-    if len(os.fsencode(path)) <= _SOCKET_PATH_BYTES_MAX and "," not in str(path):  # a comma separates endpoints
-        return path
-    # Not $TMPDIR, which may differ between the users of the directory.
-    private = Path(f"/tmp/kvstore-{os.geteuid()}")  # noqa: S108  # checked below
-    private.mkdir(mode=0o700, exist_ok=True)
-    status = private.lstat()
-    if not stat.S_ISDIR(status.st_mode) or status.st_uid != os.geteuid() or status.st_mode & 0o077:
-        raise OpenError(f"{private} is not private to this user; remove it, or open a shorter path than {directory}")
-    return private / f"{hashlib.sha256(os.fsencode(directory)).hexdigest()[:32]}.sock"
+def _find_sockets_directory(earlier_endpoints: str) -> Path:
+    """Return a private directory with a short path: one that the text names, the usual one, or else a new one."""
+    usual = f"{_SOCKETS_PREFIX}{os.geteuid()}"
+    earlier = re.findall(rf"unix://({re.escape(usual)}(?:-\w+)?)/", earlier_endpoints)
+    for path in map(Path, (*earlier, usual)):
+        if _try_to_make_private(path):
+            return path
+    # Another user has taken the usual name, but cannot guess this one.
+    return Path(tempfile.mkdtemp(prefix=f"{Path(usual).name}-", dir=Path(usual).parent))
+
+
+def _try_to_make_private(directory: Path) -> bool:
+    with suppress(FileExistsError):
+        directory.mkdir(mode=0o700)
+    with suppress(FileNotFoundError):  # its owner has removed it again
+        status = directory.lstat()
+        return stat.S_ISDIR(status.st_mode) and status.st_uid == os.geteuid() and not status.st_mode & 0o077
+    return False
 
 
 def _explain_exit(child: Process) -> str:

@@ -3,7 +3,7 @@
 import json
 import os
 import tomllib
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from datetime import timedelta
 from pathlib import Path
 from typing import Any, Final
@@ -45,13 +45,15 @@ def from_toml(text: str) -> Settings:
         raise OpenError(f"the store's settings are not TOML: {error}; correct or delete its settings.toml") from error
 
 
-def resolve(path: str | os.PathLike[str]) -> Path:
-    """Return an absolute path without symbolic links or `~`."""
+def resolve(path: str | os.PathLike[str], resolve_links: Callable[[Path], Path] = Path.absolute) -> Path:
+    """Return an absolute path without `~`. By default links stay, so that whoever opens the path can check them."""
     try:
-        resolved = Path(path).expanduser().resolve()
+        resolved = resolve_links(Path(path).expanduser())
         str(resolved).encode()  # the node reads it from TOML
-    except (RuntimeError, UnicodeError) as error:  # ~NAME names no user, links form a loop, or a name is not UTF-8
+    except (RuntimeError, UnicodeError) as error:  # ~NAME names no user, or a name is not UTF-8
         raise OpenError(f"cannot resolve {os.fspath(path)!r}: {str(error).rstrip('.')}; use another path") from error
+    except OSError as error:
+        raise OpenError(f"cannot open {os.fspath(path)}: {error}") from error
     return resolved
 
 

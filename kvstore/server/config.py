@@ -26,6 +26,7 @@ from kvstore.replica.log_truncation import LOG_BYTES_MAX, LOG_SLOTS_MAX
 from kvstore.server.logs import LogFormat
 from kvstore.server.settings import ConfigError, pop_fields, setting
 from kvstore.state.limits import REQUEST_BYTES_MAX, TXN_OPERATIONS_MAX, TXN_TOTAL_OPERATIONS_MAX
+from kvstore.system.safe_paths import open_unplanted
 
 __all__ = ["Address", "ConfigError", "ServerConfig"]
 
@@ -176,7 +177,7 @@ def _parse_progress_interval(text: str, *, flag: str) -> float:
 def _check_audit_log(path: Path, *, flag: str) -> Path:
     try:
         if path != Path("-"):
-            os.close(os.open(path, os.O_WRONLY | os.O_CREAT, 0o600))
+            os.close(open_unplanted(path, os.O_WRONLY | os.O_CREAT))
     except OSError as error:
         raise ConfigError(f"{flag}: cannot write {path}: {error.strerror}") from None
     return path

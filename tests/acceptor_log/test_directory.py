@@ -51,7 +51,7 @@ def test_own_files_become_private_and_others_are_left_alone(tmp_path: Path) -> N
 
 def test_regular_file_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "data").write_text("a file")
-    with pytest.raises(DirectoryUnusable, match="it is not a directory"):
+    with pytest.raises(DirectoryUnusable, match="Not a directory"):
         open_sqlite_acceptor_log(tmp_path / "data")
     with pytest.raises(DirectoryUnusable, match=r"cannot use .*below"):
         open_sqlite_acceptor_log(tmp_path / "data" / "below")

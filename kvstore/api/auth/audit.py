@@ -8,7 +8,6 @@ in, so that nobody can suppress a user's records or quickly rotate the old ones 
 import json
 import logging
 import math
-import os
 import time
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -18,6 +17,8 @@ from pathlib import Path
 from typing import Any, Final, Literal
 
 from google.protobuf.message import Message
+
+from kvstore.system.safe_paths import open_unplanted
 
 Event = Literal["login", "login_failed", "denied", "admin"]
 
@@ -44,7 +45,7 @@ class _Budget:
 
 class _FileHandler(RotatingFileHandler):
     def _open(self) -> TextIOWrapper:
-        return open(self.baseFilename, "a", encoding="ascii", opener=lambda path, flags: os.open(path, flags, 0o600))
+        return open(self.baseFilename, "a", encoding="ascii", opener=open_unplanted)
 
     def handleError(self, _record: logging.LogRecord) -> None:  # noqa: N802 - overrides
         logger.error("cannot write the audit log", extra={"path": self.baseFilename}, exc_info=True)

@@ -22,6 +22,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from kvstore.net.tls.config import NODE_URI_PREFIX, CertsDirectory, KeyPair, TlsConfigError
 from kvstore.system import platform
+from kvstore.system.safe_paths import resolve_directory
 
 CA_DAYS: Final = 3650
 CERTIFICATE_DAYS: Final = 365
@@ -75,7 +76,7 @@ class Authority:
         files = CertsDirectory(path).ca
         if files.cert.exists() or files.key.exists():
             raise TlsConfigError(f"{path} already has a CA; add certificates with 'kv-admin certs node' or 'client'")
-        path.mkdir(mode=0o700, parents=True, exist_ok=True)
+        resolve_directory(path, created=[])
         key = ec.generate_private_key(ec.SECP256R1())
         name = _name(f"kvstore CA {secrets.token_hex(4)}")  # distinct, so that an old and a new CA can share a bundle
         builder = _start_certificate(name, key, days=days, is_ca=True).issuer_name(name)

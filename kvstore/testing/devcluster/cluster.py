@@ -20,6 +20,7 @@ from kvstore.net.partitions import Partitions
 from kvstore.system import processes
 from kvstore.system.node_output import JOINED_MESSAGE, READY_MESSAGE
 from kvstore.system.processes import KV_SERVER, Process, http_get, is_paused, send_signal, wait_until
+from kvstore.system.safe_paths import resolve_directory
 from kvstore.testing.devcluster.base import TIMEOUT_S, Cluster, ClusterError
 
 
@@ -137,7 +138,10 @@ class LocalCluster(Cluster):
 
     def start(self) -> None:
         """Start all nodes without waiting for them to become ready."""
-        self.data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
+        try:
+            resolve_directory(self.data_dir, created=[])
+        except OSError as error:
+            raise ClusterError(f"cannot use {self.data_dir}: {error.strerror}") from error
         this_process = processes.find_process(os.getpid())
         with self._locked():
             if (saved := _read(self.data_dir)) is not None:

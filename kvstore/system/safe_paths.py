@@ -1,0 +1,203 @@
+"""Finds or creates a directory by a path that no stranger has planted, or can redirect later.
+
+SQLite opens files by name for as long as a node runs, so a descriptor of the directory would protect nothing. The path
+itself must stay what it was. `resolve_directory` follows it from the root, one name at a time. It looks up a name only
+in a directory where strangers cannot replace it, and accepts only what a trusted user owns. By induction, no stranger
+can change what the result refers to, or add a file there.
+
+Root and this process's user are trusted. So is whoever has been given a *volume*, a mounted file system: its owner and
+its group, or everyone if all may write to its top without a sticky bit. That is how container runtimes hand over a
+directory when they do not know the user.
+"""
+
+import errno
+import grp
+import os
+import pwd
+import stat
+from collections.abc import Iterable
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Final
+
+_LINKS_MAX: Final = 40  # as in Linux
+
+
+class UnsafePath(PermissionError):
+    """Another user has planted a part of a path, or could replace it."""
+
+    def __init__(self, problem: str) -> None:
+        super().__init__(errno.EACCES, problem)
+
+    def __str__(self) -> str:
+        return str(self.strerror)
+
+
+@dataclass(frozen=True, slots=True)
+class _Directory:
+    """A directory on the way, and who is trusted from there on."""
+
+    path: Path
+    status: os.stat_result
+    users: frozenset[int]
+    groups: frozenset[int]
+    is_on_open_volume: bool = False
+
+    @property
+    def is_sticky(self) -> bool:
+        return bool(self.status.st_mode & stat.S_ISVTX)
+
+
+def resolve_directory(path: Path, *, exclusive: bool = False, created: list[Path] | None = None) -> Path:
+    """Return the absolute path of a directory, without symbolic links. It need not exist.
+
+    Args:
+        exclusive: Also refuse a path through a directory that was assigned to another user or to a shared group, such
+            as that user's home. Without this, root can work in the directory of a service's account.
+        created: If given, create missing directories, the last with mode 0700, and append them to this list.
+
+    Raises:
+        UnsafePath: If a stranger owns a part of the path, can replace one, or can write to the directory.
+        OSError: If a part is not a directory, or cannot be searched or created.
+    """
+    resolved, directory = _follow(path, exclusive=exclusive, created=created)
+    if directory is not None and _is_writable_by_strangers(directory, exclusive=exclusive):
+        raise _writable_by_strangers(directory)
+    return resolved
+
+
+def open_unplanted(path: str | Path, flags: int) -> int:
+    """Open a file like `os.open`, creating it with mode 0600. Raise `OSError` if any user could have planted it."""
+    resolved, directory = _follow(Path(path).parent, exclusive=False, created=None)
+    if directory is None:
+        raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), str(resolved))
+    if _is_writable_by_strangers(directory, exclusive=False):
+        return open_own(path, flags)
+    return os.open(path, flags, 0o600)
+
+
+def open_own(path: str | Path, flags: int) -> int:
+    """Open a file like `os.open`, creating it with mode 0600. Raise `OSError` for a link or another user's file."""
+    with ExitStack() as on_failure:
+        fd = os.open(path, flags | os.O_NOFOLLOW | os.O_NONBLOCK, 0o600)  # opening a planted pipe would block
+        on_failure.callback(os.close, fd)
+        check_own(path, os.fstat(fd))
+        os.set_blocking(fd, True)
+        on_failure.pop_all()
+    return fd
+
+
+def check_own(path: str | Path, status: os.stat_result) -> None:
+    """Raise `UnsafePath` for a file that another user could have planted, or that belongs to that user's store."""
+    if status.st_uid != os.geteuid():
+        raise _foreign(path, status)
+    if stat.S_ISREG(status.st_mode) and status.st_nlink > 1 and status.st_mode & (stat.S_IROTH | stat.S_IWOTH):
+        raise UnsafePath(f"{path} is a hard link to a file that other users can open; replace it with a copy")
+
+
+def check_leftovers(directory: Path, names: Iterable[str]) -> None:
+    """Raise `UnsafePath` for a file whose owner cannot write to the directory, and so left it while that was open."""
+    top = directory.stat()
+    for name in names:
+        with suppress(FileNotFoundError):
+            status = (directory / name).lstat()
+            is_of_group = bool(top.st_mode & stat.S_IWGRP) and status.st_gid == top.st_gid
+            can_write = status.st_uid in (0, os.geteuid(), top.st_uid) or is_of_group or top.st_mode & stat.S_IWOTH
+            if not can_write:
+                raise _foreign(directory / name, status)
+
+
+def _follow(path: Path, *, exclusive: bool, created: list[Path] | None) -> tuple[Path, _Directory | None]:
+    """Check the way to a directory, and return its path and, if it exists, the directory."""
+    top = os.lstat("/")
+    way = [_Directory(Path("/"), top, users=frozenset((0, os.geteuid(), top.st_uid)), groups=frozenset((0,)))]
+    names, links = list(path.absolute().parts), 0
+    while names:
+        name = names.pop(0)
+        if name.startswith("/"):
+            del way[1:]
+            continue
+        if name == "..":
+            way = way[:-1] or way
+            continue
+        parent, entry = way[-1], way[-1].path / name
+        is_shared = _is_writable_by_strangers(parent, exclusive=exclusive)
+        if is_shared and not parent.is_sticky:
+            raise _writable_by_strangers(parent)
+        try:
+            status = entry.lstat()
+        except FileNotFoundError:
+            if created is None:
+                return Path(os.path.normpath(entry.joinpath(*names))), None
+            with suppress(FileExistsError):  # whoever was faster, the result is checked next
+                entry.mkdir(mode=0o755 if names else 0o700)
+                created.append(entry)
+            status = entry.lstat()
+        if stat.S_ISLNK(status.st_mode):
+            _check_link(entry, status, parent, exclusive=exclusive)
+            if (links := links + 1) > _LINKS_MAX:
+                raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), str(path))
+            names[:0] = entry.readlink().parts
+        else:
+            way.append(_enter(entry, status, parent, is_shared=is_shared, exclusive=exclusive))
+    return way[-1].path, way[-1]
+
+
+def _check_link(link: Path, status: os.stat_result, parent: _Directory, *, exclusive: bool) -> None:
+    is_public = bool(parent.status.st_mode & stat.S_IWOTH)
+    if status.st_uid not in parent.users and (exclusive or is_public):
+        raise _foreign(link, status)
+    if is_public and status.st_nlink > 1:  # a hard link to a symbolic link has the owner of the original
+        raise UnsafePath(f"{link} is a hard link, which any user may have made; remove it, or choose another directory")
+
+
+def _enter(path: Path, status: os.stat_result, parent: _Directory, *, is_shared: bool, exclusive: bool) -> _Directory:
+    if not stat.S_ISDIR(status.st_mode):
+        raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), str(path))
+    directory = replace(parent, path=path, status=status, users=parent.users | {status.st_uid})
+    # In a shared directory, anyone can make what looks like a volume, with FUSE or btrfs.
+    is_volume = status.st_dev != parent.status.st_dev
+    is_assigned = not is_shared and (is_volume or not exclusive)
+    if status.st_uid not in parent.users and not is_assigned:
+        raise _foreign(path, status)
+    if is_volume:
+        is_open = bool(status.st_mode & stat.S_IWOTH) and not directory.is_sticky
+        return replace(directory, groups=parent.groups | {status.st_gid}, is_on_open_volume=is_open)
+    return directory
+
+
+def _is_writable_by_strangers(directory: _Directory, *, exclusive: bool) -> bool:
+    mode, group = directory.status.st_mode, directory.status.st_gid
+    if directory.is_on_open_volume and not directory.is_sticky:
+        return False
+    if mode & stat.S_IWOTH:
+        return True
+    if exclusive and mode & stat.S_IWGRP:
+        return group not in directory.groups and not _is_private_group(group, directory.users)
+    return False
+
+
+def _is_private_group(group: int, users: frozenset[int]) -> bool:
+    """Return whether this process is in the group, and no known user but `users` is. A pod's `fsGroup` is like that."""
+    if group not in (os.getegid(), *os.getgroups()):
+        return False
+    members = {account.pw_uid for account in pwd.getpwall() if account.pw_gid == group}
+    with suppress(KeyError):  # the group has no entry
+        for name in grp.getgrgid(group).gr_mem:
+            with suppress(KeyError):  # the account was deleted
+                members.add(pwd.getpwnam(name).pw_uid)
+    return members <= users
+
+
+def _foreign(path: str | Path, status: os.stat_result) -> UnsafePath:
+    return UnsafePath(
+        f"{path} belongs to user {status.st_uid}, and this process runs as user {os.geteuid()}; "
+        "run it as the owner, or choose another directory"
+    )
+
+
+def _writable_by_strangers(directory: _Directory) -> UnsafePath:
+    remedy = "choose a directory inside it" if directory.is_sticky else "run chmod go-w on it, or choose another one"
+    mode = stat.S_IMODE(directory.status.st_mode)
+    return UnsafePath(f"other users can write to the directory {directory.path} (mode {mode:o}); {remedy}")

@@ -29,7 +29,7 @@ from kvstore.paxos.types import Configuration, Payload
 from kvstore.recovery.replica import load_configurations
 from kvstore.replica.applier import member_set
 from kvstore.state.apply import decode_batch
-from kvstore.state.counters import cut_increment
+from kvstore.state.operations.increment import cut_increment
 from kvstore.state.put_batch import split_entry
 from kvstore.state.store import Store
 from kvstore.state.timeline import Run, TimelineTail

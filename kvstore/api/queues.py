@@ -1,4 +1,4 @@
-"""The service that counts the jobs of a queue (see `kvstore.state.queues`), and lets workers wait for one.
+"""The service that counts the jobs of a queue (see `kvstore.state.operations.queue`), and lets workers wait for one.
 
 Waiting writes nothing. A node lines up its callers, and *offers* each due job to the first, who then tries to take it.
 If the job is still there a little later, that worker may be frozen, and any number behind it too, so all are woken.
@@ -19,7 +19,7 @@ from kvstore.api.base import Service
 from kvstore.api.concurrency import watch_events
 from kvstore.api.method import Context
 from kvstore.api.watch import WatchService
-from kvstore.state.queues import TIMED_LISTS, list_range, time_of
+from kvstore.state.operations.queue import TIMED_LISTS, list_range, time_of
 from kvstore.state.validation import check_queue_name
 
 _OFFER_S: Final = 0.5

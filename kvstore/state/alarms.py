@@ -23,11 +23,11 @@ from kvproto.etcd.rpc_pb2 import (
 
 from kvstore.state.database.tables import ALARMS
 from kvstore.state.errors import CorruptCluster, MemberNotFound, NoSpace
-from kvstore.state.extensions import EXTENSIONS
 from kvstore.state.members import MemberTable
 from kvstore.state.mvcc.history_table import ROW_HEADER, make_header
 from kvstore.state.mvcc.key_index import KeyIndex
-from kvstore.state.queues import may_be_entry
+from kvstore.state.operations import EXTENSIONS
+from kvstore.state.operations.queue import may_be_entry
 from kvstore.state.state_hash import StateHash
 
 _IN_ORDER = "ORDER BY member_id, alarm"

@@ -28,13 +28,13 @@ from kvproto.etcd.rpc_pb2 import (
 from kvstore.state.alarms import AlarmTable
 from kvstore.state.auth import AccessDenied, Auth
 from kvstore.state.cost_budget import CostBudget
-from kvstore.state.counters import execute_increment
 from kvstore.state.draft import Draft
 from kvstore.state.errors import LeaseNotFound, RequestRejected, UnknownCommand
-from kvstore.state.extensions import EXTENSIONS
 from kvstore.state.limits import StateLimits
 from kvstore.state.members import MemberTable
 from kvstore.state.mvcc.keyspace import Keyspace
+from kvstore.state.operations import EXTENSIONS
+from kvstore.state.operations.increment import execute_increment
 from kvstore.state.put_batch import split_entry
 from kvstore.state.response_cache import logical_size
 from kvstore.state.results import (

@@ -1,4 +1,4 @@
-"""The writes that a transaction's extensions have planned; see `kvstore.state.extensions`."""
+"""The writes that a transaction's extensions have planned; see `kvstore.state.operations`."""
 
 from dataclasses import dataclass, field
 

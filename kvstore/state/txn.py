@@ -31,12 +31,12 @@ from kvproto.etcd.rpc_pb2 import (
 from kvstore.state.cost_budget import CostBudget
 from kvstore.state.draft import Draft
 from kvstore.state.errors import Compacted, KeyNotFound, LeaseNotFound
-from kvstore.state.extensions import EXTENSIONS
 from kvstore.state.limits import ITEM_OVERHEAD_BYTES, SMALL_COMMAND_BYTES
 from kvstore.state.mvcc.encoding import as_prev_kv, encode_txn_response
 from kvstore.state.mvcc.history_table import ROW_HEADER, RowHeader, make_header
 from kvstore.state.mvcc.keyspace import BULK_ROWS_MIN, Keyspace
 from kvstore.state.mvcc.ranges import RangeScan
+from kvstore.state.operations import EXTENSIONS
 from kvstore.state.results import EncodedTxnResponse
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT, STEP_WORK_MIN, Resumable
 from kvstore.state.validation import Interval, Operation, ParsedExtension, ParsedTxn, check_planned_writes, interval

@@ -3,8 +3,8 @@
 from typing import Final
 
 from kvstore.replica.quota import _clear_values
+from kvstore.state.operations.queue import QueueStep
 from kvstore.state.permissions import Permissions
-from kvstore.state.queues import QueueStep
 from tests.mutants.mutant import Edit, Mutant
 
 _STATE: Final = "tests/state/test_queues.py"

@@ -1,4 +1,4 @@
-"""Job queues. The state machine executes their steps, and `kvstore/state/queues.py` describes their keys.
+"""Job queues. The state machine executes their steps, and `kvstore/state/operations/queue.py` describes their keys.
 
 A worker takes a job with a random *token*, which all later steps present. Like those of `AsyncClient`, the public
 coroutines here run on the caller's thread if the client is a blocking one, so they wait only through its dispatcher.

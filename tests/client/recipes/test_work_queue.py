@@ -37,7 +37,7 @@ from kvclient.types import Job, QueueStats
 from kvstore.api import all_methods
 from kvstore.replica.cluster_clock import ClusterClock
 from kvstore.state.limits import REQUEST_BYTES_MAX
-from kvstore.state.queues import QueueStep
+from kvstore.state.operations.queue import QueueStep
 from tests.client.servers import api_server
 from tests.waiting import WAIT_S
 

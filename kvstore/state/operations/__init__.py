@@ -13,9 +13,9 @@ from typing import Any, Final, NamedTuple
 
 from google.protobuf.message import Message
 
-from kvstore.state.counters import plan_increment
 from kvstore.state.draft import Draft
-from kvstore.state.queues import QueueStep, rows_added_by_step
+from kvstore.state.operations.increment import plan_increment
+from kvstore.state.operations.queue import QueueStep, rows_added_by_step
 
 
 class Extension(NamedTuple):

@@ -37,11 +37,11 @@ from kvstore.state.database.schema import Progress, check_untrusted_schema, read
 from kvstore.state.database.tables import RUNS
 from kvstore.state.database.verification import Verification
 from kvstore.state.errors import StateCorrupt, StateFull, StateUnusable, UnknownCommand
+from kvstore.state.intervals import Interval
 from kvstore.state.limits import StateLimits
 from kvstore.state.restore import describe_restored_backup, prepare_for_restore
 from kvstore.state.store import Store
 from kvstore.state.timeline import Run, last_run_below
-from kvstore.state.validation import Interval
 from kvstore.system import platform
 from kvstore.system.sqlite import SNAPSHOT_MAGIC, find_page_error, is_from_development_build
 

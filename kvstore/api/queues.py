@@ -19,8 +19,7 @@ from kvstore.api.base import Service
 from kvstore.api.concurrency import watch_events
 from kvstore.api.method import Context
 from kvstore.api.watch import WatchService
-from kvstore.state.operations.queue import TIMED_LISTS, list_range, time_of
-from kvstore.state.validation import check_queue_name
+from kvstore.state.operations.queue import TIMED_LISTS, check_queue_name, list_range, time_of
 
 _OFFER_S: Final = 0.5
 

@@ -10,12 +10,12 @@ from math import inf
 from typing import Final
 
 from kvproto.command_pb2 import CommandBatch
-from kvproto.etcd.rpc_pb2 import NOSPACE, AlarmRequest, QueueOp, TxnRequest
+from kvproto.etcd.rpc_pb2 import NOSPACE, AlarmRequest
 
 from kvstore.paxos.types import node_id_of
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.write_queue import ProposedBatch
-from kvstore.state.alarms import added_bytes, finishes_job
+from kvstore.state.space import added_bytes, drop_values
 from kvstore.state.store import Store
 
 # With this much room, batches carry no limit and the database is measured only now and then, which saves time.
@@ -74,21 +74,4 @@ def _reject_without_logging_values(batch: CommandBatch) -> None:
     """
     batch.quota_room.SetInParent()
     for entry in batch.entries:
-        match entry.WhichOneof("command"):
-            case "put":
-                entry.put.value = b""
-            case "put_batch":
-                entry.put_batch.values[:] = [b""] * len(entry.put_batch.keys)
-            case "txn":
-                _clear_values(entry.txn)
-
-
-def _clear_values(txn: TxnRequest) -> None:
-    # Small writes that finish a job are applied despite the alarm, so they need their values.
-    for operation in (each for branch in (txn.success, txn.failure) if not finishes_job(branch) for each in branch):
-        if operation.HasField("request_put"):
-            operation.request_put.value = b""
-        elif operation.HasField("request_queue") and operation.request_queue.action == QueueOp.ENQUEUE:
-            operation.request_queue.value = b""
-        elif operation.HasField("request_txn"):
-            _clear_values(operation.request_txn)
+        drop_values(entry)

@@ -15,19 +15,13 @@ from kvproto.etcd.rpc_pb2 import (
     NOSPACE,
     AlarmMember,
     AlarmRequest,
-    PutRequest,
-    QueueOp,
-    RequestOp,
-    TxnRequest,
 )
 
 from kvstore.state.database.tables import ALARMS
 from kvstore.state.errors import CorruptCluster, MemberNotFound, NoSpace
 from kvstore.state.members import MemberTable
-from kvstore.state.mvcc.history_table import ROW_HEADER, make_header
 from kvstore.state.mvcc.key_index import KeyIndex
-from kvstore.state.operations import EXTENSIONS
-from kvstore.state.operations.queue import may_be_entry
+from kvstore.state.space import added_bytes, puts_bytes
 from kvstore.state.state_hash import StateHash
 
 _IN_ORDER = "ORDER BY member_id, alarm"
@@ -35,8 +29,6 @@ _DELETE_ALARM = "DELETE FROM alarms WHERE member_id = ? AND alarm = ?"
 
 # The stored type of a NOSPACE alarm for lack of disk space. Unlike one for a quota, it ends without an operator.
 _DISK_NOSPACE = 100
-_ROW_OVERHEAD_BYTES = 160  # the approximate size of a row apart from its key and value
-_FINISH_BYTES_MAX = 4096  # what finishing a job may write beyond the quota; otherwise a backlog could never drain
 _BLOCKED_BY_CORRUPT = ("put", "increment", "lease_grant", "delete_range", "txn", "lease_revoke", "compaction")
 
 
@@ -93,12 +85,12 @@ class AlarmTable(Alarms):
 
     def may_put(self, keys: Sequence[bytes], values: Sequence[bytes]) -> bool:
         """Return whether `admit` would pass all of these plain puts."""
-        return not self.active and (self._room_bytes is None or _puts_bytes(keys, values) <= self._room_bytes)
+        return not self.active and (self._room_bytes is None or puts_bytes(keys, values) <= self._room_bytes)
 
     def charge_puts(self, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
         """Charge to the quota the puts that `may_put` has allowed."""
         if self._room_bytes is not None:
-            self._room_bytes -= _puts_bytes(keys, values)
+            self._room_bytes -= puts_bytes(keys, values)
 
     def admit(self, entry: Entry) -> None:
         """Charge a command to the quota. Raise `CorruptCluster` or `NoSpace` if an alarm or the quota blocks it."""
@@ -171,57 +163,3 @@ def _public_type(alarm: int) -> int:
 def _to_messages(alarms: Iterable[tuple[int, int]]) -> list[AlarmMember]:
     public = sorted({(member_id, _public_type(alarm)) for member_id, alarm in alarms})
     return [AlarmMember(memberID=member_id, alarm=alarm) for member_id, alarm in public]  # type: ignore[arg-type]
-
-
-def added_bytes(entry: Entry, index: KeyIndex) -> int:
-    """Estimate how much a command adds to the database. Deletes count as 0, so that they can always make room."""
-    match entry.WhichOneof("command"):
-        case "put":
-            return _put_bytes(entry.put, index)
-        case "put_batch":
-            return _puts_bytes(entry.put_batch.keys, entry.put_batch.values)
-        case "txn":
-            return _txn_bytes(entry.txn, index)
-        case "increment":
-            lease_bytes = _ROW_OVERHEAD_BYTES if entry.increment.HasField("lease_if_missing") else 0
-            return len(entry.increment.deltas) * _puts_bytes([entry.increment.key], []) + lease_bytes
-        case "lease_grant":
-            return _ROW_OVERHEAD_BYTES
-        case _:
-            return 0
-
-
-def _puts_bytes(keys: Sequence[bytes], values: Sequence[bytes]) -> int:
-    # A row holds its key twice: as a column, and in the encoded pair.
-    return len(keys) * _ROW_OVERHEAD_BYTES + 2 * sum(map(len, keys)) + sum(map(len, values))
-
-
-def _put_bytes(put: PutRequest, index: KeyIndex) -> int:
-    size_bytes = _puts_bytes([put.key], [put.value])
-    if put.ignore_value and (header := index.get(put.key)) is not None:  # the new row repeats the current value
-        size_bytes += make_header(ROW_HEADER.unpack(header)).value_length
-    return size_bytes
-
-
-def _txn_bytes(txn: TxnRequest, index: KeyIndex) -> int:
-    """Return the size of the larger branch, as etcd does."""
-    return max(_branch_bytes(txn.success, index), _branch_bytes(txn.failure, index))
-
-
-def finishes_job(operations: Sequence[RequestOp]) -> bool:
-    """Return whether a branch of a transaction finishes a job and adds none, so that a queue gets shorter."""
-    steps = [each for each in operations if each.WhichOneof("request") in ("request_queue", "request_txn")]
-    keys = (each.request_put.key or each.request_increment.key for each in operations)
-    return len(steps) == 1 and steps[0].request_queue.action == QueueOp.FINISH and not any(map(may_be_entry, keys))
-
-
-def _branch_bytes(operations: Sequence[RequestOp], index: KeyIndex) -> int:
-    size_bytes = 0
-    for operation in operations:
-        if (kind := operation.WhichOneof("request")) == "request_put":
-            size_bytes += _put_bytes(operation.request_put, index)
-        elif kind == "request_txn":
-            size_bytes += _txn_bytes(operation.request_txn, index)
-        elif kind in EXTENSIONS:
-            size_bytes += _puts_bytes(*EXTENSIONS[kind].added_rows(getattr(operation, kind)))
-    return 0 if size_bytes <= _FINISH_BYTES_MAX and finishes_job(operations) else size_bytes

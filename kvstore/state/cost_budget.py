@@ -12,11 +12,12 @@ The work units that the generators yield never affect an outcome.
 
 from bisect import bisect_left
 from collections.abc import Iterable
-from typing import Final
+from typing import Any, Final
 
 from kvproto.etcd.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest
 
 from kvstore.state.errors import LimitExceeded, ResponseDropped
+from kvstore.state.intervals import Interval, interval
 from kvstore.state.limits import (
     ITEM_OVERHEAD_BYTES,
     READ_BYTES_MAX,
@@ -29,7 +30,6 @@ from kvstore.state.mvcc.history_table import ROW_HEADER, make_header
 from kvstore.state.mvcc.keyspace import Keyspace
 from kvstore.state.mvcc.ranges import match_filters
 from kvstore.state.resumable import STEP_WORK_MIN, Resumable
-from kvstore.state.validation import Interval, Operation, interval
 
 # Reads are priced in points. Visiting an entry of the key index, to count a key or skip a deleted one, costs one.
 _KEY_POINTS: Final = 20  # to read a key
@@ -130,10 +130,11 @@ class CostBudget:
         self.add_to_response(size_bytes)
 
     def charge_operations(
-        self, operations: Iterable[Operation], planned: Iterable[tuple[bytes, int]] = ()
+        self, operations: Iterable[tuple[str, Any]], planned: Iterable[tuple[bytes, int]] = ()
     ) -> Resumable[None]:
         """Charge for the operations that a transaction will run, given in order and including nested ones.
 
+        Each operation is the name of its field in `RequestOp`, and its request.
         `planned` has the key and value length of each write of its extensions, which are assumed to come first.
         """
         puts = sorted(planned)  # key and value length

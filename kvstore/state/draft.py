@@ -2,13 +2,9 @@
 
 from dataclasses import dataclass, field
 
-from kvproto.etcd.rpc_pb2 import LeaseGrantRequest, LeaseGrantResponse, RangeRequest, RangeResponse
-
 from kvstore.state.cost_budget import CostBudget
-from kvstore.state.errors import LeaseExists
 from kvstore.state.mvcc.keyspace import Keyspace
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable
-from kvstore.state.validation import interval
 
 
 @dataclass(slots=True)
@@ -55,19 +51,6 @@ class Draft:
         if key not in self.writes:
             self.keys.append(key)
         self.writes[key] = None if value is None else (value, lease)
-
-    def count(self, request: RangeRequest) -> RangeResponse:
-        """Count keys as they were before the transaction. A range would pay for each, and for each deleted one."""
-        self.budget.charge_access(0)
-        return RangeResponse(count=self.keyspace.index.count(interval(request.key, request.range_end)))
-
-    def grant(self, request: LeaseGrantRequest) -> LeaseGrantResponse:
-        """Plan a new lease, or raise an error of `LeaseTable.check_grant`."""
-        if request.ID in self.leases:
-            raise LeaseExists
-        self.budget.charge_access(0)
-        self.leases[request.ID] = ttl_s = self.keyspace.leases.check_grant(request.ID, request.TTL)
-        return LeaseGrantResponse(ID=request.ID, TTL=ttl_s)
 
     def execute(self, keys: list[bytes]) -> Resumable[None]:
         """Grant the planned leases, and make the writes to `keys` part of the write transaction in progress."""

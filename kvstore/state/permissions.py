@@ -13,7 +13,9 @@ from google.protobuf.message import Message
 from kvproto.command_pb2 import Increment
 from kvproto.etcd import rpc_pb2 as rpc
 
-from kvstore.state.validation import Interval, interval
+from kvstore.state.intervals import Interval, interval
+from kvstore.state.operations import EXTENSIONS, increment
+from kvstore.state.operations.base import Access
 
 
 class Grant(NamedTuple):
@@ -98,26 +100,35 @@ class Permissions:
         if kind is rpc.DeleteRangeRequest:
             keys = request.key, request.range_end
             return self.writable.covers(*keys) and (not request.prev_kv or self.readable.covers(*keys))
-        if kind is Increment or kind is rpc.IncrementOp:  # the response reveals the value
-            return self.writable.covers(request.key) and self.readable.covers(request.key)
-        if kind is rpc.QueueOp:
-            keys = request.name + b"/", request.name + b"0"  # "0" is the byte after "/"
-            return self.writable.covers(*keys) and (request.action == request.ENQUEUE or self.readable.covers(*keys))
+        if kind is Access:
+            return self._grants(request)
+        if kind is Increment:
+            return self._grants(increment.RULES.access(request))
         if kind is rpc.TxnRequest:
             return all(map(self.allows, flatten_txn(request)))
         return kind in (rpc.LeaseGrantRequest, rpc.LeaseRevokeRequest)
+
+    def _grants(self, access: Access) -> bool:
+        if access.writes and not self.writable.covers(access.key, access.range_end):
+            return False
+        return not access.reads or self.readable.covers(access.key, access.range_end)
 
 
 UNRESTRICTED: Final = Permissions([ROOT_GRANT], is_root=True)
 
 
-def flatten_txn(txn: rpc.TxnRequest) -> list[Message]:
-    """Return the comparisons and operations of both branches, including those of nested transactions."""
-    parts: list[Message] = [*txn.compare[:]]  # slicing a repeated field is faster than iterating over it
+def flatten_txn(txn: rpc.TxnRequest) -> list[Message | Access]:
+    """Return the comparisons and operations of both branches, including those of nested transactions.
+
+    An extension is represented by the access that it needs.
+    """
+    parts: list[Message | Access] = [*txn.compare[:]]  # slicing a repeated field is faster than iterating over it
     for operation in txn.success[:] + txn.failure[:]:
         kind = operation.WhichOneof("request")
         if kind == "request_txn":
             parts += flatten_txn(operation.request_txn)
+        elif kind in EXTENSIONS:
+            parts.append(EXTENSIONS[kind].access(getattr(operation, kind)))
         elif kind is not None:
             parts.append(getattr(operation, kind))
     return parts

@@ -22,6 +22,7 @@ from kvproto.etcd.rpc_pb2 import (
 from kvproto.status import Code
 
 from kvstore.state.limits import ITEM_OVERHEAD_BYTES, RESPONSE_BYTES_MAX
+from kvstore.state.operations import EXTENSIONS_BY_RESPONSE
 from kvstore.state.results import (
     CommandResult,
     LeasesExpired,
@@ -77,8 +78,9 @@ def _operation_size(operation: ResponseOp) -> int:
             return logical_size(operation.response_delete_range) + ITEM_OVERHEAD_BYTES
         case "response_txn":
             return logical_size(operation.response_txn) + ITEM_OVERHEAD_BYTES
-        case _:  # of the extensions, only a queue step returns a value
-            return len(operation.response_queue.value) + ITEM_OVERHEAD_BYTES
+        case kind:
+            assert kind is not None, "every operation has a response"
+            return EXTENSIONS_BY_RESPONSE[kind].returned_bytes(getattr(operation, kind)) + ITEM_OVERHEAD_BYTES
 
 
 def _pair_size(kv: KeyValue) -> int:

@@ -31,15 +31,16 @@ from kvproto.etcd.rpc_pb2 import (
 from kvstore.state.cost_budget import CostBudget
 from kvstore.state.draft import Draft
 from kvstore.state.errors import Compacted, KeyNotFound, LeaseNotFound
+from kvstore.state.intervals import Interval, interval
 from kvstore.state.limits import ITEM_OVERHEAD_BYTES, SMALL_COMMAND_BYTES
 from kvstore.state.mvcc.encoding import as_prev_kv, encode_txn_response
 from kvstore.state.mvcc.history_table import ROW_HEADER, RowHeader, make_header
 from kvstore.state.mvcc.keyspace import BULK_ROWS_MIN, Keyspace
 from kvstore.state.mvcc.ranges import RangeScan
-from kvstore.state.operations import EXTENSIONS
+from kvstore.state.operations import EXTENSIONS, RESPONSE_FIELDS
 from kvstore.state.results import EncodedTxnResponse
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT, STEP_WORK_MIN, Resumable
-from kvstore.state.validation import Interval, Operation, ParsedExtension, ParsedTxn, check_planned_writes, interval
+from kvstore.state.validation import Operation, ParsedExtension, ParsedTxn, check_planned_writes
 
 _COMPARED_KEYS_PER_STEP = 256
 _PUTS_PER_STEP = 128
@@ -195,8 +196,9 @@ def _plan_extension(draft: Draft, kind: str, operation: ParsedExtension) -> int:
 
 def apply_lone_extension(draft: Draft, kind: str, operation: ParsedExtension) -> Resumable[TxnResponse]:
     """Apply a transaction that consists of one extension, and so has no branch to choose and no conflict to find."""
-    extension, response = EXTENSIONS[kind], TxnResponse(succeeded=True)
-    getattr(response.responses.add(), extension.response_field).CopyFrom(extension.plan(draft, operation.request))
+    result = EXTENSIONS[kind].plan(draft, operation.request)
+    response = TxnResponse(succeeded=True)
+    getattr(response.responses.add(), RESPONSE_FIELDS[kind]).CopyFrom(result)
     draft.budget.work += 1 + draft.budget.measured_bytes // BYTES_PER_WORK_UNIT
     yield sum(draft.execute(draft.keys))  # a few rows
     draft.keyspace.end_write_txn()
@@ -371,7 +373,7 @@ def _execute(
                 budget.work += 1
             case _:
                 yield from operation.writes
-                getattr(add(), EXTENSIONS[kind].response_field).CopyFrom(operation.response)
+                getattr(add(), RESPONSE_FIELDS[kind]).CopyFrom(operation.response)
         if budget.work >= STEP_WORK_MIN:
             yield budget.take_work()
 

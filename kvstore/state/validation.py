@@ -1,4 +1,4 @@
-"""Request checks that do not depend on the stored data, and the conversion of request ranges to key intervals.
+"""Request checks that do not depend on the stored data.
 
 The API runs the checks before proposing, so an invalid request never enters the log. They run again on apply, because
 a release with different checks may have proposed the entry. Their order follows etcd, so a request with several defects
@@ -8,14 +8,13 @@ gets the same error as in etcd. Every `check_` function raises a subclass of `Re
 from collections.abc import Iterable
 from dataclasses import dataclass
 from math import inf
-from typing import Any, NamedTuple
+from typing import Any
 
-from kvproto.etcd.rpc_pb2 import Compare, DeleteRangeRequest, IncrementOp, PutRequest, QueueOp, RangeRequest, TxnRequest
+from kvproto.etcd.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
 
 from kvstore.state.errors import (
     DuplicateKey,
     InvalidCompare,
-    InvalidQueueStep,
     InvalidSortOption,
     KeyNotFound,
     KeyNotProvided,
@@ -24,41 +23,14 @@ from kvstore.state.errors import (
     TooManyOperations,
     ValueProvided,
 )
-from kvstore.state.limits import (
-    QUEUE_DURATION_MAX_MS,
-    QUEUE_TEXT_BYTES_MAX,
-    TXN_TOTAL_OPERATIONS_MAX,
-    StateLimits,
-)
+from kvstore.state.intervals import Interval, interval
+from kvstore.state.limits import TXN_TOTAL_OPERATIONS_MAX, StateLimits
+from kvstore.state.operations import EXTENSIONS
 
 _SORT_ORDERS = tuple(RangeRequest.SortOrder.values())
 _SORT_TARGETS = tuple(RangeRequest.SortTarget.values())
-_QUEUE_ACTIONS = tuple(QueueOp.Action.values())
-_ACTIONS_WITH_TOKEN = range(QueueOp.TAKE, QueueOp.RELEASE + 1)
 _COMPARE_RESULTS = tuple(Compare.CompareResult.values())
 _COMPARE_TARGETS = tuple(Compare.CompareTarget.values())
-
-
-class Interval(NamedTuple):
-    """The half-open key interval [`start`, `end`). An `end` of None means unbounded."""
-
-    start: bytes
-    end: bytes | None
-
-    def __contains__(self, key: object) -> bool:
-        assert isinstance(key, bytes), f"keys are bytes: {key!r}"
-        return self.start <= key and (self.end is None or key < self.end)
-
-
-def interval(key: bytes, range_end: bytes) -> Interval:
-    r"""Convert a request's `key` and `range_end` to a half-open interval, whose end is None if it is unbounded.
-
-    As in etcd, an empty `range_end` means just `key`, and `\0` means all keys from `key` on. Any other `range_end` that
-    is not above `key` gives an empty interval rather than an error.
-    """
-    if not range_end:
-        return Interval(key, key + b"\0")  # no key lies between k and k\0
-    return Interval(key, None if range_end == b"\0" else range_end)
 
 
 def check_range(request: RangeRequest) -> None:
@@ -196,29 +168,10 @@ def _check_and_parse(
             case None:
                 raise KeyNotFound  # etcd's error for an empty operation
             case kind:
-                _check_extension(extension := getattr(operation, kind))
+                extension = getattr(operation, kind)
+                EXTENSIONS[kind].check(extension)
                 parsed.append((kind, ParsedExtension(extension)))
     return ParsedTxn(compare_list, parsed[:success_count], parsed[success_count:], total)
-
-
-def _check_extension(request: object) -> None:
-    if type(request) is IncrementOp and not request.key:
-        raise KeyNotProvided
-    if type(request) is QueueOp:
-        check_queue_name(request.name)
-        action = request.action
-        if action not in _QUEUE_ACTIONS or (action in _ACTIONS_WITH_TOKEN and not request.token):
-            raise InvalidQueueStep(f"action {action} is unknown or needs a token")
-        if len(request.unique) > QUEUE_TEXT_BYTES_MAX or (action and len(request.value) > QUEUE_TEXT_BYTES_MAX):
-            raise InvalidQueueStep(f"a unique key or an error may have at most {QUEUE_TEXT_BYTES_MAX} bytes")
-        if request.duration_ms > QUEUE_DURATION_MAX_MS:
-            raise InvalidQueueStep(f"{request.duration_ms} ms is more than the limit of {QUEUE_DURATION_MAX_MS}")
-
-
-def check_queue_name(name: bytes) -> None:
-    """Check the length of a name, which each step repeats in several keys."""
-    if not 0 < len(name) <= QUEUE_TEXT_BYTES_MAX:
-        raise InvalidQueueStep(f"the name must have 1 to {QUEUE_TEXT_BYTES_MAX} bytes, not {len(name)}")
 
 
 def check_planned_writes(operations: list[Operation], keys: list[bytes]) -> None:

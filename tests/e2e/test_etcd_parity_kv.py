@@ -15,7 +15,7 @@ import pytest
 from google.protobuf.message import Message
 from kvproto.etcd import rpc_pb2 as rpc
 
-from kvstore.state.validation import interval
+from kvstore.state.intervals import interval
 from tests.client.etcd import etcd
 from tests.e2e.clusters import call_rpc, run_cluster
 from tests.state.helpers import op as to_request_op

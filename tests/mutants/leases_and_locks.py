@@ -12,11 +12,13 @@ from kvstore.api.concurrency import WaitQueues
 from kvstore.replica.cluster_clock import ClusterClock
 from kvstore.replica.leases import LeaseManager, Renewals
 from kvstore.replica.stopwatch import Stopwatch
-from kvstore.state import counters, leases
+from kvstore.state import leases
 from kvstore.state.apply import Executor
 from kvstore.state.draft import Draft
 from kvstore.state.leases import LeaseClock, LeaseTable
 from kvstore.state.mvcc.key_index import KeyIndex
+from kvstore.state.operations import increment
+from kvstore.state.operations.lease_grant import LeaseGrantRules
 from tests.mutants.mutant import Edit, Mutant
 
 _TESTS: Final = "tests/replica/test_leases.py"
@@ -31,7 +33,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "lets a transaction grant one lease twice",
-        Edit(Draft.grant, "request.ID in self.leases", "False"),
+        Edit(LeaseGrantRules.plan, "request.ID in draft.leases", "False"),
         test="tests/state/test_leases.py::test_rejected_transaction_grants_no_lease",
     ),
     # The lease clock
@@ -89,7 +91,7 @@ MUTANTS: Final = (
     # Expiry
     Mutant(
         "restarts a counter's TTL at each increment",
-        Edit(counters.execute_increment, " and keyspace.live_header(key) is None", ""),
+        Edit(increment.execute_increment, " and keyspace.live_header(key) is None", ""),
         test="tests/state/test_counters.py::test_only_the_increment_that_creates_a_counter_grants_its_lease",
     ),
     Mutant(

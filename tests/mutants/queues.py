@@ -2,9 +2,8 @@
 
 from typing import Final
 
-from kvstore.replica.quota import _clear_values
-from kvstore.state.operations.queue import QueueStep
-from kvstore.state.permissions import Permissions
+from kvstore.state.operations.queue import QueueRules, QueueStep
+from kvstore.state.space import _drop_txn_values
 from tests.mutants.mutant import Edit, Mutant
 
 _STATE: Final = "tests/state/test_queues.py"
@@ -12,9 +11,11 @@ _SIMULATED: Final = {
     "hands out a job before it is due": Edit(QueueStep._remove_next, '"due", draft.now_ms', '"due", _TIME_MAX_MS'),
     "hands out a job that a worker has": Edit(QueueStep._remove_next, '"taken", draft.now_ms', '"taken", _TIME_MAX_MS'),
     "loses the job of a dead worker": Edit(QueueStep._remove_next, "keys + expired", "keys"),
-    "applies the writes of a worker that lost its job": Edit(QueueStep._finish, "raise JobNotHeld", "return"),
-    "counts a released job as an attempt": Edit(QueueStep.plan, "job.attempts - 1", "job.attempts"),
-    "retries a failed job for ever": Edit(QueueStep.plan, "job.attempts < request.attempts_max", "True"),
+    "applies the writes of a worker that lost its job": Edit(
+        QueueStep._finish, "None:\n        raise JobNotHeld", "None:\n        return"
+    ),
+    "counts a released job as an attempt": Edit(QueueStep._release, "job.attempts - 1", "job.attempts"),
+    "retries a failed job for ever": Edit(QueueStep._fail, "job.attempts < self._request.attempts_max", "True"),
 }
 
 MUTANTS: Final = (
@@ -39,12 +40,12 @@ MUTANTS: Final = (
     ),
     Mutant(
         "lets a producer read jobs",
-        Edit(Permissions.allows, "request.action == request.ENQUEUE", "True"),
+        Edit(QueueRules.access, "request.action != QueueOp.ENQUEUE", "False"),
         test=f"{_STATE}::test_only_adding_a_job_works_without_read_permission",
     ),
     Mutant(
         "empties the writes that finish a job in a full store",
-        Edit(_clear_values, "not finishes_job(branch)", "True"),
+        Edit(_drop_txn_values, "finishes_job(branch, _new_keys(branch))", "False"),
         test="tests/client/recipes/test_work_queue.py::test_backlog_that_reached_the_quota_drains",
     ),
 )

@@ -46,12 +46,12 @@ from kvstore.api.watch.events import HistoryCache, PartialRevision, Selection, W
 from kvstore.api.watch.intervals import IntervalTree, is_one_key
 from kvstore.callers import UNMETERED, Account
 from kvstore.state.errors import Compacted
+from kvstore.state.intervals import Interval, interval
 from kvstore.state.limits import SMALL_COMMAND_BYTES
 from kvstore.state.mvcc.history_table import Change
 from kvstore.state.permissions import KeySet
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable, finish
 from kvstore.state.store import Store
-from kvstore.state.validation import Interval, interval
 
 _WATCH_BYTES: Final = 1536  # approximate memory of a watch and its feed, without their keys
 _EVENT_OVERHEAD_BYTES: Final = 500  # approximate memory of an event without its key and value

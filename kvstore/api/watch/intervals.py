@@ -8,7 +8,7 @@ lookup takes O(log n) per result.
 from collections.abc import Iterator
 from typing import Generic, TypeVar
 
-from kvstore.state.validation import Interval
+from kvstore.state.intervals import Interval
 
 T = TypeVar("T")
 

@@ -17,7 +17,7 @@ from typing import Final
 
 from sortedcontainers import SortedList
 
-from kvstore.state.validation import Interval
+from kvstore.state.intervals import Interval
 
 _KEY_OVERHEAD_BYTES: Final = 210
 """Memory per key in addition to its length: two bytes objects, a dict entry and a list entry."""

@@ -18,12 +18,12 @@ from typing import Any, Final
 from kvproto.etcd.rpc_pb2 import RangeRequest, RangeResponse
 
 from kvstore.state.errors import LimitExceeded
+from kvstore.state.intervals import Interval, interval
 from kvstore.state.limits import ITEM_OVERHEAD_BYTES, RANGE_BYTES_MAX
 from kvstore.state.mvcc.encoding import encode_record
 from kvstore.state.mvcc.history_table import ROW_HEADER, RowHeader, make_header
 from kvstore.state.mvcc.keyspace import Keyspace
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable
-from kvstore.state.validation import Interval, interval
 
 _PAGE_ROWS = 1000
 _PAGE_BYTES = 1 << 20

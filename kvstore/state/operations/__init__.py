@@ -1,39 +1,47 @@
-"""The operations of a transaction that etcd lacks.
+"""The operations of a transaction that etcd lacks, called *extensions*. Each has one module with all of its rules.
 
-What such an operation writes depends on the stored data. So that a rejection still needs no rollback, it runs on a
-`Draft` while the transaction is planned, and its writes reach the key space when the transaction is executed. It sees
-the state before the transaction, with the writes of earlier extensions. No put or delete may write the same keys.
+To add an operation NAME:
 
-A new operation needs the fields `request_NAME` in `RequestOp` and `response_NAME` in `ResponseOp`, an entry in
-`EXTENSIONS`, and rules in `kvstore.state.validation` and `kvstore.state.permissions`.
+1. Add the fields `request_NAME` to `RequestOp` and `response_NAME` to `ResponseOp` in `protos/kvproto/etcd/rpc.proto`,
+   and run `make protos`.
+2. Write the module `NAME.py` here, with a subclass of `base.Extension` whose instance is `RULES`. `count.py` is the
+   shortest example.
+
+A missing module or rule is an error when this package is imported. Nodes that lack the operation would reject it and
+diverge, so a release that adds one also needs a new cluster version (see `kvstore.system.versions`).
 """
 
-from collections.abc import Callable
-from typing import Any, Final, NamedTuple
+from importlib import import_module
+from typing import Any, Final
 
-from google.protobuf.message import Message
+from kvproto.etcd.rpc_pb2 import RequestOp, ResponseOp
 
-from kvstore.state.draft import Draft
-from kvstore.state.operations.increment import plan_increment
-from kvstore.state.operations.queue import QueueStep, rows_added_by_step
+from kvstore.state.operations.base import Extension
 
-
-class Extension(NamedTuple):
-    """The rules for one type of operation.
-
-    Attributes:
-        plan: Runs a request and returns the response, or raises `RequestRejected`.
-        added_rows: Estimates the keys and values that a request adds, for the quota.
-    """
-
-    response_field: str
-    plan: Callable[[Draft, Any], Message]
-    added_rows: Callable[[Any], tuple[list[bytes], list[bytes]]]
+_ETCD_OPERATIONS: Final = ("range", "put", "delete_range", "txn")  # see `kvstore.state.txn`
 
 
-EXTENSIONS: Final = {
-    "request_count": Extension("response_count", Draft.count, lambda _: ([], [])),
-    "request_lease_grant": Extension("response_lease_grant", Draft.grant, lambda _: ([b""], [])),
-    "request_increment": Extension("response_increment", plan_increment, lambda request: ([request.key], [])),
-    "request_queue": Extension("response_queue", lambda draft, step: QueueStep(draft, step).plan(), rows_added_by_step),
-}
+def _load_rules() -> dict[str, Extension[Any, Any]]:
+    """Return the rules of each extension, by name."""
+    rules = {}
+    for field in RequestOp.DESCRIPTOR.fields:
+        name = field.name.removeprefix("request_")
+        if name in _ETCD_OPERATIONS:
+            continue
+        if f"response_{name}" not in ResponseOp.DESCRIPTOR.fields_by_name:
+            raise ImportError(f"RequestOp has the field {field.name}; add response_{name} to ResponseOp")
+        rules[name] = import_module(f"{__name__}.{name}").RULES
+        if not isinstance(rules[name], Extension):
+            raise ImportError(f"{__name__}.{name}.RULES must be an instance of a subclass of Extension")
+    return rules
+
+
+_RULES: Final = _load_rules()
+
+EXTENSIONS: Final = {f"request_{name}": rules for name, rules in _RULES.items()}
+"""The rules of each extension, by its field in `RequestOp`."""
+
+EXTENSIONS_BY_RESPONSE: Final = {f"response_{name}": rules for name, rules in _RULES.items()}
+"""The same, by its field in `ResponseOp`."""
+
+RESPONSE_FIELDS: Final = {f"request_{name}": f"response_{name}" for name in _RULES}

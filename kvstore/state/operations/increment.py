@@ -1,6 +1,7 @@
 """Counters: keys whose value is a signed 64-bit integer in decimal text, which the state machine adds to.
 
-A client's increment has one delta. Stored logs and archives may also hold increments with up to 512.
+An increment is an operation of a transaction (`IncrementOp`), or a command of its own (`Increment`), which can also
+give a new counter a lease. A client's command has one delta. Stored logs and archives may hold up to 512 in one.
 """
 
 import re
@@ -11,11 +12,78 @@ from kvproto.etcd.rpc_pb2 import IncrementOp, IncrementResult
 
 from kvstore.state.draft import Draft
 from kvstore.state.errors import CounterOverflow, DuplicateKey, KeyNotProvided, NotAnInteger
+from kvstore.state.mvcc.key_index import KeyIndex
 from kvstore.state.mvcc.keyspace import Keyspace
+from kvstore.state.operations.base import Access, Extension, NewRow
 
 _VALUES: Final = range(-(2**63), 2**63)
 _DECIMAL: Final = re.compile(rb"-?[0-9]{1,19}")
 _DECIMAL_BYTES_MAX: Final = 20
+
+
+class IncrementRules(Extension[IncrementOp, IncrementResult]):
+    """Adds to a counter, which keeps its lease. `check` and `access` also serve for the command."""
+
+    def check(self, request: IncrementOp | Increment) -> None:
+        if not request.key:
+            raise KeyNotProvided
+
+    def access(self, request: IncrementOp | Increment) -> Access:
+        return Access(request.key, b"", reads=True, writes=True)  # the response reveals the value
+
+    def plan(self, draft: Draft, request: IncrementOp) -> IncrementResult:
+        if request.key in draft.writes:
+            raise DuplicateKey
+        value, lease = _read(draft.keyspace, request.key)
+        value += request.delta
+        if value not in _VALUES:
+            raise CounterOverflow
+        draft.set(request.key, b"%d" % value, lease)
+        return IncrementResult(value=value)
+
+    def new_rows(self, request: IncrementOp) -> list[NewRow]:
+        return [NewRow(request.key, 0)]
+
+    def drop_values(self, request: IncrementOp) -> None:
+        pass
+
+    def read_bytes(self, index: KeyIndex, request: IncrementOp) -> int:
+        return 0  # a value that is too long for a counter is not read
+
+    def returned_bytes(self, response: IncrementResult) -> int:
+        return 0
+
+
+RULES: Final = IncrementRules()
+
+
+def execute_increment(keyspace: Keyspace, request: Increment) -> IncrementResponse:
+    """Apply the command, or raise `RequestRejected` without writing."""
+    RULES.check(request)
+    key = request.key
+    value, lease = _read(keyspace, key)
+    if request.HasField("lease_if_missing") and keyspace.live_header(key) is None:
+        lease = keyspace.leases.grant(request.lease_if_missing.ID, request.lease_if_missing.TTL).id
+    response, texts = IncrementResponse(), []
+    for index, delta in enumerate(request.deltas):
+        if value + delta in _VALUES:
+            value += delta
+            texts.append(b"%d" % value)
+        else:
+            response.overflowed.append(index)
+        response.values.append(value)
+    if texts:
+        keyspace.put_each([key] * len(texts), texts, [lease] * len(texts))
+    response.header.revision = keyspace.revision
+    return response
+
+
+def new_rows_of_increment(request: Increment) -> list[NewRow]:
+    """Estimate what the command counts against the quota."""
+    rows = [NewRow(request.key, 0)] * len(request.deltas)
+    if request.HasField("lease_if_missing"):
+        rows.append(NewRow(b"", 0))
+    return rows
 
 
 def cut_increment(request: Increment, text: bytes, revisions: int) -> None:
@@ -40,36 +108,3 @@ def _read(keyspace: Keyspace, key: bytes) -> tuple[int, int]:
     if not _DECIMAL.fullmatch(text) or int(text) not in _VALUES:
         raise NotAnInteger
     return int(text), header.lease
-
-
-def plan_increment(draft: Draft, request: IncrementOp) -> IncrementResult:
-    """Plan an increment within a transaction, or raise `RequestRejected`."""
-    if request.key in draft.writes:
-        raise DuplicateKey
-    value, lease = _read(draft.keyspace, request.key)
-    if (value := value + request.delta) not in _VALUES:
-        raise CounterOverflow
-    draft.set(request.key, b"%d" % value, lease)
-    return IncrementResult(value=value)
-
-
-def execute_increment(keyspace: Keyspace, request: Increment) -> IncrementResponse:
-    """Apply an increment, or raise `RequestRejected` without writing."""
-    if not request.key:
-        raise KeyNotProvided
-    key = request.key
-    value, lease = _read(keyspace, key)
-    if request.HasField("lease_if_missing") and keyspace.live_header(key) is None:
-        lease = keyspace.leases.grant(request.lease_if_missing.ID, request.lease_if_missing.TTL).id
-    response, texts = IncrementResponse(), []
-    for index, delta in enumerate(request.deltas):
-        if value + delta in _VALUES:
-            value += delta
-            texts.append(b"%d" % value)
-        else:
-            response.overflowed.append(index)
-        response.values.append(value)
-    if texts:
-        keyspace.put_each([key] * len(texts), texts, [lease] * len(texts))
-    response.header.revision = keyspace.revision
-    return response

@@ -21,21 +21,90 @@ is extended or passed on. That leaves one take and one finish per job, which bou
 """
 
 import re
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from kvproto.etcd.rpc_pb2 import QueueOp, QueueResult
+from kvproto.etcd.rpc_pb2 import QueueOp, QueueResult, RequestOp
 
 from kvstore.state.draft import Draft
-from kvstore.state.errors import DuplicateKey, JobNotHeld, NoSpace, NotAJob
-from kvstore.state.validation import Interval
+from kvstore.state.errors import DuplicateKey, InvalidQueueStep, JobNotHeld, NoSpace, NotAJob
+from kvstore.state.intervals import Interval
+from kvstore.state.limits import QUEUE_DURATION_MAX_MS, QUEUE_TEXT_BYTES_MAX
+from kvstore.state.mvcc.key_index import KeyIndex
+from kvstore.state.operations.base import Access, Extension, NewRow
 
 TIMED_LISTS: Final = (b"due", b"taken", b"timers")
+
+FINISH_BYTES_MAX: Final = 4096
+"""What may be written at the quota together with the end of a job."""
+
 _TIME_MAX_MS: Final = 10**15 - 2
 _PLACE: Final = re.compile(rb"(?:(?:due|taken)/\d{15}|failed|jobs)/(?!0{19})(\d{19})")
 _ENTRY: Final = re.compile(rb"attempts=(\d{1,9}) token=(\d{1,20}) round=(\d{1,20}) unique=((?:[0-9a-f]{2}){0,1024})\n")
 _EXPIRED: Final = b"the worker died, was cut off or exceeded the time limit"
-_ENQUEUE, _TAKE, _RENEW, _FINISH, _FAIL, _RELEASE, _RETRY, _DISCARD = QueueOp.Action.values()
+_ACTIONS: Final = frozenset(QueueOp.Action.values())
+_ACTIONS_WITH_TOKEN: Final = frozenset({QueueOp.TAKE, QueueOp.RENEW, QueueOp.FINISH, QueueOp.FAIL, QueueOp.RELEASE})
+_ACTIONS_THAT_DRAIN: Final = frozenset({QueueOp.TAKE, QueueOp.FINISH, QueueOp.DISCARD})
+
+
+class QueueRules(Extension[QueueOp, QueueResult]):
+    """The rules of a queue's steps. `QueueStep` executes them."""
+
+    def check(self, request: QueueOp) -> None:
+        check_queue_name(request.name)
+        lacks_token = request.action in _ACTIONS_WITH_TOKEN and not request.token
+        if request.action not in _ACTIONS or lacks_token:
+            raise InvalidQueueStep(f"action {request.action} is unknown or needs a token")
+        error = b"" if request.action == QueueOp.ENQUEUE else request.value
+        if max(len(request.unique), len(error)) > QUEUE_TEXT_BYTES_MAX:
+            raise InvalidQueueStep(f"a unique key or an error may have at most {QUEUE_TEXT_BYTES_MAX} bytes")
+        if request.duration_ms > QUEUE_DURATION_MAX_MS:
+            raise InvalidQueueStep(f"{request.duration_ms} ms is more than the limit of {QUEUE_DURATION_MAX_MS}")
+
+    def access(self, request: QueueOp) -> Access:
+        start, end = _keys_under(request.name)
+        return Access(start, end, reads=request.action != QueueOp.ENQUEUE, writes=True)
+
+    def plan(self, draft: Draft, request: QueueOp) -> QueueResult:
+        return QueueStep(draft, request).plan()
+
+    def new_rows(self, request: QueueOp) -> list[NewRow]:
+        if request.action != QueueOp.ENQUEUE:
+            return []  # so that a full store can drain
+        key = request.name + request.unique  # about as long as the keys of the value, the entry and the unique key
+        return [NewRow(key, len(request.value)), NewRow(key, 0), NewRow(key, 0)]
+
+    def drop_values(self, request: QueueOp) -> None:
+        if request.action == QueueOp.ENQUEUE:
+            request.value = b""
+
+    def read_bytes(self, index: KeyIndex, request: QueueOp) -> int:
+        return 0
+
+    def returned_bytes(self, response: QueueResult) -> int:
+        return len(response.value)
+
+
+RULES: Final = QueueRules()
+
+
+def check_queue_name(name: bytes) -> None:
+    """Raise `InvalidQueueStep` unless a name, which each step repeats in several keys, has a permitted length."""
+    if not 0 < len(name) <= QUEUE_TEXT_BYTES_MAX:
+        raise InvalidQueueStep(f"the name must have 1 to {QUEUE_TEXT_BYTES_MAX} bytes, not {len(name)}")
+
+
+def finishes_job(operations: Sequence[RequestOp], new_keys: Iterable[bytes]) -> bool:
+    """Return whether a branch of a transaction, which adds rows with `new_keys`, finishes a job and adds none."""
+    steps = [each for each in operations if each.WhichOneof("request") in ("request_queue", "request_txn")]
+    if len(steps) != 1 or steps[0].request_queue.action != QueueOp.FINISH:
+        return False
+    return not any(_PLACE.search(key[-64:]) for key in new_keys)  # such a key could be the entry of a job
+
+
+def _keys_under(path: bytes) -> tuple[bytes, bytes]:
+    return path + b"/", path + b"0"  # "0" is the byte after "/"
 
 
 def list_range(name: bytes, part: bytes, until_ms: int = _TIME_MAX_MS) -> Interval:
@@ -47,11 +116,6 @@ def time_of(name: bytes, key: bytes) -> int:
     """Return the time in a key of one of the `TIMED_LISTS`, or the end of time if it is malformed."""
     digits = key[len(name) :].split(b"/", 3)[2]
     return int(digits) if len(digits) == 15 and digits.isdigit() else _TIME_MAX_MS
-
-
-def may_be_entry(key: bytes) -> bool:
-    """Return whether writing a key could add a job to some queue."""
-    return _PLACE.search(key[-64:]) is not None
 
 
 @dataclass(slots=True)
@@ -77,38 +141,31 @@ class QueueStep:
 
     def plan(self) -> QueueResult:
         """Write the step to the draft, or raise `RequestRejected`."""
-        request, action = self._request, self._request.action
-        if self._draft.is_overdrawn and action not in (_TAKE, _FINISH, _DISCARD):
+        if self._draft.is_overdrawn and self._request.action not in _ACTIONS_THAT_DRAIN:
             raise NoSpace
-        if action == _ENQUEUE:
-            self._result.job_id = self._enqueue()
-        elif action == _TAKE:
-            self._take()
-        elif action == _FINISH:
-            self._finish()
-        elif action in (_RETRY, _DISCARD):
-            if job := self._remove(b"failed/%019d" % request.job_id):
-                self._result.job_id = job.id
-                if action == _RETRY:
-                    self._insert(_Job(job.id, unique=job.unique), b"due", self._draft.now_ms)
-                else:
-                    self._draft.set(self._value_key(job.id), None)
-        elif (job := self._remove_held()) is None or request.job_id not in (0, job.id):
-            raise JobNotHeld
-        elif action == _RENEW:
-            job.round = self._draft.round
-            self._insert(job, b"taken", self._until_ms)
-        elif action == _FAIL:
-            job.token, job.error = 0, request.value
-            self._insert(job, b"due" if job.attempts < request.attempts_max else b"failed", self._until_ms)
-        else:
-            job.token, job.attempts = 0, max(0, job.attempts - 1)
-            self._insert(job, b"due", self._draft.now_ms)  # at the back, or it could hold up the others for ever
+        match self._request.action:
+            case QueueOp.ENQUEUE:
+                self._result.job_id = self._enqueue()
+            case QueueOp.TAKE:
+                self._take()
+            case QueueOp.RENEW:
+                self._renew(self._remove_own_job())
+            case QueueOp.FINISH:
+                self._finish()
+            case QueueOp.FAIL:
+                self._fail(self._remove_own_job())
+            case QueueOp.RELEASE:
+                self._release(self._remove_own_job())
+            case QueueOp.RETRY:
+                self._retry()
+            case QueueOp.DISCARD:
+                self._discard()
         return self._result
 
     def _enqueue(self) -> int:
         draft, unique = self._draft, self._request.unique
-        if unique and (twin := self._number(b"unique/" + unique)) and draft.has(self._value_key(twin)):
+        twin = self._number(b"unique/" + unique) if unique else 0
+        if twin and draft.has(self._value_key(twin)):
             return twin
         job_id = max(draft.keyspace.revision, self._number(b"last-id")) + 1
         while draft.has(self._value_key(job_id)):  # added by this transaction, or imported from another cluster
@@ -129,27 +186,60 @@ class QueueStep:
         if held and draft.is_overdrawn:
             raise NoSpace
         job = held or self._remove_next()
-        if job is None or (value := draft.get(self._value_key(job.id))) is None:  # deleting its value cancels a job
+        if job is None:
+            return
+        value = draft.get(self._value_key(job.id))
+        if value is None:  # deleting its value cancels a job
             return
         draft.budget.charge_returned_value(len(value))
         job.round = draft.round
         self._insert(job, b"taken", self._until_ms)
         result.job_id, result.value, result.attempt = job.id, value, job.attempts
 
+    def _renew(self, job: _Job) -> None:
+        job.round = self._draft.round
+        self._insert(job, b"taken", self._until_ms)
+
     def _finish(self) -> None:
         """Delete the keys of a held job. Unlike `_remove_held`, this does not read the entry."""
         draft, holder = self._draft, self._holder_key(self._request.token)
         place = _PLACE.fullmatch(draft.get(holder) or b"")
-        if not place or self._request.job_id not in (0, int(place[1])) or not draft.has(self._prefix + place[0]):
+        if place is None:
             raise JobNotHeld
-        for key in self._prefix + place[0], holder, self._value_key(int(place[1])):
+        entry, job_id = self._prefix + place[0], int(place[1])
+        if self._request.job_id not in (0, job_id) or not draft.has(entry):
+            raise JobNotHeld
+        for key in entry, holder, self._value_key(job_id):
             draft.set(key, None)
+
+    def _fail(self, job: _Job) -> None:
+        job.token = 0
+        job.error = self._request.value
+        self._insert(job, b"due" if job.attempts < self._request.attempts_max else b"failed", self._until_ms)
+
+    def _release(self, job: _Job) -> None:
+        job.token = 0
+        job.attempts = max(0, job.attempts - 1)
+        self._insert(job, b"due", self._draft.now_ms)  # at the back, or it could hold up the others for ever
+
+    def _retry(self) -> None:
+        job = self._remove(b"failed/%019d" % self._request.job_id)
+        if job is not None:
+            self._insert(_Job(job.id, unique=job.unique), b"due", self._draft.now_ms)
+            self._result.job_id = job.id
+
+    def _discard(self) -> None:
+        job = self._remove(b"failed/%019d" % self._request.job_id)
+        if job is not None:
+            self._draft.set(self._value_key(job.id), None)
+            self._result.job_id = job.id
 
     def _remove_next(self) -> _Job | None:
         """Start an attempt at the job that has been due longest. To bound the work, look at only one."""
         draft = self._draft
         keys = self._first_keys(b"due", draft.now_ms)
-        if (expired := self._first_keys(b"taken", draft.now_ms)) and not draft.is_overdrawn:
+        expired = self._first_keys(b"taken", draft.now_ms)
+        if expired and not draft.is_overdrawn:
             keys = sorted(keys + expired, key=lambda key: time_of(self._name, key))
         if draft.has(self._prefix + b"sequence"):  # only queues from before cluster version 8 have this key
             keys[:0] = self._first_keys(b"jobs", _TIME_MAX_MS)
@@ -157,11 +247,12 @@ class QueueStep:
         if not keys:
             if expired and draft.is_overdrawn:
                 raise NoSpace
-            self._result.has_more = any(map(self._correct_time, (b"due", b"taken")))
+            self._result.has_more = self._correct_time(b"due") or self._correct_time(b"taken")
             return None
         if keys[0] in draft.writes:
             raise DuplicateKey
-        if (job := self._remove(keys[0].removeprefix(self._prefix))) is None:
+        job = self._remove(keys[0].removeprefix(self._prefix))
+        if job is None:
             raise NotAJob(keys[0])
         if job.token:
             if draft.round and job.round not in (0, draft.round):
@@ -182,12 +273,23 @@ class QueueStep:
         draft, keyspace, keys = self._draft, self._draft.keyspace, list_range(self._name, part)
         for key in keyspace.index.page(keys, 1)[0] + keyspace.index.page(keys, 1, descending=True)[0]:
             header, time_ms = keyspace.live_header(key), time_of(self._name, key)
-            if header and time_ms < _TIME_MAX_MS and (lead_ms := keyspace.rows.stamp(header.row)[0] - draft.now_ms) > 0:
-                place, time_ms = key.removeprefix(self._prefix), max(1, time_ms - lead_ms)
-                if job := self._remove(place):
-                    self._insert(job, part, time_ms)
-                    return True
+            if header is None or time_ms >= _TIME_MAX_MS:
+                continue
+            lead_ms = keyspace.rows.stamp(header.row)[0] - draft.now_ms
+            if lead_ms <= 0:
+                continue
+            job = self._remove(key.removeprefix(self._prefix))
+            if job is not None:
+                self._insert(job, part, max(1, time_ms - lead_ms))
+                return True
         return False
+
+    def _remove_own_job(self) -> _Job:
+        """Remove the entry of the job that the request's token holds, or raise `JobNotHeld`."""
+        job = self._remove_held()
+        if job is None or self._request.job_id not in (0, job.id):
+            raise JobNotHeld
+        return job
 
     def _remove_held(self) -> _Job | None:
         place = self._draft.get(self._holder_key(self._request.token))
@@ -196,7 +298,11 @@ class QueueStep:
     def _remove(self, place: bytes) -> _Job | None:
         """Delete an entry and the keys that point to it. Return its job, or None if there is no such entry."""
         draft = self._draft
-        if not (match := _PLACE.fullmatch(place)) or (text := draft.get(self._prefix + place)) is None:
+        match = _PLACE.fullmatch(place)
+        if match is None:
+            return None
+        text = draft.get(self._prefix + place)
+        if text is None:
             return None
         draft.set(self._prefix + place, None)
         job = _Job(int(match[1]))
@@ -235,8 +341,3 @@ class QueueStep:
 
     def _holder_key(self, token: int) -> bytes:
         return b"%bholders/%d" % (self._prefix, token)
-
-
-def rows_added_by_step(request: QueueOp) -> tuple[list[bytes], list[bytes]]:
-    """Estimate the keys and values that count against the quota. Only new jobs do, so that a full store can drain."""
-    return ([request.name + request.unique] * 3, [request.value]) if request.action == _ENQUEUE else ([], [])

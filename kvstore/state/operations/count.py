@@ -1,0 +1,40 @@
+"""Counting the keys of a range in a transaction, from the index alone. A range would pay for each key."""
+
+from typing import Final
+
+from kvproto.etcd.rpc_pb2 import RangeRequest, RangeResponse
+
+from kvstore.state.draft import Draft
+from kvstore.state.intervals import interval
+from kvstore.state.mvcc.key_index import KeyIndex
+from kvstore.state.operations.base import Access, Extension, NewRow
+
+
+class CountRules(Extension[RangeRequest, RangeResponse]):
+    """Counts the keys as they were before the transaction. Only `key` and `range_end` are used."""
+
+    def check(self, request: RangeRequest) -> None:
+        pass
+
+    def access(self, request: RangeRequest) -> Access:
+        smallest_key = b"\0"
+        return Access(request.key or smallest_key, request.range_end, reads=True, writes=False)
+
+    def plan(self, draft: Draft, request: RangeRequest) -> RangeResponse:
+        draft.budget.charge_access(0)
+        return RangeResponse(count=draft.keyspace.index.count(interval(request.key, request.range_end)))
+
+    def new_rows(self, request: RangeRequest) -> list[NewRow]:
+        return []
+
+    def drop_values(self, request: RangeRequest) -> None:
+        pass
+
+    def read_bytes(self, index: KeyIndex, request: RangeRequest) -> int:
+        return 0
+
+    def returned_bytes(self, response: RangeResponse) -> int:
+        return 0
+
+
+RULES: Final = CountRules()

@@ -1,0 +1,43 @@
+"""Granting a lease in a transaction, so that a put with a TTL, or a lock, is one write."""
+
+from typing import Final
+
+from kvproto.etcd.rpc_pb2 import LeaseGrantRequest, LeaseGrantResponse
+
+from kvstore.state.draft import Draft
+from kvstore.state.errors import LeaseExists
+from kvstore.state.mvcc.key_index import KeyIndex
+from kvstore.state.operations.base import Access, Extension, NewRow
+
+
+class LeaseGrantRules(Extension[LeaseGrantRequest, LeaseGrantResponse]):
+    """Grants the lease whose id the client has chosen. Later puts of the transaction may use it."""
+
+    def check(self, request: LeaseGrantRequest) -> None:
+        pass  # as for etcd's grant, the id and the TTL are checked when it is applied
+
+    def access(self, request: LeaseGrantRequest) -> Access:
+        return Access(b"", b"", reads=False, writes=False)  # as in etcd, every user may grant a lease
+
+    def plan(self, draft: Draft, request: LeaseGrantRequest) -> LeaseGrantResponse:
+        if request.ID in draft.leases:
+            raise LeaseExists
+        draft.budget.charge_access(0)
+        ttl_s = draft.keyspace.leases.check_grant(request.ID, request.TTL)
+        draft.leases[request.ID] = ttl_s
+        return LeaseGrantResponse(ID=request.ID, TTL=ttl_s)
+
+    def new_rows(self, request: LeaseGrantRequest) -> list[NewRow]:
+        return [NewRow(b"", 0)]
+
+    def drop_values(self, request: LeaseGrantRequest) -> None:
+        pass
+
+    def read_bytes(self, index: KeyIndex, request: LeaseGrantRequest) -> int:
+        return 0
+
+    def returned_bytes(self, response: LeaseGrantResponse) -> int:
+        return 0
+
+
+RULES: Final = LeaseGrantRules()

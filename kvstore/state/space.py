@@ -1,0 +1,108 @@
+"""What commands count against the storage quota. `kvstore.state.alarms` rejects those that do not fit.
+
+Deletes count as nothing, so that they can always make room. So do a few small writes that come with the end of a job
+(see `kvstore.state.operations.queue`). The estimates decide the outcome of commands, so they must never change.
+"""
+
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Final
+
+from kvproto.command_pb2 import Entry
+from kvproto.etcd.rpc_pb2 import PutRequest, RequestOp, TxnRequest
+
+from kvstore.state.mvcc.history_table import ROW_HEADER, make_header
+from kvstore.state.mvcc.key_index import KeyIndex
+from kvstore.state.operations import EXTENSIONS
+from kvstore.state.operations.base import NewRow
+from kvstore.state.operations.increment import new_rows_of_increment
+from kvstore.state.operations.queue import FINISH_BYTES_MAX, finishes_job
+
+_ROW_OVERHEAD_BYTES: Final = 160  # the approximate size of a row apart from its key and value
+
+
+def added_bytes(entry: Entry, index: KeyIndex) -> int:
+    """Estimate how much a command adds to the database."""
+    match entry.WhichOneof("command"):
+        case "put":
+            return _put_bytes(entry.put, index)
+        case "put_batch":
+            return puts_bytes(entry.put_batch.keys, entry.put_batch.values)
+        case "txn":
+            return _txn_bytes(entry.txn, index)
+        case "increment":
+            return _rows_bytes(new_rows_of_increment(entry.increment))
+        case "lease_grant":
+            return _ROW_OVERHEAD_BYTES
+        case _:
+            return 0
+
+
+def puts_bytes(keys: Sequence[bytes], values: Sequence[bytes]) -> int:
+    """Estimate how much plain puts add. A row holds its key twice: as a column, and in the encoded pair."""
+    return len(keys) * _ROW_OVERHEAD_BYTES + 2 * sum(map(len, keys)) + sum(map(len, values))
+
+
+def _rows_bytes(rows: Iterable[NewRow]) -> int:
+    return sum(_ROW_OVERHEAD_BYTES + 2 * len(row.key) + row.value_bytes for row in rows)
+
+
+def _put_bytes(put: PutRequest, index: KeyIndex) -> int:
+    size_bytes = puts_bytes([put.key], [put.value])
+    if put.ignore_value and (header := index.get(put.key)) is not None:  # the new row repeats the current value
+        size_bytes += make_header(ROW_HEADER.unpack(header)).value_length
+    return size_bytes
+
+
+def _txn_bytes(txn: TxnRequest, index: KeyIndex) -> int:
+    """Return the size of the larger branch, as etcd does."""
+    return max(_branch_bytes(txn.success, index), _branch_bytes(txn.failure, index))
+
+
+def _branch_bytes(operations: Sequence[RequestOp], index: KeyIndex) -> int:
+    size_bytes = 0
+    for operation in operations:
+        kind = operation.WhichOneof("request")
+        if kind == "request_put":
+            size_bytes += _put_bytes(operation.request_put, index)
+        elif kind == "request_txn":
+            size_bytes += _txn_bytes(operation.request_txn, index)
+        elif kind in EXTENSIONS:
+            size_bytes += _rows_bytes(EXTENSIONS[kind].new_rows(getattr(operation, kind)))
+    if 0 < size_bytes <= FINISH_BYTES_MAX and finishes_job(operations, _new_keys(operations)):
+        return 0
+    return size_bytes
+
+
+def _new_keys(operations: Sequence[RequestOp]) -> Iterator[bytes]:
+    """Yield the keys of the rows that a branch adds, apart from those of nested transactions."""
+    for operation in operations:
+        kind = operation.WhichOneof("request")
+        if kind == "request_put":
+            yield operation.request_put.key
+        elif kind in EXTENSIONS:
+            yield from (row.key for row in EXTENSIONS[kind].new_rows(getattr(operation, kind)))
+
+
+def drop_values(entry: Entry) -> None:
+    """Clear the values of a command that is certain to be rejected if there is no room. It still counts afterwards."""
+    match entry.WhichOneof("command"):
+        case "put":
+            entry.put.value = b""
+        case "put_batch":
+            entry.put_batch.values[:] = [b""] * len(entry.put_batch.keys)
+        case "txn":
+            _drop_txn_values(entry.txn)
+
+
+def _drop_txn_values(txn: TxnRequest) -> None:
+    for branch in (txn.success, txn.failure):
+        if finishes_job(branch, _new_keys(branch)):
+            continue  # without their values, its writes would be small enough to be applied
+        for operation in branch:
+            kind = operation.WhichOneof("request")
+            if kind == "request_put":
+                operation.request_put.value = b""
+            elif kind == "request_txn":
+                _drop_txn_values(operation.request_txn)
+            elif kind in EXTENSIONS:
+                EXTENSIONS[kind].drop_values(getattr(operation, kind))

@@ -45,7 +45,7 @@ from kvstore.state.mvcc.ranges import has_revision_filters
 from kvstore.state.put_batch import merge_puts, split_result
 from kvstore.state.results import Rejection
 from kvstore.state.resumable import Resumable, finish
-from kvstore.state.txn import keys_read, txn_is_readonly
+from kvstore.state.txn import txn_is_readonly
 from kvstore.state.validation import check_delete_range, check_put, check_range, check_txn
 
 _STREAM_PAGE_BYTES: Final = 1 << 20
@@ -149,13 +149,14 @@ class KvService(Service):
         """Return whether a request of permitted size is a valid write that needs no dry run and reads little."""
         if type(request) is PutRequest and not (request.prev_kv or request.ignore_value or request.ignore_lease):
             return bool(request.key)  # the usual write
-        if (keys := keys_read(request)) is None or (type(request) is TxnRequest and txn_is_readonly(request)):
+        read_bytes = self._backend.store.cheap_read_bytes(request)
+        if read_bytes is None or (type(request) is TxnRequest and txn_is_readonly(request)):
             return False
         try:
             self.check_write(request, is_size_checked=True)
         except RequestRejected:
             return False
-        return not keys or self._read_units(keys) <= _BATCHED_READ_UNITS_MAX
+        return write_units(0, read_bytes) <= _BATCHED_READ_UNITS_MAX
 
     async def write_batch(self, requests: Sequence[Any], context: Context) -> BatchResponses:
         """Replicate cheap writes of one type: puts, deletes, transactions, or the grants or revocations of leases."""
@@ -260,8 +261,8 @@ class KvService(Service):
             LimitExceeded: If the write exceeds a limit on up-to-date state.
             ApiError: If this node cannot catch up with the leader.
         """
-        if (keys := keys_read(request)) is not None:
-            return self._read_units(keys) if keys else 0
+        if (read_bytes := self._backend.store.cheap_read_bytes(request)) is not None:
+            return write_units(0, read_bytes)
         if type(request) is DeleteRangeRequest:
             if not request.prev_kv:
                 return 0
@@ -280,10 +281,6 @@ class KvService(Service):
         except RequestRejected:
             read_bytes = 0
         return WINDOW_UNITS + write_units(0, read_bytes)  # so that a caller's expensive writes go one at a time
-
-    def _read_units(self, keys: list[bytes]) -> int:
-        """Return what the values that a write reads from single keys count towards the write window."""
-        return write_units(0, self._backend.store.value_bytes(keys))
 
     async def read(self, steps: Callable[[Any], Resumable[T]], request: Message, context: Context) -> T:
         """Authorize a range or read-only transaction, and run `steps(request)` on the local state.
@@ -318,7 +315,7 @@ class KvService(Service):
     async def wait_to_get(self, key: bytes, account: Account) -> None:
         """Wait until the connection has room for the value of `key`."""
         if not account.has_room():
-            is_large = self._backend.store.value_bytes([key]) > SMALL_COMMAND_BYTES
+            is_large = self._backend.store.value_length(key) > SMALL_COMMAND_BYTES
             await account.wait_until(account.has_room if is_large else account.can_buffer_response)
 
     def get_all(

@@ -29,6 +29,7 @@ from kvstore.replica.stopwatch import Stopwatch
 from kvstore.replica.write_queue import ProposedBatch, ReceivedForward, Write, WriteQueue
 from kvstore.state.put_batch import count_requests
 from kvstore.state.results import Rejection, Result, RetrySessionOpened
+from kvstore.system.versions import OLDEST_PEER_VERSION
 
 _CANCELLED_MAX = 1024  # cancelled requests tolerated in the queue before it is purged
 
@@ -319,6 +320,7 @@ class Proposals:
         origin.round = self._paxos.ballot.round
         self.stopwatch.stamp(origin, now)
         self._stamp_time(origin)
+        proposal.batch.version = OLDEST_PEER_VERSION  # whose rules every member has
         value = proposal.batch.SerializeToString()
         self.in_flight[self._paxos.propose(value, now, awaited_by=proposal.forwarded_by)] = proposal
 

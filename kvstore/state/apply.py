@@ -90,7 +90,9 @@ class Executor:
         self._sessions = sessions
         self._limits = limits
         self._budget = budget
-        self.round = 0  # of the current batch; see `Draft`
+        # These describe the current batch; see `Draft`.
+        self.round = 0
+        self.version = 0
 
     def apply(self, slot: int, entry: Entry) -> Resumable[Result]:
         """Apply one entry of the batch decided in `slot`, or return the cached result if it is a retry."""
@@ -111,7 +113,7 @@ class Executor:
         try:
             if self._auth.is_enabled:
                 yield from self._auth.authorize(entry)
-            self._alarms.admit(entry)
+            self._alarms.admit(entry, version=self.version)
             result = yield from self._dispatch(slot, entry, command)
         except RequestRejected as error:
             result = Rejection.from_error(error)
@@ -241,7 +243,14 @@ class Executor:
         return response
 
     def _new_draft(self) -> Draft:
-        return Draft(self._keyspace, self._budget, self._stamps.time_ms, self.round, self._alarms.is_overdrawn)
+        return Draft(
+            self._keyspace,
+            self._budget,
+            now_ms=self._stamps.time_ms,
+            round=self.round,
+            version=self.version,
+            is_overdrawn=self._alarms.is_overdrawn,
+        )
 
     def _update_leases(self, command: UpdateLeases) -> Resumable[LeasesExpired]:
         leases = self._keyspace.leases

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from kvstore.state.cost_budget import CostBudget
 from kvstore.state.mvcc.keyspace import Keyspace
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable
+from kvstore.system.versions import LATEST_CLUSTER_VERSION
 
 
 @dataclass(slots=True)
@@ -14,6 +15,7 @@ class Draft:
     Attributes:
         now_ms: The Unix time of the batch.
         round: The round of the leader that proposed the batch, or 0 if that is the only voter.
+        version: The cluster version whose rules apply to the batch.
         is_overdrawn: Whether the store is at twice a quota, or nearly out of disk space.
         writes: The final value and lease of each written key, or None if it is deleted.
         keys: Those keys, in the order of their first write.
@@ -24,6 +26,7 @@ class Draft:
     budget: CostBudget
     now_ms: int = 0
     round: int = 0
+    version: int = LATEST_CLUSTER_VERSION
     is_overdrawn: bool = False
     writes: dict[bytes, tuple[bytes, int] | None] = field(default_factory=dict)
     keys: list[bytes] = field(default_factory=list)
@@ -32,13 +35,21 @@ class Draft:
     def get(self, key: bytes) -> bytes | None:
         """Return the value of a key, or None if it is absent."""
         if key in self.writes:
-            value = written[0] if (written := self.writes[key]) else None
+            written = self.writes[key]
+            value = written[0] if written else None
         elif header := self.keyspace.live_header(key):
             value = self.keyspace.value(header) if header.value_length else b""
         else:
             return None
         self.budget.charge_access(len(value or b""))
         return value
+
+    def value_length(self, key: bytes) -> int:
+        """Return the length of a key's value, or 0 if it is absent. This reads no value, and is free."""
+        if key in self.writes:
+            written = self.writes[key]
+            return len(written[0]) if written else 0
+        return self.keyspace.value_length(key)
 
     def has(self, key: bytes) -> bool:
         """Return whether a key exists."""

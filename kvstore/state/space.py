@@ -20,15 +20,15 @@ from kvstore.state.operations.queue import FINISH_BYTES_MAX, finishes_job
 _ROW_OVERHEAD_BYTES: Final = 160  # the approximate size of a row apart from its key and value
 
 
-def added_bytes(entry: Entry, index: KeyIndex) -> int:
-    """Estimate how much a command adds to the database."""
+def added_bytes(entry: Entry, index: KeyIndex, *, exempts_finish: bool = True) -> int:
+    """Estimate how much a command adds to the database. `exempts_finish` disregards small writes that end a job."""
     match entry.WhichOneof("command"):
         case "put":
             return _put_bytes(entry.put, index)
         case "put_batch":
             return puts_bytes(entry.put_batch.keys, entry.put_batch.values)
         case "txn":
-            return _txn_bytes(entry.txn, index)
+            return _txn_bytes(entry.txn, index, exempts_finish)
         case "increment":
             return _rows_bytes(new_rows_of_increment(entry.increment))
         case "lease_grant":
@@ -53,22 +53,22 @@ def _put_bytes(put: PutRequest, index: KeyIndex) -> int:
     return size_bytes
 
 
-def _txn_bytes(txn: TxnRequest, index: KeyIndex) -> int:
+def _txn_bytes(txn: TxnRequest, index: KeyIndex, exempts_finish: bool) -> int:
     """Return the size of the larger branch, as etcd does."""
-    return max(_branch_bytes(txn.success, index), _branch_bytes(txn.failure, index))
+    return max(_branch_bytes(txn.success, index, exempts_finish), _branch_bytes(txn.failure, index, exempts_finish))
 
 
-def _branch_bytes(operations: Sequence[RequestOp], index: KeyIndex) -> int:
+def _branch_bytes(operations: Sequence[RequestOp], index: KeyIndex, exempts_finish: bool) -> int:
     size_bytes = 0
     for operation in operations:
         kind = operation.WhichOneof("request")
         if kind == "request_put":
             size_bytes += _put_bytes(operation.request_put, index)
         elif kind == "request_txn":
-            size_bytes += _txn_bytes(operation.request_txn, index)
+            size_bytes += _txn_bytes(operation.request_txn, index, exempts_finish)
         elif kind in EXTENSIONS:
             size_bytes += _rows_bytes(EXTENSIONS[kind].new_rows(getattr(operation, kind)))
-    if 0 < size_bytes <= FINISH_BYTES_MAX and finishes_job(operations, _new_keys(operations)):
+    if exempts_finish and 0 < size_bytes <= FINISH_BYTES_MAX and finishes_job(operations, _new_keys(operations)):
         return 0
     return size_bytes
 

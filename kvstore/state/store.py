@@ -45,10 +45,11 @@ from kvstore.state.errors import (
     KeyNotProvided,
     ReadInterruptedBySnapshot,
     StateCorrupt,
+    UnknownCommand,
     translate_open_error,
 )
 from kvstore.state.leases import LeaseClock, Leases, LeaseTable
-from kvstore.state.limits import StateLimits
+from kvstore.state.limits import RESPONSE_BYTES_MAX, StateLimits
 from kvstore.state.members import Members, MemberSet, MemberTable
 from kvstore.state.mvcc.garbage_collection import GarbageCollector
 from kvstore.state.mvcc.history_scans import ChangeReader, KvHash, measure_usage
@@ -62,9 +63,10 @@ from kvstore.state.retry_sessions import RetrySessions
 from kvstore.state.stamps import IMPORT, RESTORE, Stamp, Stamper, Stamps
 from kvstore.state.state_hash import StateHash
 from kvstore.state.timeline import Timeline
-from kvstore.state.txn import execute_txn, plan_txn, txn_is_readonly
+from kvstore.state.txn import cheap_read_bytes, execute_txn, extension_read_bytes, plan_txn, txn_is_readonly
 from kvstore.state.validation import check_range, check_txn, parse_txn
 from kvstore.system.timing import StageTimers
+from kvstore.system.versions import LATEST_CLUSTER_VERSION
 
 # Up to this size, decoding a range's pairs into the response is cheaper than sending their stored bytes separately.
 _PARSED_BYTES_MAX = 2048
@@ -257,11 +259,7 @@ class Store:
         results = []
         try:
             if batch is not None:
-                self._budget.begin_slot()
-                self._leases.clock.advance(slot, origin := batch.origin)
-                self._stamps.begin_batch(origin)
-                self._executor.round = 0 if origin.uptime_ms else origin.round
-                self._alarms.begin_batch(batch)
+                self._begin_batch(slot, batch)
                 for entry in batch.entries:  # a restore passes a generator, which stops at its target revision
                     if self._budget.work >= STEP_WORK_MIN:
                         yield self._budget.take_work()
@@ -280,6 +278,20 @@ class Store:
         self.is_slot_partly_applied = False
         self.applied_end = slot + 1
         return results
+
+    def _begin_batch(self, slot: int, batch: CommandBatch) -> None:
+        version, origin = batch.version, batch.origin
+        if version > LATEST_CLUSTER_VERSION:
+            raise UnknownCommand(
+                f"slot {slot} needs cluster version {version}, but this release supports {LATEST_CLUSTER_VERSION}: "
+                "upgrade this node"
+            )
+        self._budget.begin_slot()
+        self._leases.clock.advance(slot, origin)
+        self._stamps.begin_batch(origin)
+        self._executor.round = 0 if origin.uptime_ms else origin.round
+        self._executor.version = version
+        self._alarms.begin_batch(batch)
 
     def set_configurations(self, configurations: Sequence[tuple[int, bytes]]) -> None:
         """Replace the stored (first slot in effect, encoded configuration) pairs, without changing the state hash."""
@@ -568,9 +580,13 @@ class Store:
             work.close()
         raise ReadInterruptedBySnapshot
 
-    def value_bytes(self, keys: list[bytes]) -> int:
-        """Return the total length of the current values of `keys`, without reading them."""
-        return sum([header.value_length for header in map(self._keyspace.live_header, keys) if header is not None])
+    def value_length(self, key: bytes) -> int:
+        """Return the length of a key's current value, or 0 if the key is absent, without reading the value."""
+        return self._keyspace.value_length(key)
+
+    def cheap_read_bytes(self, request: object) -> int | None:
+        """Run `kvstore.state.txn.cheap_read_bytes`."""
+        return cheap_read_bytes(self._keyspace, request)
 
     def dry_run_txn_in_steps(self, request: TxnRequest) -> Resumable[int]:
         """Check a validated transaction against the current state, and return the bytes that it would read or return.
@@ -582,7 +598,8 @@ class Store:
         parsed, budget = parse_txn(request, self.limits), CostBudget(self._keyspace)
         with self.pin(revision):
             yield from self._read(plan_txn(self._keyspace, parsed, budget, revision))
-        return budget.measured_bytes
+        # A dry run lacks the batch's time, on which the reads of an extension may depend.
+        return max(budget.measured_bytes, min(extension_read_bytes(self.key_index, parsed), RESPONSE_BYTES_MAX))
 
     def begin_hash_kv(self, revision: int) -> KvHash:
         """Start the scan for etcd's HashKV.

@@ -35,6 +35,7 @@ from kvstore.state.intervals import Interval, interval
 from kvstore.state.limits import ITEM_OVERHEAD_BYTES, SMALL_COMMAND_BYTES
 from kvstore.state.mvcc.encoding import as_prev_kv, encode_txn_response
 from kvstore.state.mvcc.history_table import ROW_HEADER, RowHeader, make_header
+from kvstore.state.mvcc.key_index import KeyIndex
 from kvstore.state.mvcc.keyspace import BULK_ROWS_MIN, Keyspace
 from kvstore.state.mvcc.ranges import RangeScan
 from kvstore.state.operations import EXTENSIONS, RESPONSE_FIELDS
@@ -78,40 +79,62 @@ def _operation_is_readonly(operation: RequestOp) -> bool:
             return False
 
 
-def keys_read(request: object) -> list[bytes] | None:
-    """List the keys whose values a write may read.
+def cheap_read_bytes(keyspace: Keyspace, request: object) -> int | None:
+    """Return the most bytes of stored values that a write would read now, without reading them.
 
     Returns:
         None if the write may be expensive: it has a range of keys, a nested transaction, or more than a few reads.
     """
-    if type(request) is PutRequest:
-        return [request.key] if request.prev_kv or request.ignore_value else []
-    if type(request) is DeleteRangeRequest:
-        return None if request.range_end else [request.key] if request.prev_kv else []
     if type(request) is not TxnRequest:
-        return []
-    keys, compares = [], request.compare[: _CHEAP_READS_MAX + 1]
+        return _single_key_read_bytes(keyspace, request)
+    compares = request.compare[: _CHEAP_READS_MAX + 1]
+    reads, size_bytes = len(compares), 0
     for compare in compares:
         if compare.range_end:
             return None
         if compare.target == _VALUE:
-            keys.append(compare.key)
-    other_reads = len(compares) - len(keys)
+            size_bytes += keyspace.value_length(compare.key)
     for operation in request.success[:] + request.failure[:]:  # a slice iterates faster than the protobuf container
-        match operation.WhichOneof("request"):
-            case "request_put":
-                if (put := operation.request_put).prev_kv or put.ignore_value:
-                    keys.append(put.key)
-            case "request_range" if not (read := operation.request_range).range_end:
-                keys.append(read.key)
-            case "request_delete_range" if not (delete := operation.request_delete_range).range_end:
-                if delete.prev_kv:
-                    keys.append(delete.key)
-            case kind if kind in EXTENSIONS:
-                other_reads += 1
-            case _:
-                return None
-    return keys if len(keys) + other_reads <= _CHEAP_READS_MAX else None
+        kind = operation.WhichOneof("request")
+        if kind is None or kind == "request_txn":
+            return None
+        part = getattr(operation, kind)
+        if kind in EXTENSIONS:
+            size_bytes += EXTENSIONS[kind].read_bytes(keyspace.index, part)
+            reads += 1
+        elif kind != "request_put" and part.range_end:
+            return None
+        elif _reads_value(part):
+            size_bytes += keyspace.value_length(part.key)
+            reads += 1
+        if reads > _CHEAP_READS_MAX:
+            return None
+    return size_bytes if reads <= _CHEAP_READS_MAX else None
+
+
+def _single_key_read_bytes(keyspace: Keyspace, request: Any) -> int | None:
+    if type(request) is DeleteRangeRequest and request.range_end:
+        return None
+    return keyspace.value_length(request.key) if _reads_value(request) else 0
+
+
+def _reads_value(request: object) -> bool:
+    if type(request) is PutRequest:
+        return request.prev_kv or request.ignore_value
+    if type(request) is DeleteRangeRequest:
+        return request.prev_kv
+    return type(request) is RangeRequest
+
+
+def extension_read_bytes(index: KeyIndex, txn: ParsedTxn) -> int:
+    """Return the most bytes of stored values that the extensions of a transaction would read now, in any branch."""
+    size_bytes = 0
+    for kind, operation in txn.success + txn.failure:
+        if kind == "request_txn":
+            size_bytes += extension_read_bytes(index, operation)
+        elif kind in EXTENSIONS:
+            size_bytes += EXTENSIONS[kind].read_bytes(index, operation.request)
+    return size_bytes
 
 
 @dataclass(slots=True)

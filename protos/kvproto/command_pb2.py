@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from kvproto.etcd import rpc_pb2 as kvproto_dot_etcd_dot_rpc__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15kvproto/command.proto\x12\x12kvstore.command.v1\x1a\x16kvproto/etcd/rpc.proto\"\x99\x01\n\x0c\x43ommandBatch\x12*\n\x07\x65ntries\x18\x01 \x03(\x0b\x32\x19.kvstore.command.v1.Entry\x12*\n\x06origin\x18\x02 \x01(\x0b\x32\x1a.kvstore.command.v1.Origin\x12\x31\n\nquota_room\x18\x03 \x01(\x0b\x32\x1d.kvstore.command.v1.QuotaRoom\"H\n\tQuotaRoom\x12\x11\n\tmember_id\x18\x01 \x01(\x04\x12\x12\n\nsize_bytes\x18\x02 \x01(\x04\x12\x14\n\x0cis_overdrawn\x18\x03 \x01(\x08\"\xdc\x01\n\x06Origin\x12\x13\n\x0b\x61\x63\x63\x65ptor_id\x18\x01 \x01(\x04\x12\x13\n\x0bincarnation\x18\x02 \x01(\x04\x12\x14\n\x0c\x62\x61tch_number\x18\x03 \x01(\x04\x12\r\n\x05round\x18\x04 \x01(\x04\x12\x12\n\nelapsed_ms\x18\x05 \x01(\x04\x12\x13\n\x0b\x64\x65\x63ided_end\x18\x06 \x01(\x04\x12\x10\n\x08start_id\x18\x08 \x01(\x06\x12\x0f\n\x07time_ms\x18\t \x01(\x04\x12\x13\n\x0bresets_time\x18\n \x01(\x08\x12\x11\n\tuptime_ms\x18\x0b \x01(\x04\x12\x0f\n\x07\x62oot_id\x18\x0c \x01(\x06\"\xaa\x07\n\x05\x45ntry\x12\x0f\n\x07session\x18\x01 \x01(\x04\x12\x10\n\x08sequence\x18\x02 \x01(\x04\x12\'\n\x03put\x18\x03 \x01(\x0b\x32\x18.kvproto.etcd.PutRequestH\x00\x12\x38\n\x0c\x64\x65lete_range\x18\x04 \x01(\x0b\x32 .kvproto.etcd.DeleteRangeRequestH\x00\x12\'\n\x03txn\x18\x05 \x01(\x0b\x32\x18.kvproto.etcd.TxnRequestH\x00\x12;\n\x0epublish_member\x18\x06 \x01(\x0b\x32!.kvstore.command.v1.PublishMemberH\x00\x12<\n\x0copen_session\x18\x07 \x01(\x0b\x32$.kvstore.command.v1.OpenRetrySessionH\x00\x12\x42\n\x0f\x65xpire_sessions\x18\t \x01(\x0b\x32\'.kvstore.command.v1.ExpireRetrySessionsH\x00\x12\x36\n\x0blease_grant\x18\n \x01(\x0b\x32\x1f.kvproto.etcd.LeaseGrantRequestH\x00\x12\x38\n\x0clease_revoke\x18\x0b \x01(\x0b\x32 .kvproto.etcd.LeaseRevokeRequestH\x00\x12\x39\n\rupdate_leases\x18\x0c \x01(\x0b\x32 .kvstore.command.v1.UpdateLeasesH\x00\x12\x35\n\ncompaction\x18\r \x01(\x0b\x32\x1f.kvproto.etcd.CompactionRequestH\x00\x12+\n\x05\x61larm\x18\x0e \x01(\x0b\x32\x1a.kvproto.etcd.AlarmRequestH\x00\x12\x31\n\tput_batch\x18\x0f \x01(\x0b\x32\x1c.kvstore.command.v1.PutBatchH\x00\x12/\n\x04\x61uth\x18\x11 \x01(\x0b\x32\x1f.kvstore.command.v1.AuthCommandH\x00\x12\x33\n\ndisk_alarm\x18\x1e \x01(\x0b\x32\x1d.kvstore.command.v1.DiskAlarmH\x00\x12\x32\n\tincrement\x18\x1f \x01(\x0b\x32\x1d.kvstore.command.v1.IncrementH\x00\x12\x1a\n\x12\x61\x63knowledged_below\x18\x08 \x01(\x04\x12\x1a\n\x12txn_operations_max\x18( \x01(\r\x12\x12\n\ncredential\x18\x10 \x01(\x04\x42\t\n\x07\x63ommand\"\x1f\n\tDiskAlarm\x12\x12\n\nmember_ids\x18\x01 \x03(\x04\"V\n\rPublishMember\x12\x0f\n\x07node_id\x18\x01 \x01(\r\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x13\n\x0b\x63lient_urls\x18\x03 \x03(\t\x12\x11\n\tpeer_urls\x18\x04 \x03(\t\"`\n\x10OpenRetrySession\x12\x13\n\x0b\x61\x63\x63\x65ptor_id\x18\x01 \x01(\x04\x12\x13\n\x0bincarnation\x18\x02 \x01(\x04\x12\x0e\n\x06number\x18\x03 \x01(\x04\x12\x12\n\ntoken_hash\x18\x04 \x01(\x0c\"0\n\x13\x45xpireRetrySessions\x12\x19\n\x11unused_since_slot\x18\x01 \x01(\x04\"-\n\x0cUpdateLeases\x12\r\n\x05renew\x18\x01 \x03(\x10\x12\x0e\n\x06\x65xpire\x18\x02 \x03(\x10\"8\n\x08PutBatch\x12\x0c\n\x04keys\x18\x01 \x03(\x0c\x12\x0e\n\x06values\x18\x02 \x03(\x0c\x12\x0e\n\x06leases\x18\x03 \x03(\x10\"c\n\tIncrement\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x0e\n\x06\x64\x65ltas\x18\x02 \x03(\x12\x12\x39\n\x10lease_if_missing\x18\x03 \x01(\x0b\x32\x1f.kvproto.etcd.LeaseGrantRequest\"e\n\x11IncrementResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.kvproto.etcd.ResponseHeader\x12\x0e\n\x06values\x18\x02 \x03(\x12\x12\x12\n\noverflowed\x18\x03 \x03(\r\"\xae\x06\n\x0b\x41uthCommand\x12\x31\n\x06\x65nable\x18\x01 \x01(\x0b\x32\x1f.kvproto.etcd.AuthEnableRequestH\x00\x12\x33\n\x07\x64isable\x18\x02 \x01(\x0b\x32 .kvproto.etcd.AuthDisableRequestH\x00\x12\x34\n\x08user_add\x18\x03 \x01(\x0b\x32 .kvproto.etcd.AuthUserAddRequestH\x00\x12:\n\x0buser_delete\x18\x04 \x01(\x0b\x32#.kvproto.etcd.AuthUserDeleteRequestH\x00\x12K\n\x14user_change_password\x18\x05 \x01(\x0b\x32+.kvproto.etcd.AuthUserChangePasswordRequestH\x00\x12\x41\n\x0fuser_grant_role\x18\x06 \x01(\x0b\x32&.kvproto.etcd.AuthUserGrantRoleRequestH\x00\x12\x43\n\x10user_revoke_role\x18\x07 \x01(\x0b\x32\'.kvproto.etcd.AuthUserRevokeRoleRequestH\x00\x12\x34\n\x08role_add\x18\x08 \x01(\x0b\x32 .kvproto.etcd.AuthRoleAddRequestH\x00\x12:\n\x0brole_delete\x18\t \x01(\x0b\x32#.kvproto.etcd.AuthRoleDeleteRequestH\x00\x12M\n\x15role_grant_permission\x18\n \x01(\x0b\x32,.kvproto.etcd.AuthRoleGrantPermissionRequestH\x00\x12O\n\x16role_revoke_permission\x18\x0b \x01(\x0b\x32-.kvproto.etcd.AuthRoleRevokePermissionRequestH\x00\x12\x35\n\x0bstore_token\x18\x0c \x01(\x0b\x32\x1e.kvstore.command.v1.StoreTokenH\x00\x12\x1d\n\x13reset_root_password\x18\r \x01(\tH\x00\x42\x08\n\x06\x63hange\"E\n\nStoreToken\x12\x12\n\ntoken_hash\x18\x01 \x01(\x0c\x12\r\n\x05now_s\x18\x02 \x01(\x03\x12\x14\n\x0c\x65xpires_at_s\x18\x03 \x01(\x03\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15kvproto/command.proto\x12\x12kvstore.command.v1\x1a\x16kvproto/etcd/rpc.proto\"\xaa\x01\n\x0c\x43ommandBatch\x12*\n\x07\x65ntries\x18\x01 \x03(\x0b\x32\x19.kvstore.command.v1.Entry\x12*\n\x06origin\x18\x02 \x01(\x0b\x32\x1a.kvstore.command.v1.Origin\x12\x31\n\nquota_room\x18\x03 \x01(\x0b\x32\x1d.kvstore.command.v1.QuotaRoom\x12\x0f\n\x07version\x18\x04 \x01(\r\"H\n\tQuotaRoom\x12\x11\n\tmember_id\x18\x01 \x01(\x04\x12\x12\n\nsize_bytes\x18\x02 \x01(\x04\x12\x14\n\x0cis_overdrawn\x18\x03 \x01(\x08\"\xdc\x01\n\x06Origin\x12\x13\n\x0b\x61\x63\x63\x65ptor_id\x18\x01 \x01(\x04\x12\x13\n\x0bincarnation\x18\x02 \x01(\x04\x12\x14\n\x0c\x62\x61tch_number\x18\x03 \x01(\x04\x12\r\n\x05round\x18\x04 \x01(\x04\x12\x12\n\nelapsed_ms\x18\x05 \x01(\x04\x12\x13\n\x0b\x64\x65\x63ided_end\x18\x06 \x01(\x04\x12\x10\n\x08start_id\x18\x08 \x01(\x06\x12\x0f\n\x07time_ms\x18\t \x01(\x04\x12\x13\n\x0bresets_time\x18\n \x01(\x08\x12\x11\n\tuptime_ms\x18\x0b \x01(\x04\x12\x0f\n\x07\x62oot_id\x18\x0c \x01(\x06\"\xaa\x07\n\x05\x45ntry\x12\x0f\n\x07session\x18\x01 \x01(\x04\x12\x10\n\x08sequence\x18\x02 \x01(\x04\x12\'\n\x03put\x18\x03 \x01(\x0b\x32\x18.kvproto.etcd.PutRequestH\x00\x12\x38\n\x0c\x64\x65lete_range\x18\x04 \x01(\x0b\x32 .kvproto.etcd.DeleteRangeRequestH\x00\x12\'\n\x03txn\x18\x05 \x01(\x0b\x32\x18.kvproto.etcd.TxnRequestH\x00\x12;\n\x0epublish_member\x18\x06 \x01(\x0b\x32!.kvstore.command.v1.PublishMemberH\x00\x12<\n\x0copen_session\x18\x07 \x01(\x0b\x32$.kvstore.command.v1.OpenRetrySessionH\x00\x12\x42\n\x0f\x65xpire_sessions\x18\t \x01(\x0b\x32\'.kvstore.command.v1.ExpireRetrySessionsH\x00\x12\x36\n\x0blease_grant\x18\n \x01(\x0b\x32\x1f.kvproto.etcd.LeaseGrantRequestH\x00\x12\x38\n\x0clease_revoke\x18\x0b \x01(\x0b\x32 .kvproto.etcd.LeaseRevokeRequestH\x00\x12\x39\n\rupdate_leases\x18\x0c \x01(\x0b\x32 .kvstore.command.v1.UpdateLeasesH\x00\x12\x35\n\ncompaction\x18\r \x01(\x0b\x32\x1f.kvproto.etcd.CompactionRequestH\x00\x12+\n\x05\x61larm\x18\x0e \x01(\x0b\x32\x1a.kvproto.etcd.AlarmRequestH\x00\x12\x31\n\tput_batch\x18\x0f \x01(\x0b\x32\x1c.kvstore.command.v1.PutBatchH\x00\x12/\n\x04\x61uth\x18\x11 \x01(\x0b\x32\x1f.kvstore.command.v1.AuthCommandH\x00\x12\x33\n\ndisk_alarm\x18\x1e \x01(\x0b\x32\x1d.kvstore.command.v1.DiskAlarmH\x00\x12\x32\n\tincrement\x18\x1f \x01(\x0b\x32\x1d.kvstore.command.v1.IncrementH\x00\x12\x1a\n\x12\x61\x63knowledged_below\x18\x08 \x01(\x04\x12\x1a\n\x12txn_operations_max\x18( \x01(\r\x12\x12\n\ncredential\x18\x10 \x01(\x04\x42\t\n\x07\x63ommand\"\x1f\n\tDiskAlarm\x12\x12\n\nmember_ids\x18\x01 \x03(\x04\"V\n\rPublishMember\x12\x0f\n\x07node_id\x18\x01 \x01(\r\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x13\n\x0b\x63lient_urls\x18\x03 \x03(\t\x12\x11\n\tpeer_urls\x18\x04 \x03(\t\"`\n\x10OpenRetrySession\x12\x13\n\x0b\x61\x63\x63\x65ptor_id\x18\x01 \x01(\x04\x12\x13\n\x0bincarnation\x18\x02 \x01(\x04\x12\x0e\n\x06number\x18\x03 \x01(\x04\x12\x12\n\ntoken_hash\x18\x04 \x01(\x0c\"0\n\x13\x45xpireRetrySessions\x12\x19\n\x11unused_since_slot\x18\x01 \x01(\x04\"-\n\x0cUpdateLeases\x12\r\n\x05renew\x18\x01 \x03(\x10\x12\x0e\n\x06\x65xpire\x18\x02 \x03(\x10\"8\n\x08PutBatch\x12\x0c\n\x04keys\x18\x01 \x03(\x0c\x12\x0e\n\x06values\x18\x02 \x03(\x0c\x12\x0e\n\x06leases\x18\x03 \x03(\x10\"c\n\tIncrement\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x0e\n\x06\x64\x65ltas\x18\x02 \x03(\x12\x12\x39\n\x10lease_if_missing\x18\x03 \x01(\x0b\x32\x1f.kvproto.etcd.LeaseGrantRequest\"e\n\x11IncrementResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.kvproto.etcd.ResponseHeader\x12\x0e\n\x06values\x18\x02 \x03(\x12\x12\x12\n\noverflowed\x18\x03 \x03(\r\"\xae\x06\n\x0b\x41uthCommand\x12\x31\n\x06\x65nable\x18\x01 \x01(\x0b\x32\x1f.kvproto.etcd.AuthEnableRequestH\x00\x12\x33\n\x07\x64isable\x18\x02 \x01(\x0b\x32 .kvproto.etcd.AuthDisableRequestH\x00\x12\x34\n\x08user_add\x18\x03 \x01(\x0b\x32 .kvproto.etcd.AuthUserAddRequestH\x00\x12:\n\x0buser_delete\x18\x04 \x01(\x0b\x32#.kvproto.etcd.AuthUserDeleteRequestH\x00\x12K\n\x14user_change_password\x18\x05 \x01(\x0b\x32+.kvproto.etcd.AuthUserChangePasswordRequestH\x00\x12\x41\n\x0fuser_grant_role\x18\x06 \x01(\x0b\x32&.kvproto.etcd.AuthUserGrantRoleRequestH\x00\x12\x43\n\x10user_revoke_role\x18\x07 \x01(\x0b\x32\'.kvproto.etcd.AuthUserRevokeRoleRequestH\x00\x12\x34\n\x08role_add\x18\x08 \x01(\x0b\x32 .kvproto.etcd.AuthRoleAddRequestH\x00\x12:\n\x0brole_delete\x18\t \x01(\x0b\x32#.kvproto.etcd.AuthRoleDeleteRequestH\x00\x12M\n\x15role_grant_permission\x18\n \x01(\x0b\x32,.kvproto.etcd.AuthRoleGrantPermissionRequestH\x00\x12O\n\x16role_revoke_permission\x18\x0b \x01(\x0b\x32-.kvproto.etcd.AuthRoleRevokePermissionRequestH\x00\x12\x35\n\x0bstore_token\x18\x0c \x01(\x0b\x32\x1e.kvstore.command.v1.StoreTokenH\x00\x12\x1d\n\x13reset_root_password\x18\r \x01(\tH\x00\x42\x08\n\x06\x63hange\"E\n\nStoreToken\x12\x12\n\ntoken_hash\x18\x01 \x01(\x0c\x12\r\n\x05now_s\x18\x02 \x01(\x03\x12\x14\n\x0c\x65xpires_at_s\x18\x03 \x01(\x03\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -33,31 +33,31 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'kvproto.command_pb2', _glob
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_COMMANDBATCH']._serialized_start=70
-  _globals['_COMMANDBATCH']._serialized_end=223
-  _globals['_QUOTAROOM']._serialized_start=225
-  _globals['_QUOTAROOM']._serialized_end=297
-  _globals['_ORIGIN']._serialized_start=300
-  _globals['_ORIGIN']._serialized_end=520
-  _globals['_ENTRY']._serialized_start=523
-  _globals['_ENTRY']._serialized_end=1461
-  _globals['_DISKALARM']._serialized_start=1463
-  _globals['_DISKALARM']._serialized_end=1494
-  _globals['_PUBLISHMEMBER']._serialized_start=1496
-  _globals['_PUBLISHMEMBER']._serialized_end=1582
-  _globals['_OPENRETRYSESSION']._serialized_start=1584
-  _globals['_OPENRETRYSESSION']._serialized_end=1680
-  _globals['_EXPIRERETRYSESSIONS']._serialized_start=1682
-  _globals['_EXPIRERETRYSESSIONS']._serialized_end=1730
-  _globals['_UPDATELEASES']._serialized_start=1732
-  _globals['_UPDATELEASES']._serialized_end=1777
-  _globals['_PUTBATCH']._serialized_start=1779
-  _globals['_PUTBATCH']._serialized_end=1835
-  _globals['_INCREMENT']._serialized_start=1837
-  _globals['_INCREMENT']._serialized_end=1936
-  _globals['_INCREMENTRESPONSE']._serialized_start=1938
-  _globals['_INCREMENTRESPONSE']._serialized_end=2039
-  _globals['_AUTHCOMMAND']._serialized_start=2042
-  _globals['_AUTHCOMMAND']._serialized_end=2856
-  _globals['_STORETOKEN']._serialized_start=2858
-  _globals['_STORETOKEN']._serialized_end=2927
+  _globals['_COMMANDBATCH']._serialized_end=240
+  _globals['_QUOTAROOM']._serialized_start=242
+  _globals['_QUOTAROOM']._serialized_end=314
+  _globals['_ORIGIN']._serialized_start=317
+  _globals['_ORIGIN']._serialized_end=537
+  _globals['_ENTRY']._serialized_start=540
+  _globals['_ENTRY']._serialized_end=1478
+  _globals['_DISKALARM']._serialized_start=1480
+  _globals['_DISKALARM']._serialized_end=1511
+  _globals['_PUBLISHMEMBER']._serialized_start=1513
+  _globals['_PUBLISHMEMBER']._serialized_end=1599
+  _globals['_OPENRETRYSESSION']._serialized_start=1601
+  _globals['_OPENRETRYSESSION']._serialized_end=1697
+  _globals['_EXPIRERETRYSESSIONS']._serialized_start=1699
+  _globals['_EXPIRERETRYSESSIONS']._serialized_end=1747
+  _globals['_UPDATELEASES']._serialized_start=1749
+  _globals['_UPDATELEASES']._serialized_end=1794
+  _globals['_PUTBATCH']._serialized_start=1796
+  _globals['_PUTBATCH']._serialized_end=1852
+  _globals['_INCREMENT']._serialized_start=1854
+  _globals['_INCREMENT']._serialized_end=1953
+  _globals['_INCREMENTRESPONSE']._serialized_start=1955
+  _globals['_INCREMENTRESPONSE']._serialized_end=2056
+  _globals['_AUTHCOMMAND']._serialized_start=2059
+  _globals['_AUTHCOMMAND']._serialized_end=2873
+  _globals['_STORETOKEN']._serialized_start=2875
+  _globals['_STORETOKEN']._serialized_end=2944
 # @@protoc_insertion_point(module_scope)

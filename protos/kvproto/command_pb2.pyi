@@ -7,14 +7,16 @@ from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Map
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class CommandBatch(_message.Message):
-    __slots__ = ("entries", "origin", "quota_room")
+    __slots__ = ("entries", "origin", "quota_room", "version")
     ENTRIES_FIELD_NUMBER: _ClassVar[int]
     ORIGIN_FIELD_NUMBER: _ClassVar[int]
     QUOTA_ROOM_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
     entries: _containers.RepeatedCompositeFieldContainer[Entry]
     origin: Origin
     quota_room: QuotaRoom
-    def __init__(self, entries: _Optional[_Iterable[_Union[Entry, _Mapping]]] = ..., origin: _Optional[_Union[Origin, _Mapping]] = ..., quota_room: _Optional[_Union[QuotaRoom, _Mapping]] = ...) -> None: ...
+    version: int
+    def __init__(self, entries: _Optional[_Iterable[_Union[Entry, _Mapping]]] = ..., origin: _Optional[_Union[Origin, _Mapping]] = ..., quota_room: _Optional[_Union[QuotaRoom, _Mapping]] = ..., version: _Optional[int] = ...) -> None: ...
 
 class QuotaRoom(_message.Message):
     __slots__ = ("member_id", "size_bytes", "is_overdrawn")

@@ -2,6 +2,7 @@
 
 from typing import Final
 
+from kvstore.state.alarms import AlarmTable
 from kvstore.state.operations.queue import QueueRules, QueueStep
 from kvstore.state.space import _drop_txn_values
 from tests.mutants.mutant import Edit, Mutant
@@ -37,6 +38,21 @@ MUTANTS: Final = (
         "lets the steps of a queue fill the disk",
         Edit(QueueStep.plan, "raise NoSpace", "pass"),
         test=f"{_STATE}::test_overdrawn_store_allows_only_the_steps_that_drain_a_queue",
+    ),
+    Mutant(
+        "lets the writes that finish jobs fill the disk",
+        Edit(AlarmTable.admit, "not self.is_overdrawn or", "True or"),
+        test=f"{_STATE}::test_overdrawn_store_allows_only_the_steps_that_drain_a_queue",
+    ),
+    Mutant(
+        "copies an oversized entry at every step",
+        Edit(QueueStep._is_oversized, "> _BOOKKEEPING_BYTES_MAX", "< 0"),
+        test=f"{_STATE}::test_step_reads_no_more_than_the_node_expects_whichever_key_is_large[RENEW]",
+    ),
+    Mutant(
+        "replays an old log by the new rules",
+        Edit(QueueStep._is_oversized, "draft.version >= BOUNDED_QUEUES_VERSION and ", ""),
+        test=f"{_STATE}::test_steps_in_an_older_log_keep_their_results",
     ),
     Mutant(
         "lets a producer read jobs",

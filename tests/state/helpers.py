@@ -22,6 +22,7 @@ from kvstore.state.limits import StateLimits
 from kvstore.state.results import LeasesExpired, Rejection
 from kvstore.state.resumable import finish
 from kvstore.state.store import Store
+from kvstore.system.versions import LATEST_CLUSTER_VERSION
 
 _ENTRY_FIELDS = {field.message_type: field.name for field in Entry.DESCRIPTOR.fields}
 # Reversed, so that a `RangeRequest` becomes etcd's operation and not `request_count`.
@@ -46,7 +47,7 @@ def entry(command, **entry_fields: int) -> Entry:
 
 
 def batch(*entries: Entry) -> CommandBatch:
-    return CommandBatch(entries=entries)
+    return CommandBatch(entries=entries, version=LATEST_CLUSTER_VERSION)
 
 
 def apply_batches(store: Store, *batches: CommandBatch):

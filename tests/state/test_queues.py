@@ -1,6 +1,7 @@
 """The steps of job queues: limits, permissions, clocks and keys that clients have tampered with."""
 
 from cProfile import Profile
+from itertools import product
 from pstats import Stats
 from random import Random
 
@@ -8,8 +9,12 @@ import pytest
 from kvproto.command_pb2 import CommandBatch
 from kvproto.etcd.rpc_pb2 import NOSPACE, AlarmRequest, IncrementOp, Permission, QueueOp
 
+from kvstore.state.errors import UnknownCommand
+from kvstore.state.mvcc.keyspace import Keyspace
 from kvstore.state.permissions import Permissions
 from kvstore.state.results import Rejection
+from kvstore.state.resumable import finish
+from kvstore.system.versions import LATEST_CLUSTER_VERSION
 from tests.state.helpers import (
     apply_batches,
     collect_garbage,
@@ -18,6 +23,7 @@ from tests.state.helpers import (
     delete,
     entry,
     get,
+    new_store,
     put,
     run,
     run_in_one_slot,
@@ -32,7 +38,9 @@ def op(action, **fields) -> QueueOp:
 
 def step(store, action, *others, batch=None, **fields):
     entries = [entry(txn(success=[op(action, **fields), *others]))]
-    (result,) = apply_batches(store, CommandBatch(entries=entries, **batch or {}))
+    (result,) = apply_batches(
+        store, CommandBatch(entries=entries, **{"version": LATEST_CLUSTER_VERSION} | (batch or {}))
+    )
     return result if isinstance(result, Rejection) else result.responses[0].response_queue
 
 
@@ -123,8 +131,83 @@ def test_overdrawn_store_allows_only_the_steps_that_drain_a_queue(store, cause):
     assert "space exceeded" in step(store, "TAKE", token=3, batch=full).message
     step(store, "DISCARD", job_id=failed, batch=full)
     for token in (1, 2):
-        step(store, "FINISH", put(b"done"), token=token, batch=full)
-    assert keys(store) == [b"done", b"q/last-id"]
+        assert "space exceeded" in step(store, "FINISH", put(b"done"), token=token, batch=full).message
+        step(store, "FINISH", token=token, batch=full)
+    assert keys(store) == [b"q/last-id"]
+
+
+@pytest.mark.parametrize("name_bytes", [100, 1024])
+@pytest.mark.parametrize(("writer", "factor"), [("steps", 3), ("puts", 8)])
+def test_draining_adds_a_bounded_multiple_of_what_the_jobs_occupy(store, name_bytes, writer, factor):
+    """With the two quotas at which the store is overdrawn, this gives the documented bounds."""
+    name, empty_bytes = b"q" * name_bytes, store.size_in_use_bytes()
+    run(store, put(name + b"/sequence"))
+    for job_id in range(1, 101):
+        if writer == "steps":
+            step(store, "ENQUEUE", name=name)
+        else:  # the fewest bytes that make a job
+            run(store, put(name + b"/jobs/%019d" % job_id))
+    full_bytes = store.size_in_use_bytes()
+    for token in range(2**63, 2**63 + 100):
+        assert step(store, "TAKE", name=name, token=token).job_id
+        step(store, "FINISH", name=name, token=token)
+    assert store.size_in_use_bytes() - full_bytes < factor * (full_bytes - empty_bytes)
+
+
+def test_steps_in_an_older_log_keep_their_results(store):
+    old = {"version": 0, "quota_room": {"is_overdrawn": True}}
+    step(store, "ENQUEUE")
+    step(store, "TAKE")
+    (taken,) = store.range(get(b"q/taken/", b"q/taken0")).kvs
+    run(store, put(taken.key, taken.value + bytes(10_000)))
+    step(store, "RENEW", duration_ms=5, batch={"version": 0})
+    assert store.range(get(b"q/taken/", b"q/taken0")).kvs[0].value == taken.value + bytes(10_000)
+    step(store, "FINISH", put(b"done"), batch=old)
+    assert keys(store) == [b"done"]
+
+
+def test_batch_of_a_later_version_is_not_applied(store):
+    with pytest.raises(UnknownCommand, match=f"needs cluster version {LATEST_CLUSTER_VERSION + 1}"):
+        step(store, "ENQUEUE", batch={"version": LATEST_CLUSTER_VERSION + 1})
+
+
+def test_worker_keeps_a_job_whose_entry_was_given_a_long_tail(store):
+    step(store, "ENQUEUE")
+    step(store, "TAKE")
+    (taken,) = store.range(get(b"q/taken/", b"q/taken0")).kvs
+    run(store, put(taken.key, taken.value + bytes(1 << 20)))
+    size_bytes = store.size_in_use_bytes()
+    for duration_ms in range(300):
+        assert not isinstance(step(store, "RENEW", duration_ms=duration_ms), Rejection)
+    assert store.size_in_use_bytes() - size_bytes < 1 << 19
+    step(store, "FINISH")
+    assert keys(store) == []
+
+
+@pytest.mark.parametrize("action", QueueOp.Action.keys())
+def test_step_reads_no_more_than_the_node_expects_whichever_key_is_large(action, monkeypatch):
+    """The write window and the memory limit rely on the estimate. A step that is rejected afterwards reads as much."""
+
+    def prepare():
+        store = new_store()
+        failed = step(store, "ENQUEUE", op("ENQUEUE"), op("ENQUEUE", unique=b"u"), op("ENQUEUE")).job_id
+        step(store, "TAKE", op("FAIL", attempts_max=1))
+        step(store, "TAKE")
+        run_in_one_slot(store, put(b"q/sequence"), put(b"q/jobs/%019d" % 99), put(b"q/timers/%015d/t" % 0))
+        return store, failed
+
+    lengths, read_value = [], Keyspace.value
+    monkeypatch.setattr(Keyspace, "value", lambda self, row: lengths.append(row.value_length) or read_value(self, row))
+    for key, token in product(keys(prepare()[0]), (1, 2)):
+        store, failed = prepare()
+        run(store, put(key, store.get(key)[0] + bytes(100_000)))
+        job_id = failed if action in ("RETRY", "DISCARD") else 0
+        request = txn(success=[op(action, token=token, job_id=job_id, unique=b"u")])
+        expected_bytes = store.cheap_read_bytes(request)
+        assert finish(store.dry_run_txn_in_steps(txn(failure=[request]))) >= expected_bytes
+        lengths.clear()
+        run(store, request)
+        assert sum(lengths) <= expected_bytes + 1000, key
 
 
 @pytest.mark.parametrize(("uptime_ms", "attempts"), [(0, [1, 0, 2]), (9, [1, 2, 3])], ids=["cluster", "sole voter"])

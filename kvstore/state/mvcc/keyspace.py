@@ -21,6 +21,7 @@ from kvstore.state.leases import LeaseTable
 from kvstore.state.mvcc.encoding import encode_record, encode_tombstones, value_of
 from kvstore.state.mvcc.history_table import KEY_CHANGES_PER_SKIP_LINK, ROW_HEADER, HistoryTable, RowHeader, make_header
 from kvstore.state.mvcc.key_index import KeyIndex
+from kvstore.state.mvcc.large_values import LARGE_VALUE_BYTES
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable, finish
 from kvstore.state.state_hash import StateHash
 
@@ -123,6 +124,11 @@ class Keyspace:
         """Return the header of the key's newest row, or None if the key is absent or deleted."""
         packed = self.index.get(key)
         return header if packed and (header := make_header(_unpack(packed))).version else None
+
+    def value_length(self, key: bytes) -> int:
+        """Return the length of the key's newest value, or 0 if the key is absent."""
+        header = self.live_header(key)
+        return header.value_length if header else 0
 
     def value(self, header: RowHeader) -> bytes:
         """Return the value stored in a row, or raise `StateCorrupt` if the row is missing or fails its checksum."""
@@ -286,9 +292,9 @@ class Keyspace:
         self.put_count += created_and_version is None
         old = self.index.get(key)
         if old is None:
-            previous = create_revision = old_version = old_lease = skip_link = skip_count = 0
+            previous = create_revision = old_version = old_lease = old_length = skip_link = skip_count = 0
         else:
-            previous, _, create_revision, old_version, old_lease, _, _, skip_link, skip_count = _unpack(old)
+            previous, _, create_revision, old_version, old_lease, _, old_length, skip_link, skip_count = _unpack(old)
             if not skip_count:
                 skip_link = previous
         create_revision, version = created_and_version or (create_revision or revision, old_version + 1)
@@ -306,7 +312,8 @@ class Keyspace:
         )
         record = encode_record(key, value, create_revision, revision, version, lease)
         packed = self.rows.append(key, header, record)
-        if version and old_version and lease == old_lease:
+        is_small = old_length < LARGE_VALUE_BYTES and len(value) < LARGE_VALUE_BYTES
+        if version and old_version and lease == old_lease and is_small:
             self.index.update_live_key_with_same_lease(key, packed)
         else:
             self.index.set(key, packed)

@@ -14,10 +14,12 @@ lists. Numbers are padded, so the next job is the first key of a list, however m
     jobs/ID          the value of a job from before cluster version 8, which gets an entry when it is taken
 
 Time decides only when a job may be taken. Who may finish it is decided by the token alone (Clock independence).
-Clients can write all of these keys, so nothing that is read from them is trusted (Total apply).
+Clients can write all of these keys, so nothing that is read from them is trusted (Total apply). A bookkeeping value
+that is longer than any step writes is not even read, so a step's work is bounded by its request and the job's value.
 
-Steps go on at the quota, so that a backlog can drain. Once the store is overdrawn, no job returns to `due` and no claim
-is extended or passed on. That leaves one take and one finish per job, which bounds the growth.
+Steps go on at the quota, so that a backlog can drain, and so do a few small writes that come with the end of a job.
+Once the store is overdrawn, those writes are refused, no job returns to `due` and no claim is extended or passed on.
+That leaves one take and one finish per job, which bounds the growth.
 """
 
 import re
@@ -33,12 +35,14 @@ from kvstore.state.intervals import Interval
 from kvstore.state.limits import QUEUE_DURATION_MAX_MS, QUEUE_TEXT_BYTES_MAX
 from kvstore.state.mvcc.key_index import KeyIndex
 from kvstore.state.operations.base import Access, Extension, NewRow
+from kvstore.system.versions import BOUNDED_QUEUES_VERSION
 
 TIMED_LISTS: Final = (b"due", b"taken", b"timers")
 
 FINISH_BYTES_MAX: Final = 4096
 """What may be written at the quota together with the end of a job."""
 
+_BOOKKEEPING_BYTES_MAX: Final = 4096  # more than an entry with the longest unique key and error
 _TIME_MAX_MS: Final = 10**15 - 2
 _PLACE: Final = re.compile(rb"(?:(?:due|taken)/\d{15}|failed|jobs)/(?!0{19})(\d{19})")
 _ENTRY: Final = re.compile(rb"attempts=(\d{1,9}) token=(\d{1,20}) round=(\d{1,20}) unique=((?:[0-9a-f]{2}){0,1024})\n")
@@ -80,7 +84,12 @@ class QueueRules(Extension[QueueOp, QueueResult]):
             request.value = b""
 
     def read_bytes(self, index: KeyIndex, request: QueueOp) -> int:
-        return 0
+        if request.action in (QueueOp.ENQUEUE, QueueOp.FINISH):
+            return 0
+        if request.action == QueueOp.TAKE:  # which job it gets depends on the steps that are applied before it
+            return index.large_values.length_bound(Interval(*_keys_under(request.name)))
+        old_jobs = Interval(request.name + b"/failed/", request.name + b"/jobs0")  # see `QueueStep._is_old_job`
+        return index.large_values.length_bound(old_jobs)
 
     def returned_bytes(self, response: QueueResult) -> int:
         return len(response.value)
@@ -203,7 +212,7 @@ class QueueStep:
     def _finish(self) -> None:
         """Delete the keys of a held job. Unlike `_remove_held`, this does not read the entry."""
         draft, holder = self._draft, self._holder_key(self._request.token)
-        place = _PLACE.fullmatch(draft.get(holder) or b"")
+        place = _PLACE.fullmatch(self._read_bookkeeping(holder))
         if place is None:
             raise JobNotHeld
         entry, job_id = self._prefix + place[0], int(place[1])
@@ -292,24 +301,33 @@ class QueueStep:
         return job
 
     def _remove_held(self) -> _Job | None:
-        place = self._draft.get(self._holder_key(self._request.token))
-        return self._remove(place) if place else None
+        token = self._request.token
+        return self._remove(self._read_bookkeeping(self._holder_key(token)), token=token)
 
-    def _remove(self, place: bytes) -> _Job | None:
-        """Delete an entry and the keys that point to it. Return its job, or None if there is no such entry."""
-        draft = self._draft
+    def _remove(self, place: bytes, *, token: int = 0) -> _Job | None:
+        """Delete an entry and the keys that point to it. Return its job, or None if there is no such entry.
+
+        `token` is that of the holder which led here, if any. It keeps the job even if the entry is oversized.
+        """
+        draft, key = self._draft, self._prefix + place
         match = _PLACE.fullmatch(place)
         if match is None:
             return None
-        text = draft.get(self._prefix + place)
+        is_oversized = self._is_oversized(key)
+        job = _Job(int(match[1]), token=token if is_oversized else 0)
+        if is_oversized and not self._is_old_job(place, job.id):
+            text: bytes | None = b""
+        else:
+            text = draft.get(key)
         if text is None:
             return None
-        draft.set(self._prefix + place, None)
-        job = _Job(int(match[1]))
-        if entry := _ENTRY.match(text):
+        draft.set(key, None)
+        entry = None if is_oversized else _ENTRY.match(text)
+        if entry:
             job.attempts, job.token, job.round = map(int, entry.group(1, 2, 3))
-            job.unique, job.error = bytes.fromhex(entry[4].decode()), text[entry.end() :]
-        elif place.startswith((b"jobs", b"failed")) and not draft.has(self._value_key(job.id)):  # before version 8
+            job.unique = bytes.fromhex(entry[4].decode())
+            job.error = text[entry.end() :]
+        elif self._is_old_job(place, job.id):
             draft.set(self._value_key(job.id), text)
             draft.set(b"%battempts/%019d" % (self._prefix, job.id), None)
         if job.token:
@@ -332,9 +350,21 @@ class QueueStep:
     def _first_keys(self, part: bytes, until_ms: int) -> list[bytes]:
         return self._draft.keyspace.index.first_keys(list_range(self._name, part, until_ms), 2)
 
+    def _is_old_job(self, place: bytes, job_id: int) -> bool:
+        """Return whether a key may be from before cluster version 8, when it held the job's value itself."""
+        return place.startswith((b"jobs", b"failed")) and not self._draft.has(self._value_key(job_id))
+
+    def _is_oversized(self, key: bytes) -> bool:
+        draft = self._draft
+        return draft.version >= BOUNDED_QUEUES_VERSION and draft.value_length(key) > _BOOKKEEPING_BYTES_MAX
+
+    def _read_bookkeeping(self, key: bytes) -> bytes:
+        """Return the value of a key, or empty bytes if it is absent or oversized."""
+        return b"" if self._is_oversized(key) else self._draft.get(key) or b""
+
     def _number(self, place: bytes) -> int:
-        text = self._draft.get(self._prefix + place)
-        return int(text) if text and len(text) < 19 and text.isdigit() else 0
+        text = self._read_bookkeeping(self._prefix + place)
+        return int(text) if len(text) < 19 and text.isdigit() else 0
 
     def _value_key(self, job_id: int) -> bytes:
         return b"%bvalues/%019d" % (self._prefix, job_id)

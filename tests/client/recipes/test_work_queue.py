@@ -41,6 +41,7 @@ from kvstore.state.operations.queue import QueueStep
 from tests.client.servers import api_server
 from tests.waiting import WAIT_S
 
+QUOTA_BYTES = 1 << 19
 one_node = pytest.mark.kv_cluster(nodes=1)
 every_call_on_a_job = pytest.mark.parametrize(
     "call", [name for name, member in vars(Job).items() if callable(member) and not name.startswith("_")]
@@ -382,7 +383,26 @@ async def test_job_that_goes_round_in_circles_stops_at_twice_the_quota(virtual_c
         for _ in range(300):
             await (await queue.get(timeout=0)).release()
     assert 2 < virtual_cluster.node(1).store.size_in_use_bytes() / (1 << 20) < 2.2
-    await (await queue.get(timeout=0)).finish(Increment("n"))
+    await (await queue.get(timeout=0)).finish()
+
+
+@pytest.mark.slow
+@pytest.mark.kv_cluster(nodes=1, quota_backend_bytes=QUOTA_BYTES)
+@pytest.mark.parametrize("name", ["q", "q" * 300], ids=["short name", "long name"])
+async def test_backlog_drains_within_five_times_the_quota(virtual_cluster, name) -> None:
+    queue, jobs = virtual_cluster.client().queue(name), 0
+    with suppress(ResourceExhausted):
+        while True:
+            await queue.put("")
+            jobs += 1
+    for number in range(jobs):
+        job = await queue.get(timeout=0)
+        try:
+            await job.finish(*(Put(f"{number}/{index}", "v" * 60) for index in range(16)))
+        except ResourceExhausted:
+            await job.finish()
+    assert not await virtual_cluster.client().get(f"{name}/values/", prefix=True)
+    assert virtual_cluster.node(1).store.size_in_use_bytes() < 5 * QUOTA_BYTES
 
 
 @pytest.mark.slow

@@ -39,7 +39,7 @@ CONTEXT = HandshakeContext(
 )
 
 MISMATCHES = [
-    ({"version": 7}, "node 2 supports version 7, but this release needs version 9"),
+    ({"version": 7}, "node 2 supports version 7, but this release needs version 10"),
     ({"configuration": dataclasses.replace(MEMBERS, epoch=2, version=99)}, "but the cluster is at version 99"),
     ({"version": 99, "configuration": dataclasses.replace(MEMBERS, epoch=2, version=99)}, "node 1 supports version"),
     ({"cluster_id": b"\xdd" * 8}, f"cluster {'dd' * 8}, this node to cluster {CLUSTER_ID.hex()}"),

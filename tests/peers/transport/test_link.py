@@ -161,7 +161,7 @@ async def test_nothing_is_sent_to_an_older_build_that_accepts_the_handshake(vers
         dialer.send_numbered_messages(1)
         await until(lambda: dialer.rejections or dialer.events)
         assert (dialer.events, dialer.link.bytes_sent) == ([], 0)
-        assert dialer.rejections[0].startswith(f"node 1 supports {supported}, but this release needs version 9")
+        assert dialer.rejections[0].startswith(f"node 1 supports {supported}, but this release needs version 10")
 
 
 async def _reply_with_garbage(context: Any) -> None:

@@ -27,6 +27,7 @@ from kvstore.cli.tls_flags import TlsFlags
 from kvstore.net import is_wildcard
 from kvstore.net.tls import TlsConfig, TlsCredentials
 from kvstore.peers.transport.connector import Connector
+from kvstore.server.addresses import parse_client_urls
 from kvstore.server.config import (
     QUOTA_BYTES,
     REQUEST_BYTES_LIMIT,
@@ -36,7 +37,6 @@ from kvstore.server.config import (
     Address,
     ConfigError,
     ServerConfig,
-    parse_client_urls,
     parse_duration,
 )
 from kvstore.server.logs import configure_logging

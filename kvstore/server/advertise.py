@@ -12,7 +12,8 @@ from kvstore.net import is_wildcard
 from kvstore.paxos.types import AcceptorId, node_id_of
 from kvstore.peers.transport.transport import PeerTransport
 from kvstore.replica.membership.changes import UpdateMember
-from kvstore.server.config import DEFAULT_PEER, ServerConfig
+from kvstore.server.addresses import DEFAULT_PEER
+from kvstore.server.config import ServerConfig
 from kvstore.server.node import Node
 from kvstore.system.node_output import JOINED_MESSAGE
 

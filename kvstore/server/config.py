@@ -1,13 +1,10 @@
 """Node configuration: parses and validates the settings from flags, environment variables and a TOML file."""
 
-import ipaddress
 import math
 import os
 import re
-import socket
 import tomllib
 from collections.abc import Mapping
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from types import SimpleNamespace
@@ -18,12 +15,14 @@ import click
 from kvstore.acceptor_log.opening import read_node_id, try_read_meta
 from kvstore.api.auth.tokens import TOKEN_TTL_S
 from kvstore.callers import MEMORY_BYTES_MAX
-from kvstore.net import is_wildcard, unix
+from kvstore.net import is_wildcard
 from kvstore.net.tls import TlsConfig
 from kvstore.paxos.types import NODE_ID_MAX, NodeId
 from kvstore.replica.config import HistoryRetention
 from kvstore.replica.log_truncation import LOG_BYTES_MAX, LOG_SLOTS_MAX
+from kvstore.server.addresses import DEFAULT_PEER, Address, advertised_urls, default_host, parse_client_urls
 from kvstore.server.logs import LogFormat
+from kvstore.server.peer_list import parse_peers
 from kvstore.server.settings import ConfigError, pop_fields, setting
 from kvstore.state.limits import REQUEST_BYTES_MAX, TXN_OPERATIONS_MAX, TXN_TOTAL_OPERATIONS_MAX
 from kvstore.system.safe_paths import open_unplanted
@@ -42,98 +41,6 @@ WATCH_PROGRESS_HELP = "Interval between progress notifications on idle watches, 
 _DEFAULT_RETENTION_BY_MODE = {"periodic": "1h", "revision": "1000000"}
 _QUIET_RETENTION_S = 28 * 24 * 3600.0
 _SECONDS_PER_UNIT = {"h": 3600.0, "m": 60.0, "s": 1.0, "ms": 1e-3, "us": 1e-6, "ns": 1e-9}
-
-
-@dataclass(frozen=True, slots=True)
-class Address:
-    """A TCP address, in which an IPv6 host keeps its brackets, or a Unix socket: host `unix://PATH` and port 0."""
-
-    host: str
-    port: int
-
-    @classmethod
-    def parse(cls, text: str, *, flag: str) -> "Address":
-        """Parse `HOST:PORT` or `[IPV6]:PORT`, or raise a `ConfigError` that names `flag`."""
-        match = re.fullmatch(r"(\[[0-9a-fA-F:.]+\]|[^:\s\[\]]+):(\d{1,5})", text.strip())
-        if not match or not 0 < int(match[2]) < 65536:
-            raise ConfigError(f"{flag}: {text!r} is not HOST:PORT with a port from 1 to 65535")
-        return cls(match[1], int(match[2]))
-
-    @classmethod
-    def parse_listener(cls, text: str, *, flag: str) -> "Address":
-        """Like `parse`, but also accept `unix://PATH`."""
-        if not (text := text.strip()).startswith(unix.SCHEME):
-            return cls.parse(text, flag=flag)
-        if text == unix.SCHEME:
-            raise ConfigError(f"{flag}: {text!r} has no path; expected a value such as unix:///run/kv.sock")
-        return cls(text, 0)
-
-    @property
-    def is_unix(self) -> bool:
-        """Whether this is a Unix socket. It never uses TLS: its file's mode restricts it to the node's user."""
-        return self.port == 0
-
-    @property
-    def is_loopback(self) -> bool:
-        """Whether only this machine can reach the address. This resolves a host name."""
-        if self.is_unix:
-            return True
-        try:
-            found = socket.getaddrinfo(self.host.strip("[]"), self.port, type=socket.SOCK_STREAM)
-        except (OSError, ValueError):
-            return False
-        return all(ipaddress.ip_address(address[0]).is_loopback for *_, address in found)
-
-    def __str__(self) -> str:
-        return self.host if self.is_unix else f"{self.host}:{self.port}"
-
-
-DEFAULT_PEER = Address("127.0.0.1", 2380)
-
-
-def parse_peers(text: str, *, flag: str = "--peers") -> dict[NodeId, Address]:
-    """Parse `1=HOST:PORT,2=HOST:PORT` into addresses sorted by node id, or raise `ConfigError`."""
-    peers: dict[NodeId, Address] = {}
-    for part in filter(None, (p.strip() for p in text.split(","))):
-        number, equals, address = part.partition("=")
-        if not equals or not number.strip().isdecimal() or not 0 < int(number) <= NODE_ID_MAX:
-            raise ConfigError(f"{flag}: {part!r} is not ID=HOST:PORT with an ID from 1 to {NODE_ID_MAX}")
-        node_id = NodeId(int(number))
-        if node_id in peers:
-            raise ConfigError(f"{flag}: node {node_id} is listed twice, as {peers[node_id]} and as {address}")
-        peers[node_id] = Address.parse(address, flag=flag)
-    by_address: dict[Address, NodeId] = {}
-    for node_id, peer in peers.items():
-        if peer in by_address:
-            raise ConfigError(f"{flag}: nodes {by_address[peer]} and {node_id} have the same address, {peer}")
-        by_address[peer] = node_id
-    if not peers:
-        raise ConfigError(f"{flag} lists no nodes; expected a value such as 1=127.0.0.1:2380")
-    return dict(sorted(peers.items()))
-
-
-def parse_client_urls(text: str, *, flag: str, tls: TlsConfig | None) -> dict[Address, bool]:
-    """Map each comma-separated address to whether its optional scheme is `https`.
-
-    Args:
-        flag: The flag's name, for error messages.
-        tls: The client port's TLS settings, or None for plaintext.
-
-    Raises:
-        ConfigError: If an address is malformed, is `https` although `tls` is None, or is to serve both schemes.
-    """
-    addresses = {}
-    is_https_by_socket: dict[tuple[str, int], bool] = {}
-    for url in map(str.strip, text.split(",") if text else ()):
-        if (is_https := url.startswith("https://")) and tls is None:
-            raise ConfigError(f"{flag}: {url} needs TLS certificates for this node; see --cert-file in --help")
-        parse = Address.parse_listener if flag.startswith("--listen") else Address.parse
-        address = parse(re.sub("^https?://", "", url).rstrip("/"), flag=flag)
-        bound = ("" if is_wildcard(address.host) else address.host, address.port)
-        if is_https_by_socket.setdefault(bound, is_https) != is_https and flag.startswith("--listen"):
-            raise ConfigError(f"{flag} lists {address} as both https:// and http://; give each scheme its own port")
-        addresses[address] = is_https
-    return addresses
 
 
 def parse_duration(text: str, *, flag: str) -> float:
@@ -413,7 +320,7 @@ class ServerConfig:
     def advertise_peer(self) -> Address:
         """This node's peer address, with a wildcard host replaced by an address of this machine."""
         own = (self.peers | self.peer_addresses)[self.node_id]
-        return Address(_default_host(), own.port) if is_wildcard(own.host) else own
+        return Address(default_host(), own.port) if is_wildcard(own.host) else own
 
     @property
     def client_listeners(self) -> tuple[Address, ...]:
@@ -529,7 +436,7 @@ def _resolve_addresses(given: SimpleNamespace, tls: TlsConfig | None) -> None:
         )
     scheme = "http" if tls is None else "https"
     urls = given.advertise_client or ",".join(f"{scheme}://{client}" for client in ports) or str(clients[0])
-    given.advertise_client = _advertised_urls(urls, peer_host=own.host)
+    given.advertise_client = advertised_urls(urls, peer_host=own.host)
     # An empty --join must be an error, so it is passed as ",", which the parser rejects (it accepts "").
     given.join = () if given.join is None else tuple(parse_client_urls(given.join or ",", flag="--join", tls=tls))
     metrics = parse_client_urls(given.listen_metrics or "", flag="--listen-metrics-urls", tls=tls)
@@ -557,28 +464,3 @@ def _parse_retention(mode: str, retention: str | None) -> HistoryRetention:
         return HistoryRetention(seconds=int(retention) * _SECONDS_PER_UNIT["h"] or None)
     seconds = parse_duration(retention, flag="--auto-compaction-retention")
     return HistoryRetention(seconds=seconds or None, quiet_seconds=quiet_s)
-
-
-def _advertised_urls(urls: str, *, peer_host: str) -> str:
-    """Replace the wildcard hosts in comma-separated URLs, because a remote client cannot connect to one.
-
-    The replacement is the host by which peers reach this node, unless that is a loopback or wildcard address.
-    """
-    is_local = is_wildcard(peer_host) or peer_host in ("localhost", "[::1]") or peer_host.startswith("127.")
-    advertised = []
-    for url in filter(None, map(str.strip, urls.split(","))):
-        scheme, host, rest = re.findall(r"(\w+://)?(\[.*?\]|[^:]*)(.*)", url)[0]
-        if scheme != unix.SCHEME and is_wildcard(host):
-            host = _default_host() if is_local else peer_host
-        advertised.append(scheme + host + rest)
-    return ",".join(dict.fromkeys(advertised))
-
-
-def _default_host() -> str:
-    """Return this machine's address on the default route, as etcd does, or the loopback address if there is none."""
-    for family, remote in ((socket.AF_INET, "203.0.113.1"), (socket.AF_INET6, "2001:db8::1")):
-        with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
-            probe.connect((remote, 9))  # selects a route and sends nothing, so any remote address and port will do
-            host: str = probe.getsockname()[0]
-            return host if family == socket.AF_INET else f"[{host}]"
-    return "127.0.0.1"

@@ -1,0 +1,107 @@
+"""The addresses in a node's settings: parsing them, and choosing those that it advertises."""
+
+import ipaddress
+import re
+import socket
+from contextlib import suppress
+from dataclasses import dataclass
+
+from kvstore.net import is_wildcard, unix
+from kvstore.net.tls import TlsConfig
+from kvstore.server.settings import ConfigError
+
+
+@dataclass(frozen=True, slots=True)
+class Address:
+    """A TCP address, in which an IPv6 host keeps its brackets, or a Unix socket: host `unix://PATH` and port 0."""
+
+    host: str
+    port: int
+
+    @classmethod
+    def parse(cls, text: str, *, flag: str) -> "Address":
+        """Parse `HOST:PORT` or `[IPV6]:PORT`, or raise a `ConfigError` that names `flag`."""
+        match = re.fullmatch(r"(\[[0-9a-fA-F:.]+\]|[^:\s\[\]]+):(\d{1,5})", text.strip())
+        if not match or not 0 < int(match[2]) < 65536:
+            raise ConfigError(f"{flag}: {text!r} is not HOST:PORT with a port from 1 to 65535")
+        return cls(match[1], int(match[2]))
+
+    @classmethod
+    def parse_listener(cls, text: str, *, flag: str) -> "Address":
+        """Like `parse`, but also accept `unix://PATH`."""
+        if not (text := text.strip()).startswith(unix.SCHEME):
+            return cls.parse(text, flag=flag)
+        if text == unix.SCHEME:
+            raise ConfigError(f"{flag}: {text!r} has no path; expected a value such as unix:///run/kv.sock")
+        return cls(text, 0)
+
+    @property
+    def is_unix(self) -> bool:
+        """Whether this is a Unix socket. It never uses TLS: its file's mode restricts it to the node's user."""
+        return self.port == 0
+
+    @property
+    def is_loopback(self) -> bool:
+        """Whether only this machine can reach the address. This resolves a host name."""
+        if self.is_unix:
+            return True
+        try:
+            found = socket.getaddrinfo(self.host.strip("[]"), self.port, type=socket.SOCK_STREAM)
+        except (OSError, ValueError):
+            return False
+        return all(ipaddress.ip_address(address[0]).is_loopback for *_, address in found)
+
+    def __str__(self) -> str:
+        return self.host if self.is_unix else f"{self.host}:{self.port}"
+
+
+DEFAULT_PEER = Address("127.0.0.1", 2380)
+
+
+def parse_client_urls(text: str, *, flag: str, tls: TlsConfig | None) -> dict[Address, bool]:
+    """Map each comma-separated address to whether its optional scheme is `https`.
+
+    Args:
+        flag: The flag's name, for error messages.
+        tls: The client port's TLS settings, or None for plaintext.
+
+    Raises:
+        ConfigError: If an address is malformed, is `https` although `tls` is None, or is to serve both schemes.
+    """
+    addresses = {}
+    is_https_by_socket: dict[tuple[str, int], bool] = {}
+    for url in map(str.strip, text.split(",") if text else ()):
+        if (is_https := url.startswith("https://")) and tls is None:
+            raise ConfigError(f"{flag}: {url} needs TLS certificates for this node; see --cert-file in --help")
+        parse = Address.parse_listener if flag.startswith("--listen") else Address.parse
+        address = parse(re.sub("^https?://", "", url).rstrip("/"), flag=flag)
+        bound = ("" if is_wildcard(address.host) else address.host, address.port)
+        if is_https_by_socket.setdefault(bound, is_https) != is_https and flag.startswith("--listen"):
+            raise ConfigError(f"{flag} lists {address} as both https:// and http://; give each scheme its own port")
+        addresses[address] = is_https
+    return addresses
+
+
+def advertised_urls(urls: str, *, peer_host: str) -> str:
+    """Replace the wildcard hosts in comma-separated URLs, because a remote client cannot connect to one.
+
+    The replacement is the host by which peers reach this node, unless that is a loopback or wildcard address.
+    """
+    is_local = is_wildcard(peer_host) or peer_host in ("localhost", "[::1]") or peer_host.startswith("127.")
+    advertised = []
+    for url in filter(None, map(str.strip, urls.split(","))):
+        scheme, host, rest = re.findall(r"(\w+://)?(\[.*?\]|[^:]*)(.*)", url)[0]
+        if scheme != unix.SCHEME and is_wildcard(host):
+            host = default_host() if is_local else peer_host
+        advertised.append(scheme + host + rest)
+    return ",".join(dict.fromkeys(advertised))
+
+
+def default_host() -> str:
+    """Return this machine's address on the default route, as etcd does, or the loopback address if there is none."""
+    for family, remote in ((socket.AF_INET, "203.0.113.1"), (socket.AF_INET6, "2001:db8::1")):
+        with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
+            probe.connect((remote, 9))  # selects a route and sends nothing, so any remote address and port will do
+            host: str = probe.getsockname()[0]
+            return host if family == socket.AF_INET else f"[{host}]"
+    return "127.0.0.1"

@@ -3,6 +3,7 @@
 import ipaddress
 import os
 import random
+import re
 from collections.abc import Iterable, Sequence
 from typing import Final
 
@@ -34,6 +35,9 @@ def try_parse_endpoint(url: str) -> str | None:
 
 
 def _parse_endpoint(endpoint: str) -> str:
+    endpoint = re.sub(r"^\d+=", "", endpoint)  # as in the server's --peers
+    if re.fullmatch(r":?[0-9]+", endpoint):  # the resolver would take a number for an IPv4 address
+        raise ValueError(f"endpoint {endpoint!r} is not host:port; did you mean localhost:{endpoint.lstrip(':')}?")
     scheme, separator, rest = endpoint.partition("://")
     if scheme.lower() == "unix" and separator:
         if not rest:

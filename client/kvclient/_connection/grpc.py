@@ -9,6 +9,7 @@ which it would reject the responses that are still due. This module therefore do
 
 import asyncio
 import io
+import ipaddress
 import logging
 import os
 import socket
@@ -26,9 +27,10 @@ from h2.connection import H2Connection
 from h2.errors import ErrorCodes
 from h2.exceptions import H2Error, ProtocolError
 from h2.settings import SettingCodes
+from kvproto.peer_port import PEER_PORT_SETTING, decode_client_port
 
 from kvclient._connection.credentials import Credentials, explain_tls_error
-from kvclient._connection.endpoints import UNIX_SCHEME, split_endpoint
+from kvclient._connection.endpoints import DEFAULT_PORT, UNIX_SCHEME, split_endpoint
 from kvclient._connection.process import closed_in_forked_children, start_task
 from kvclient._connection.retry import CLOSED_DURING_CALL, Cause, Failure, to_error_code
 from kvclient.errors import Code
@@ -57,6 +59,7 @@ _DATA, _SETTINGS, _GOAWAY, _WINDOW_UPDATE = 0, 4, 7, 8  # frame types
 _END_STREAM, _PADDED = 1, 8  # flags of a DATA frame
 _GOAWAY_DEBUG_DATA: Final = slice(8, 300)  # in the payload, it follows the last stream id and the error code
 _TLS_ALERT: Final = b"\x15\x03"  # the first bytes of a TLS alert record
+_IP_FAMILIES: Final = (socket.AF_INET, socket.AF_INET6)
 _STREAM_ID_MAX: Final = 2**31 - 1
 _HTTP_STATUSES: Final = {b"401": Code.UNAUTHENTICATED, b"404": Code.UNIMPLEMENTED} | dict.fromkeys(
     (b"429", b"502", b"503", b"504"), Code.UNAVAILABLE
@@ -218,6 +221,7 @@ class Connection(asyncio.BufferedProtocol):
     Attributes:
         handshake: Done once the server has sent its HTTP/2 settings or the connection has failed.
         failure: Why the connection ended; None until then.
+        redirect: The family and address of the node's client port, if this turned out to be its local peer port.
         task: Runs until the socket is closed.
     """
 
@@ -236,6 +240,8 @@ class Connection(asyncio.BufferedProtocol):
         self.started_at = self.loop.time()
         self.handshake: asyncio.Future[None] = self.loop.create_future()
         self.failure: Failure | None = None
+        self.redirect: tuple[int, Any] | None = None
+        self._family = family
         self._tls = tls
         self._transport: asyncio.Transport | None = None
         self._closed: asyncio.Future[None] = self.loop.create_future()
@@ -252,7 +258,7 @@ class Connection(asyncio.BufferedProtocol):
         self._silent_s = 0.0
         self._probe_timeout_at_s: float | None = None  # the value of `_silent_s` at which the pending probe times out
         self._bytes_sent_since_receive = 0
-        self.task = start_task(self._run(family))
+        self.task = start_task(self._run())
 
     @property
     def is_usable(self) -> bool:
@@ -295,7 +301,8 @@ class Connection(asyncio.BufferedProtocol):
         if self.failure is not None or self.loop.is_closed():
             return
         code = Code.CANCELLED if cause is Cause.CLIENT_CLOSED else Code.UNAVAILABLE
-        reason = f"TLS handshake failed: {reason}" if cause is Cause.TLS_HANDSHAKE else reason
+        if cause is Cause.TLS_HANDSHAKE:
+            reason = f"TLS handshake failed: {reason}{self._peer_port_hint}"
         self.failure = Failure(code, reason, self.endpoint, maybe_processed=False, cause=cause)
         self._is_draining = True
         for stream in list(self._streams.values()):
@@ -309,11 +316,11 @@ class Connection(asyncio.BufferedProtocol):
 
     # Connecting, and detecting a dead server
 
-    async def _run(self, family: int) -> None:
+    async def _run(self) -> None:
         timer = self.loop.call_later(DEAD_AFTER_S, self._check_connected)
         try:
             protocol = 0 if self.endpoint.startswith(UNIX_SCHEME) else socket.IPPROTO_TCP
-            sock = socket.socket(family, socket.SOCK_STREAM, protocol)
+            sock = socket.socket(self._family, socket.SOCK_STREAM, protocol)
             with closed_in_forked_children(sock):
                 await self._connect(sock)
                 while not self._closed.done():
@@ -341,6 +348,12 @@ class Connection(asyncio.BufferedProtocol):
             await self.loop.create_connection(lambda: self, sock=sock, ssl=context, server_hostname=host)
         except OSError as error:
             self.connection_lost(error)
+
+    @property
+    def _peer_port_hint(self) -> str:
+        """A peer port with TLS turns a client away before it can say what it is."""
+        is_client_port = self.endpoint.startswith(UNIX_SCHEME) or self.address[1] == DEFAULT_PORT
+        return "" if is_client_port else " (or this may be a peer port, not a client port)"
 
     def _check_connected(self) -> None:
         if not self.handshake.done():
@@ -386,7 +399,8 @@ class Connection(asyncio.BufferedProtocol):
         if self.handshake.done():
             self.close(f"connection lost: {_describe(exc)}" if exc else "the server closed the connection")
         elif self._tls is None:
-            self.close("the server closed the connection at once; if it uses TLS, use https:// and its CA certificate")
+            reason = "the server closed the connection at once; if it uses TLS, use https:// and its CA certificate"
+            self.close(reason + self._peer_port_hint)
         else:
             if isinstance(exc, ssl.SSLError):
                 reason = explain_tls_error(exc)
@@ -534,7 +548,20 @@ class Connection(asyncio.BufferedProtocol):
             case events.WindowUpdated():
                 self._resume_sending()
 
+    def _on_peer_port(self, setting: int) -> None:
+        """Close the connection. Without TLS, a server is believed only if it is on this machine."""
+        assert self._transport is not None
+        host, _, *scope = self.address
+        caller_port = self._transport.get_extra_info("sockname")[1]
+        is_local = self._tls is None and ipaddress.ip_address(host).is_loopback
+        if is_local and (client_port := decode_client_port(setting, caller_port=caller_port)):
+            self.redirect = (self._family, (host, client_port, *scope))
+        self.close("this is a peer port; use the client address that the node prints when it is ready")
+
     def _on_settings(self, event: events.RemoteSettingsChanged) -> None:
+        if (peer_port := event.changed_settings.get(PEER_PORT_SETTING)) and self._family in _IP_FAMILIES:
+            self._on_peer_port(peer_port.new_value)
+            return
         if not self.handshake.done():
             self._streams_max = STREAMS_MAX
             self._handshake_duration_s = self.loop.time() - self.started_at

@@ -77,13 +77,15 @@ class Channel:
         """Start connecting to each address in turn, while the earlier attempts continue.
 
         Returns:
-            None if an attempt has succeeded or none has failed yet. Otherwise a failure, preferably a TLS failure.
+            None if an attempt has succeeded or was redirected, or none has failed yet. Otherwise a failure, preferably
+            a TLS failure.
         """
+        redirects = self._take_redirects()
         self.connections = [connection for connection in self.connections if not connection.task.done()]
         if len(self.connections) >= CONNECTIONS_MAX:
             return self._failure(f"all {CONNECTIONS_MAX} connections are at their limit of concurrent calls")
         try:
-            addresses = await self._resolve()
+            addresses = redirects or await self._resolve()
         except (OSError, UnicodeError) as error:
             return self._failure(f"cannot resolve the host name: {error}")
         attempts = []
@@ -99,8 +101,17 @@ class Channel:
                     if not connection.handshake.done():
                         connection.drain()
                 return None
+            if any(attempt.redirect for attempt in attempts):
+                return None
         failures = [attempt.failure for attempt in attempts if attempt.failure]
         return max(failures, key=lambda failure: failure.cause is Cause.TLS_HANDSHAKE, default=None)
+
+    def _take_redirects(self) -> list[tuple[int, Any]]:
+        """Return the client ports that peer ports have named. Each is used once, since a restart may change it."""
+        redirects = [connection.redirect for connection in self.connections if connection.redirect]
+        for connection in self.connections:
+            connection.redirect = None
+        return redirects
 
     async def _resolve(self) -> list[tuple[int, Any]]:
         """Return the endpoint's (family, address) pairs, starting after the one that was used last."""

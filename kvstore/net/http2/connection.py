@@ -34,6 +34,7 @@ from kvstore.net.http2.frames import (
     ErrorCode,
     Http2ConnectionError,
     Http2StreamError,
+    encode_setting,
     encode_settings,
     frame,
     strip_padding,
@@ -109,6 +110,10 @@ class ServerConnection:
             self._receive_window = _RECEIVE_WINDOW_BYTES
         events, self.calls.events = self.calls.events, []
         return events
+
+    def send_setting(self, identifier: int, value: int) -> None:
+        """Queue a SETTINGS frame with a setting that does not affect the protocol."""
+        self._sender.write_frame(frame(SETTINGS, 0, 0, encode_setting(identifier, value)))
 
     def close(self, code: ErrorCode = ErrorCode.NO_ERROR, text: str = "") -> None:
         """Cancel the open calls, queue GOAWAY, and ignore all further input."""

@@ -105,7 +105,12 @@ def encode_settings(*, streams_max: int, stream_window: int, header_list_bytes_m
         (_INITIAL_WINDOW_SIZE, stream_window),
         (_MAX_HEADER_LIST_SIZE, header_list_bytes_max),
     )
-    return b"".join(_SETTING.pack(name, value) for name, value in settings)
+    return b"".join(encode_setting(name, value) for name, value in settings)
+
+
+def encode_setting(identifier: int, value: int) -> bytes:
+    """Encode one entry of a SETTINGS frame."""
+    return _SETTING.pack(identifier, value)
 
 
 class PeerSettings:

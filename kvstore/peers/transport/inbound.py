@@ -10,6 +10,7 @@ from math import inf
 from typing import Final, Protocol, assert_never
 
 from google.protobuf.message import Message
+from kvproto.peer_port import PEER_PORT_SETTING, encode_client_port
 from kvproto.status import Code
 
 from kvstore.net import Http2Socket, StreamWriter
@@ -82,6 +83,7 @@ class InboundConnection(Http2Socket[ReplyStream]):
     Args:
         open_call: Returns the handler for a method path, or None for an unknown method.
         handshake_timeout_s: Minimum time before an unused connection, or a call without a message, is closed.
+        local_client_port: Where the node serves plaintext clients on this port's loopback address, or 0.
 
     Attributes:
         certificate: The dialer's verified certificate. None only on a port that accepts plaintext.
@@ -92,11 +94,13 @@ class InboundConnection(Http2Socket[ReplyStream]):
         open_call: Callable[[str, ReplyStream], CallHandler | None],
         *,
         handshake_timeout_s: float,
+        local_client_port: int,
         on_closed: Callable[["InboundConnection"], None],
     ) -> None:
         super().__init__(ServerConnection(message_bytes_max=FRAME_BYTES_MAX), lambda: on_closed(self))
         self.certificate: Certificate | None = None
         self._open_call = open_call
+        self._local_client_port = local_client_port
         self._handshake_timeout_s = handshake_timeout_s
         self._handlers: dict[int, CallHandler] = {}
         self._ack_stream_id = 0
@@ -126,7 +130,11 @@ class InboundConnection(Http2Socket[ReplyStream]):
         self._remove_call(stream_id)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Start the idle timer."""
+        """Identify this port as a peer port, and start the idle timer."""
+        host, port, *_ = transport.get_extra_info("peername") or ("", 0)
+        is_local = host == "::1" or host.removeprefix("::ffff:").startswith("127.")
+        value = encode_client_port(self._local_client_port, caller_port=port) if is_local else 0
+        self._connection.send_setting(PEER_PORT_SETTING, value)
         super().connection_made(transport)
         self.certificate = transport.get_extra_info("certificate")
         self._idle_timer = self._loop.call_later(self._handshake_timeout_s, self._check_idle)
@@ -176,7 +184,9 @@ class InboundConnection(Http2Socket[ReplyStream]):
         reply = ReplyStream(self, stream_id, self._calls, self.flush_soon)
         handler = self._open_call(path, reply)
         if handler is None:
-            self._calls.end(stream_id, Code.UNIMPLEMENTED, f"unknown method {path}")
+            self._calls.end(
+                stream_id, Code.UNIMPLEMENTED, f"this is a peer port, not a client port: unknown method {path}"
+            )
         else:
             self._handlers[stream_id], self._streams[stream_id] = handler, reply
 

@@ -71,6 +71,7 @@ class PeerListener:
         on_diverged: Called with a peer on another timeline, and a slot at or before which the two differ.
         heard_from: Called at a limited rate while parts of an incomplete message arrive from a peer.
         on_lost: Called when a peer's consensus stream ends without being replaced.
+        local_client_port: Offered to local callers, in case they are clients. See `kvproto.peer_port`.
     """
 
     def __init__(
@@ -92,9 +93,11 @@ class PeerListener:
         open_snapshot: SnapshotProvider,
         scheduler: Scheduler | None = None,
         handshake_timeout_s: float = wire.IDLE_TIMEOUT_S,
+        local_client_port: int = 0,
     ) -> None:
         assert tls is None or (tls.config.trusted_ca_file and tls.config.require_certificate), "peer TLS is mutual"
         self._addresses = addresses
+        self._local_client_port = local_client_port
         self._tls = tls
         self._certificate_checker = certificate_checker
         self._handle_hello = handle_hello
@@ -166,7 +169,10 @@ class PeerListener:
             release_connection_quota()
 
         connection = InboundConnection(
-            self._open_call, handshake_timeout_s=self._handshake_timeout_s, on_closed=on_closed
+            self._open_call,
+            handshake_timeout_s=self._handshake_timeout_s,
+            local_client_port=self._local_client_port,
+            on_closed=on_closed,
         )
         self._connections.add(connection)
         return connection

@@ -94,6 +94,7 @@ class PeerTransport:
         certificate_checker: Matches certificates with members. The transport tells it when the members change.
         address_overrides: Addresses to dial instead of the configured ones, by node id, until that peer has connected.
         message_filter: Drops inbound and outbound messages without closing connections.
+        local_client_port: See `PeerListener`.
     """
 
     def __init__(
@@ -109,6 +110,7 @@ class PeerTransport:
         message_filter: MessageFilter | None = None,
         spawn: Spawn = asyncio.create_task,
         scheduler: Scheduler | None = None,
+        local_client_port: int = 0,
     ) -> None:
         self._handler = handler
         self._handshaker = handshaker
@@ -144,6 +146,7 @@ class PeerTransport:
             on_lost=lambda peer: self._link_state.closed(peer, Direction.INBOUND, Channel.CONSENSUS),
             open_snapshot=handler.open_snapshot,
             scheduler=scheduler,
+            local_client_port=local_client_port,
         )
 
     async def listen(self) -> int:

@@ -1,0 +1,49 @@
+"""A client that is given a node's peer address finds the client port on plaintext loopback, or says what is wrong."""
+
+from pathlib import Path
+
+import pytest
+from kvclient import AsyncClient, KvError, Unavailable
+
+from tests.tcp_proxy import TcpProxy
+from tests.virtual.cluster import VirtualCluster
+from tests.waiting import WAIT_S
+
+
+@pytest.mark.parametrize("pipelined", [True, False])
+async def test_every_kind_of_call_works_and_fails_over(virtual_cluster: VirtualCluster, pipelined: bool) -> None:
+    addresses = [virtual_cluster.peer_address(node_id) for node_id in virtual_cluster.node_ids]
+    async with AsyncClient(addresses, pipelined=pipelined, timeout=WAIT_S) as client:
+        assert [status.member_id for status in await client.status()] == [1, 2, 3]
+        async with client.watch("key") as events, client.lock("lock"):
+            await virtual_cluster.kill(1)
+            await client.get("key")
+            await client.put("key", "value", ttl=60)
+            assert (await anext(events)).value == b"value"
+
+
+@pytest.mark.kv_cluster(nodes=1)
+async def test_login_goes_to_the_client_port(virtual_cluster: VirtualCluster) -> None:
+    auth = virtual_cluster.client(1).auth
+    await auth.add_user("root", "secret")
+    await auth.grant_role("root", "root")
+    await auth.enable()
+    async with AsyncClient(virtual_cluster.peer_address(1), user="root", password="secret", timeout=WAIT_S) as client:
+        await client.put("key", "value")
+
+
+@pytest.mark.kv_cluster(nodes=1)
+async def test_client_port_is_not_followed_through_a_tunnel(virtual_cluster: VirtualCluster) -> None:
+    """At the client's end of a tunnel, that port may belong to another cluster."""
+    async with TcpProxy(virtual_cluster.peer_address(1)).listening() as tunnel, AsyncClient(tunnel) as client:
+        with pytest.raises(Unavailable, match="peer port"):
+            await client.put("key", "value")
+
+
+@pytest.mark.parametrize("options", [(), ("ca_cert",), ("ca_cert", "cert", "key")])
+async def test_peer_port_with_tls_stays_closed(tmp_path: Path, options: tuple[str, ...]) -> None:
+    async with VirtualCluster(tmp_path, nodes=1, secure=True) as cluster:
+        tls = {name: cluster.client_options[name] for name in options}
+        async with AsyncClient(cluster.peer_address(1), timeout=1, **tls) as client:
+            with pytest.raises(KvError, match="peer port"):
+                await client.put("key", "value")

@@ -11,6 +11,7 @@ import os
 import re
 import sys
 from dataclasses import replace
+from functools import partial
 from importlib import metadata
 from pathlib import Path
 from typing import Any, Final
@@ -44,6 +45,7 @@ from kvstore.server.process import serve
 from kvstore.server.settings import options
 from kvstore.server.startup import ClusterMismatch, ReplacementNeeded, find_own_node_id
 from kvstore.state.limits import TXN_TOTAL_OPERATIONS_MAX
+from kvstore.system.options import ListOption, SingleOption
 
 logger = logging.getLogger(__name__)
 
@@ -205,16 +207,24 @@ def _parse_url(url: str, flag: str) -> Address:
     return Address.parse(parts.netloc, flag=flag)
 
 
+_list_option = partial(click.option, cls=ListOption)
+
+
 @click.command(epilog=EPILOG, context_settings={"auto_envvar_prefix": "ETCD", **HELP_SETTINGS})
-@click.option("--config-file", metavar="FILE", help="etcd's YAML file. It replaces all other flags and variables.")
+@click.option(
+    "--config-file",
+    cls=SingleOption,
+    metavar="FILE",
+    help="etcd's YAML file. It replaces all other flags and variables.",
+)
 @click.option("--name", default="default", help="Name of this member.")
 @click.option("--data-dir", metavar="DIR", help="Data directory.  [default: NAME.etcd]")
-@click.option("--listen-client-urls", metavar="URL,…", default=_CLIENT_URL, help="URLs to listen on for clients.")
-@click.option("--listen-client-http-urls", metavar="URL,…", help="More client URLs. All of them serve gRPC and JSON.")
-@click.option("--advertise-client-urls", metavar="URL,…", default=_CLIENT_URL, help="Client URLs in the member list.")
-@click.option("--listen-peer-urls", metavar="URL,…", default=_PEER_URL, help="URLs to listen on for peers.")
-@click.option("--initial-advertise-peer-urls", metavar="URL", help=f"URL that peers dial.  [default: {_PEER_URL}]")
-@click.option("--initial-cluster", metavar="NAME=URL,…", help="Peer URLs of all members.  [default: this member only]")
+@_list_option("--listen-client-urls", metavar="URL,…", default=_CLIENT_URL, help="URLs to listen on for clients.")
+@_list_option("--listen-client-http-urls", metavar="URL,…", help="More client URLs. All of them serve gRPC and JSON.")
+@_list_option("--advertise-client-urls", metavar="URL,…", default=_CLIENT_URL, help="Client URLs in the member list.")
+@_list_option("--listen-peer-urls", metavar="URL,…", default=_PEER_URL, help="URLs to listen on for peers.")
+@_list_option("--initial-advertise-peer-urls", metavar="URL", help=f"URL that peers dial.  [default: {_PEER_URL}]")
+@_list_option("--initial-cluster", metavar="NAME=URL,…", help="Peer URLs of all members.  [default: this member only]")
 @click.option("--initial-cluster-token", default="etcd-cluster", help="Token that all members must share.")
 @click.option(
     "--initial-cluster-state",

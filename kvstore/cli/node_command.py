@@ -14,7 +14,7 @@ from kvstore.acceptor_log.errors import StorageError
 from kvstore.net.tls import TlsConfigError
 from kvstore.server.config import ConfigError
 from kvstore.server.memory import tune_gc_and_malloc
-from kvstore.server.startup import ClusterMismatch
+from kvstore.server.settings import StartError
 from kvstore.state.errors import StateUnusable
 from kvstore.system import platform
 from kvstore.system.node_output import JSON_START_ERROR_VARIABLE, encode_start_error
@@ -33,14 +33,14 @@ class InvalidSetting(click.ClickException):
 
 
 def run_command(command: click.Command, name: str, arguments: Sequence[str] | None = None) -> NoReturn:
-    """Run `command` as the program `name` and exit. A start-up error prints one line and exits with status 2."""
+    """Run `command` as the program `name` and exit. A start-up error prints its message and exits with status 2."""
     if sys.flags.optimize:
         _exit_with_error(name, f"python -O removes the assertions that protect consistency; start {name} without it")
     try:
         sys.exit(command.main(arguments, prog_name=name, standalone_mode=False))
     except click.ClickException as error:
         _exit_with_error(name, error.format_message(), _describe_source(error))
-    except (ConfigError, TlsConfigError, StorageError, StateUnusable, ClusterMismatch) as error:
+    except (StartError, TlsConfigError, StorageError, StateUnusable) as error:
         _exit_with_error(name, str(error))
 
 

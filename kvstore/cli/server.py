@@ -13,16 +13,17 @@ from kvstore.cli.tls_flags import TlsFlags
 from kvstore.server.config import ConfigError, ServerConfig, load_toml
 from kvstore.server.logs import configure_logging
 from kvstore.server.process import serve
-from kvstore.server.settings import options
+from kvstore.server.settings import Remedy, StartError, flag_of, options
 from kvstore.server.startup import ClusterMismatch, ReplacementNeeded
 from kvstore.system import failpoints
+from kvstore.system.options import ListOption, SingleOption
 from kvstore.system.owners import EMBEDDED_CONFIG
 
 EPILOG: Final = """\b
 Examples:
   # A single node on 127.0.0.1:2379
   kv-server
-  # Node 1 of three, also serving clients on port 2379
+  # Node 1 of three, serving clients on its peer port minus 1
   kv-server --id 1 --peers 1=127.0.0.1:2380,2=127.0.0.1:2390,3=127.0.0.1:2400
   # Add node 4 to that cluster while it runs
   kv-server --id 4 --listen-peer 127.0.0.1:2410 --join 127.0.0.1:2379
@@ -34,8 +35,8 @@ Examples:
   kv-server --config node1.toml
 
 Every flag has an environment variable: --data-dir is KV_DATA_DIR. Flags override the environment, which overrides the
-configuration file. The exit status is 0 after SIGTERM, SIGINT or removal from the cluster, 1 after a fatal error, and
-2 if the settings or the data directory prevent the start."""
+configuration file. Repeating a flag that takes a list extends the list. The exit status is 0 after SIGTERM, SIGINT or
+removal from the cluster, 1 after a fatal error, and 2 if the settings or the data directory prevent the start."""
 
 
 def _load_config(context: click.Context, _parameter: click.Parameter, path: str | None) -> None:
@@ -44,6 +45,9 @@ def _load_config(context: click.Context, _parameter: click.Parameter, path: str 
     settings = load_toml(Path(path))
     valid_names = sorted(str(option.name) for option in context.command.params if option.expose_value)
     booleans = {option.name for option in context.command.params if option.type.name == "boolean"}
+    for option in context.command.params:
+        if isinstance(option, ListOption) and isinstance(items := settings.get(str(option.name)), list):
+            settings[str(option.name)] = ",".join(map(str, items))
     for name, value in settings.items():
         if name not in valid_names:
             raise InvalidSetting(f"unknown setting {name!r}; expected one of {', '.join(valid_names)}", path)
@@ -55,10 +59,11 @@ def _load_config(context: click.Context, _parameter: click.Parameter, path: str 
 @click.command(
     epilog=EPILOG,
     params=options(ServerConfig, TlsFlags),
-    context_settings={"auto_envvar_prefix": "KV", **HELP_SETTINGS},
+    context_settings={"auto_envvar_prefix": "KV", "allow_extra_args": True, **HELP_SETTINGS},
 )
 @click.option(
     "--config",
+    cls=SingleOption,
     metavar="FILE",
     is_eager=True,
     expose_value=False,
@@ -67,8 +72,48 @@ def _load_config(context: click.Context, _parameter: click.Parameter, path: str 
 )
 @click.option("--dry-run", is_flag=True, hidden=True, help="Check the settings and exit.")
 @click.version_option(package_name="paxos-kvstore", message="%(prog)s %(version)s")
-def command(*, dry_run: bool, **settings: Any) -> None:
-    """Run one node of a replicated key-value store with the etcd v3 API."""
+@click.pass_context
+def command(context: click.Context, /, *, dry_run: bool, **settings: Any) -> None:
+    """Run one node of a replicated key-value store with the etcd v3 API.
+
+    A node talks to the other nodes on its address in --peers, and serves clients on a second port. Once it is ready, it
+    prints a kv-client command that reaches it. A new cluster starts when all of its nodes run. From then on, it serves
+    as long as a majority does.
+
+    \b
+    Three nodes on this machine, each in its own terminal:
+      kv-server --id 1 --peers localhost:5001,localhost:5002,localhost:5003
+      kv-server --id 2 --peers localhost:5001,localhost:5002,localhost:5003
+      kv-server --id 3 --peers localhost:5001,localhost:5002,localhost:5003
+    They serve clients on the ports 2379, 2389 and 2399:
+      export KV_ENDPOINTS=localhost:2379,localhost:2389,localhost:2399
+      kv-client put greeting hello
+      python -c 'import kvclient; print(kvclient.Client.from_env().get("greeting").value)'
+    """  # noqa: D301 - click needs a literal backspace
+    is_embedded = settings["embedded_socket"] is not None
+    try:
+        _refuse_extra_arguments(context.args, settings["peers"])
+        config = _build_config(settings)
+        if not dry_run:
+            _run(config)
+    except StartError as error:
+        if is_embedded:
+            raise StartError(". ".join([error.problem, *map(_as_keywords, error.remedies)])) from error
+        separator = ". " if len(error.remedies) == 1 else "\n  "
+        raise StartError(separator.join([error.problem, *map(_as_command, error.remedies)])) from error
+
+
+def _refuse_extra_arguments(arguments: list[str], peers: str | None) -> None:
+    if not arguments:
+        return
+    problem = f"got unexpected extra arguments ({shlex.join(arguments)})"
+    if peers is None or not all(":" in argument for argument in arguments):
+        raise ConfigError(f"{problem}; every setting is a flag, and lists are separated by commas, without spaces")
+    joined = ",".join(part.strip(",") for part in (peers, *arguments))
+    raise ConfigError(problem, Remedy("If they belong to --peers", {"peers": joined}))
+
+
+def _build_config(settings: dict[str, Any]) -> ServerConfig:
     client_tls, peer_tls = TlsFlags.pop_from(settings).for_node(settings["id"] or 1)
     config = ServerConfig.build(client_tls=client_tls, peer_tls=peer_tls, **settings)
     if not config.insecure and (exposed := config.exposed_plaintext_addresses()):
@@ -80,8 +125,10 @@ def command(*, dry_run: bool, **settings: Any) -> None:
     embedded = config.data_dir / EMBEDDED_CONFIG
     if os.path.exists(embedded) and (owner := embedded.stat().st_uid) != os.geteuid():  # our files would lock it out
         raise ConfigError(f"{config.data_dir} is an embedded store that belongs to user {owner}; run as that user")
-    if dry_run:
-        return
+    return config
+
+
+def _run(config: ServerConfig) -> None:
     try:
         failpoints.arm(os.environ.get(failpoints.FAILPOINTS_ENV_VAR, ""))  # lets tests inject crashes
     except ValueError as error:
@@ -93,9 +140,28 @@ def command(*, dry_run: bool, **settings: Any) -> None:
         # Suggest --replace, unless the flags already allow this node to replace the member with its id.
         if config.replace or config.auto_join:
             raise
-        remedy = "run: " + shlex.join(["kv-server", *sys.argv[1:], "--replace"])
-        remedy = "open it with replace=True" if config.embedded_socket else remedy
-        raise ClusterMismatch(f"{error}. If node {config.node_id} has lost its data, {remedy}") from error
+        remedy = Remedy(f"If node {config.node_id} has lost its data", {"replace": True})
+        raise ClusterMismatch(error.problem, remedy) from error
+
+
+def _as_command(remedy: Remedy) -> str:
+    """Spell out a remedy as this process's command line, with the remedy's flags in place of the given ones."""
+    replaced = set(map(flag_of, remedy.flags))
+    kept, is_replaced = [], False
+    for argument in sys.argv[1:]:
+        if argument.startswith("--"):
+            is_replaced = argument.partition("=")[0] in replaced
+        if not is_replaced:
+            kept.append(argument)
+    commands = [remedy.first, ["kv-server", *kept, *remedy.arguments]]
+    return f"{remedy.condition}, run: {' && '.join(shlex.join(words) for words in commands if words)}"
+
+
+def _as_keywords(remedy: Remedy) -> str:
+    """Spell out a remedy for the caller of `kvstore.open`."""
+    if not remedy.flags:
+        return str(remedy)
+    return f"{remedy.condition}, open it with {', '.join(f'{name}={value!r}' for name, value in remedy.flags.items())}"
 
 
 def main() -> None:

@@ -9,6 +9,7 @@ import click
 
 from kvstore.net.tls import CertsDirectory, TlsConfig
 from kvstore.server.settings import ConfigError, pop_fields, setting
+from kvstore.system.options import SingleOption
 
 _VERSIONS: Final = {"TLS1.2": ssl.TLSVersion.TLSv1_2, "TLS1.3": ssl.TLSVersion.TLSv1_3}
 # As in etcd, a boolean flag may be given alone, which means true, or with a value.
@@ -31,15 +32,15 @@ class TlsFlags:
     )
     cert_file: str | None = _flag("Certificate of the client port. Reloaded when it changes.")
     key_file: str | None = _flag("Private key of --cert-file.")
-    trusted_ca_file: str | None = _flag("CAs that sign client certificates. Clients then need one.")
+    trusted_ca_file: str | None = _flag("CAs that sign client certificates. Clients then need one.", cls=SingleOption)
     client_cert_auth: bool | None = _flag("Require client certificates, and take the user from the CN.", **_BOOLEAN)
-    client_crl_file: str | None = _flag("Revocation list for the client port.")
+    client_crl_file: str | None = _flag("Revocation list for the client port.", cls=SingleOption)
     client_cert_allowed_hostname: str | None = _flag("Clients need one of these as a SAN.", "HOST,…")
     peer_cert_file: str | None = _flag("Certificate for both ends of peer connections.")
     peer_key_file: str | None = _flag("Private key of --peer-cert-file.")
-    peer_trusted_ca_file: str | None = _flag("CAs that sign peer certificates.")
+    peer_trusted_ca_file: str | None = _flag("CAs that sign peer certificates.", cls=SingleOption)
     peer_client_cert_auth: bool | None = _flag("Require peer certificates. Implied by peer TLS.", **_BOOLEAN)
-    peer_crl_file: str | None = _flag("Revocation list for incoming and outgoing peer connections.")
+    peer_crl_file: str | None = _flag("Revocation list for incoming and outgoing peer connections.", cls=SingleOption)
     peer_cert_allowed_cn: str | None = _flag("Peers need one of these as their CN.", "NAME,…")
     peer_cert_allowed_hostname: str | None = _flag("Peers need one of these as a SAN.", "HOST,…")
     peer_tls_mode: str | None = _flag(

@@ -21,7 +21,7 @@ class Address:
     @classmethod
     def parse(cls, text: str, *, flag: str) -> "Address":
         """Parse `HOST:PORT` or `[IPV6]:PORT`, or raise a `ConfigError` that names `flag`."""
-        match = re.fullmatch(r"(\[[0-9a-fA-F:.]+\]|[^:\s\[\]]+):(\d{1,5})", text.strip())
+        match = re.fullmatch(r"(\[[0-9a-fA-F:.]+\]|[^:\s\[\],;=@/]+):(\d{1,5})", text.strip())
         if not match or not 0 < int(match[2]) < 65536:
             raise ConfigError(f"{flag}: {text!r} is not HOST:PORT with a port from 1 to 65535")
         return cls(match[1], int(match[2]))
@@ -45,17 +45,26 @@ class Address:
         """Whether only this machine can reach the address. This resolves a host name."""
         if self.is_unix:
             return True
-        try:
-            found = socket.getaddrinfo(self.host.strip("[]"), self.port, type=socket.SOCK_STREAM)
-        except (OSError, ValueError):
-            return False
-        return all(ipaddress.ip_address(address[0]).is_loopback for *_, address in found)
+        found = _resolve(self)
+        return bool(found) and all(ipaddress.ip_address(address).is_loopback for address in found)
+
+    def shares_host_with(self, other: "Address") -> bool:
+        """Return whether both are bound to one IP address, so that they need different ports. This resolves names."""
+        return self.host == other.host or bool(_resolve(self) & _resolve(other))
 
     def __str__(self) -> str:
         return self.host if self.is_unix else f"{self.host}:{self.port}"
 
 
 DEFAULT_PEER = Address("127.0.0.1", 2380)
+
+
+def _resolve(address: Address) -> set[str]:
+    try:
+        found = socket.getaddrinfo(address.host.strip("[]"), address.port, type=socket.SOCK_STREAM)
+    except (OSError, ValueError):
+        return set()
+    return {str(socket_address[0]) for *_, socket_address in found}
 
 
 def parse_client_urls(text: str, *, flag: str, tls: TlsConfig | None) -> dict[Address, bool]:

@@ -3,18 +3,21 @@
 import asyncio
 import contextlib
 import logging
+import shlex
 from typing import Final
 
 from kvproto.command_pb2 import Entry, PublishMember
 
 from kvstore.api import ApiError
 from kvstore.net import is_wildcard
-from kvstore.paxos.types import AcceptorId, node_id_of
+from kvstore.net.tls import CertsDirectory
+from kvstore.paxos.types import AcceptorId, Configuration, node_id_of
 from kvstore.peers.transport.transport import PeerTransport
 from kvstore.replica.membership.changes import UpdateMember
 from kvstore.server.addresses import DEFAULT_PEER
 from kvstore.server.config import ServerConfig
 from kvstore.server.node import Node
+from kvstore.server.peer_list import format_peers
 from kvstore.system.node_output import JOINED_MESSAGE
 
 logger = logging.getLogger(__name__)
@@ -41,6 +44,8 @@ async def announce_ready(config: ServerConfig, node: Node, acceptor_id: Acceptor
             "voters": sorted(map(node_id_of, node.configuration().voters)),
             "connected": sorted(node_id_of(AcceptorId(peer)) for peer in status.connected),
         }
+        if status.leader is None and not config.name:  # `kvstore-etcd` has no --peer-addresses
+            fields["remedy"] = f"start the other voters; {_advise_on_moved_members(config, node.configuration())}"
         logger.info("not ready", extra=fields)
         timer = loop.call_later(_WAITING_REPORT_S, report)
 
@@ -51,7 +56,33 @@ async def announce_ready(config: ServerConfig, node: Node, acceptor_id: Acceptor
             await asyncio.sleep(_PROMOTION_POLL_S)
     finally:
         timer.cancel()
-    logger.info("%s on %s", JOINED_MESSAGE, config.listen_client)
+    logger.info("%s on %s", JOINED_MESSAGE, config.listen_client, extra={"try": _client_command(config)})
+
+
+def _client_command(config: ServerConfig) -> str:
+    """Return a `kv-client` command that reaches this node from its own machine and working directory."""
+    address, tls = config.listen_client, config.client_tls
+    if tls is None or address.is_unix or address in config.plaintext_addresses:
+        endpoint = f"127.0.0.1:{address.port}" if is_wildcard(address.host) else str(address)
+        return shlex.join(["kv-client", "--endpoints", endpoint, "status"])
+    # The certificate is valid for the advertised name, which need not be the one that the node listens on.
+    endpoint = "https://" + config.advertise_client.split(",")[0].rpartition("://")[2]
+    options = ["--cacert", str(tls.trusted_ca_file or "CA_FILE")]
+    if tls.trusted_ca_file and tls.require_certificate:
+        root = CertsDirectory(tls.trusted_ca_file.parent).client("root")
+        cert, key = (str(root.cert), str(root.key)) if root.key.exists() else ("CERT_FILE", "KEY_FILE")
+        options += ["--cert", cert, "--key", key]
+    return shlex.join(["kv-client", "--endpoints", endpoint, *options, "status"])
+
+
+def _advise_on_moved_members(config: ServerConfig, configuration: Configuration) -> str:
+    """Say how members find each other again, with the addresses from `--peers` if those differ from the stored ones."""
+    stored = {node_id_of(member): address for member, address in configuration.addresses.items()}
+    given = {node_id: str(address) for node_id, address in (config.peers | config.peer_addresses).items()}
+    addresses = {node_id: given.get(node_id, address) for node_id, address in stored.items()}
+    if all(addresses[node_id] == stored[node_id] for node_id in stored if node_id != config.node_id):
+        return "if they have moved, restart each node with all new addresses in --peer-addresses ID=HOST:PORT,…"
+    return f"if they have moved, restart each node with --peer-addresses {format_peers(addresses)}"
 
 
 async def publish_member(config: ServerConfig, node: Node) -> None:
@@ -91,8 +122,7 @@ async def publish_peer_address(config: ServerConfig, node: Node, acceptor_id: Ac
     while (listed := node.configuration().addresses.get(acceptor_id, address)) != address:
         if not should_update:
             if config.peer_listeners and not is_wildcard_host and listed not in map(str, config.peer_listeners):
-                fields = {"address": listed, "listen_peer": config.listen_peer}
-                logger.warning("peers dial this node at another address; --advertise-peer changes it", extra=fields)
+                _warn_of_other_address(config, node.configuration(), listed)
             return
         with contextlib.suppress(ApiError):
             refusal = (await node.change_members(UpdateMember(config.node_id, address))).refusal
@@ -101,6 +131,18 @@ async def publish_peer_address(config: ServerConfig, node: Node, acceptor_id: Ac
                 return
             logger.warning("cannot update this node's peer address; will retry", extra={"reason": refusal.message})
         await asyncio.sleep(_PUBLISH_RETRY_S)
+
+
+def _warn_of_other_address(config: ServerConfig, configuration: Configuration, listed: str) -> None:
+    if config.name:
+        remedy = "if it has moved, run 'etcdctl member update'"
+    elif len(configuration.members) == 1:
+        remedy = f"if it has moved, restart it with --advertise-peer {config.listen_peer}"
+    else:
+        remedy = f"if only this node has moved, restart it with --advertise-peer {config.listen_peer}"
+        remedy += f". Other nodes keep their stored addresses too; {_advise_on_moved_members(config, configuration)}"
+    fields = {"address": listed, "listen_peer": config.listen_peer, "remedy": remedy}
+    logger.warning("peers dial this node at another address", extra=fields)
 
 
 async def warn_while_unreachable(config: ServerConfig, transport: PeerTransport) -> None:

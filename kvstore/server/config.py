@@ -22,7 +22,7 @@ from kvstore.replica.config import HistoryRetention
 from kvstore.replica.log_truncation import LOG_BYTES_MAX, LOG_SLOTS_MAX
 from kvstore.server.addresses import DEFAULT_PEER, Address, advertised_urls, default_host, parse_client_urls
 from kvstore.server.logs import LogFormat
-from kvstore.server.peer_list import parse_peers
+from kvstore.server.peer_list import default_client_port, parse_peers, resolve_peers
 from kvstore.server.settings import ConfigError, pop_fields, setting
 from kvstore.state.limits import REQUEST_BYTES_MAX, TXN_OPERATIONS_MAX, TXN_TOTAL_OPERATIONS_MAX
 from kvstore.system.safe_paths import open_unplanted
@@ -100,10 +100,10 @@ class ServerConfig:
     )
     peers: dict[NodeId, Address] = setting(  # only this node, if the flag is omitted
         None,
-        "Peer addresses of the initial members of a new cluster, including this node. Must be equal on all of them. "
-        "Later starts use the stored member list.  [default: 1=127.0.0.1:2380, unless the node has a peer address]",
-        metavar="ID=HOST:PORT,…",
-        parse=parse_peers,
+        "Addresses at which the initial members of a new cluster reach each other. Give all of them the same list. "
+        "Without ids, it is numbered from 1. It may omit this node if --listen-peer gives its address. Later starts "
+        "use the stored member list.  [default: 1=127.0.0.1:2380, unless the node has a peer address]",
+        metavar="[ID=]HOST:PORT,…",
     )
     join: tuple[Address, ...] = setting(
         None,
@@ -126,7 +126,8 @@ class ServerConfig:
     listen_client: Address = setting(
         None,
         "Addresses to listen on for clients: HOST:PORT, or unix://PATH for a socket that only this user can open.  "
-        "[default: this node's peer address, with the port minus 1; without --id, the host is 127.0.0.1]",
+        "[default: this node's peer address, with the port minus 1; if --peers has consecutive ports, 2379 for node 1, "
+        "2389 for node 2 and so on; without --id, the host is 127.0.0.1]",
         metavar="ADDRESS,…",
     )
     listen_peer: Address | None = setting(
@@ -343,6 +344,14 @@ class ServerConfig:
         urls = f"{self.advertise_client},{self.host_whitelist}".lower().split(",")
         return {re.sub(r"^\w+://|(:\d+)?/?$", "", url.strip()) for url in urls} - {""}
 
+    def find_local_client_port(self) -> int:
+        """Return a plaintext client port on the address at which this machine reaches the peer port, or 0."""
+        if self.listen_peer is None or self.client_tls is not None:
+            return 0
+        peer = DEFAULT_PEER if is_wildcard(self.listen_peer.host) else self.listen_peer
+        ports = (client for client in self.client_listeners if not client.is_unix)
+        return next((client.port for client in ports if is_wildcard(client.host) or client.shares_host_with(peer)), 0)
+
     def exposed_plaintext_addresses(self) -> list[Address]:
         """Return the client and peer addresses that other machines can reach without TLS."""
         clients = self.client_listeners
@@ -362,7 +371,8 @@ class ServerConfig:
         given = SimpleNamespace(**pop_fields(cls, settings))
         assert not settings, f"unknown settings: {settings}"
         _check_conflicts(given)
-        _resolve_addresses(given, client_tls)
+        _resolve_addresses(given)
+        _resolve_urls(given, client_tls)
         given.auto_compaction = _parse_retention(given.auto_compaction_mode, given.auto_compaction)
         return cls(**vars(given), client_tls=client_tls, peer_tls=peer_tls)
 
@@ -377,11 +387,6 @@ def _check_conflicts(given: SimpleNamespace) -> None:
         raise ConfigError("--learner needs --join: all initial members of a cluster are voters")
     if given.auto_join and (not has_peers or has_join or given.replace):
         raise ConfigError("--auto-join needs --peers with every node, and takes the place of --join and --replace")
-    if has_peers and given.node_id not in given.peers:
-        member_ids = ", ".join(map(str, given.peers))
-        if given.node_id is None:
-            raise ConfigError(f"--peers lists nodes {member_ids}; select this node with --id")
-        raise ConfigError(f"--id {given.node_id} is not in --peers, which lists nodes {member_ids}")
     if given.heartbeat_ms < 1 or given.election_timeout_ms < 3 * given.heartbeat_ms:
         raise ConfigError(
             f"--election-timeout-ms ({given.election_timeout_ms}) must be at least three times "
@@ -389,56 +394,83 @@ def _check_conflicts(given: SimpleNamespace) -> None:
         )
 
 
-def _resolve_addresses(given: SimpleNamespace, tls: TlsConfig | None) -> None:
-    """Replace the membership and address settings in `given` by the values of their `ServerConfig` fields."""
-    has_id = given.node_id is not None
-    is_alone = not (
-        given.peers or given.join or given.listen_peer or given.given_advertise_peer or given.peer_addresses
-    )
-    node_id = given.node_id = NodeId(given.node_id if has_id else 1)
-    given.data_dir = Path(given.data_dir or f"kv-data/{node_id}")
-    listen = Address.parse(given.listen_peer, flag="--listen-peer") if given.listen_peer else None
-    moved = parse_peers(given.peer_addresses, flag="--peer-addresses") if given.peer_addresses else {}
-    if given.given_advertise_peer:
-        own = Address.parse(given.given_advertise_peer, flag="--advertise-peer")
-        if moved.setdefault(node_id, own) != own:
-            raise ConfigError(f"--advertise-peer is {own}, but --peer-addresses has {moved[node_id]} for this node")
-    given.may_bootstrap = given.join is None and not given.replace and (given.peers is not None or node_id == 1)
-    given.needs_data = given.may_bootstrap and given.peers is None and not is_alone
-    if given.peers is None:
-        if not (given.may_bootstrap or given.join or read_node_id(given.data_dir)):  # a stored id means a restart
-            raise ConfigError(f"--id {node_id} needs --peers to create a cluster, or --join to join a running one")
-        if not (given.may_bootstrap or listen or node_id in moved):
-            raise ConfigError("--listen-peer is required without --peers")
-        if listen is not None and not is_wildcard(listen.host):
-            moved.setdefault(node_id, listen)
-        given.peers = {node_id: moved.get(node_id) or listen or DEFAULT_PEER}
-    own = (given.peers | moved)[node_id]
-    given.peer_addresses, given.listen_peer = moved, listen or own
+def _resolve_addresses(given: SimpleNamespace) -> None:
+    """Replace the settings of members and listeners in `given` by the values of their `ServerConfig` fields."""
+    is_alone = not any((given.peers, given.join, given.listen_peer, given.given_advertise_peer, given.peer_addresses))
+    given_id = given.node_id
+    given.node_id = NodeId(1 if given_id is None else given_id)
+    given.data_dir = Path(given.data_dir or f"kv-data/{given.node_id}")
+    has_peers = given.peers is not None
+    given.may_bootstrap = given.join is None and not given.replace and (has_peers or given.node_id == 1)
+    given.needs_data = given.may_bootstrap and not has_peers and not is_alone
 
-    if given.listen_client is not None:
-        clients = [Address.parse_listener(text, flag="--listen-client") for text in given.listen_client.split(",")]
-    elif given.embedded_socket and is_alone:
-        clients = []
-    elif own.port == 1:
-        raise ConfigError("--listen-client is required with peer port 1, as it defaults to the port below")
-    else:
-        clients = [Address(own.host if has_id else DEFAULT_PEER.host, own.port - 1)]
-    clients += filter(None, [given.embedded_socket])
+    _resolve_peer_addresses(given, given_id)
+    clients = _resolve_client_listeners(given, has_id=given_id is not None, is_alone=is_alone)
     given.listen_client, given.extra_listen_client = clients[0], tuple(clients[1:])
-    ports = [client for client in clients if not client.is_unix]
-    if is_alone and (given.embedded_socket or not ports):
+    if is_alone and (given.embedded_socket or all(client.is_unix for client in clients)):
         given.listen_peer = None
         _check_has_no_peers(given.data_dir)
     if given.listen_peer in clients:
         raise ConfigError(
             f"--listen-client and --listen-peer are both {given.listen_peer}; each needs a port of its own"
         )
+
+
+def _resolve_peer_addresses(given: SimpleNamespace, given_id: NodeId | None) -> None:
+    """Set `peers`, `peer_addresses` and `listen_peer`."""
+    node_id = given.node_id
+    listen = Address.parse(given.listen_peer, flag="--listen-peer") if given.listen_peer else None
+    moved = parse_peers(given.peer_addresses, flag="--peer-addresses") if given.peer_addresses else {}
+    if given.given_advertise_peer:
+        advertised = Address.parse(given.given_advertise_peer, flag="--advertise-peer")
+        if moved.setdefault(node_id, advertised) != advertised:
+            raise ConfigError(
+                f"--advertise-peer is {advertised}, but --peer-addresses has {moved[node_id]} for this node"
+            )
+    own = moved.get(node_id)
+    if own is None and listen is not None and not is_wildcard(listen.host):
+        own = listen
+
+    if given.peers is not None:
+        given.peers = resolve_peers(given.peers, node_id=given_id, own=own)
+    else:
+        is_restart = not given.may_bootstrap and read_node_id(given.data_dir) is not None
+        if not (given.may_bootstrap or given.join or is_restart):
+            raise ConfigError(f"--id {node_id} needs --peers to create a cluster, or --join to join a running one")
+        if not (given.may_bootstrap or listen or own):
+            raise ConfigError("--listen-peer is required without --peers")
+        if own is not None:
+            moved[node_id] = own
+        given.peers = {node_id: own or listen or DEFAULT_PEER}
+    given.peer_addresses = moved
+    given.listen_peer = listen or (given.peers | moved)[node_id]
+
+
+def _resolve_client_listeners(given: SimpleNamespace, *, has_id: bool, is_alone: bool) -> list[Address]:
+    if given.listen_client is not None:
+        clients = [Address.parse_listener(text, flag="--listen-client") for text in given.listen_client.split(",")]
+    elif given.embedded_socket and is_alone:
+        clients = []
+    else:
+        peers = given.peers | given.peer_addresses
+        host = peers[given.node_id].host if has_id else DEFAULT_PEER.host
+        clients = [Address(host, default_client_port(peers, given.node_id))]
+    if given.embedded_socket:
+        clients.append(given.embedded_socket)
+    return list(dict.fromkeys(clients))
+
+
+def _resolve_urls(given: SimpleNamespace, tls: TlsConfig | None) -> None:
+    """Set the fields whose schemes depend on the client port's `tls`."""
     scheme = "http" if tls is None else "https"
-    urls = given.advertise_client or ",".join(f"{scheme}://{client}" for client in ports) or str(clients[0])
-    given.advertise_client = advertised_urls(urls, peer_host=own.host)
-    # An empty --join must be an error, so it is passed as ",", which the parser rejects (it accepts "").
-    given.join = () if given.join is None else tuple(parse_client_urls(given.join or ",", flag="--join", tls=tls))
+    listeners = (given.listen_client, *given.extra_listen_client)
+    default_urls = ",".join(f"{scheme}://{address}" for address in listeners if not address.is_unix)
+    peer_host = (given.peers | given.peer_addresses)[given.node_id].host
+    urls = given.advertise_client or default_urls or str(given.listen_client)
+    given.advertise_client = advertised_urls(urls, peer_host=peer_host)
+    if given.join == "":
+        raise ConfigError("--join is empty; expected client endpoints of a running cluster, as HOST:PORT")
+    given.join = tuple(parse_client_urls(given.join or "", flag="--join", tls=tls))
     metrics = parse_client_urls(given.listen_metrics or "", flag="--listen-metrics-urls", tls=tls)
     given.listen_metrics = tuple(metrics)
     given.plaintext_addresses = frozenset(address for address, is_https in metrics.items() if not is_https)

@@ -44,7 +44,7 @@ from kvstore.net.http2 import CallRejected
 from kvstore.net.ports import check_bind
 from kvstore.net.tls import Certificate
 from kvstore.paxos.effects import Status
-from kvstore.paxos.types import AcceptorId, Configuration, PaxosConfig
+from kvstore.paxos.types import AcceptorId, Configuration, NodeId, PaxosConfig
 from kvstore.peers.bootstrap.divergence import Divergence
 from kvstore.peers.bootstrap.handshaker import LogHandshaker
 from kvstore.peers.bootstrap.initial_cluster import ClusterBootstrap, ClusterIdentity
@@ -79,7 +79,9 @@ from kvstore.server.disk_space import report_low_space, wait_for_space
 from kvstore.server.memory import process_memory
 from kvstore.server.metrics import NodeMetrics, NodeState, ServerMetrics
 from kvstore.server.node import Node
+from kvstore.server.peer_list import standard_client_ports
 from kvstore.server.serving import NodeFacts, StartStep, bind_client_ports, reporting_bind_errors, serving_state
+from kvstore.server.settings import Remedy
 from kvstore.server.startup import ClusterMismatch, Startup, membership_error, refusal_to_start_empty
 from kvstore.server.stuck_readers import leave_stuck_readers
 from kvstore.server.tls import NodeTls
@@ -436,6 +438,7 @@ class Server(PeerHandler):
             rng=self._rng,
             message_filter=self._message_filter,
             spawn=self._spawn,
+            local_client_port=self._config.find_local_client_port(),
             scheduler=self._scheduler,
         )
 
@@ -689,9 +692,21 @@ def _check_listen_addresses(config: ServerConfig) -> None:
     for flag, addresses in (("--listen-client", config.client_listeners), ("--listen-peer", config.peer_listeners)):
         for address in addresses:
             if not address.is_unix and (problem := check_bind(str(address))):
-                raise ConfigError(f"{flag}: cannot listen on {address}; {problem}")
+                remedies = _find_other_client_port(config) if config.client_listeners == (address,) else ()
+                raise ConfigError(f"{flag}: cannot listen on {address}; {problem}", *remedies)
     if exposed := config.exposed_plaintext_addresses():
         logger.warning("listening without TLS; traffic can be read and forged", extra={"addresses": exposed})
+
+
+def _find_other_client_port(config: ServerConfig) -> tuple[Remedy, ...]:
+    """Propose a free client port, unless the cause is the host, or that this node is running already."""
+    host = config.listen_client.host
+    if config.name or check_bind(f"{host}:0") or any(check_bind(str(address)) for address in config.peer_listeners):
+        return ()
+    # Skip as many ports as there are nodes, because those that have yet to start will want theirs.
+    ports = standard_client_ports(config.peers.values(), NodeId(config.node_id + len(config.peers)))
+    free = next((f"{host}:{port}" for port in ports if not check_bind(f"{host}:{port}")), None)
+    return (Remedy("To serve clients on another port", {"listen_client": free}),) if free else ()
 
 
 async def _cancel_task(task: asyncio.Task[None]) -> None:

@@ -1,14 +1,53 @@
 """Declares each setting once, as a dataclass field that also defines its flag, default, help and parser."""
 
+import shlex
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, fields
-from typing import Any
+from typing import Any, NamedTuple
 
 import click
 
+from kvstore.system.options import ListOption
 
-class ConfigError(Exception):
-    """A setting is invalid. The command prints the one-line message and exits with status 2."""
+
+class Remedy(NamedTuple):
+    """A way to start the node successfully. `kv-server` prints it as a whole command.
+
+    Attributes:
+        condition: When it applies, as the start of a sentence: "If the node has lost its data".
+        flags: The settings to add or replace, by name.
+        first: A command that has to run before.
+    """
+
+    condition: str
+    flags: Mapping[str, str | int]
+    first: tuple[str, ...] = ()
+
+    @property
+    def arguments(self) -> list[str]:
+        """The settings as command-line arguments."""
+        arguments = []
+        for name, value in self.flags.items():
+            arguments += [flag_of(name)] if value is True else [flag_of(name), str(value)]
+        return arguments
+
+    def __str__(self) -> str:
+        steps = [f"run `{shlex.join(self.first)}`"] if self.first else []
+        steps += [f"pass {shlex.join(self.arguments)}"] if self.flags else []
+        return f"{self.condition}, {' and '.join(steps)}"
+
+
+class StartError(Exception):
+    """The node cannot start as it is configured. The command prints the message and exits with status 2."""
+
+    def __init__(self, problem: str, *remedies: Remedy) -> None:
+        super().__init__(". ".join([problem, *map(str, remedies)]))
+        self.problem = problem
+        self.remedies = remedies
+
+
+class ConfigError(StartError):
+    """A setting is invalid."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,20 +75,23 @@ def setting(
         name: The setting's name, if it differs from the field's.
         parse: Converts a value other than None for the field. It is called as `parse(value, flag="--name")`.
         shared: Whether `kvstore-etcd` has this flag too.
-        **option: Further arguments of `click.Option`.
+        **option: Further arguments of `click.option`. A `metavar` that ends in ",…" makes a `ListOption`.
     """
+    if option.get("metavar", "").endswith(",…"):
+        option["cls"] = ListOption
     option = {"default": default, "help": description} | ({"is_flag": True} if default is False else {}) | option
     return field(metadata={"setting": _Setting(name, parse, shared, option)})
 
 
 def options(*classes: type, only_shared: bool = False) -> list[click.Parameter]:
     """Return the command-line options for the settings that `classes` declare."""
-    return [
-        click.Option([_flag(name)], **declared.option)
-        for cls in classes
-        for _, name, declared in _settings_of(cls)
-        if declared.is_shared or not only_shared
-    ]
+    parameters = []
+    for cls in classes:
+        for _, name, declared in _settings_of(cls):
+            if declared.is_shared or not only_shared:
+                arguments = dict(declared.option)
+                parameters.append(arguments.pop("cls", click.Option)([flag_of(name)], **arguments))
+    return parameters
 
 
 def pop_fields(cls: type, values: dict[str, Any]) -> Mapping[str, Any]:
@@ -57,7 +99,9 @@ def pop_fields(cls: type, values: dict[str, Any]) -> Mapping[str, Any]:
     parsed = {}
     for field_name, name, declared in _settings_of(cls):
         value = values.pop(name, declared.option["default"])
-        parsed[field_name] = declared.parse(value, flag=_flag(name)) if declared.parse and value is not None else value
+        parsed[field_name] = (
+            declared.parse(value, flag=flag_of(name)) if declared.parse and value is not None else value
+        )
     return parsed
 
 
@@ -67,5 +111,6 @@ def _settings_of(cls: type) -> Iterator[tuple[str, str, _Setting]]:
             yield item.name, declared.name or item.name, declared
 
 
-def _flag(name: str) -> str:
+def flag_of(name: str) -> str:
+    """Return the flag of the setting `name`."""
     return "--" + name.replace("_", "-")

@@ -9,8 +9,10 @@ A member that has discarded its corrupt log never bootstraps: it must rejoin its
 """
 
 import asyncio
+import itertools
 import logging
 import math
+import os
 import socket
 import time
 from collections.abc import Callable, Sequence
@@ -30,7 +32,12 @@ from kvstore.paxos.types import (
     Slot,
     node_id_of,
 )
-from kvstore.peers.bootstrap.initial_cluster import BootstrapFailure, ClusterBootstrap, bootstrap_cluster
+from kvstore.peers.bootstrap.initial_cluster import (
+    BootstrapFailure,
+    ClusterBootstrap,
+    bootstrap_cluster,
+    derive_cluster_id,
+)
 from kvstore.peers.bootstrap.join import ClusterContact, Joiner, JoinFailed, must_rejoin
 from kvstore.peers.snapshot.install import SnapshotFetcher, SnapshotFiles
 from kvstore.peers.transport.codec import configuration_from_wire
@@ -42,6 +49,7 @@ from kvstore.recovery.replica import load_configurations
 from kvstore.replica.membership.changes import RefusalReason, reason_node_must_exit
 from kvstore.server.config import Address, ServerConfig
 from kvstore.server.serving import StartStep
+from kvstore.server.settings import Remedy, StartError
 from kvstore.server.tls import NodeTls
 from kvstore.state.auth import ACCESS_DENIED_MESSAGES
 from kvstore.state.store import Store
@@ -55,7 +63,7 @@ _JOIN_RETRY_S: Final = 0.2
 _REPORT_INTERVAL_S: Final = 5.0
 
 
-class ClusterMismatch(Exception):
+class ClusterMismatch(StartError):
     """This node's settings, version or data directory do not match the cluster, so it cannot take part."""
 
 
@@ -214,14 +222,32 @@ class Startup:
                 "move it away, and join with an empty directory"
             )
         if len(config.peers) > size and not config.auto_join:
-            reason = (
-                f"--peers lists {len(config.peers)} nodes, but {config.data_dir} belongs to a cluster of {size}. It "
-                "applies only to an empty directory: remove the extra entries, and add nodes with --join"
-            )
-            # An application would take its only copy for a replicated store, and nobody reads its node's log.
-            if config.embedded_socket and size == len(cluster.peers) == 1:
-                raise ClusterMismatch(reason)
-            logger.warning("ignoring --peers", extra={"reason": reason})
+            self._check_longer_peer_list(cluster)
+
+    def _check_longer_peer_list(self, cluster: ClusterInfo) -> None:
+        """Refuse a list that would make an unreplicated node pass for one of several. Any other is merely outdated."""
+        config, configuration = self._config, cluster.configuration
+        size = len(configuration.members)
+        problem = f"--peers lists {len(config.peers)} nodes, but {config.data_dir} belongs to a cluster of {size}"
+        past_and_present = {*cluster.peers, *map(node_id_of, (*configuration.members, *configuration.removed))}
+        # `kv-admin force-new-cluster` draws the id at random, and its node is meant to keep the old list. So is one
+        # with etcd's flags, as in etcd. Only an embedded node is not, because nobody reads the warning in its log.
+        was_forced = cluster.cluster_id != derive_cluster_id(cluster.storage_ids)
+        may_keep_list = (was_forced or bool(config.name)) and not config.embedded_socket
+        if size > 1 or may_keep_list or config.peers.keys() <= past_and_present:
+            reason = f"{problem}. It applies only to an empty directory: remove the extra entries, and add nodes with"
+            logger.warning("ignoring --peers", extra={"reason": f"{reason} --join"})
+            return
+        grow: dict[str, str | int] = {"auto_join": True}
+        if configuration.addresses[self._log.acceptor_id] != str(config.advertise_peer):
+            grow["advertise_peer"] = str(config.advertise_peer)
+        names = (f"{config.data_dir}.old{number or ''}" for number in itertools.count())
+        set_aside = ("mv", str(config.data_dir), next(name for name in names if not os.path.lexists(name)))
+        raise ClusterMismatch(
+            f"{problem}, so its writes would not be replicated",
+            Remedy("To keep its data and grow (the other nodes then need --auto-join too)", grow),
+            Remedy("To start afresh without its data", {}, first=set_aside),
+        )
 
     async def _join(self) -> None:
         config = self._config
@@ -275,12 +301,22 @@ class Startup:
         responses = await _list_members(self._client_connector, self._config.join)
         if len(clusters := {f"{response.header.cluster_id:016x}" for response in responses}) > 1:
             raise ClusterMismatch(f"--join lists endpoints of different clusters: {', '.join(sorted(clusters))}")
+        if not responses and not self._other_peers():
+            return await self._find_peer_ports(self._config.join)
         # Members that have just answered come first. Of the rest, those without a name are left out, because they have
         # never started or are still joining.
         answered = [m for response in responses for m in response.members if response.header.member_id == m.ID]
         named = [m for response in responses for m in response.members if m.name]
         urls = [url for member in answered + named for url in member.peerURLs]
         return list(dict.fromkeys([url.rpartition("://")[2] for url in urls] + self._other_peers()))
+
+    async def _find_peer_ports(self, endpoints: Sequence[Address]) -> list[str]:
+        """Return those of the `--join` endpoints that are peer addresses of members, which serve just as well."""
+        connector = Connector(self._connector.tls)  # its errors would only confuse those who gave client ports
+        replies = await asyncio.gather(*(_describe_cluster(connector, [str(endpoint)]) for endpoint in endpoints))
+        if len(clusters := {reply.cluster_id.hex() for found in replies for reply in found}) > 1:
+            raise ClusterMismatch(f"--join lists endpoints of different clusters: {', '.join(sorted(clusters))}")
+        return [str(endpoint) for endpoint, found in zip(endpoints, replies, strict=True) if found]
 
     def _report_unusable_endpoints(self) -> None:
         """Explain why no `--join` endpoint has listed the members. Raise `ClusterMismatch` if waiting cannot help."""

@@ -52,6 +52,11 @@ def test_settings_from_environment(config_or_exit_status) -> None:
     assert (config.heartbeat_ms, config.node_id, str(config.listen_peer)) == (33, 2, "host:7")
 
 
+def test_lists_in_the_file_may_be_arrays(config_or_exit_status) -> None:
+    Path("node.toml").write_text(f"id = 2\npeers = {PEERS.split(',')}\n")
+    assert list(config_or_exit_status(main, "--config=node.toml").peers) == [1, 2, 3]
+
+
 @pytest.mark.parametrize(
     ("argument", "fragment"),
     [

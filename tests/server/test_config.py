@@ -78,7 +78,7 @@ def test_explicit_settings_override_defaults() -> None:
         ({"peers": PEERS}, ["1, 2, 3", "--id"]),
         ({"id": 4, "peers": PEERS}, ["--id 4", "1, 2, 3"]),
         ({"id": 1, "peers": ""}, ["--peers", "no node"]),
-        ({"id": 1, "peers": "1"}, ["'1'", "ID=HOST:PORT"]),
+        ({"id": 1, "peers": "1"}, ["'1'", "HOST:PORT"]),
         ({"id": 1, "peers": "0=a:1"}, ["'0=a:1'", "an ID from 1"]),
         ({"id": 1, "peers": "1=a"}, ["'a'", "HOST:PORT"]),
         ({"id": 1, "peers": "1=a:0"}, ["'a:0'", "1 to 65535"]),

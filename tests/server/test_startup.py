@@ -1,7 +1,6 @@
 """Joining a cluster that requires passwords and has no TLS, or is far away, and restarting with stale flags."""
 
 import asyncio
-import logging
 import shutil
 import socket
 from collections.abc import AsyncIterator, Callable
@@ -106,15 +105,26 @@ async def test_distant_node_joins_over_tls(tmp_path: Path, monkeypatch: pytest.M
         assert await client.get("key")
 
 
-@pytest.mark.parametrize(("members", "auto_join", "is_warned"), [(1, False, False), (3, False, True), (3, True, False)])
-async def test_restart_warns_if_peers_lists_more_nodes_than_the_cluster_has(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture, members: int, auto_join: bool, is_warned: bool
-) -> None:
-    base_port = free_base_port()
+@pytest.mark.parametrize("members", [2, 3, 5])
+async def test_node_that_ran_alone_refuses_to_pass_for_one_of_several(tmp_path: Path, members: int) -> None:
+    base_port = free_base_port(nodes=members)
     await start_and_count_members(node_config(tmp_path, base_port))
-    assert await start_and_count_members(node_config(tmp_path, base_port, members=members, auto_join=auto_join)) == 1
-    reasons = [str(getattr(record, "reason", "")) for record in caplog.records if record.levelno == logging.WARNING]
-    assert any("--peers lists 3 nodes" in reason and "--join" in reason for reason in reasons) == is_warned
+    with pytest.raises(ClusterMismatch, match=f"--peers lists {members} nodes.*--auto-join"):
+        await start_and_count_members(node_config(tmp_path, base_port, members=members))
+    assert await start_and_count_members(node_config(tmp_path, base_port, members=members, auto_join=True)) == 1
+    assert await start_and_count_members(node_config(tmp_path, base_port)) == 1
+
+
+@pytest.mark.parametrize("initial_members", [1, 2])
+async def test_last_member_restarts_with_an_outdated_list(tmp_path: Path, initial_members: int, caplog) -> None:
+    async with VirtualCluster(tmp_path, nodes=initial_members) as cluster:
+        if initial_members == 1:
+            await cluster.add()
+        await cluster.client(1).cluster.remove_member(2)
+        await cluster.client(1).put("key", "value")
+    base_port = int(cluster.endpoint(1).rpartition(":")[2])
+    assert await start_and_count_members(node_config(cluster.node_dir(1), base_port, members=2)) == 1
+    assert any("--peers lists 2 nodes" in str(getattr(record, "reason", "")) for record in caplog.records)
 
 
 @pytest.mark.parametrize("flag", ["listen_peer", "advertise_peer"])

@@ -336,7 +336,8 @@ async def bootstrap_cluster(
             # One unreachable peer keeps all the others from confirming. Therefore report the unreachable peers if
             # there are any, and otherwise those that have not confirmed.
             if missing := {peer: bootstrap.peers[peer] for peer in unreachable or bootstrap.waiting_for}:
-                report("; ".join([f"waiting for initial members {_format_peers(missing)}", *bootstrap.differences]))
+                waiting = f"waiting for initial members {_format_peers(missing)}"
+                report("; ".join([waiting, f"a new cluster needs all {len(bootstrap.peers)}", *bootstrap.differences]))
 
     tasks = [asyncio.create_task(poll(node_id)) for node_id in bootstrap.other_nodes]
     try:

@@ -21,6 +21,7 @@ from rich.table import Column, Table
 from kvstore.sim import INVARIANTS, FaultKind, InvariantViolation, Report, Simulation, SimulationConfig
 from kvstore.sim.checkers.membership import MEMBERSHIP_CHANGE_KINDS
 from kvstore.sim.cli import common
+from kvstore.system.options import ListOption
 
 # Assertions run inside the code under test, where the simulator cannot count them.
 _UNCOUNTED_INVARIANT: Final = "Assertions"
@@ -108,6 +109,7 @@ Examples:
 )
 @click.option(
     "--nodes",
+    cls=ListOption,
     callback=partial(_parse_numbers, maximum=common.NODES_MAX),
     default="3,5,5,7",
     show_default=True,
@@ -117,6 +119,7 @@ Examples:
 @common.faults_option("all")
 @click.option(
     "--plan",
+    cls=ListOption,
     callback=partial(_parse_numbers, maximum=1_000_000),
     metavar="LIST",
     help="Inject only the faults with these comma-separated ids, as printed by --minimize.",

@@ -13,6 +13,7 @@ import click
 from rich.console import Console
 
 from kvstore.sim import FaultKind
+from kvstore.system.options import ListOption
 
 EXIT_FAILURE: Final = 1
 NODES_MAX: Final = 9
@@ -38,6 +39,7 @@ def faults_option(default: str) -> Callable[[Command], Command]:
     """Return the `--faults` option, whose value is a tuple of `FaultKind`."""
     return click.option(
         "--faults",
+        cls=ListOption,
         default=default,
         show_default=True,
         callback=_parse_faults,

@@ -21,6 +21,7 @@ from kvstore.sim import InvariantViolation, World, WorldConfig
 from kvstore.sim.cli import common
 from kvstore.sim.cli.cluster import ScriptedCluster
 from kvstore.sim.workloads.clients import write_until_success
+from kvstore.system.options import SingleOption
 
 _LEADER: Final = 1
 
@@ -181,6 +182,7 @@ Examples:
 )
 @click.option(
     "--graph",
+    cls=SingleOption,
     callback=_parse_graph_option,
     metavar="GRAPH",
     help=f"Check one graph only: {', '.join(NAMED_GRAPHS)}, or a cluster size and its working links. "

@@ -16,6 +16,7 @@ from kvstore.sim.cli.scenarios import SCENARIOS, WriteRounds
 from kvstore.sim.diagrams.svg import render_svg
 from kvstore.sim.diagrams.text import TRACE_COLUMN_HEADINGS
 from kvstore.sim.engine.event_text import label
+from kvstore.system.options import SingleOption
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,7 +122,12 @@ Examples:
     help="Number of nodes that propose a write in each round. Two or more compete for leadership.",
 )
 @common.faults_option("none")
-@click.option("--scenario", type=click.Choice(list(SCENARIOS)), help="Run a scripted scenario instead of rounds.")
+@click.option(
+    "--scenario",
+    cls=SingleOption,
+    type=click.Choice(list(SCENARIOS)),
+    help="Run a scripted scenario instead of rounds.",
+)
 @click.option("--heartbeats", "show_idle_heartbeats", is_flag=True, help="Also print heartbeats that have no effect.")
 @click.option(
     "--diagram",

@@ -35,4 +35,4 @@ def console_responses() -> Mapping[str, HttpResponse]:
     }
     # The redirect is relative, like all of the console's URLs, so that a proxy can serve the console under any path.
     redirect = HttpResponse(302, "text/plain", b"The console is at /ui/\n", (("Location", "ui/"),))
-    return responses | {"/ui": redirect, "/ui/": responses["/ui/index.html"]}
+    return responses | {"/": redirect, "/ui": redirect, "/ui/": responses["/ui/index.html"]}

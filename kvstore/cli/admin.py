@@ -4,6 +4,7 @@ import contextlib
 import json
 import logging
 import os
+import re
 import shutil
 import signal
 import sqlite3
@@ -60,6 +61,13 @@ class _Cli(ReportingGroup):
 def _check_format(_ctx: click.Context, _parameter: click.Parameter, directory: Path) -> Path:
     refuse_older_format(directory)
     return directory
+
+
+def _check_destination(_ctx: click.Context, _parameter: click.Parameter, destination: str | Path) -> str | Path:
+    """Refuse an endpoint as the last argument. If the destination is forgotten, it would name a file after a node."""
+    if re.fullmatch(r"(https?:/+)?([\w.-]+|\[.*\]):\d{2,5}/?(,.*)?", str(destination)):
+        raise click.BadParameter(f"{destination} looks like an endpoint; add a destination after it")
+    return destination
 
 
 _DIRECTORY: Final = click.Path(path_type=Path, file_okay=False)
@@ -167,6 +175,8 @@ def dump_log(*, directory: Path, from_slot: int | None, to_slot: int | None, out
     Records are promises, accepted values (not necessarily chosen) and learned values (known to be chosen). A slot's
     last record supersedes its earlier ones. Corrupt records are preceded by a CORRUPT line and cause exit status 1.
     """
+    if from_slot is not None and to_slot is not None and to_slot <= from_slot:
+        raise click.UsageError(f"--to is exclusive, so this range is empty; for one slot, pass --to {from_slot + 1}")
     # Verification yields the log's metadata or an error. An error is raised only after the records are printed.
     with copy_and_verify_log(directory) as (log, metadata_or_error):
         for record in dump_records(log, from_slot=from_slot, to_slot=to_slot):
@@ -216,7 +226,7 @@ def sql(*, directory: Path, query: str | None, output: str) -> None:
     epilog="\b\nExamples:\n  kv-admin backup 127.0.0.1:2379 backup.db\n  kv-admin backup db1:2379 /backups --keep 7"
 )
 @_endpoints
-@click.argument("path")
+@click.argument("path", callback=_check_destination)
 @click.option(
     "--keep",
     type=click.IntRange(min=1),
@@ -252,7 +262,7 @@ def backup(*, endpoints: str, path: str, keep: int | None, credentials: Credenti
     "  kv-admin archive 127.0.0.1:2379 archive --once"
 )
 @_endpoints
-@click.argument("url")
+@click.argument("url", callback=_check_destination)
 @click.option("--keep-hours", type=click.FloatRange(min=0), default=48, help="How far back a restore must be possible.")
 @click.option("--base-hours", type=click.FloatRange(min=0.001), default=6, help="Time between two full backups.")
 @click.option(
@@ -341,7 +351,7 @@ def _parse_moment(_ctx: click.Context, _parameter: click.Parameter, text: str | 
     "  kv-admin import-etcd https://10.0.0.1:2379 etcd.db --cacert ca.crt --cert client.crt --key client.key",
 )
 @_endpoints
-@click.argument("backup", metavar="FILE", type=click.Path(path_type=Path, dir_okay=False))
+@click.argument("backup", metavar="FILE", type=click.Path(path_type=Path, dir_okay=False), callback=_check_destination)
 @click.option("--timeout", type=click.FloatRange(min=0.1), default=15.0, help="Seconds to wait for each request.")
 @_output
 @credential_options

@@ -7,6 +7,7 @@ from typing import Any
 
 import click
 from kvclient.cli.common import OUTPUT_FORMATS
+from kvclient.cli.suggestions import SuggestingGroup
 from rich.console import Console
 from rich.markup import escape
 from rich.table import Table
@@ -28,7 +29,10 @@ _certs_dir = click.option(
 _days = click.option("--days", type=click.IntRange(1, 36500), default=CERTIFICATE_DAYS, help="Days until expiry.")
 
 
-@click.group(epilog="\b\nExample:\n  kv-admin certs init 1=db1.example.com 2=db2.example.com 3=db3.example.com")
+@click.group(
+    cls=SuggestingGroup,
+    epilog="\b\nExample:\n  kv-admin certs init 1=db1.example.com 2=db2.example.com 3=db3.example.com",
+)
 def certs() -> None:
     """Create TLS certificates for nodes and clients.
 

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final
 
 import click
+from click.core import ParameterSource
 from rich.console import Console
 from rich.markup import escape
 from rich.table import Table
@@ -93,6 +94,11 @@ def up(*, nodes: int, base_port: int, secure: bool, data_dir: Path, server_flags
         _console.print(f"{len(cluster.node_ids)} nodes are up; their logs are in {escape(str(data_dir))}")
         for node_id in cluster.node_ids:
             _console.print(f"  node {node_id}  [bold]{cluster.endpoint(node_id)}[/bold]")
+        has_given_nodes = click.get_current_context().get_parameter_source("nodes") is not ParameterSource.DEFAULT
+        if has_given_nodes and len(cluster.node_ids) != nodes:
+            _console.print(
+                "--nodes applies only to a new --data-dir. `kv-cluster add` and `remove` resize this cluster."
+            )
         if cluster.client_options and not secure:
             _console.print("An earlier --secure applies. For a cluster without TLS, use another --data-dir.")
         _print_web_console_address(cluster)

@@ -4,6 +4,7 @@ from typing import Any, ClassVar
 
 import click
 from kvclient.cli.common import ExitCode, exit_after_broken_pipe
+from kvclient.cli.suggestions import SuggestingGroup
 
 
 class NegativeResult(click.ClickException):
@@ -16,7 +17,7 @@ class _Failed(click.ClickException):
     exit_code = ExitCode.FAILED
 
 
-class ReportingGroup(click.Group):
+class ReportingGroup(SuggestingGroup):
     """Reports an `OSError` or one of `expected_errors` as a failure, in one line. click alone would exit with 1."""
 
     expected_errors: ClassVar[tuple[type[Exception], ...]]

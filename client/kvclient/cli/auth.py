@@ -8,6 +8,7 @@ import click
 from kvclient.api.auth import ACCESS_TYPES, Access
 from kvclient.cli import render
 from kvclient.cli.common import BYTES, Settings
+from kvclient.cli.suggestions import SuggestingGroup
 
 
 def _read_new_password(name: str) -> str:
@@ -32,7 +33,7 @@ def _range_end(end: bytes | None, *, prefix: bool, from_key: bool) -> bytes:
     return b"\0" if from_key else end or b""
 
 
-@click.group(no_args_is_help=False)
+@click.group(cls=SuggestingGroup, no_args_is_help=False)
 def user() -> None:
     """Manage users and their roles.
 
@@ -151,7 +152,7 @@ def revoke_role(settings: Settings, name: str, role: str) -> None:
     render.print_ok(settings.output)
 
 
-@click.group(no_args_is_help=False)
+@click.group(cls=SuggestingGroup, no_args_is_help=False)
 def role() -> None:
     """Manage roles and their access to keys.
 
@@ -253,7 +254,7 @@ def revoke_permission(
     render.print_ok(settings.output)
 
 
-@click.group(no_args_is_help=False)
+@click.group(cls=SuggestingGroup, no_args_is_help=False)
 def auth() -> None:
     """Enable, disable or show authentication.
 

@@ -1,9 +1,11 @@
 """The `kv-client` command group, with its key-value, watch and status commands."""
 
+import shlex
 import sys
 from typing import BinaryIO
 
 import click
+from click.core import ParameterSource
 
 from kvclient import __version__
 from kvclient._connection.context import DEFAULT_TIMEOUT_S
@@ -23,6 +25,7 @@ from kvclient.cli.common import (
     ErrorHandlingGroup,
     ExitCode,
     Settings,
+    check_command,
     check_key,
     checked_by,
     fail,
@@ -30,6 +33,7 @@ from kvclient.cli.common import (
     parse_lease_id,
     parse_ttl,
     preview,
+    print_error,
     read_input,
     read_value,
     revision_option,
@@ -76,12 +80,13 @@ from kvclient.model.transaction import Compare, Get, Put
 @click.option(
     "--endpoints",
     envvar="KV_ENDPOINTS",
-    default=DEFAULT_ENDPOINT,
+    multiple=True,
+    default=[DEFAULT_ENDPOINT],
     show_default=True,
     show_envvar=True,
     metavar="A,B,C",
     callback=checked_by(parse_endpoints),
-    help="Comma-separated server addresses (host:port or https://host:port), tried in order.",
+    help="Comma-separated server addresses (host:port or https://host:port), tried in order. May be repeated.",
 )
 @click.option(
     "--timeout",
@@ -105,7 +110,7 @@ from kvclient.model.transaction import Compare, Get, Put
 @click.version_option(__version__, prog_name="kv-client")
 @click.pass_context
 def main(
-    ctx: click.Context, endpoints: str, timeout: float, output: str | None, credentials: CredentialOptions
+    ctx: click.Context, endpoints: tuple[str, ...], timeout: float, output: str | None, credentials: CredentialOptions
 ) -> None:
     """Command-line client for kvstore and other etcd v3 servers.
 
@@ -117,7 +122,8 @@ def main(
       kv-client --cacert ca.crt --user web get greeting
       KV_ENDPOINTS=10.0.0.1:2379 kv-client -o json get --prefix user/
     """
-    ctx.obj = Settings(endpoints, timeout, output, credentials)
+    is_default = ctx.get_parameter_source("endpoints") is ParameterSource.DEFAULT
+    ctx.obj = Settings(",".join(endpoints), timeout, output, credentials, has_default_endpoints=is_default)
 
 
 @main.command()
@@ -180,7 +186,15 @@ def get(
         )
     render.print_range(result, settings.output, keys=prefix or keys_only, values=not keys_only)
     if not prefix and not result.kvs:
-        fail(ExitCode.NEGATIVE_RESULT, f"key not found: {preview(key)}")
+        fail(ExitCode.NEGATIVE_RESULT, f"key not found: {preview(key)}{_prefix_hint(key)}")
+
+
+def _prefix_hint(key: bytes) -> str:
+    """Explain why a KEY that looks like a directory or a pattern has matched nothing."""
+    if not key.endswith((b"/", b"*")):
+        return ""
+    stem = shlex.quote(preview(key.rstrip(b"*")))
+    return f"; for all keys that begin with {stem}, use --prefix {stem}"
 
 
 @main.command(name="del")
@@ -195,7 +209,10 @@ def delete(settings: Settings, key: bytes, *, prefix: bool) -> None:
       kv-client del greeting
       kv-client del --prefix user/
     """
-    render.print_delete(settings.connect().delete(key, prefix=prefix), settings.output)
+    result = settings.connect().delete(key, prefix=prefix)
+    render.print_delete(result, settings.output)
+    if not result.deleted and not prefix and (hint := _prefix_hint(key)):
+        print_error(f"key not found: {preview(key)}{hint}")
 
 
 @main.command()
@@ -290,6 +307,7 @@ def watch(
       kv-client watch --prefix config/ -- sh -c 'echo "$KV_EVENT_KEY changed" && systemctl reload web'
     """
     check_key(key, prefix=prefix)
+    check_command(command)  # etcdctl would take it for the end of a range
     client = settings.connect()
     with client.watch(key, prefix=prefix, start_revision=rev, prev_kv=prev_kv) as events, until_interrupted():
         for event in events:
@@ -342,7 +360,7 @@ def status(settings: Settings) -> None:
     """
     statuses = settings.connect().status()
     render.print_statuses(statuses, settings.output)
-    fail_on_errors(status.error for status in statuses)
+    fail_on_errors(status.error and settings.explain(status.error) for status in statuses)
 
 
 _ADMINISTRATION = (alarm, auth, callers, compaction, hashkv, member, move_leader, role, usage, user)

@@ -2,6 +2,7 @@
 
 import enum
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -20,8 +21,10 @@ from kvclient.api.history import Moment, parse_moment
 from kvclient.blocking.api import LeaseHolder
 from kvclient.blocking.client import Client
 from kvclient.blocking.recipes import Job
+from kvclient.cli import diagnosis
 from kvclient.cli.credentials import CredentialOptions
-from kvclient.errors import KvError, NotAcquired, QueueEmpty, UnknownOutcome
+from kvclient.cli.suggestions import SuggestingGroup
+from kvclient.errors import DeadlineExceeded, KvError, NotAcquired, QueueEmpty, TlsError, Unavailable, UnknownOutcome
 from kvclient.model.keys import to_printable
 
 BYTES = os.fsencode  # click type that recovers an argument's raw bytes
@@ -51,14 +54,35 @@ class Settings:
     timeout_s: float
     output: str | None
     credentials: CredentialOptions
+    has_default_endpoints: bool
 
     def connect(self, *, pipelined: bool = False) -> Client:
         """Create a client that is closed when the command ends. Few commands make enough calls to need `pipelined`."""
         client = self.credentials.connect(Client, self.endpoints, timeout=self.timeout_s, pipelined=pipelined)
         return click.get_current_context().with_resource(client)
 
+    def explain(self, error: KvError) -> str:
+        """Return the error's text, with its cause and a remedy if they can be found. This may contact the server."""
+        # Timeouts count too: a leader that has just lost its quorum accepts requests, and leaves them unanswered.
+        if isinstance(error, TlsError) or not isinstance(error, Unavailable | DeadlineExceeded | UnknownOutcome):
+            return str(error)
+        if diagnosis.is_listening(error.endpoint):
+            advice = self._describe_missing_quorum(error.endpoint)
+        else:
+            advice = diagnosis.advise_on_default_endpoint() if self.has_default_endpoints else None
+        return f"{error}; {advice}" if advice else str(error)
 
-class ErrorHandlingGroup(click.Group):
+    def _describe_missing_quorum(self, endpoint: str) -> str | None:
+        url = f"https://{endpoint}" if "https://" in self.endpoints.lower() else endpoint
+        timeout_s = min(self.timeout_s, diagnosis.TIMEOUT_S)
+        try:
+            with self.credentials.connect(Client, url, timeout=timeout_s, pipelined=False) as client:
+                return diagnosis.describe_missing_quorum(client.members(serializable=True))
+        except (KvError, click.UsageError, KeyboardInterrupt):  # the original error matters more
+            return None
+
+
+class ErrorHandlingGroup(SuggestingGroup):
     """A command group that reports each error as one line on stderr and an `ExitCode`, without a traceback."""
 
     def main(
@@ -94,11 +118,11 @@ class ErrorHandlingGroup(click.Group):
         try:
             return super().invoke(ctx)
         except UnknownOutcome as error:
-            fail(ExitCode.UNKNOWN_OUTCOME, str(error))
+            fail(ExitCode.UNKNOWN_OUTCOME, ctx.obj.explain(error))
         except (NotAcquired, QueueEmpty) as error:
             fail(ExitCode.NEGATIVE_RESULT, error.message)
         except KvError as error:
-            fail(ExitCode.FAILED, str(error))
+            fail(ExitCode.FAILED, ctx.obj.explain(error))
         except KeyboardInterrupt:
             if sys.stderr.isatty():
                 click.echo(err=True)  # start a new line after the terminal's ^C
@@ -117,7 +141,7 @@ class ErrorHandlingGroup(click.Group):
 
 def print_error(text: str) -> None:
     """Print `text` as a single line on stderr."""
-    click.echo(f"kv-client: {' '.join(text.split())}", err=True)
+    click.echo(f"kv-client: {' '.join(line.strip() for line in text.splitlines())}", err=True)
 
 
 def checked_by(check: Callable[[Any], object]) -> Callable[[click.Context, click.Parameter, Any], Any]:
@@ -184,6 +208,12 @@ def check_key(key: bytes, *, prefix: bool) -> None:
     """Raise a usage error if KEY is empty without `--prefix`."""
     if not key and not prefix:
         raise click.UsageError("KEY is empty; for all keys, use --prefix ''", click.get_current_context())
+
+
+def check_command(command: Sequence[bytes]) -> None:
+    """Raise a usage error now if COMMAND names no program, rather than once there is something for it to do."""
+    if command and shutil.which(program := os.fsdecode(command[0])) is None:
+        raise click.UsageError(f"cannot run {program}: No such file, or not executable", click.get_current_context())
 
 
 def revision_option(help_text: str) -> Callable[[Callable[..., None]], Callable[..., None]]:

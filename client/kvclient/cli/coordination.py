@@ -21,6 +21,7 @@ from kvclient.cli.common import (
     until_interrupted,
 )
 from kvclient.cli.leases import NAME_ARGUMENT, TTL_OPTION, WAIT_OPTION
+from kvclient.cli.suggestions import SuggestingGroup
 from kvclient.errors import DeadlineExceeded
 from kvclient.recipes.work_queue import DEFAULT_ATTEMPTS, DEFAULT_BACKOFF_S
 
@@ -33,7 +34,7 @@ def _as_usage_error() -> Iterator[None]:
         raise click.UsageError(str(error)) from None
 
 
-@click.group(no_args_is_help=False)
+@click.group(cls=SuggestingGroup, no_args_is_help=False)
 def queue() -> None:
     """Add jobs to a work queue, and run them.
 
@@ -226,7 +227,7 @@ def retry(settings: Settings, name: bytes, job_id: int, *, discard: bool) -> Non
     render.print_ok(settings.output)
 
 
-@click.group(no_args_is_help=False)
+@click.group(cls=SuggestingGroup, no_args_is_help=False)
 def group() -> None:
     """Join and observe groups of live members.
 

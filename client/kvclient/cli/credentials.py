@@ -43,6 +43,8 @@ class CredentialOptions:
             click.UsageError: If an endpoint or a file is invalid, or the password is missing.
         """
         options.update({"ca_cert": self.cacert or None, "cert": self.cert or None, "key": self.key or None})
+        if self.password_file and not self.user:
+            raise click.UsageError("--password-file needs --user")
         try:
             if self.user:
                 options["user"], options["password"] = self._user_and_password

@@ -21,6 +21,7 @@ from kvclient.cli.common import (
     run_command,
     until_interrupted,
 )
+from kvclient.cli.suggestions import SuggestingGroup
 from kvclient.model.arguments import to_wait_s
 
 TTL_OPTION: Final = click.option(
@@ -49,7 +50,7 @@ def check_name(ctx: click.Context, param: click.Parameter, name: bytes) -> bytes
 NAME_ARGUMENT: Final = click.argument("name", type=BYTES, callback=check_name)
 
 
-@click.group(no_args_is_help=False)
+@click.group(cls=SuggestingGroup, no_args_is_help=False)
 def lease() -> None:
     """Manage leases, which give keys a time to live.
 

@@ -12,6 +12,7 @@ from kvclient.cli.common import (
     fail_on_errors,
     revision_option,
 )
+from kvclient.cli.suggestions import SuggestingGroup
 
 
 @click.command()
@@ -47,7 +48,7 @@ def usage(settings: Settings, prefix: bytes, *, limit: int) -> None:
     render.print_usage(settings.connect().maintenance.usage(prefix)[:limit], settings.output)
 
 
-@click.group(no_args_is_help=False)
+@click.group(cls=SuggestingGroup, no_args_is_help=False)
 def alarm() -> None:
     """List or clear NOSPACE and CORRUPT alarms.
 

@@ -6,13 +6,14 @@ import click
 
 from kvclient.cli import render
 from kvclient.cli.common import Settings
+from kvclient.cli.suggestions import SuggestingGroup
 
 _ID: Final = click.IntRange(1, 2**64 - 1)
 _NEW_ID: Final = click.IntRange(1, 2**31 - 1)  # kvstore ids fit in 31 bits; those of a real etcd cluster need 64
 _member_id_argument = click.argument("member_id", type=_ID, metavar="ID")
 
 
-@click.group(no_args_is_help=False)
+@click.group(cls=SuggestingGroup, no_args_is_help=False)
 def member() -> None:
     """List, add, promote, update and remove cluster members.
 

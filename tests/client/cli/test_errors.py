@@ -5,6 +5,7 @@ and returns its standard output.
 """
 
 import os
+import shlex
 import signal
 import subprocess
 
@@ -104,6 +105,37 @@ def test_options_override_environment_variables(monkeypatch, server):
     assert (result.code, "KV_ENDPOINTS" in error_line(result.err)) == (2, True)
 
 
+@pytest.mark.parametrize(
+    ("typed", "output"),
+    [
+        (["set", "b", "two  words"], b"OK\n"),
+        (["PUT", "b", "2"], b"OK\n"),
+        (["delete", "a/1"], b"1\n"),
+        (["rm", "--prefix", "a/"], b"1\n"),
+        (["list"], b"a/1\nz\n"),
+        (["ls", "a/"], b"a/1\n"),
+        (["list", "--limit", "1"], b"a/1\n"),
+    ],
+)
+def test_suggested_command_does_what_was_meant(cli, server, monkeypatch, typed, output):
+    cli.ok("put", "a/1", "1")
+    cli.ok("put", "z", "1")
+    elsewhere = CliRunner(monkeypatch, KV_ENDPOINTS="nowhere.invalid:1")
+    result = elsewhere("--endpoints", server.endpoint, *typed)
+    program, *suggested = shlex.split(error_line(result.err).split("`")[1])
+    assert (result.code, program) == (2, "kv-client")
+    assert elsewhere.ok(*suggested) == output
+    if typed[0] == "set":
+        assert cli.ok("get", "b") == b"two  words\n"
+
+
+@pytest.mark.parametrize(("command", "key", "output"), [("get", "a/*", b"a/1\n1\n"), ("del", "a/", b"1\n")])
+def test_key_that_looks_like_a_pattern_names_the_prefix_option(cli, command, key, output):
+    cli.ok("put", "a/1", "1")
+    advice = error_line(cli(command, key).err).rpartition("use ")[2]
+    assert cli.ok(command, *shlex.split(advice)) == output
+
+
 # Request errors
 
 
@@ -125,7 +157,7 @@ def test_unknown_outcome_exits_with_4(cli):
             result = cli("--endpoints", fake.endpoint, *write, stdin=b"\nput a 1\n")
             assert (result.code, result.out) == (4, b"")
             assert error_line(result.err) == f"{fake.endpoint}: write outcome is unknown: etcdserver: request timed out"
-            assert len(fake.calls) == count
+            assert sum("KV/" in method for method, _ in fake.calls) == count
 
 
 def test_timeout_option(cli):

@@ -1,0 +1,51 @@
+"""Looks for the cause after a request has failed, so that the error can say what to do."""
+
+import os
+import socket
+from collections.abc import Sequence
+from typing import Final
+
+from kvclient._connection.endpoints import DEFAULT_ENDPOINT, UNIX_SCHEME, split_endpoint
+from kvclient.model.results import Member
+
+TIMEOUT_S: Final = 1.0  # of a diagnosis, which only delays the error
+_LOCAL_NODES: Final = 5
+_PORTS_PER_LOCAL_NODE: Final = 10
+
+
+def advise_on_default_endpoint() -> str | None:
+    """Say how to name the cluster, given that nothing listens at the default endpoint."""
+    host, first_port = split_endpoint(DEFAULT_ENDPOINT)
+    advice = "this is the default address: start kv-server, or name your nodes with --endpoints or KV_ENDPOINTS"
+    ports = (first_port + _PORTS_PER_LOCAL_NODE * index for index in range(1, _LOCAL_NODES))
+    if others := [f"{host}:{port}" for port in ports if is_listening(f"{host}:{port}")]:
+        advice += (
+            f". For the nodes that run on this machine: export KV_ENDPOINTS={','.join([DEFAULT_ENDPOINT, *others])}"
+        )
+    return advice
+
+
+def describe_missing_quorum(members: Sequence[Member]) -> str | None:
+    """Name the voters that the responding node lacks for a quorum, as the console does. None if it lacks none."""
+    voters = [member for member in members if member.role in ("leader", "voter")]
+    missing = [member for member in voters if not member.release]  # only a connected member's release is known
+    reachable, quorum = len(voters) - len(missing), len(voters) // 2 + 1
+    is_etcd = not any(member.release for member in members)
+    if is_etcd or reachable >= quorum:
+        return None
+    names = (f"node {member.member_id} ({member.peer_urls[0].rpartition('://')[2]})" for member in missing)
+    return (
+        f"{reachable} of {len(voters)} voters reachable from this node; a quorum is {quorum}. "
+        f"Missing: {', '.join(names)}. Start or reconnect {quorum - reachable} of them"
+    )
+
+
+def is_listening(endpoint: str) -> bool:
+    """Return whether anything accepts connections at `host:port` or `unix://path`."""
+    if endpoint.startswith(UNIX_SCHEME):
+        return os.path.exists(endpoint.removeprefix(UNIX_SCHEME))
+    try:
+        socket.create_connection(split_endpoint(endpoint), timeout=TIMEOUT_S).close()
+    except (OSError, ValueError):
+        return False
+    return True

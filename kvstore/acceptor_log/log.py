@@ -13,11 +13,11 @@ from kvstore.acceptor_log.index import LogIndex
 from kvstore.acceptor_log.meta import LogMetadata
 from kvstore.acceptor_log.records import LEARN, LogRow, decode_value, verify_checksum
 from kvstore.acceptor_log.types import ClusterInfo, Identity, LogStats, RecoveredLog, ReplacedLog
+from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.durability import AcceptedValue, LogWrite
 from kvstore.paxos.messages import DecidedEntry
 from kvstore.paxos.types import (
     AcceptorId,
-    Configuration,
     Slot,
     make_acceptor_id,
 )
@@ -119,7 +119,7 @@ class AcceptorLog(ABC):
         elif stored != cluster_info:
             raise WrongCluster("bootstrap configuration", stored=str(stored), given=str(cluster_info))
 
-    def store_configuration(self, configuration: Configuration) -> None:
+    def store_configuration(self, configuration: ClusterConfiguration) -> None:
         """Durably store a decided configuration if it is newer than the one in `cluster_info`. Raises like `append`."""
         assert self.cluster_info is not None, "the node has not joined a cluster"
         if configuration.epoch > self.cluster_info.configuration.epoch:

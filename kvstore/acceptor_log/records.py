@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple, assert_never
 
 from kvstore.acceptor_log.errors import BrokenChain, CorruptRecord, MissingRecord, UnknownFormat
+from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.durability import AcceptRecord, LearnRecord, PromiseRecord, Record
 from kvstore.paxos.types import ZERO_BALLOT, AcceptorId, Ballot, Configuration, NodeId, Noop, Payload, Slot, Value
 
@@ -43,7 +44,9 @@ def encode_value(value: Value) -> bytes:
         case Noop():
             return _NOOP_BYTES
         case Configuration():
-            text = json.dumps(configuration_to_json(value), sort_keys=True, separators=(",", ":"))
+            text = json.dumps(
+                configuration_to_json(ClusterConfiguration.of(value)), sort_keys=True, separators=(",", ":")
+            )
             return _CONFIGURATION_HEADER + text.encode()
         case _:
             assert_never(value)
@@ -63,7 +66,7 @@ def decode_value(encoded: bytes) -> Value:
     return configuration_from_json(json.loads(encoded[2:]))
 
 
-def configuration_to_json(configuration: Configuration) -> dict[str, Any]:
+def configuration_to_json(configuration: ClusterConfiguration) -> dict[str, Any]:
     """Return the stored form of a configuration.
 
     All replicas must compute the same hash of this form, so it may change only with `configuration.version`.
@@ -84,9 +87,9 @@ def configuration_to_json(configuration: Configuration) -> dict[str, Any]:
     }
 
 
-def configuration_from_json(fields: dict[str, Any]) -> Configuration:
+def configuration_from_json(fields: dict[str, Any]) -> ClusterConfiguration:
     """Read a stored configuration."""
-    return Configuration(
+    return ClusterConfiguration(
         epoch=fields["epoch"],
         voters=tuple(AcceptorId(n) for n in fields["voters"]),
         learners=tuple(AcceptorId(n) for n in fields["learners"]),

@@ -3,8 +3,9 @@
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.durability import AcceptedValue
-from kvstore.paxos.types import Ballot, Configuration, NodeId, Slot, make_acceptor_id
+from kvstore.paxos.types import Ballot, NodeId, Slot, make_acceptor_id
 from kvstore.system.versions import LATEST_CLUSTER_VERSION
 
 STORAGE_ID_TIME_BYTES = 6
@@ -50,13 +51,13 @@ class ClusterInfo:
     reconfig_delay_slots: int
     version: int = LATEST_CLUSTER_VERSION
     generation: int = 0
-    latest_configuration: Configuration | None = None
+    latest_configuration: ClusterConfiguration | None = None
 
     @property
-    def initial_configuration(self) -> Configuration:
+    def initial_configuration(self) -> ClusterConfiguration:
         """The configuration of the cluster's first slot."""
         acceptor_ids = {node_id: make_acceptor_id(node_id, generation=0) for node_id in self.peers}
-        return Configuration(
+        return ClusterConfiguration(
             epoch=1,  # configurations are numbered from 1
             voters=tuple(sorted(acceptor_ids.values())),
             addresses={acceptor_ids[node_id]: address for node_id, address in self.peers.items()},
@@ -65,7 +66,7 @@ class ClusterInfo:
         )
 
     @property
-    def configuration(self) -> Configuration:
+    def configuration(self) -> ClusterConfiguration:
         """The newest configuration known to be decided."""
         return self.latest_configuration or self.initial_configuration
 

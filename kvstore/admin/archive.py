@@ -25,7 +25,8 @@ from kvstore.acceptor_log.records import decode_value
 from kvstore.admin.errors import AdminError, UnusableBackup
 from kvstore.admin.restore import RestoreSummary, restore
 from kvstore.admin.urls import Location, StorageUnavailable, Version, temporary_file
-from kvstore.paxos.types import Configuration, Payload
+from kvstore.paxos.cluster_configuration import ClusterConfiguration
+from kvstore.paxos.types import Payload
 from kvstore.recovery.replica import load_configurations
 from kvstore.replica.applier import member_set
 from kvstore.state.apply import decode_batch
@@ -385,7 +386,7 @@ def batch_time_ms(encoded: bytes) -> int:
 def _apply(store: Store, encoded: bytes, epoch: int, revision: int | None) -> int:
     """Apply the next slot, but nothing after `revision`. Return the epoch of the newest configuration."""
     value, batch = decode_value(encoded), None
-    if isinstance(value, Configuration) and value.epoch > epoch:  # an older one is a no-op
+    if isinstance(value, ClusterConfiguration) and value.epoch > epoch:  # an older one is a no-op
         store.apply(store.applied_end, None, configuration=encoded, members=member_set(value))
         return value.epoch
     if isinstance(value, Payload):

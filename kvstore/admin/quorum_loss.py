@@ -28,7 +28,8 @@ from kvstore.acceptor_log.types import ClusterInfo
 from kvstore.admin.check import open_verified_log
 from kvstore.admin.errors import AdminError, require_file
 from kvstore.admin.restore import RestoreSummary, restore, write_backup
-from kvstore.paxos.types import DEFAULT_RECONFIG_DELAY_SLOTS, Configuration, NodeId, Payload
+from kvstore.paxos.cluster_configuration import ClusterConfiguration
+from kvstore.paxos.types import DEFAULT_RECONFIG_DELAY_SLOTS, NodeId, Payload
 from kvstore.recovery.replica import is_state_marked_corrupt, load_configurations
 from kvstore.replica.applier import member_set
 from kvstore.state.apply import decode_batch
@@ -52,7 +53,7 @@ class SalvageSummary:
 
     replayed_slots: int
     log_error: str | None
-    configurations: tuple[Configuration, ...]
+    configurations: tuple[ClusterConfiguration, ...]
 
 
 def salvage(data_dir: Path, backup: Path) -> SalvageSummary:
@@ -95,7 +96,7 @@ def _update_from_log(copy: Path, data_dir: Path) -> SalvageSummary:
     """Apply the rest of a node's log to a private copy of its state database, provided that the log is intact."""
     with closing(open_state(copy)) as connection:
         store = Store(connection)
-        configurations = tuple(entry.configuration for entry in load_configurations(store))
+        configurations = tuple(ClusterConfiguration.of(entry.configuration) for entry in load_configurations(store))
         try:
             with open_verified_log(data_dir) as (log, meta):
                 if meta.cluster_info is not None:
@@ -120,7 +121,7 @@ def _replay_log(log: sqlite3.Connection, store: Store) -> int:
     store.begin_applying()
     while (encoded := values.get(store.applied_end)) is not None:
         value = decode_value(encoded)
-        if isinstance(value, Configuration) and value.epoch > epoch:
+        if isinstance(value, ClusterConfiguration) and value.epoch > epoch:
             epoch = value.epoch
             store.apply(store.applied_end, None, configuration=encode_value(value), members=member_set(value))
         else:
@@ -167,7 +168,7 @@ def force_new_cluster(data_dir: Path, *, confirm: Callable[[NodeId, SalvageSumma
         directory.unlock()
 
 
-def _create_log(directory: Path, node_id: NodeId, configurations: tuple[Configuration, ...]) -> None:
+def _create_log(directory: Path, node_id: NodeId, configurations: tuple[ClusterConfiguration, ...]) -> None:
     """Create the log of an already bootstrapped cluster, so that the node ignores its `--peers` flag."""
     memberships = [(old, member) for old in configurations if (member := old.acceptor_id_of(node_id)) is not None]
     if not memberships:

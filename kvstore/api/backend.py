@@ -12,7 +12,7 @@ from kvproto.command_pb2 import Entry
 from kvproto.log_pb2 import LogReadResponse
 from kvproto.session_pb2 import Leader
 
-from kvstore.paxos.types import Configuration
+from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.replica.membership.changes import Change, ChangeOutcome
 from kvstore.state.limits import REQUEST_BYTES_MAX, TXN_OPERATIONS_MAX
 from kvstore.state.results import Result
@@ -158,7 +158,7 @@ class Backend(StateBackend, Protocol):
     def status(self) -> NodeStatus:
         """Return this node's current view of consensus."""
 
-    def configuration(self) -> Configuration:
+    def configuration(self) -> ClusterConfiguration:
         """Return the newest configuration that this node knows to be decided."""
 
     async def change_members(self, change: Change) -> ChangeOutcome:

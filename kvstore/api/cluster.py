@@ -32,7 +32,8 @@ from kvstore.api.backend import Backend, NodeStatus
 from kvstore.api.base import Service
 from kvstore.api.errors import ApiError
 from kvstore.api.method import Context
-from kvstore.paxos.types import NODE_ID_MAX, AcceptorId, Configuration, NodeId, node_id_of
+from kvstore.paxos.cluster_configuration import ClusterConfiguration
+from kvstore.paxos.types import NODE_ID_MAX, AcceptorId, NodeId, node_id_of
 from kvstore.replica.membership.changes import (
     AddMember,
     Change,
@@ -158,7 +159,7 @@ class ClusterService(Service):
                 details.impairment = progress.impairment.name.lower().replace("_", " ")
         return list(members.values())
 
-    def _members(self, configuration: Configuration, *, with_roles: bool = False) -> list[Member]:
+    def _members(self, configuration: ClusterConfiguration, *, with_roles: bool = False) -> list[Member]:
         published = {member.node_id: member for member in self._backend.store.members.all()}
         members, status = [], self._backend.status()
         for acceptor_id in sorted(configuration.members, key=node_id_of):
@@ -184,7 +185,7 @@ class ClusterService(Service):
         return members
 
 
-def _role(configuration: Configuration, acceptor_id: AcceptorId, status: NodeStatus) -> "MemberDetails.Role":
+def _role(configuration: ClusterConfiguration, acceptor_id: AcceptorId, status: NodeStatus) -> "MemberDetails.Role":
     if acceptor_id in status.pending_voters:  # promotion decided, but not yet in effect
         return MemberDetails.JOINING
     if acceptor_id in configuration.voters:

@@ -30,7 +30,10 @@ class DecidedValue:
 
 @immutable
 class ReadReady:
-    """The read is linearizable once the state machine has applied every slot below `index`."""
+    """The read is linearizable once the state machine has applied every slot below `index`.
+
+    Those slots are in the `decided` of the same `Effects` or of earlier ones.
+    """
 
     read_id: ReadId
     index: Slot

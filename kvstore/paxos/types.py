@@ -3,8 +3,7 @@
 Slot ranges are half-open throughout: `decided_end` is the first slot that is not known to be decided.
 """
 
-from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import cached_property
 from typing import Final, NamedTuple, NewType, TypeVar, dataclass_transform
 
@@ -91,35 +90,18 @@ class Payload:
 class Configuration:
     """The members of the cluster.
 
-    A configuration decided in slot s takes effect at slot s + `reconfig_delay_slots`. Paxos reads only
-    `epoch`, `voters` and `learners`. The other fields are optional bookkeeping for the driver.
+    A configuration decided in slot s takes effect at slot s + `reconfig_delay_slots`. A driver that wants to
+    record more, such as addresses, can propose instances of a subclass.
 
     Attributes:
         epoch: One more than the epoch of the configuration that this one was derived from.
         voters: Acceptors that count towards quorums.
         learners: Members that replicate the log without voting.
-        addresses: Peer address (`host:port`) of each member.
-        storage_ids: For each member that has started, the id generated when its log was created.
-        promoting: Learners that become voters once they have caught up.
-        leaving: Learners that were voters and are being removed.
-        removed: The last acceptor id of each node id that is no longer in use.
-        version: The version of the driver's formats that every member supports.
-        change_ids: Request ids of the most recent configuration changes, oldest first. The id is empty for a change
-            that the leader made by itself, such as an automatic promotion.
-        unused: Means nothing. Older logs have a number here, which must be kept because the state hash covers it.
     """
 
     epoch: int
     voters: tuple[AcceptorId, ...]
     learners: tuple[AcceptorId, ...] = ()
-    addresses: Mapping[AcceptorId, str] = field(default_factory=dict)
-    storage_ids: Mapping[AcceptorId, bytes] = field(default_factory=dict)
-    promoting: tuple[AcceptorId, ...] = ()
-    leaving: tuple[AcceptorId, ...] = ()
-    removed: tuple[AcceptorId, ...] = ()
-    version: int = 0
-    change_ids: tuple[str, ...] = ()
-    unused: int = 0
 
     def __post_init__(self) -> None:
         assert self.voters, "a configuration needs at least one voter"
@@ -139,10 +121,6 @@ class Configuration:
     def acceptor_id_of(self, node_id: NodeId) -> AcceptorId | None:
         """Return the member with this node id, if any."""
         return next((member for member in self.members if node_id_of(member) == node_id), None)
-
-    def member_at_address(self, address: str) -> AcceptorId | None:
-        """Return the member with this peer address, if any."""
-        return next((member for member in self.members if self.addresses.get(member) == address), None)
 
 
 Value = Noop | Payload | Configuration

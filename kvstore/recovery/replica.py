@@ -30,9 +30,10 @@ from kvstore.acceptor_log.meta import LogMetadata
 from kvstore.acceptor_log.opening import reset_log, try_read_meta
 from kvstore.acceptor_log.records import decode_value, encode_value
 from kvstore.acceptor_log.types import RecoveredLog
+from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.durability import AcceptedValue, EffectiveConfiguration, RecoveredState
-from kvstore.paxos.types import AcceptorId, Configuration, NodeId, PaxosConfig, Payload, Slot
+from kvstore.paxos.types import AcceptorId, NodeId, PaxosConfig, Payload, Slot
 from kvstore.recovery.integrity import check_pages
 from kvstore.replica.cluster_clock import ClusterClock
 from kvstore.replica.config import ReplicaConfig
@@ -338,7 +339,9 @@ def load_configurations(store: Store) -> tuple[EffectiveConfiguration, ...]:
     configurations = []
     for from_slot, encoded in store.configurations():
         configuration = decode_value(encoded)
-        assert isinstance(configuration, Configuration), f"invalid configuration at slot {from_slot}: {configuration}"
+        assert isinstance(configuration, ClusterConfiguration), (
+            f"invalid configuration at slot {from_slot}: {configuration}"
+        )
         configurations.append(EffectiveConfiguration(Slot(from_slot), configuration))
     return tuple(configurations)
 
@@ -380,7 +383,7 @@ def _has_gap(log: AcceptorLog, start: Slot, end: Slot) -> bool:
 
 
 def _mark_decided(
-    accepted: dict[Slot, AcceptedValue], latest: Configuration, acceptor_id: AcceptorId
+    accepted: dict[Slot, AcceptedValue], latest: ClusterConfiguration, acceptor_id: AcceptorId
 ) -> dict[Slot, AcceptedValue]:
     """Mark the slots before the configuration `latest` as decided, if `latest` makes this node the only voter.
 

@@ -24,10 +24,11 @@ from dataclasses import dataclass, replace
 from math import inf
 from typing import Final
 
+from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.configurations import is_quorum
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.effects import ClusterProgress, MemberReport
-from kvstore.paxos.types import ZERO_BALLOT, AcceptorId, Configuration, Noop, node_id_of
+from kvstore.paxos.types import ZERO_BALLOT, AcceptorId, Noop, node_id_of
 from kvstore.replica.config import Overloaded, ReplicaConfig
 from kvstore.replica.handover import best_successor
 from kvstore.replica.leader_requests import LeaderRequests
@@ -83,7 +84,7 @@ class Membership:
         self,
         config: ReplicaConfig,
         paxos: Paxos,
-        configuration: Configuration,
+        configuration: ClusterConfiguration,
         *,
         send: Callable[[AcceptorId, ChangeRequest | ChangeReply], None],
     ) -> None:
@@ -124,7 +125,7 @@ class Membership:
         """Stop retrying a request. The change may still be made."""
         self._requests.pop(self._change_id(request_id), None)
 
-    def learn(self, configuration: Configuration | None) -> None:
+    def learn(self, configuration: ClusterConfiguration | None) -> None:
         """Adopt a decided configuration if it is newer than the known one."""
         if configuration is None or configuration.epoch <= self.configuration.epoch:
             return
@@ -136,7 +137,7 @@ class Membership:
 
     def adopt_newest_configuration(self) -> None:
         """Adopt the newest configuration in `Paxos`. Call this after it decides one or installs a snapshot."""
-        self.learn(self._paxos.configurations()[-1].configuration)
+        self.learn(ClusterConfiguration.of(self._paxos.configurations()[-1].configuration))
         self.has_work = True
 
     def receive(self, sender: AcceptorId, message: ChangeRequest | ChangeReply, now: float) -> None:
@@ -162,7 +163,7 @@ class Membership:
         results, self._results = self._results, []
         return results
 
-    def take_new_configuration(self) -> Configuration | None:
+    def take_new_configuration(self) -> ClusterConfiguration | None:
         """Return `configuration` if it has changed since the last call."""
         previous, self._last_taken_configuration = self._last_taken_configuration, self.configuration
         return None if previous is self.configuration else self.configuration
@@ -234,7 +235,7 @@ class Coordinator:
         elif len(self._requests) < _REQUESTS_MAX:
             self._requests[message.change_id] = _ReceivedRequest(sender, message, arrived_at=now, repeated_at=now)
 
-    def run(self, current: Configuration, now: float) -> bool:
+    def run(self, current: ClusterConfiguration, now: float) -> bool:
         """Answer requests and propose the next configuration if possible. Return whether a leader has more to do."""
         self._forget_earlier_ballot()
         progress = self._paxos.progress()
@@ -274,18 +275,18 @@ class Coordinator:
                 self._paxos.propose(Noop(), now)
         return decided_end >= self._earlier_proposals_end
 
-    def _is_settled(self, current: Configuration, progress: ClusterProgress) -> bool:
+    def _is_settled(self, current: ClusterConfiguration, progress: ClusterProgress) -> bool:
         # In its heartbeat replies, each member reports the epoch that is in effect in the state on its disk.
         durable = [
             member for member, report in progress.reports.items() if _state(report).durable_epoch >= current.epoch
         ]
         return self._paxos.status().configuration_epoch == current.epoch and is_quorum(current, durable)
 
-    def _may_propose(self, current: Configuration, progress: ClusterProgress) -> bool:
+    def _may_propose(self, current: ClusterConfiguration, progress: ClusterProgress) -> bool:
         # `may_reconfigure` means that the leader can propose and that no newer configuration can be pending.
         return self._paxos.may_reconfigure and self._is_settled(current, progress)
 
-    def _continue_changes(self, current: Configuration, progress: ClusterProgress, now: float) -> None:
+    def _continue_changes(self, current: ClusterConfiguration, progress: ClusterProgress, now: float) -> None:
         """Take the next step that needs no request: finish a removal or a promotion, or raise the cluster version."""
         if self._config.acceptor_id in current.leaving:
             if (successor := best_successor(self._paxos)) is not None:
@@ -297,7 +298,7 @@ class Coordinator:
         since = now - progress.election_timeout_s / 2
         for change in changes:
             target = next_configuration(current, change)
-            if isinstance(target, Configuration) and _check_health(current, target, progress, since=since) is None:
+            if not isinstance(target, Refusal) and _check_health(current, target, progress, since=since) is None:
                 self._paxos.propose(target, now)
                 return
         # Each member reports the highest cluster version that it supports.
@@ -308,7 +309,9 @@ class Coordinator:
         if version > current.version:
             self._paxos.propose(next_epoch(replace(current, version=version)), now)
 
-    def _serve(self, request: _ReceivedRequest, current: Configuration, progress: ClusterProgress, now: float) -> None:
+    def _serve(
+        self, request: _ReceivedRequest, current: ClusterConfiguration, progress: ClusterProgress, now: float
+    ) -> None:
         """Answer a request, propose its change, or leave it waiting."""
         change_id = request.message.change_id
         if isinstance(request.message.change, ListMembers):
@@ -336,7 +339,7 @@ class Coordinator:
     def _answer(
         self,
         request: _ReceivedRequest,
-        current: Configuration,
+        current: ClusterConfiguration,
         progress: ClusterProgress,
         now: float,
         *,
@@ -348,8 +351,8 @@ class Coordinator:
         self._reply(request.sender, ChangeReply(change_id, ChangeOutcome(current, refusal, members), self._ballot))
 
     def _evaluate(
-        self, request: _ReceivedRequest, current: Configuration, progress: ClusterProgress, now: float
-    ) -> Configuration | Refusal | None:
+        self, request: _ReceivedRequest, current: ClusterConfiguration, progress: ClusterProgress, now: float
+    ) -> ClusterConfiguration | Refusal | None:
         """Return the configuration to propose, `current` if there is nothing to do, a refusal, or None to wait."""
         message = request.message
         if message.epoch < current.epoch - CHANGE_IDS_MAX:  # Too old to tell whether it is a duplicate.
@@ -380,9 +383,12 @@ class Coordinator:
 
     def _refuse_if_other_change_pending(self, change_id: str) -> Refusal | None:
         """Refuse a request while another is in progress."""
+        if self._paxos.pending_configuration is None:
+            return None
+        change_ids = ClusterConfiguration.of(self._paxos.pending_configuration).change_ids
         # A change that the leader started without a request has an empty change id, and causes no refusal.
-        pending = self._paxos.pending_configuration
-        if pending is None or not pending.change_ids or not pending.change_ids[-1] or change_id in pending.change_ids:
+        is_requested = bool(change_ids and change_ids[-1])
+        if not is_requested or change_id in change_ids:
             return None
         return Refusal(
             RefusalReason.IN_PROGRESS, "another membership change is in progress; retry when it has finished"
@@ -403,7 +409,7 @@ def _state(report: MemberReport) -> MemberState:
 
 
 def _check_health(
-    current: Configuration, target: Configuration, progress: ClusterProgress, *, since: float
+    current: ClusterConfiguration, target: ClusterConfiguration, progress: ClusterProgress, *, since: float
 ) -> Refusal | None:
     """Refuse `target` unless its new voters have caught up and a quorum has replied after the time `since`."""
     live = progress.replied_since(since)

@@ -14,6 +14,7 @@ from math import inf
 
 from kvproto.command_pb2 import Entry, Origin
 
+from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.durability import EffectiveConfiguration, LogWrite
 from kvstore.paxos.effects import ClusterProgress, DecidedValue, LeadershipChanged, LogRead, Status
@@ -29,7 +30,7 @@ from kvstore.paxos.messages import (
     Receiving,
     SnapshotOffer,
 )
-from kvstore.paxos.types import AcceptorId, Ballot, Configuration, Payload, ProposalId, Slot, WriteId
+from kvstore.paxos.types import AcceptorId, Ballot, Payload, ProposalId, Slot, WriteId
 from kvstore.replica.applier import Applier
 from kvstore.replica.cluster_clock import ClusterClock
 from kvstore.replica.config import Overloaded, ReplicaConfig
@@ -112,7 +113,7 @@ class Replica:
         store: Store,
         *,
         configurations: tuple[EffectiveConfiguration, ...],
-        latest_configuration: Configuration,
+        latest_configuration: ClusterConfiguration,
         encode_configurations: Callable[[Sequence[EffectiveConfiguration]], Sequence[tuple[int, bytes]]],
         log_bytes: int,
         clock: ClusterClock | None,

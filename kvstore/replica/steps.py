@@ -9,10 +9,11 @@ The classes that are created for every request are not frozen, because frozen da
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.durability import LogWrite
 from kvstore.paxos.effects import LeadershipChanged, LogRead
 from kvstore.paxos.messages import Envelope, Message
-from kvstore.paxos.types import AcceptorId, Configuration, Slot
+from kvstore.paxos.types import AcceptorId, Slot
 from kvstore.replica.membership.changes import ChangeOutcome
 from kvstore.replica.messages import ReplicaMessage
 from kvstore.replica.write_queue import Write
@@ -141,7 +142,7 @@ class MembershipChanged:
     not support that version.
     """
 
-    configuration: Configuration
+    configuration: ClusterConfiguration
 
 
 RareStep = ReadLog | ReportLeadership | TruncateLog | FetchSnapshot | StateQuarantined | MembershipChanged

@@ -35,10 +35,11 @@ from kvstore.api.errors import (
     SnapshotFailed,
 )
 from kvstore.api.pacing import yield_to_requests
+from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.durability import LogWrite
 from kvstore.paxos.effects import LeadershipChanged, LogRead, Role
 from kvstore.paxos.messages import Decided, Envelope, Message
-from kvstore.paxos.types import AcceptorId, Ballot, Configuration, NodeId, Slot, node_id_of
+from kvstore.paxos.types import AcceptorId, Ballot, NodeId, Slot, node_id_of
 from kvstore.peers.snapshot.send import SnapshotSender, between_iterations
 from kvstore.peers.transport.handshake import Channel
 from kvstore.peers.transport.thrifty import ThriftySender
@@ -188,7 +189,7 @@ class Node(ClientRequests):
         logger.warning("the leader's host does not answer", extra={"leader": node_id_of(peer)})
         self.post(partial(self.replica.host_vanished, peer))
 
-    def learn_configuration(self, configuration: Configuration) -> None:
+    def learn_configuration(self, configuration: ClusterConfiguration) -> None:
         """Tell the replica of a decided configuration that a peer reported, if it is newer (has a higher epoch)."""
         if configuration.epoch > self.configuration().epoch:
             self.post(lambda _now: self.replica.membership.learn(configuration))
@@ -229,7 +230,7 @@ class Node(ClientRequests):
             step_aside_reason=self.health.reason if self.health.has_stepped_aside else "",
         )
 
-    def configuration(self) -> Configuration:
+    def configuration(self) -> ClusterConfiguration:
         """Return the newest configuration that is known to be decided."""
         return self.replica.membership.configuration
 
@@ -502,7 +503,7 @@ class Node(ClientRequests):
     def _send_to_peers(self, messages: Sequence[Envelope[Message | ReplicaMessage]]) -> None:
         self._transport.send(self._thrifty_sender.messages_to_send_now(messages, monotonic_clock()))
 
-    def _handle_membership_change(self, configuration: Configuration) -> None:
+    def _handle_membership_change(self, configuration: ClusterConfiguration) -> None:
         self._log.store_configuration(configuration)
         self._transport.set_members(configuration)
         fields = {

@@ -43,8 +43,9 @@ from kvstore.net import unix
 from kvstore.net.http2 import CallRejected
 from kvstore.net.ports import check_bind
 from kvstore.net.tls import Certificate
+from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.effects import Status
-from kvstore.paxos.types import AcceptorId, Configuration, NodeId, PaxosConfig
+from kvstore.paxos.types import AcceptorId, NodeId, PaxosConfig
 from kvstore.peers.bootstrap.divergence import Divergence
 from kvstore.peers.bootstrap.handshaker import LogHandshaker
 from kvstore.peers.bootstrap.initial_cluster import ClusterBootstrap, ClusterIdentity
@@ -309,7 +310,7 @@ class Server(PeerHandler):
         """Return the replica's status, or None before recovery has finished."""
         return None if self._node is None else self._node.replica.status()
 
-    def configuration(self) -> Configuration:
+    def configuration(self) -> ClusterConfiguration:
         """Return the newest membership that the node knows. Recovery must have finished."""
         return self._started_node().configuration()
 
@@ -561,7 +562,7 @@ class Server(PeerHandler):
     def open_snapshot(self, request: pb.SnapshotRequest) -> AsyncGenerator[bytes, None]:
         return self._started_node().snapshots.stream(request)
 
-    def on_configuration(self, configuration: Configuration) -> None:
+    def on_configuration(self, configuration: ClusterConfiguration) -> None:
         self._started_node().learn_configuration(configuration)
 
     def on_messages(self, sender: AcceptorId, messages: list[PeerMessage]) -> None:

@@ -24,10 +24,10 @@ from kvproto.etcd.rpc_pb2 import MemberListRequest, MemberListResponse
 
 from kvstore.acceptor_log import SqliteAcceptorLog
 from kvstore.acceptor_log.types import ClusterInfo
+from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.types import (
     DEFAULT_RECONFIG_DELAY_SLOTS,
     AcceptorId,
-    Configuration,
     NodeId,
     Slot,
     node_id_of,
@@ -40,8 +40,8 @@ from kvstore.peers.bootstrap.initial_cluster import (
 )
 from kvstore.peers.bootstrap.join import ClusterContact, Joiner, JoinFailed, must_rejoin
 from kvstore.peers.snapshot.install import SnapshotFetcher, SnapshotFiles
-from kvstore.peers.transport.codec import configuration_from_wire
 from kvstore.peers.transport.connector import Connector
+from kvstore.peers.transport.fields import configuration_from_wire
 from kvstore.peers.transport.snapshots import ChunkHandler
 from kvstore.peers.transport.transport import PeerTransport
 from kvstore.peers.transport.wire import IDLE_TIMEOUT_S, JOIN_METHOD
@@ -79,7 +79,7 @@ class NodeRemoved(ClusterMismatch):
     """This node has just learned that it was removed from the cluster, or replaced."""
 
 
-def membership_error(configuration: Configuration, acceptor_id: AcceptorId) -> ClusterMismatch | None:
+def membership_error(configuration: ClusterConfiguration, acceptor_id: AcceptorId) -> ClusterMismatch | None:
     """Return why a node must exit now that it knows `configuration`, or None if it may run."""
     reason = reason_node_must_exit(configuration, acceptor_id)
     if reason is None:
@@ -280,7 +280,7 @@ class Startup:
         """
         config, stored = self._config, load_configurations(self._store)
         if stored and config.node_id not in config.peer_addresses:
-            newest = stored[-1].configuration
+            newest = ClusterConfiguration.of(stored[-1].configuration)
             if (member := newest.acceptor_id_of(config.node_id)) is not None:
                 return newest.addresses[member]
         return str(config.advertise_peer)

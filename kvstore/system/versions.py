@@ -5,7 +5,7 @@ from typing import Final
 LATEST_CLUSTER_VERSION: Final = 10
 """The highest cluster version that this release supports.
 
-A new command, message or snapshot format needs a new version, and may be used only once `Configuration.version` has
+A new command, message or snapshot format needs a new version, and may be used only once the cluster version has
 reached it. So does a new rule for applying an existing command, which must depend on `CommandBatch.version`.
 """
 

@@ -17,9 +17,10 @@ from kvstore.acceptor_log.log import AcceptorLog
 from kvstore.acceptor_log.memory_log import MemoryAcceptorLog, MemoryDisk
 from kvstore.acceptor_log.sqlite_log import SqliteAcceptorLog
 from kvstore.acceptor_log.types import ClusterInfo, RecoveredLog
+from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.durability import AcceptedValue, AcceptRecord
 from kvstore.paxos.messages import DecidedEntry
-from kvstore.paxos.types import ZERO_BALLOT, Configuration, NodeId, Noop, Payload, Slot, Value
+from kvstore.paxos.types import ZERO_BALLOT, NodeId, Noop, Payload, Slot, Value
 from tests.acceptor_log.helpers import NODE_ID, accept, ballot, learn, open_sqlite_acceptor_log, promise, write
 
 
@@ -102,7 +103,7 @@ def test_records_survive_restart(disk: Disk) -> None:
 
 
 def test_all_value_kinds_round_trip(disk: Disk) -> None:
-    configuration = Configuration(
+    configuration = ClusterConfiguration(
         epoch=2, voters=(NodeId(1), NodeId(10)), learners=(NodeId(2),), addresses={NodeId(10): "h:1", NodeId(2): "ü:2"}
     )
     values: tuple[Value, ...] = (Noop(), Payload(b""), Payload(bytes(range(256))), configuration)

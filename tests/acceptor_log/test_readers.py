@@ -17,8 +17,9 @@ from kvstore.acceptor_log import SqliteAcceptorLog, schema
 from kvstore.acceptor_log.errors import LogWriteFailed
 from kvstore.acceptor_log.opening import reset_log
 from kvstore.admin.check import check_log
+from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.durability import AcceptRecord
-from kvstore.paxos.types import Configuration, Noop, Slot, make_acceptor_id
+from kvstore.paxos.types import Noop, Slot, make_acceptor_id
 from kvstore.state.database.connection import open_state
 from kvstore.state.store import Store
 from tests.acceptor_log.helpers import NODE_ID, accept, ballot, learn, open_sqlite_acceptor_log, promise, write
@@ -73,7 +74,7 @@ def slots_after_restart(directory: Path) -> tuple[int, int]:
 
 def test_views_show_slots_ballots_and_kinds(tmp_path: Path, open_reader) -> None:
     replaced_node = ballot(3, make_acceptor_id(2, generation=1))
-    configuration = Configuration(epoch=2, voters=(1,))
+    configuration = ClusterConfiguration(epoch=2, voters=(1,))
     with closing(open_sqlite_acceptor_log(tmp_path)) as log:
         log.append(write(promise(1), accept(0, 1, b"abc"), learn(1, 1, b""), promise(2)))
         log.append(write(AcceptRecord(2, replaced_node, Noop()), AcceptRecord(3, replaced_node, configuration)))

@@ -1,7 +1,7 @@
 """Records round-trip through the SQLite and in-memory Paxos logs, and the stored encoding of values never changes.
 
 A `LearnRecord` stores a decided value without voting for it. A value is encoded as a version byte, a kind byte and its
-content. A `Configuration` is a member list, numbered by its `epoch`.
+content. A `ClusterConfiguration` is a member list, numbered by its `epoch`.
 """
 
 import tempfile
@@ -16,8 +16,9 @@ from kvstore.acceptor_log.errors import UnknownFormat
 from kvstore.acceptor_log.log import AcceptorLog
 from kvstore.acceptor_log.memory_log import MemoryAcceptorLog, MemoryDisk
 from kvstore.acceptor_log.records import decode_value, encode_value
+from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.durability import AcceptedValue, AcceptRecord, LearnRecord, PromiseRecord, Record
-from kvstore.paxos.types import ZERO_BALLOT, Ballot, Configuration, NodeId, Noop, Payload, Slot, Value
+from kvstore.paxos.types import ZERO_BALLOT, Ballot, NodeId, Noop, Payload, Slot, Value
 from tests.acceptor_log.helpers import NODE_ID, open_sqlite_acceptor_log, write
 
 ballots = st.builds(Ballot, st.integers(1, 2**40), st.integers(1, 9).map(NodeId))
@@ -26,7 +27,7 @@ ballots = st.builds(Ballot, st.integers(1, 2**40), st.integers(1, 9).map(NodeId)
 slots = st.one_of(st.integers(0, 12), st.integers(1020, 1030), st.just(2**40)).map(Slot)
 nodes = st.integers(1, 20).map(NodeId)
 configurations = st.builds(
-    Configuration,
+    ClusterConfiguration,
     epoch=st.integers(0, 100),
     voters=st.sets(nodes, min_size=1).map(lambda voters: tuple(sorted(voters))),
     addresses=st.dictionaries(nodes, st.text(max_size=20)),
@@ -40,7 +41,7 @@ records = st.one_of(
 RESTART = None
 steps = st.lists(st.one_of(st.just(RESTART), st.lists(records, min_size=1, max_size=8)), max_size=8)
 
-CONFIGURATION = Configuration(
+CONFIGURATION = ClusterConfiguration(
     epoch=7,
     voters=(NodeId(1), NodeId(12)),
     learners=(NodeId(3),),
@@ -104,7 +105,7 @@ def test_random_appends_and_restarts_match_model(history: list[list[Record] | No
         (
             CONFIGURATION,
             (
-                # The empty fields and "version" are fields of `Configuration` that were left at their defaults.
+                # The empty fields and "version" are fields of `ClusterConfiguration` that were left at their defaults.
                 b'\x01\x02{"addresses":{"1":"a:1","12":"b:2"},"change_ids":[],"epoch":7,"learners":[3],"leaving":[],'
                 b'"promoting":[],"read_lease_ms":500,"removed":[],"storage_ids":{},"version":0,"voters":[1,12]}'
             ),

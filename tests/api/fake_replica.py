@@ -16,7 +16,7 @@ from kvproto.session_pb2 import Leader
 from kvstore.api import ApiError, Context, Method, all_methods
 from kvstore.api.backend import HeaderFields, NodeLimits, NodeStatus, SessionResultsCallback
 from kvstore.api.method import Handler
-from kvstore.paxos.types import Configuration
+from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.replica.membership.changes import Change, ChangeOutcome, MemberProgress, Refusal, next_configuration
 from kvstore.state.auth import INTERNAL_CREDENTIAL
 from kvstore.state.results import Rejection, Result, RetrySessionOpened
@@ -32,11 +32,11 @@ def header(revision: int = 1) -> ResponseHeader:
     return ResponseHeader(cluster_id=CLUSTER_ID, member_id=1, raft_term=7, revision=revision)
 
 
-def members(*voters: int, learners: tuple[int, ...] = ()) -> Configuration:
+def members(*voters: int, learners: tuple[int, ...] = ()) -> ClusterConfiguration:
     """Return a configuration of started members, with the peer ports 2380, 2390 and so on."""
     addresses = {n: f"127.0.0.1:{2370 + 10 * n}" for n in voters + learners}
     # A member counts as started once it has a storage id, which identifies its data directory.
-    return Configuration(
+    return ClusterConfiguration(
         epoch=1,  # the first configuration of the cluster
         voters=voters,
         learners=learners,
@@ -163,7 +163,7 @@ class FakeReplica:
             election_grace_s=self.election_grace_s,
         )
 
-    def configuration(self) -> Configuration:
+    def configuration(self) -> ClusterConfiguration:
         return self.members
 
     async def change_members(self, change: Change) -> ChangeOutcome:

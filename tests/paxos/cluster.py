@@ -12,11 +12,12 @@ from random import Random
 from typing import TypeVar
 
 from kvstore.acceptor_log.memory_log import MemoryAcceptorLog, MemoryDisk
+from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.durability import AcceptRecord, EffectiveConfiguration, LogWrite, RecoveredState
 from kvstore.paxos.effects import Effects, LogRead, Role
 from kvstore.paxos.messages import Decided, Message, SnapshotOffer
-from kvstore.paxos.types import AcceptorId, Configuration, PaxosConfig, ProposalId, ReadId, Slot, Value
+from kvstore.paxos.types import AcceptorId, PaxosConfig, ProposalId, ReadId, Slot, Value
 from kvstore.sim.checkers.consensus import ConsensusChecker
 from kvstore.sim.checkers.invariants import InvariantTracker
 from kvstore.sim.engine.instrumented import InstrumentedPaxos
@@ -77,7 +78,7 @@ class Cluster:
         seed: int = 0,
         **settings: float,
     ) -> None:
-        self.initial_configuration = Configuration(
+        self.initial_configuration = ClusterConfiguration(
             epoch=1,
             voters=tuple(map(AcceptorId, voters)),
             learners=tuple(map(AcceptorId, learners)),
@@ -245,7 +246,7 @@ class Cluster:
     def propose(self, node_id: int, data: bytes) -> ProposalId:
         return self.call(AcceptorId(node_id), lambda paxos: paxos.propose(data, self.now))
 
-    def propose_configuration(self, node_id: int, configuration: Configuration) -> ProposalId:
+    def propose_configuration(self, node_id: int, configuration: ClusterConfiguration) -> ProposalId:
         return self.call(AcceptorId(node_id), lambda paxos: paxos.propose(configuration, self.now))
 
     def read(self, node_id: int) -> ReadId:

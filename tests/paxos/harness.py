@@ -4,6 +4,7 @@ from dataclasses import fields, replace
 from random import Random
 from typing import TypeVar
 
+from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.durability import AcceptedValue, EffectiveConfiguration, RecoveredState
 from kvstore.paxos.effects import Effects
@@ -26,7 +27,6 @@ from kvstore.paxos.types import (
     ZERO_BALLOT,
     AcceptorId,
     Ballot,
-    Configuration,
     PaxosConfig,
     Payload,
     Slot,
@@ -92,9 +92,9 @@ def decided_reply(*texts: str, in_ballot: Ballot) -> Decided:
     return Decided(entries, decided_end=Slot(len(texts)))
 
 
-def configuration_of(*voters: int, epoch: int = 1, learners: tuple[int, ...] = ()) -> Configuration:
+def configuration_of(*voters: int, epoch: int = 1, learners: tuple[int, ...] = ()) -> ClusterConfiguration:
     """Return a cluster membership. `epoch` is its sequence number, which each membership change increments."""
-    return Configuration(epoch, tuple(map(AcceptorId, voters)), tuple(map(AcceptorId, learners)))
+    return ClusterConfiguration(epoch, tuple(map(AcceptorId, voters)), tuple(map(AcceptorId, learners)))
 
 
 class SingleNode:

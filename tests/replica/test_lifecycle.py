@@ -9,10 +9,11 @@ from dataclasses import replace
 import pytest
 
 from kvstore.acceptor_log.records import decode_value
+from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.durability import EffectiveConfiguration
 from kvstore.paxos.effects import LogRead
 from kvstore.paxos.messages import Accept, CatchUp, Decided
-from kvstore.paxos.types import Configuration, NodeId, Noop, Slot
+from kvstore.paxos.types import NodeId, Noop, Slot
 from kvstore.replica.steps import ReadLog
 from kvstore.state.store import Store
 from tests.replica.cluster import Cluster, Member, put
@@ -52,11 +53,11 @@ def test_transfer_needs_leadership_and_a_live_successor(cluster: Cluster) -> Non
 
 def stored_configurations(store: Store) -> list[EffectiveConfiguration]:
     decoded = [(Slot(slot), decode_value(value)) for slot, value in store.configurations()]
-    assert all(isinstance(configuration, Configuration) for _, configuration in decoded)
+    assert all(isinstance(configuration, ClusterConfiguration) for _, configuration in decoded)
     return [EffectiveConfiguration(slot, configuration) for slot, configuration in decoded]  # type: ignore[arg-type]
 
 
-def reconfigure(cluster: Cluster, leader: Member, configuration: Configuration) -> Slot:
+def reconfigure(cluster: Cluster, leader: Member, configuration: ClusterConfiguration) -> Slot:
     """Propose `configuration`, wait until all nodes have applied it, and return its slot."""
     slot = Slot(leader.store.applied_end)
     leader.paxos.propose(configuration, cluster.now)

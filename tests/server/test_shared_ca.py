@@ -11,8 +11,9 @@ from kvproto import paxos_pb2 as pb
 
 from kvstore.acceptor_log.types import STORAGE_ID_BYTES
 from kvstore.net.ports import PORTS_PER_NODE
-from kvstore.peers.transport.codec import configuration_from_wire, join_to_wire
+from kvstore.peers.transport.codec import join_to_wire
 from kvstore.peers.transport.connector import Connector
+from kvstore.peers.transport.fields import configuration_from_wire
 from kvstore.peers.transport.snapshots import SnapshotTransferError
 from kvstore.peers.transport.wire import JOIN_METHOD
 from kvstore.replica.membership.changes import Join, next_configuration

@@ -7,7 +7,8 @@ reject lower ones.
 
 from kvstore.acceptor_log.log import AcceptorLog
 from kvstore.acceptor_log.types import ClusterInfo
-from kvstore.paxos.types import AcceptorId, Configuration
+from kvstore.paxos.cluster_configuration import ClusterConfiguration
+from kvstore.paxos.types import AcceptorId
 from kvstore.peers.transport.handshake import Channel, Handshake, HandshakeContext, HandshakeRejection, verify_handshake
 from kvstore.replica.cluster_clock import ClusterClock
 from kvstore.state.store import Store
@@ -78,7 +79,7 @@ class LogHandshaker:
     def _timeline(self) -> TimelineTail:
         return self._store.timeline.tail() if self._store else TimelineTail()
 
-    def verify(self, handshake: Handshake, configuration: Configuration) -> HandshakeRejection | None:
+    def verify(self, handshake: Handshake, configuration: ClusterConfiguration) -> HandshakeRejection | None:
         """Return the rejection of a peer's handshake, or None. `configuration` is the newest that this node knows."""
         # A running process never loses records, so a lower number from the same one is a handshake that was overtaken.
         last = self._last_accepted.get(handshake.acceptor_id)

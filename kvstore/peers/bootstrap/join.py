@@ -18,16 +18,11 @@ from kvproto import paxos_pb2 as pb
 
 from kvstore.acceptor_log.log import AcceptorLog
 from kvstore.acceptor_log.types import STORAGE_ID_BYTES, ClusterInfo
+from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.durability import EffectiveConfiguration
-from kvstore.paxos.types import NODE_ID_MAX, Configuration, generation_of, node_id_of
-from kvstore.peers.transport.codec import (
-    configuration_from_wire,
-    configuration_to_wire,
-    join_from_wire,
-    join_to_wire,
-    refusal_from_wire,
-    refusal_to_wire,
-)
+from kvstore.paxos.types import NODE_ID_MAX, generation_of, node_id_of
+from kvstore.peers.transport.codec import join_from_wire, join_to_wire, refusal_from_wire, refusal_to_wire
+from kvstore.peers.transport.fields import configuration_from_wire, configuration_to_wire
 from kvstore.peers.transport.wire import MalformedMessage
 from kvstore.replica.membership.changes import ChangeOutcome, Join, Refusal, RefusalReason
 from kvstore.system.failpoints import failpoint
@@ -117,9 +112,8 @@ class Joiner:
         self._attempts = itertools.count()
         self._seeds: list[str] = []
         self.add_seeds([*seeds, *(replaced_log.addresses if replaced_log else ())])
-        self.add_seeds(
-            [address for entry in stored_configurations for address in _started_addresses(entry.configuration)]
-        )
+        for entry in stored_configurations:
+            self.add_seeds(_started_addresses(ClusterConfiguration.of(entry.configuration)))
         if not self._seeds:
             raise JoinFailed(RefusalReason.INVALID, "no other member's address is known; name one with --join")
         self._foreign_seeds: set[str] = set()
@@ -169,7 +163,7 @@ class Joiner:
         )
         return True
 
-    def _on_refusal(self, refusal: Refusal, configuration: Configuration) -> None:
+    def _on_refusal(self, refusal: Refusal, configuration: ClusterConfiguration) -> None:
         self.waiting_for = refusal.message
         if refusal.reason in _TEMPORARY_REASONS:
             self.add_seeds(_started_addresses(configuration))
@@ -224,7 +218,7 @@ class ClusterContact:
                 joiner.add_seeds(await self._find_seeds())
             await asyncio.sleep(_JOIN_RETRY_S)
 
-    async def refresh_membership(self, addresses: Sequence[str]) -> Configuration:
+    async def refresh_membership(self, addresses: Sequence[str]) -> ClusterConfiguration:
         """Store and return the newest configuration that the nodes at `addresses`, or the seeds, know."""
         candidates = dict.fromkeys([*addresses, *await self._find_seeds()])
         for reply in await asyncio.gather(*(self._call(address, pb.JoinRequest()) for address in candidates)):
@@ -278,7 +272,7 @@ def make_join_reply(cluster: ClusterInfo, outcome: ChangeOutcome) -> pb.JoinRepl
     )
 
 
-def _started_addresses(configuration: Configuration) -> list[str]:
+def _started_addresses(configuration: ClusterConfiguration) -> list[str]:
     """Return the addresses of the members that have started at least once, and therefore have a storage id."""
     return [address for member, address in configuration.addresses.items() if member in configuration.storage_ids]
 

@@ -15,8 +15,9 @@ from typing import Final, Protocol
 
 from kvproto import paxos_pb2 as pb
 
-from kvstore.paxos.types import AcceptorId, Configuration, node_id_of
-from kvstore.peers.transport.codec import configuration_from_wire, configuration_to_wire
+from kvstore.paxos.cluster_configuration import ClusterConfiguration
+from kvstore.paxos.types import AcceptorId, node_id_of
+from kvstore.peers.transport.fields import configuration_from_wire, configuration_to_wire
 from kvstore.peers.transport.wire import SQLITE_INTEGER_MAX, MalformedMessage
 from kvstore.replica.membership.changes import check_version, format_nodes
 from kvstore.state.timeline import TAIL_RUNS_MAX, Run, TimelineTail
@@ -55,7 +56,7 @@ class Handshake:
     acceptor_id: AcceptorId
     storage_id: bytes
     incarnation: int
-    configuration: Configuration
+    configuration: ClusterConfiguration
     log_sequence: int
     to_acceptor_id: AcceptorId
     channel: Channel
@@ -77,7 +78,7 @@ class HandshakeContext:
 
     acceptor_id: AcceptorId
     cluster_id: bytes
-    configuration: Configuration
+    configuration: ClusterConfiguration
     incarnation_seen: int
     log_sequence_seen: int
     diverged_slot: int | None = None
@@ -98,7 +99,7 @@ class HandshakeRejection:
     log_sequence_seen: int = 0
     incarnation_seen: int = 0
     cluster_id: bytes = b""
-    configuration: Configuration | None = None
+    configuration: ClusterConfiguration | None = None
     diverged_slot: int | None = None
     timeline: TimelineTail = field(default=TimelineTail(), compare=False)
 
@@ -116,7 +117,7 @@ class Handshaker(Protocol):
     def create(self, to: AcceptorId, channel: Channel) -> Handshake:
         """Return this node's handshake for the peer `to`."""
 
-    def verify(self, handshake: Handshake, configuration: Configuration) -> HandshakeRejection | None:
+    def verify(self, handshake: Handshake, configuration: ClusterConfiguration) -> HandshakeRejection | None:
         """Return the rejection of a peer's handshake, or None. This has no side effects."""
 
     def record_accepted_handshake(self, handshake: Handshake) -> None:
@@ -174,7 +175,7 @@ def verify_handshake(handshake: Handshake, context: HandshakeContext) -> Handsha
     return None
 
 
-def _check_member(handshake: Handshake, configuration: Configuration) -> str | None:
+def _check_member(handshake: Handshake, configuration: ClusterConfiguration) -> str | None:
     peer = node_id_of(handshake.acceptor_id)
     storage_id = configuration.storage_ids.get(handshake.acceptor_id)
     if storage_id is None:

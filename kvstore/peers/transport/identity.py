@@ -20,7 +20,8 @@ from collections.abc import Callable, Mapping
 from kvproto import paxos_pb2 as pb
 
 from kvstore.net.tls import Certificate
-from kvstore.paxos.types import Configuration, NodeId, node_id_of
+from kvstore.paxos.cluster_configuration import ClusterConfiguration
+from kvstore.paxos.types import NodeId, node_id_of
 from kvstore.peers.transport.handshake import Handshake, HandshakeRejection
 
 
@@ -48,9 +49,9 @@ class PeerCertificateChecker:
         self._is_unprivileged_user = is_unprivileged_user
         self._listed_addresses: dict[int, str] = dict(initial.items())
         self._overrides: dict[int, str] = dict(overrides.items())
-        self._configuration: Configuration | None = None
+        self._configuration: ClusterConfiguration | None = None
 
-    def set_members(self, configuration: Configuration) -> None:
+    def set_members(self, configuration: ClusterConfiguration) -> None:
         """Adopt a newer member list."""
         listed: dict[int, str] = {node_id_of(member): address for member, address in configuration.addresses.items()}
         if self._configuration is not None:

@@ -18,8 +18,9 @@ from kvproto import paxos_pb2 as pb
 from kvstore.callers import Scheduler
 from kvstore.net import Spawn
 from kvstore.net.tls import Certificate
+from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.messages import Envelope
-from kvstore.paxos.types import AcceptorId, Configuration, NodeId, node_id_of
+from kvstore.paxos.types import AcceptorId, NodeId, node_id_of
 from kvstore.peers.transport.codec import PeerMessage, encode
 from kvstore.peers.transport.connector import Connector
 from kvstore.peers.transport.handshake import Channel, Handshake, Handshaker, HandshakeRejection
@@ -53,7 +54,7 @@ class PeerHandler(Protocol):
     def open_snapshot(self, request: pb.SnapshotRequest) -> AsyncGenerator[bytes, None]:
         """Stream this node's state to a peer."""
 
-    def on_configuration(self, configuration: Configuration) -> None:
+    def on_configuration(self, configuration: ClusterConfiguration) -> None:
         """Learn the newest configuration that a peer knows, which may be an old one."""
 
     def on_messages(self, sender: AcceptorId, messages: list[PeerMessage]) -> None:
@@ -124,7 +125,7 @@ class PeerTransport:
         self._message_filter = message_filter
         self._spawn = spawn
         self._cluster_id: bytes | None = None
-        self._configuration = Configuration(epoch=0, voters=(self._acceptor_id,))
+        self._configuration = ClusterConfiguration(epoch=0, voters=(self._acceptor_id,))
         self._address_overrides = dict(address_overrides)
         self._announced_addresses: dict[AcceptorId, str] = {}  # the address in each peer's latest handshake
         self.peer_releases: dict[int, str] = {}  # likewise the release, by acceptor id
@@ -153,14 +154,14 @@ class PeerTransport:
         """Open the peer port and return its number. Only `Hello` is served until `connect`. Raises `OSError`."""
         return await self._listener.start(self._spawn)
 
-    def connect(self, cluster_id: bytes, configuration: Configuration) -> None:
+    def connect(self, cluster_id: bytes, configuration: ClusterConfiguration) -> None:
         """Start dialing the other members and accepting their streams."""
         assert self._cluster_id is None, "already connected to a cluster"
         self._cluster_id = cluster_id
         self._listener.mark_bootstrapped()  # enables the RPCs other than `Hello`
         self.set_members(configuration)
 
-    def set_members(self, configuration: Configuration) -> None:
+    def set_members(self, configuration: ClusterConfiguration) -> None:
         """Adopt a newer configuration. After `connect`, dial its new members and disconnect the former ones."""
         previous, self._configuration = self._configuration, configuration
         self._certificate_checker.set_members(configuration)

@@ -1,4 +1,4 @@
-"""Membership changes as pure functions from one `Configuration` to the next.
+"""Membership changes as pure functions from one `ClusterConfiguration` to the next.
 
 A member goes through these states, one configuration per step:
 
@@ -21,10 +21,10 @@ import itertools
 from dataclasses import dataclass, replace
 from typing import Final, assert_never
 
+from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.types import (
     NODE_ID_MAX,
     AcceptorId,
-    Configuration,
     NodeId,
     generation_of,
     make_acceptor_id,
@@ -147,12 +147,14 @@ class MemberProgress:
 class ChangeOutcome:
     """The membership after a change has taken effect or was refused."""
 
-    configuration: Configuration
+    configuration: ClusterConfiguration
     refusal: Refusal | None = None
     progress: tuple[MemberProgress, ...] = ()
 
 
-def next_configuration(current: Configuration, change: Change, *, change_id: str = "") -> Configuration | Refusal:
+def next_configuration(
+    current: ClusterConfiguration, change: Change, *, change_id: str = ""
+) -> ClusterConfiguration | Refusal:
     """Return the configuration that `change` leads to, which is `current` itself if there is nothing to do."""
     match change:
         case ListMembers():
@@ -170,13 +172,13 @@ def next_configuration(current: Configuration, change: Change, *, change_id: str
     return current if changed == current else next_epoch(changed, change_id=change_id)
 
 
-def next_epoch(changed: Configuration, *, change_id: str = "") -> Configuration:
+def next_epoch(changed: ClusterConfiguration, *, change_id: str = "") -> ClusterConfiguration:
     """Turn a modified copy of a configuration into its successor."""
     return replace(changed, epoch=changed.epoch + 1, change_ids=(*changed.change_ids, change_id)[-CHANGE_IDS_MAX:])
 
 
 def reason_node_must_exit(
-    configuration: Configuration, acceptor_id: AcceptorId, *, version: int = LATEST_CLUSTER_VERSION
+    configuration: ClusterConfiguration, acceptor_id: AcceptorId, *, version: int = LATEST_CLUSTER_VERSION
 ) -> str | None:
     """Return why a node that was once admitted can no longer take part in the cluster, or None if it can."""
     node_id = node_id_of(acceptor_id)
@@ -190,7 +192,7 @@ def reason_node_must_exit(
     return f"node {node_id} was removed from the cluster; to add it again, use --join with an empty data directory"
 
 
-def check_version(configuration: Configuration, node_id: NodeId, version: int) -> str | None:
+def check_version(configuration: ClusterConfiguration, node_id: NodeId, version: int) -> str | None:
     """Return an error message if a node that supports cluster versions up to `version` (0: unstated) is too old."""
     if version < OLDEST_PEER_VERSION:
         supported = f"version {version}" if version else "only an earlier version"
@@ -210,14 +212,14 @@ def format_nodes(nodes: tuple[AcceptorId, ...]) -> str:
     return ", ".join(map(str, sorted(map(node_id_of, nodes))))
 
 
-def _unused_node_id(current: Configuration) -> NodeId:
+def _unused_node_id(current: ClusterConfiguration) -> NodeId:
     """Return the node id after the highest ever used or, if that would be too large, the lowest never used."""
     used = set(map(node_id_of, current.members + current.removed))
     first = max(used) + 1 if max(used) < NODE_ID_MAX else 1
     return next(NodeId(node_id) for node_id in itertools.count(first) if node_id not in used)
 
 
-def _add(current: Configuration, change: AddMember) -> Configuration | Refusal:
+def _add(current: ClusterConfiguration, change: AddMember) -> ClusterConfiguration | Refusal:
     node_id = change.node_id or _unused_node_id(current)
     if not 0 < node_id <= NODE_ID_MAX:
         return Refusal(RefusalReason.INVALID, f"node id {node_id} is not from 1 to {NODE_ID_MAX}")
@@ -238,7 +240,7 @@ def _add(current: Configuration, change: AddMember) -> Configuration | Refusal:
     return _set_address(added, member, change.address)
 
 
-def _join(current: Configuration, join: Join) -> Configuration | Refusal:
+def _join(current: ClusterConfiguration, join: Join) -> ClusterConfiguration | Refusal:
     if join.node_id == 0:
         return _not_found(current, join.node_id)
     if too_old := check_version(current, join.node_id, join.version):
@@ -262,7 +264,7 @@ def _join(current: Configuration, join: Join) -> Configuration | Refusal:
     return replace(added, storage_ids={**added.storage_ids, member: join.storage_id})
 
 
-def _replace_member(current: Configuration, member: AcceptorId, join: Join) -> Configuration | Refusal:
+def _replace_member(current: ClusterConfiguration, member: AcceptorId, join: Join) -> ClusterConfiguration | Refusal:
     # A voter's disk records that it has joined, so only an old copy of that disk would ask to join again.
     if current.storage_ids.get(member) == join.storage_id:
         return Refusal(
@@ -291,8 +293,8 @@ def _replace_member(current: Configuration, member: AcceptorId, join: Join) -> C
 
 
 def _change_member(
-    current: Configuration, change: PromoteMember | RemoveMember | UpdateMember
-) -> Configuration | Refusal:
+    current: ClusterConfiguration, change: PromoteMember | RemoveMember | UpdateMember
+) -> ClusterConfiguration | Refusal:
     member = current.acceptor_id_of(change.node_id)
     if member is None:
         return _not_found(current, change.node_id)
@@ -307,7 +309,7 @@ def _change_member(
             assert_never(change)
 
 
-def _promote(current: Configuration, member: AcceptorId) -> Configuration | Refusal:
+def _promote(current: ClusterConfiguration, member: AcceptorId) -> ClusterConfiguration | Refusal:
     if member in current.voters:
         return Refusal(RefusalReason.NOT_LEARNER, f"node {node_id_of(member)} is already a voter")
     if member not in current.storage_ids:
@@ -321,7 +323,7 @@ def _promote(current: Configuration, member: AcceptorId) -> Configuration | Refu
     )
 
 
-def _remove(current: Configuration, member: AcceptorId) -> Configuration | Refusal:
+def _remove(current: ClusterConfiguration, member: AcceptorId) -> ClusterConfiguration | Refusal:
     if member in current.learners:
         return _drop(current, member)
     if current.voters == (member,):
@@ -334,7 +336,7 @@ def _remove(current: Configuration, member: AcceptorId) -> Configuration | Refus
     )
 
 
-def _drop(current: Configuration, member: AcceptorId) -> Configuration:
+def _drop(current: ClusterConfiguration, member: AcceptorId) -> ClusterConfiguration:
     return replace(
         current,
         voters=_without(current.voters, member),
@@ -347,7 +349,7 @@ def _drop(current: Configuration, member: AcceptorId) -> Configuration:
     )
 
 
-def _set_address(current: Configuration, member: AcceptorId, address: str) -> Configuration | Refusal:
+def _set_address(current: ClusterConfiguration, member: AcceptorId, address: str) -> ClusterConfiguration | Refusal:
     if not 0 < len(address) <= _ADDRESS_LENGTH_MAX:
         return Refusal(
             RefusalReason.INVALID, f"a peer address has 1 to {_ADDRESS_LENGTH_MAX} characters, not {len(address)}"
@@ -360,7 +362,7 @@ def _set_address(current: Configuration, member: AcceptorId, address: str) -> Co
     return replace(current, addresses={**current.addresses, member: address})
 
 
-def _not_found(current: Configuration, node_id: NodeId, advice: str = "") -> Refusal:
+def _not_found(current: ClusterConfiguration, node_id: NodeId, advice: str = "") -> Refusal:
     members = format_nodes(current.members)
     return Refusal(RefusalReason.NOT_FOUND, f"node {node_id} is not a member: the cluster has nodes {members}{advice}")
 

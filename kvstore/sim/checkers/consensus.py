@@ -11,6 +11,7 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.durability import AcceptRecord, EffectiveConfiguration, LearnRecord, LogWrite, PromiseRecord
 from kvstore.paxos.effects import DecidedValue, ReadReady
 from kvstore.paxos.messages import (
@@ -141,9 +142,9 @@ class ConsensusChecker:
         return next(entry.configuration for entry in reversed(self.configurations) if entry.from_slot <= slot)
 
     @property
-    def newest_configuration(self) -> Configuration:
+    def newest_configuration(self) -> ClusterConfiguration:
         """The configuration chosen last, which may not be in effect yet."""
-        return self.configurations[-1].configuration
+        return ClusterConfiguration.of(self.configurations[-1].configuration)
 
     def on_start(self, acceptor_id: AcceptorId, *, promised: Ballot, decided_end: Slot) -> None:
         """Check that a starting process recovered its durable promise."""
@@ -453,7 +454,7 @@ class ConsensusChecker:
         while self.chosen_end in self.chosen:
             chosen = self.chosen[self.chosen_end]
             # A configuration whose epoch is outdated acts as a no-op.
-            if isinstance(chosen, Configuration) and chosen.epoch > self.newest_configuration.epoch:
+            if isinstance(chosen, ClusterConfiguration) and chosen.epoch > self.newest_configuration.epoch:
                 self.acceptor_log_checker.on_configuration(self.newest_configuration, chosen)
                 self.configurations.append(
                     EffectiveConfiguration(Slot(self.chosen_end + self._reconfig_delay_slots), chosen)

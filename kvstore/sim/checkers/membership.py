@@ -9,9 +9,10 @@ The simulated disk tells the checker whenever a fault corrupts or destroys a log
 from collections.abc import Sequence
 from typing import Final
 
+from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.durability import EffectiveConfiguration
 from kvstore.paxos.messages import Accepted, HeartbeatReply, Promise
-from kvstore.paxos.types import AcceptorId, Configuration, node_id_of
+from kvstore.paxos.types import AcceptorId, node_id_of
 from kvstore.replica.membership.changes import ListMembers
 from kvstore.sim.checkers.invariants import InvariantTracker
 from kvstore.sim.engine.events import AnyMessage, Event, MachineId, MembershipChangeAnswered, StateCheckpointed
@@ -49,7 +50,7 @@ class AcceptorLogChecker:
         if acceptor_id not in self.acceptors_with_lost_log:
             self._fail("Persist before send", f"node {acceptor_id} reset an intact log")
 
-    def on_configuration(self, previous: Configuration, chosen: Configuration) -> None:
+    def on_configuration(self, previous: ClusterConfiguration, chosen: ClusterConfiguration) -> None:
         """Check that a chosen configuration neither rebinds an acceptor to another disk nor revives a removed one."""
         self._checks["Stable identity"] += 1
         for acceptor_id, storage_id in previous.storage_ids.items():
@@ -91,7 +92,7 @@ class ReconfigurationChecker:
         self._refused: set[str] = set()  # change ids
         self.completed = dict.fromkeys(MEMBERSHIP_CHANGE_KINDS, 0)
 
-    def is_durably_in_effect(self, configuration: Configuration) -> bool:
+    def is_durably_in_effect(self, configuration: ClusterConfiguration) -> bool:
         """Return whether a chosen configuration stays in effect on a majority of its voters after a power loss."""
         durable_on = [voter for voter in configuration.voters if self._is_durable(configuration, voter)]
         return 2 * len(durable_on) > len(configuration.voters)
@@ -101,7 +102,9 @@ class ReconfigurationChecker:
         while self._checked < len(self._configurations):
             previous, chosen = self._configurations[self._checked - 1 : self._checked + 1]
             self._checked += 1
-            self._check_transition(previous.configuration, chosen.configuration)
+            self._check_transition(
+                ClusterConfiguration.of(previous.configuration), ClusterConfiguration.of(chosen.configuration)
+            )
         if type(event) is StateCheckpointed:  # a node has synced its database to disk
             self._durable_ends[event.acceptor] = event.end
         elif type(event) is MembershipChangeAnswered and event.outcome.refusal:
@@ -109,11 +112,11 @@ class ReconfigurationChecker:
         elif type(event) is MembershipChangeAnswered and not isinstance(event.change, ListMembers):
             self._check_acknowledgement(event.acceptor, event.outcome.configuration)
 
-    def _is_durable(self, configuration: Configuration, acceptor_id: AcceptorId) -> bool:
+    def _is_durable(self, configuration: ClusterConfiguration, acceptor_id: AcceptorId) -> bool:
         """Return whether the acceptor has durably applied all slots before `configuration` takes effect."""
         return self._durable_ends.get(acceptor_id, 0) >= self._configurations[configuration.epoch - 1].from_slot
 
-    def _check_transition(self, previous: Configuration, chosen: Configuration) -> None:
+    def _check_transition(self, previous: ClusterConfiguration, chosen: ClusterConfiguration) -> None:
         self._checks["Reconfiguration"] += 1
         name = f"configuration {chosen.epoch}"
         if chosen.epoch != previous.epoch + 1 or not self.is_durably_in_effect(previous):
@@ -138,7 +141,7 @@ class ReconfigurationChecker:
         elif has_joined:
             self.completed["joins"] += 1
 
-    def _check_acknowledgement(self, acceptor_id: AcceptorId, configuration: Configuration) -> None:
+    def _check_acknowledgement(self, acceptor_id: AcceptorId, configuration: ClusterConfiguration) -> None:
         self._checks["Reconfiguration"] += 1
         # A node that the change removes may answer early, because it is about to exit and has already stopped voting.
         if acceptor_id in configuration.members and (

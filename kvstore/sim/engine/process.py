@@ -15,10 +15,11 @@ from random import Random
 from typing import TYPE_CHECKING, Final, NamedTuple, assert_never
 
 from kvstore.acceptor_log.memory_log import MemoryAcceptorLog
+from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.durability import LogWrite, RecoveredState
 from kvstore.paxos.effects import Effects
 from kvstore.paxos.messages import Envelope
-from kvstore.paxos.types import AcceptorId, Configuration, PaxosConfig, ReadId, Slot
+from kvstore.paxos.types import AcceptorId, PaxosConfig, ReadId, Slot
 from kvstore.peers.bootstrap.divergence import Divergence
 from kvstore.peers.bootstrap.handshaker import LogHandshaker
 from kvstore.peers.transport.handshake import Handshake, HandshakeRejection
@@ -246,12 +247,12 @@ class SimulatedProcess:
             self.learn_configuration(handshake.configuration)
         return rejection
 
-    def learn_configuration(self, configuration: Configuration | None) -> None:
+    def learn_configuration(self, configuration: ClusterConfiguration | None) -> None:
         """Pass the configuration from a handshake or a rejection to the replica, if it differs from the known one."""
         if configuration != self.replica.membership.configuration:
             self.post(lambda _now: self.replica.membership.learn(configuration))
 
-    def _adopt_configuration(self, configuration: Configuration) -> None:
+    def _adopt_configuration(self, configuration: ClusterConfiguration) -> None:
         self._hit_failpoint("log_write.before")
         self.log.store_configuration(configuration)
         if reason := reason_node_must_exit(configuration, self._acceptor_id):

@@ -6,6 +6,7 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from kvproto.command_pb2 import CommandBatch
 
+from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.messages import (
     Accept,
     Accepted,
@@ -24,7 +25,7 @@ from kvstore.paxos.messages import (
     SnapshotOffer,
     Transfer,
 )
-from kvstore.paxos.types import ZERO_BALLOT, AcceptorId, Ballot, Configuration, Noop, Payload, Slot
+from kvstore.paxos.types import ZERO_BALLOT, AcceptorId, Ballot, Noop, Payload, Slot
 from kvstore.peers.transport.codec import PeerMessage
 from kvstore.peers.transport.wire import SQLITE_INTEGER_MAX
 from kvstore.replica.membership.changes import (
@@ -66,11 +67,11 @@ BALLOTS = st.builds(Ballot, st.integers(1, SQLITE_INTEGER_MAX), ACCEPTOR_IDS)
 
 
 @st.composite
-def _configurations(draw: st.DrawFn) -> Configuration:
+def _configurations(draw: st.DrawFn) -> ClusterConfiguration:
     members = draw(st.lists(ACCEPTOR_IDS, min_size=1, max_size=7, unique=True))
     voters = draw(st.integers(1, len(members)))
     addresses = {member: draw(TEXTS) for member in sorted(draw(st.sets(st.sampled_from(members))))}
-    return Configuration(
+    return ClusterConfiguration(
         epoch=draw(st.integers(0, SQLITE_INTEGER_MAX)),
         voters=tuple(sorted(members[:voters])),
         learners=tuple(members[voters:]),

@@ -19,8 +19,9 @@ from kvproto import paxos_pb2 as pb
 from kvproto.command_pb2 import CommandBatch, Entry
 from kvproto.etcd.rpc_pb2 import PutRequest
 
+from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.messages import CatchUp
-from kvstore.paxos.types import AcceptorId, Configuration, Slot
+from kvstore.paxos.types import AcceptorId, Slot
 from kvstore.peers.transport.codec import PeerMessage, encode
 from kvstore.peers.transport.connector import Connector
 from kvstore.peers.transport.handshake import (
@@ -42,7 +43,7 @@ from tests.waiting import WAIT_S
 LISTENER_ID, DIALER_ID, OTHER_PEER_ID = AcceptorId(1), AcceptorId(2), AcceptorId(3)
 CLUSTER_ID = b"\xc1" * 8
 STORAGE_IDS = {acceptor_id: bytes([acceptor_id]) * 16 for acceptor_id in (LISTENER_ID, DIALER_ID, OTHER_PEER_ID)}
-CONFIGURATION = Configuration(
+CONFIGURATION = ClusterConfiguration(
     version=LATEST_CLUSTER_VERSION, epoch=1, voters=tuple(STORAGE_IDS), storage_ids=STORAGE_IDS
 )
 

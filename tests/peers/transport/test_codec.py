@@ -14,8 +14,10 @@ from hypothesis import strategies as st
 from kvproto import paxos_pb2 as pb
 from kvproto.command_pb2 import CommandBatch
 
-from kvstore.paxos.messages import Accept, Heartbeat
-from kvstore.paxos.types import AcceptorId, Ballot, Configuration, Payload, Slot
+from kvstore.paxos.cluster_configuration import ClusterConfiguration
+from kvstore.paxos.messages import Accept, Heartbeat, Message
+from kvstore.paxos.types import AcceptorId, Ballot, Payload, Slot
+from kvstore.peers.transport import paxos_codec
 from kvstore.peers.transport.codec import PeerMessage, decode_messages, encode
 from kvstore.peers.transport.wire import SQLITE_INTEGER_MAX, MalformedMessage, encode_frame, parse_frame
 from tests.peers.transport.messages import BATCHES, HYPOTHESIS_SETTINGS, MESSAGES, STRATEGY_BY_TYPE, TEXTS
@@ -87,6 +89,20 @@ def any_peer_messages(draw: st.DrawFn) -> pb.PeerMessage:
 
 def test_strategies_cover_every_message_type() -> None:
     assert set(STRATEGY_BY_TYPE) == set(typing.get_args(PeerMessage))
+    on_wire = {field.message_type.name for field in pb.PeerMessage.DESCRIPTOR.fields}
+    assert {kind.__name__ for kind in STRATEGY_BY_TYPE} == on_wire
+
+
+@HYPOTHESIS_SETTINGS
+@given(message=MESSAGES)
+def test_paxos_codec_converts_only_paxos_messages(message: PeerMessage) -> None:
+    wire = pb.PeerMessage.FromString(encode(message))
+    if isinstance(message, Message):
+        assert paxos_codec.to_wire(message) == wire
+        assert paxos_codec.from_wire(wire) == message
+    else:
+        with pytest.raises(MalformedMessage):
+            paxos_codec.from_wire(wire)
 
 
 @pytest.mark.parametrize("kind", STRATEGY_BY_TYPE, ids=lambda kind: kind.__name__)
@@ -232,14 +248,14 @@ def test_invalid_configuration_is_rejected(configuration: dict[str, object], err
 
 
 def test_addresses_are_decoded_in_node_order() -> None:
-    configuration = Configuration(
+    configuration = ClusterConfiguration(
         epoch=1, voters=(AcceptorId(1), AcceptorId(2)), addresses={AcceptorId(2): "b", AcceptorId(1): "a"}
     )
 
     decoded = decode(encode(Accept(Ballot(1, AcceptorId(1)), Slot(0), configuration, decided_end=Slot(0))))
 
     assert isinstance(decoded, Accept)
-    assert isinstance(decoded.value, Configuration)
+    assert isinstance(decoded.value, ClusterConfiguration)
     assert decoded.value == configuration
     assert list(decoded.value.addresses) == [1, 2]
 

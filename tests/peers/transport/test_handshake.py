@@ -13,7 +13,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from kvproto import paxos_pb2 as pb
 
-from kvstore.paxos.types import AcceptorId, Configuration, node_id_of
+from kvstore.paxos.cluster_configuration import ClusterConfiguration
+from kvstore.paxos.types import AcceptorId, node_id_of
 from kvstore.peers.transport.handshake import (
     Channel,
     Handshake,
@@ -28,7 +29,7 @@ from kvstore.state.timeline import Run, TimelineTail
 from tests.peers.transport.messages import ACCEPTOR_IDS, CONFIGURATIONS, HYPOTHESIS_SETTINGS
 from tests.peers.transport.peers import CLUSTER_ID, DIALER_ID, LISTENER_ID, STORAGE_IDS, make_handshake
 
-MEMBERS = Configuration(epoch=1, voters=(LISTENER_ID, DIALER_ID), storage_ids=STORAGE_IDS, version=3)
+MEMBERS = ClusterConfiguration(epoch=1, voters=(LISTENER_ID, DIALER_ID), storage_ids=STORAGE_IDS, version=3)
 HANDSHAKE = make_handshake(configuration=MEMBERS, incarnation=4, log_sequence=1_000)
 CONTEXT = HandshakeContext(
     acceptor_id=LISTENER_ID,

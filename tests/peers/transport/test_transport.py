@@ -12,7 +12,8 @@ from unittest.mock import Mock
 import pytest
 from kvproto import paxos_pb2 as pb
 
-from kvstore.paxos.types import AcceptorId, Configuration
+from kvstore.paxos.cluster_configuration import ClusterConfiguration
+from kvstore.paxos.types import AcceptorId
 from kvstore.peers.transport.connector import Connector
 from kvstore.peers.transport.identity import PeerCertificateChecker
 from kvstore.peers.transport.transport import PeerHandler, PeerTransport
@@ -70,7 +71,9 @@ async def dial_fake_peer(reply: pb.HandshakeReply, *, nodes: int = 2, accepted_f
         )
         addresses = {AcceptorId(n): address if n == LISTENER_ID else "127.0.0.1:1" for n in range(1, nodes + 1)}
         storage_ids = {acceptor_id: STORAGE_IDS[acceptor_id] for acceptor_id in addresses}
-        configuration = Configuration(epoch=1, voters=tuple(addresses), addresses=addresses, storage_ids=storage_ids)
+        configuration = ClusterConfiguration(
+            epoch=1, voters=tuple(addresses), addresses=addresses, storage_ids=storage_ids
+        )
         transport.connect(CLUSTER_ID, configuration)
         await until(lambda: min(attempts.values()) >= 3)  # a third attempt shows that the second was rejected
         await transport.close(grace_s=0)

@@ -13,7 +13,8 @@ from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import PutRequest
 
 from kvstore.acceptor_log.memory_log import MemoryAcceptorLog
-from kvstore.paxos.types import Configuration, NodeId, node_id_of
+from kvstore.paxos.cluster_configuration import ClusterConfiguration
+from kvstore.paxos.types import NodeId, node_id_of
 from kvstore.peers.bootstrap.join import Joiner
 from kvstore.peers.transport.codec import PeerMessage, decode_messages, encode
 from kvstore.peers.transport.wire import encode_frame, parse_frame
@@ -26,7 +27,7 @@ from kvstore.sim.engine.peer_calls import JoinOptions
 from tests.sim.helpers import collect_events, wait
 
 
-def configuration_of(machine: Machine) -> Configuration:
+def configuration_of(machine: Machine) -> ClusterConfiguration:
     """Return the newest member list that the running node has stored."""
     return machine.process.log.cluster_info.configuration
 

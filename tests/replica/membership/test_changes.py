@@ -16,8 +16,9 @@ from kvproto.paxos_pb2 import Configuration as WireConfiguration
 from kvproto.paxos_pb2 import PeerMessage
 
 from kvstore.acceptor_log.types import ClusterInfo
+from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.messages import Accept, Decided
-from kvstore.paxos.types import NODE_ID_MAX, Configuration, Noop, Slot
+from kvstore.paxos.types import NODE_ID_MAX, Noop, Slot
 from kvstore.peers.bootstrap.join import JoinFailed
 from kvstore.replica.membership.changes import (
     CHANGE_IDS_MAX,
@@ -246,7 +247,7 @@ def test_recovered_proposal_of_a_deposed_leader_does_not_undo_a_change() -> None
     for node in map(cluster.machines.get, cluster.up_nodes):
         log = node.process.log
         values = [entry.value for entry in log.read_decided(Slot(0), Slot(20), bytes_max=1 << 20)]
-        assert [value.addresses[4] for value in values if isinstance(value, Configuration)] == [
+        assert [value.addresses[4] for value in values if isinstance(value, ClusterConfiguration)] == [
             "kept:2380",
             "lost:2380",
         ]

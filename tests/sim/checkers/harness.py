@@ -2,9 +2,10 @@
 
 from kvproto.command_pb2 import CommandBatch
 
+from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.durability import AcceptRecord, LogWrite, PromiseRecord, Record
 from kvstore.paxos.messages import Accept, AcceptedEntry, Heartbeat, HeartbeatReply, Prepare, Promise
-from kvstore.paxos.types import AcceptorId, Ballot, Configuration, Payload, Slot, Value, WriteId
+from kvstore.paxos.types import AcceptorId, Ballot, Payload, Slot, Value, WriteId
 from kvstore.sim.checkers.consensus import ConsensusChecker
 from kvstore.sim.checkers.invariants import InvariantTracker
 from kvstore.sim.checkers.state import StateChecker
@@ -38,7 +39,7 @@ class CheckerHarness:
 
     def __init__(self) -> None:
         self.tracker = InvariantTracker()
-        first = Configuration(epoch=1, voters=NODES)
+        first = ClusterConfiguration(epoch=1, voters=NODES)
         # A membership change takes effect `reconfig_delay_slots` after the slot in which it is decided.
         self.consensus = ConsensusChecker(self.tracker, NODES, first, reconfig_delay_slots=4, inflight_slots_max=2)
         self.state_checker = StateChecker(self.tracker, NODES, self.consensus)

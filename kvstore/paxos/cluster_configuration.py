@@ -1,0 +1,47 @@
+"""What kvstore's server records about its members, in addition to who votes.
+
+The algorithm never imports this module: it carries a subclass of `Configuration` through the log unchanged. The class
+is here because the acceptor log, the replica and the peer transport all need it.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Self
+
+from kvstore.paxos.types import AcceptorId, Configuration
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterConfiguration(Configuration):
+    """The members of a kvstore cluster. `kvstore.replica.membership.changes` derives each from the one before.
+
+    Attributes:
+        addresses: Peer address (`host:port`) of each member.
+        storage_ids: For each member that has started, the id generated when its log was created.
+        promoting: Learners that become voters once they have caught up.
+        leaving: Learners that were voters and are being removed.
+        removed: The last acceptor id of each node id that is no longer in use.
+        version: The cluster version: that of the formats which every member supports.
+        change_ids: Request ids of the most recent configuration changes, oldest first. The id is empty for a change
+            that the leader made by itself, such as an automatic promotion.
+        unused: Means nothing. Older logs have a number here, which must be kept because the state hash covers it.
+    """
+
+    addresses: Mapping[AcceptorId, str] = field(default_factory=dict)
+    storage_ids: Mapping[AcceptorId, bytes] = field(default_factory=dict)
+    promoting: tuple[AcceptorId, ...] = ()
+    leaving: tuple[AcceptorId, ...] = ()
+    removed: tuple[AcceptorId, ...] = ()
+    version: int = 0
+    change_ids: tuple[str, ...] = ()
+    unused: int = 0
+
+    @classmethod
+    def of(cls, configuration: Configuration) -> Self:
+        """Narrow the type of a configuration that `Paxos` has handed back. A server gives it no other kind."""
+        assert isinstance(configuration, cls), f"{configuration} lacks the fields of a cluster"
+        return configuration
+
+    def member_at_address(self, address: str) -> AcceptorId | None:
+        """Return the member with this peer address, if any."""
+        return next((member for member in self.members if self.addresses.get(member) == address), None)

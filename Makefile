@@ -112,7 +112,7 @@ lint: setup ## Check style, import rules and generated code
 .PHONY: types
 types: setup ## Type-check with mypy
 	$(BIN)/mypy
-	$(BIN)/mypy examples/*.py protos/generate.py
+	$(BIN)/mypy examples protos/generate.py
 
 .PHONY: test
 test: setup ## Test every package, including real three-node clusters (a few minutes; needs no other tools)

@@ -13,7 +13,10 @@ from pathlib import Path
 
 from grpc_tools import protoc
 
-HERE = Path(__file__).parent
+ROOT = Path(__file__).resolve().parents[1]
+PROTOS = ROOT / "protos"
+# Each package with .proto files, after the directory that it is imported from.
+PACKAGES = ((PROTOS, "kvproto"), (ROOT, "examples/minimal_store"))
 SUFFIXES = (".py", ".pyi")
 
 
@@ -22,18 +25,23 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0] if __doc__ else None)
     parser.add_argument("--check", action="store_true", help="change nothing; exit 1 if something would change")
     check = parser.parse_args().check
+    expected: dict[str, bytes] = {}
+    actual: dict[str, bytes] = {}
     with tempfile.TemporaryDirectory() as scratch:
-        generate(Path(scratch))
-        expected = contents(Path(scratch))
-    actual = contents(HERE)
+        for base, package in PACKAGES:
+            target = Path(scratch) / base.relative_to(ROOT)
+            target.mkdir(exist_ok=True)
+            generate(base, package, target)
+            expected |= contents(target / package, root=Path(scratch))
+            actual |= contents(base / package, root=ROOT)
     stale = sorted(name for name in expected.keys() | actual.keys() if expected.get(name) != actual.get(name))
     for name in stale:
         change = "is missing" if name not in actual else "has no .proto file" if name not in expected else "differs"
-        print(f"protos/{name} {change}")
+        print(f"{name} {change}")
         if not check and name in expected:
-            (HERE / name).write_bytes(expected[name])
+            (ROOT / name).write_bytes(expected[name])
         elif not check:
-            (HERE / name).unlink()
+            (ROOT / name).unlink()
     if stale and check:
         print(f"run make protos (grpcio-tools {metadata.version('grpcio-tools')})")
         return 1
@@ -41,13 +49,13 @@ def main() -> int:
     return 0
 
 
-def generate(target: Path) -> None:
-    """Run protoc on all .proto files, writing to `target`."""
-    names = [str(path.relative_to(HERE)) for path in sorted(HERE.rglob("*.proto"))]
+def generate(base: Path, package: str, target: Path) -> None:
+    """Run protoc on the .proto files in `base / package`, writing to `target / package`."""
+    names = [str(path.relative_to(base)) for path in sorted((base / package).rglob("*.proto"))]
     # protoc's own .proto files (google/protobuf/...) come with grpcio-tools.
     include = Path(protoc.__file__).parent / "_proto"
-    command = ["protoc", f"-I{HERE}", f"-I{include}"]
-    with_services = [name for name in names if "\nservice " in (HERE / name).read_text()]
+    command = ["protoc", f"-I{PROTOS}", f"-I{base}", f"-I{include}"]
+    with_services = [name for name in names if "\nservice " in (base / name).read_text()]
     for arguments in (
         [f"--python_out={target}", f"--pyi_out={target}", *names],
         [f"--grpc_python_out={target}", *with_services],
@@ -56,9 +64,10 @@ def generate(target: Path) -> None:
             sys.exit(f"protoc exited with code {status}")
 
 
-def contents(root: Path) -> dict[str, bytes]:
-    """Return the contents of the generated modules under `root`, by relative path."""
-    return {str(path.relative_to(root)): path.read_bytes() for path in root.rglob("*_pb2*") if path.suffix in SUFFIXES}
+def contents(directory: Path, *, root: Path) -> dict[str, bytes]:
+    """Return the contents of the generated modules under `directory`, by path relative to `root`."""
+    paths = [path for path in directory.rglob("*_pb2*") if path.suffix in SUFFIXES]
+    return {str(path.relative_to(root)): path.read_bytes() for path in paths}
 
 
 if __name__ == "__main__":

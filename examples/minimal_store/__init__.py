@@ -1,0 +1,22 @@
+"""A replicated key-value store, small enough to read in ten minutes: Paxos, a SQLite log, a dictionary and gRPC.
+
+Read `store.proto`, `node.py`, `server.py` and `client.py`, in that order. To run it, start three nodes from the root of
+the repository, each in its own terminal, and use any two of them:
+
+    python -m examples.minimal_store.server 1
+    python -m examples.minimal_store.server 2
+    python -m examples.minimal_store.server 3
+
+    python -m examples.minimal_store.client greeting hello
+    python -m examples.minimal_store.client greeting
+
+An acknowledged put survives the crash of any or all nodes, and a get sees every put acknowledged before it began. The
+members are fixed, and the log only grows. Never restart a node without its directory: it would break its promises.
+docs/internals/architecture.md says what the real server adds to this.
+"""
+
+ADDRESSES = "127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003"
+"""Where nodes 1, 2 and 3 listen by default."""
+
+# By default, gRPC waits up to two minutes before it dials a node again that was down.
+CHANNEL_OPTIONS = (("grpc.initial_reconnect_backoff_ms", 100), ("grpc.max_reconnect_backoff_ms", 100))

@@ -11,7 +11,8 @@ from kvproto.command_pb2 import Entry, PublishMember
 from kvstore.api import ApiError
 from kvstore.net import is_wildcard
 from kvstore.net.tls import CertsDirectory
-from kvstore.paxos.types import AcceptorId, Configuration, node_id_of
+from kvstore.paxos.cluster_configuration import ClusterConfiguration
+from kvstore.paxos.types import AcceptorId, node_id_of
 from kvstore.peers.transport.transport import PeerTransport
 from kvstore.replica.membership.changes import UpdateMember
 from kvstore.server.addresses import DEFAULT_PEER
@@ -75,7 +76,7 @@ def _client_command(config: ServerConfig) -> str:
     return shlex.join(["kv-client", "--endpoints", endpoint, *options, "status"])
 
 
-def _advise_on_moved_members(config: ServerConfig, configuration: Configuration) -> str:
+def _advise_on_moved_members(config: ServerConfig, configuration: ClusterConfiguration) -> str:
     """Say how members find each other again, with the addresses from `--peers` if those differ from the stored ones."""
     stored = {node_id_of(member): address for member, address in configuration.addresses.items()}
     given = {node_id: str(address) for node_id, address in (config.peers | config.peer_addresses).items()}
@@ -133,7 +134,7 @@ async def publish_peer_address(config: ServerConfig, node: Node, acceptor_id: Ac
         await asyncio.sleep(_PUBLISH_RETRY_S)
 
 
-def _warn_of_other_address(config: ServerConfig, configuration: Configuration, listed: str) -> None:
+def _warn_of_other_address(config: ServerConfig, configuration: ClusterConfiguration, listed: str) -> None:
     if config.name:
         remedy = "if it has moved, run 'etcdctl member update'"
     elif len(configuration.members) == 1:

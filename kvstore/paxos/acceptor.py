@@ -2,6 +2,9 @@
 
 It enforces the Promise invariant: never promise or accept below the promised ballot. Every node is an acceptor, and
 handles its own Prepare and Accept messages like any peer's.
+
+Nothing here touches a disk. A record goes to the `DurabilityBarrier`, which hands it to the driver in
+`Effects.log_write`, and holds back the reply until the driver has called `Paxos.on_persisted`.
 """
 
 from kvstore.paxos.durability import (

@@ -180,23 +180,10 @@ class Outcome:
                 report = votes and f", and reports its vote for {votes}"
                 text = f"promises {sender} to reject ballots below {message.ballot}{report}."
                 return Explanation(text, Principle.PROMISES)
-            case Promise() if self.before.role is not Role.CANDIDATE or message.ballot != promised:
-                return Explanation(f"gets {sender}'s promise, but no longer waits for it.", Principle.MAJORITY)
-            case Promise() if message.accepted:
-                verb = "ignores" if Rule.ADOPT in self.off else "notes"
-                text = f"gets {sender}'s promise, and {verb} its vote for {_votes(message.accepted)}."
-                return Explanation(text, Principle.ADOPT)
             case Promise():
-                more = ", and needs more" if self.after.role is Role.CANDIDATE else ""
-                return Explanation(f"gets {sender}'s promise{more}.", Principle.MAJORITY)
+                return self._promise_receipt(message, sender)
             case Accept():
-                vote = f"{name_of(message.value)} in slot {message.slot} at ballot {message.ballot}"
-                if self._has_voted:
-                    why = f"although it promised {promised}" if message.ballot < promised else "as its promise allows"
-                    return Explanation(f"votes for {vote}, {why}.", Principle.PROMISES)
-                if AcceptRecord(message.slot, message.ballot, message.value) in self.before.records:
-                    return Explanation(f"has already voted for {vote}.", Principle.FAULTS)
-                return Explanation(f"does not vote for {vote}: it has settled that slot.", Principle.LEARNING)
+                return self._accept_receipt(message)
             case Accepted() if self.before.role is not Role.LEADER or message.ballot != promised:
                 return Explanation(f"ignores {sender}'s vote: it has given up {message.ballot}.", Principle.MAJORITY)
             case Accepted():
@@ -218,6 +205,26 @@ class Outcome:
                 return Explanation(f"tells {sender} what it has decided.", Principle.LEARNING)
             case _:
                 return Explanation(f"hears what {sender} has decided.", Principle.LEARNING)
+
+    def _promise_receipt(self, message: Promise, sender: str) -> Explanation:
+        if self.before.role is not Role.CANDIDATE or message.ballot != self.before.promised:
+            return Explanation(f"gets {sender}'s promise, but no longer waits for it.", Principle.MAJORITY)
+        if message.accepted:
+            verb = "ignores" if Rule.ADOPT in self.off else "notes"
+            text = f"gets {sender}'s promise, and {verb} its vote for {_votes(message.accepted)}."
+            return Explanation(text, Principle.ADOPT)
+        more = ", and needs more" if self.after.role is Role.CANDIDATE else ""
+        return Explanation(f"gets {sender}'s promise{more}.", Principle.MAJORITY)
+
+    def _accept_receipt(self, message: Accept) -> Explanation:
+        promised = self.before.promised
+        vote = f"{name_of(message.value)} in slot {message.slot} at ballot {message.ballot}"
+        if self._has_voted:
+            why = f"although it promised {promised}" if message.ballot < promised else "as its promise allows"
+            return Explanation(f"votes for {vote}, {why}.", Principle.PROMISES)
+        if AcceptRecord(message.slot, message.ballot, message.value) in self.before.records:
+            return Explanation(f"has already voted for {vote}.", Principle.FAULTS)
+        return Explanation(f"does not vote for {vote}: it has settled that slot.", Principle.LEARNING)
 
     def _count(self, message: Accepted, sender: int) -> Explanation:
         vote = f"node {sender}'s vote in {describe_slots(message.start, message.end)}"

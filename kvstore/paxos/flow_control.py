@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 from kvstore.paxos.types import PaxosConfig
 
 _WINDOW_BYTES_MIN: Final = 32 << 10
+_ACCEPT_WINDOW_BYTES_MAX: Final = 32 << 20
 
 
 class Window:
@@ -54,7 +55,7 @@ class AcceptFlow:
     """
 
     def __init__(self, config: PaxosConfig) -> None:
-        self._window = Window(config, bytes_max=config.inflight_bytes_max)
+        self._window = Window(config, bytes_max=_ACCEPT_WINDOW_BYTES_MAX)
         self._sent_bytes = self._marked_bytes = self._delivered_bytes = 0
         self._marks: deque[_Mark] = deque()
 

@@ -146,7 +146,6 @@ class PaxosConfig:
         reconfig_delay_slots: Number of slots after which a decided configuration takes effect (α in "Paxos Made
             Simple", §3).
         inflight_slots_max: The leader's limit on proposed but undecided slots.
-        inflight_bytes_max: The leader's limit on Accepts that are on their way to one member. A slow link gets less.
         page_entries_max: Entry limit of one Promise or Decided message.
         page_bytes_max: Size limit of one Promise or Decided message.
         cached_slots_max: Number of decided slots kept in memory for lagging peers.
@@ -160,7 +159,6 @@ class PaxosConfig:
     announce_delay_s: float = 0.005
     reconfig_delay_slots: int = DEFAULT_RECONFIG_DELAY_SLOTS
     inflight_slots_max: int = 16
-    inflight_bytes_max: int = 32 << 20
     page_entries_max: int = 256
     page_bytes_max: int = 1 << 20
     cached_slots_max: int = 4096

@@ -59,6 +59,13 @@ class Copy:
         return None
 
 
+def restart(copies: list[Copy]) -> None:
+    for copy in copies:
+        copy.start()
+    for copy in copies:
+        copy.wait_serving()
+
+
 @pytest.mark.slow
 @pytest.mark.e2e
 def test_no_order_is_lost_or_counted_twice_when_copies_are_killed(tmp_path: Path) -> None:
@@ -95,10 +102,7 @@ def test_no_order_is_lost_or_counted_twice_when_copies_are_killed(tmp_path: Path
                         victim.kill(with_node=round_number != 1)  # a node that is spared stops by itself
                     if len(victims) == 1:
                         wait_for_more_orders()  # the other two keep serving
-                    for victim in victims:
-                        victim.start()
-                    for victim in victims:
-                        victim.wait_serving()
+                    restart(victims)
             finally:
                 stop.set()
         for each in customers:

@@ -177,13 +177,11 @@ def next_epoch(changed: ClusterConfiguration, *, change_id: str = "") -> Cluster
     return replace(changed, epoch=changed.epoch + 1, change_ids=(*changed.change_ids, change_id)[-CHANGE_IDS_MAX:])
 
 
-def reason_node_must_exit(
-    configuration: ClusterConfiguration, acceptor_id: AcceptorId, *, version: int = LATEST_CLUSTER_VERSION
-) -> str | None:
+def reason_node_must_exit(configuration: ClusterConfiguration, acceptor_id: AcceptorId) -> str | None:
     """Return why a node that was once admitted can no longer take part in the cluster, or None if it can."""
     node_id = node_id_of(acceptor_id)
     if acceptor_id in configuration.members:
-        return check_version(configuration, node_id, version)
+        return check_version(configuration, node_id, LATEST_CLUSTER_VERSION)
     if (successor := configuration.acceptor_id_of(node_id)) is not None:
         return (
             f"node {node_id} was replaced by a node at {configuration.addresses.get(successor)}; "

@@ -172,11 +172,11 @@ class LocalCluster(Cluster):
             self._save()
             return killed_ids
 
-    def terminate(self, node_id: int, *, timeout_s: float = TIMEOUT_S) -> None:
+    def terminate(self, node_id: int) -> None:
         """Stop a node gracefully with SIGTERM."""
         with self._changing():
-            if processes.stop([self._state.processes[self._require_alive(node_id)]], timeout_s=timeout_s):
-                raise ClusterError(f"node {node_id} was alive {timeout_s:g} s after SIGTERM, and has been killed")
+            if processes.stop([self._state.processes[self._require_alive(node_id)]], timeout_s=TIMEOUT_S):
+                raise ClusterError(f"node {node_id} was alive {TIMEOUT_S:g} s after SIGTERM, and has been killed")
         self._halted.add(node_id)
 
     def pause(self, node_id: int) -> None:

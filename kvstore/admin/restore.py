@@ -32,10 +32,10 @@ from kvstore.peers.snapshot.stream import (
     SnapshotWriter,
     open_frame,
 )
+from kvstore.recovery.integrity import verify_rows
 from kvstore.state.database.connection import create_scratch_state, open_state
 from kvstore.state.database.schema import Progress, check_untrusted_schema, read_progress
 from kvstore.state.database.tables import RUNS
-from kvstore.state.database.verification import Verification
 from kvstore.state.errors import StateCorrupt, StateFull, StateUnusable, UnknownCommand
 from kvstore.state.intervals import Interval
 from kvstore.state.limits import StateLimits
@@ -179,14 +179,6 @@ def _apply_revision_options(store: Store, bump_revision: int | None, *, mark_com
         return "--bump-revision 0"
     store.bump_revision_to(store.revision + bump_revision)
     return f"--bump-revision {bump_revision} --mark-compacted"
-
-
-def verify_rows(state_db: Path) -> None:
-    """Check a state database's row checksums and cross-table references, or raise `StateCorrupt`."""
-    with closing(sqlite3.connect(state_db, isolation_level=None)) as connection:
-        verification = Verification()
-        while not verification.step(connection, rows_max=10_000):
-            pass
 
 
 def write_backup(state_db: Path, backup: Path) -> None:

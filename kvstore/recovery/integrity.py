@@ -135,11 +135,19 @@ def _verify_step(state_db: Path, verification: Verification, rows_max: int) -> b
         return verification.step(connection, rows_max=rows_max)
 
 
-def check_pages(state_db: Path) -> None:
+def verify_rows(state_db: Path) -> None:
+    """Check a state database's row checksums and cross-table references, or raise `StateCorrupt`."""
+    with closing(sqlite3.connect(state_db, isolation_level=None)) as connection:
+        verification = Verification()
+        while not verification.step(connection, rows_max=10_000):
+            pass
+
+
+def check_pages(state_db: Path, *, with_indexes: bool = False) -> None:
     """Run SQLite's structural check, and raise `StateCorrupt` if it fails. Blocks, but lets other threads run."""
     try:
         with closing(_open(state_db)) as connection:
-            page_error = find_page_error(connection)
+            page_error = find_page_error(connection, with_indexes=with_indexes)
     except (sqlite3.DatabaseError, UnicodeDecodeError) as error:
         raise StateCorrupt(error) from error
     if page_error is not None:

@@ -34,7 +34,7 @@ from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.durability import AcceptedValue, EffectiveConfiguration, RecoveredState
 from kvstore.paxos.types import AcceptorId, NodeId, PaxosConfig, Payload, Slot
-from kvstore.recovery.integrity import check_pages
+from kvstore.recovery.integrity import check_pages, verify_rows
 from kvstore.replica.cluster_clock import ClusterClock
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.handover import campaign_delay_s
@@ -214,7 +214,16 @@ def open_store(
     state_db = log.directory.state
     marker = state_db.with_name(_CORRUPT_STATE_MARKER)
     first_slot, _ = log.slot_range
+    has_peers = log.cluster_info is None or len(log.cluster_info.configuration.storage_ids) > 1
+    is_only_copy = first_slot > 0 and not has_peers
     try:
+        if is_only_copy and marker.exists():
+            # Nothing can replace it, so look again. Early builds also marked what another Python had written.
+            check_pages(state_db, with_indexes=True)
+            verify_rows(state_db)
+            logger.warning("state.db was marked as corrupt, but passes every check; using it")
+            with translate_os_errors(marker):
+                marker.unlink()
         if not marker.exists():
             return _load_store(state_db, timers, after_crash=after_crash)
         corruption = StateCorrupt("it was quarantined before this start")  # that is, `mark_state_corrupt` was called
@@ -223,8 +232,7 @@ def open_store(
             if file.read(len(SNAPSHOT_MAGIC)) == SNAPSHOT_MAGIC:
                 raise StateFormatError(f"{state_db} is a backup; move it away and run kv-admin restore") from error
         corruption = error
-    has_peers = log.cluster_info is None or len(log.cluster_info.configuration.storage_ids) > 1
-    if first_slot > 0 and not has_peers:
+    if is_only_copy:
         raise StateFailed(f"{corruption}; no peer has a copy, so restore a backup: kv-admin restore") from corruption
     old_file = state_db.with_name(f"{state_db.name}.damaged")
     logger.error("rebuilding state.db", extra={"reason": corruption, "old_file": old_file.name})

@@ -16,6 +16,7 @@ from kvstore.acceptor_log.types import ClusterInfo
 from kvstore.paxos.types import NodeId, PaxosConfig, Slot
 from kvstore.recovery.replica import (
     SnapshotNeeded,
+    is_state_marked_corrupt,
     mark_log_rolled_back,
     mark_state_corrupt,
     open_log,
@@ -146,6 +147,23 @@ def test_initial_member_of_a_grown_cluster_knows_that_it_has_peers(tmp_path: Pat
     # `has_peers` only says whether the command line names other nodes. The stored member list takes precedence.
     with closing(open_log(tmp_path, node_id=NodeId(1), has_peers=False)) as log:
         assert "node3:1" in log.replaced_log.addresses
+
+
+def test_only_copy_of_state_is_used_despite_its_mark_if_it_verifies(log: SqliteAcceptorLog) -> None:
+    store_initial_members(log, cluster_size=1)
+    log.append(write(accept(slot=0, round_=1, data=b"zero"), accept(slot=1, round_=1, data=b"one")))
+    with opened_store(log) as store:
+        apply_no_ops(store, count=1)
+    log.truncate(first_slot=Slot(1))
+    mark_state_corrupt(log.directory.path)
+    connection, store = open_store(log)
+    with closing(connection):
+        assert store.applied_end == 1
+        assert not is_state_marked_corrupt(log.directory.path)
+        connection.execute("UPDATE authors SET name = 'altered'")
+    mark_state_corrupt(log.directory.path)
+    with pytest.raises(StateFailed, match="restore a backup"):
+        open_store(log)
 
 
 def test_only_copy_of_state_is_preserved(log: SqliteAcceptorLog) -> None:

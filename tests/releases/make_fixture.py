@@ -1,8 +1,10 @@
 """Saves a data directory, a backup and an archive of the installed release: `python -m tests.releases.make_fixture`.
 
-Run it once for each minor release, and never replace the file of one that is out.
+Run it once for each minor release, and never replace the file of one that is out. An argument names another file to
+write, with which `.ci/test-versions` takes data from one Python to another.
 """
 
+import sys
 import tarfile
 import tempfile
 from pathlib import Path
@@ -18,6 +20,9 @@ PASSWORD = "not-a-secret"
 LEASE_ID = 7
 LEASE_TTL_S = 9_000_000_000  # the maximum
 LARGE_VALUE = bytes(range(256)) * 400
+# What `repr` escapes always, never, and before each of Python 3.12 to 3.15.
+ODD_NAME = "ann \"o'\\\xad ü \U0001fa77\u2ffc\U0001fae9\U0001faea"
+JOBS = [b"first", b"second", b"third"]
 
 
 def start(node: Node) -> None:
@@ -27,7 +32,7 @@ def start(node: Node) -> None:
 
 
 def _write(node: Node, directory: Path) -> None:
-    """Write revisions 2 to 9. The archive's base has revision 3, and its segments have the rest."""
+    """Write revisions 2 to 9, then jobs. The archive's base has revision 3, and its segments have the rest."""
     endpoint, login = node.client_address, f"--user=root:{PASSWORD}"
     with Client(endpoint, timeout=WAIT_S) as client:
         client.put("app/color", "red")
@@ -35,7 +40,7 @@ def _write(node: Node, directory: Path) -> None:
         client.maintenance.compact(3)
         client.auth.add_role("app")
         client.auth.grant_permission("app", "readwrite", "app/", prefix=True)
-        for user, role in (("root", "root"), ("ada", "app")):
+        for user, role in (("root", "root"), ("ada", "app"), (ODD_NAME, "root")):
             client.auth.add_user(user, PASSWORD)
             client.auth.grant_role(user, role)
         client.auth.enable()
@@ -47,9 +52,21 @@ def _write(node: Node, directory: Path) -> None:
         client.incr("app/count", 41)
         client.txn().then(Delete("app/deleted")).commit()
         client.incr("app/count")
+        _write_jobs(endpoint)
         kv_admin("archive", endpoint, directory / "archive", "--once", login)
         kv_admin("backup", endpoint, directory / "backup.db", login)
         node.stop()  # while the client's session is open
+
+
+def _write_jobs(endpoint: str) -> None:
+    with Client(endpoint, user=ODD_NAME, password=PASSWORD, timeout=WAIT_S) as client:
+        client.auth.add_user(ODD_NAME[::-1], PASSWORD)  # this one is only in the archive's segments
+        client.put("signed", "")
+        queue = client.queue("mail")
+        for value in (b"finished", *JOBS):
+            queue.put(value)
+        with queue.get():
+            pass
 
 
 def _without_owner(member: tarfile.TarInfo) -> tarfile.TarInfo:
@@ -58,8 +75,10 @@ def _without_owner(member: tarfile.TarInfo) -> tarfile.TarInfo:
 
 
 def main() -> None:
-    """Write `MAJOR.MINOR.tar.xz` beside this file."""
+    """Write `MAJOR.MINOR.tar.xz` beside this file, or the file that the command line names."""
     target = Path(__file__).with_name(f"{RELEASE.rpartition('.')[0]}.tar.xz")
+    if len(sys.argv) > 1:
+        target = Path(sys.argv[1])
     with tempfile.TemporaryDirectory() as name, unstarted_nodes(directory := Path(name), count=1) as nodes:
         start(nodes[1])
         _write(nodes[1], directory)

@@ -9,7 +9,7 @@ from kvclient import Client, Compacted, PermissionDenied
 
 from tests.e2e.clusters import kv_admin
 from tests.e2e.nodes import unstarted_nodes
-from tests.releases.make_fixture import LARGE_VALUE, LEASE_ID, LEASE_TTL_S, PASSWORD, start
+from tests.releases.make_fixture import JOBS, LARGE_VALUE, LEASE_ID, LEASE_TTL_S, ODD_NAME, PASSWORD, start
 from tests.waiting import WAIT_S
 
 pytestmark = pytest.mark.slow
@@ -26,9 +26,22 @@ HISTORY = [  # revision, key, value and author
 ]
 
 
-@pytest.fixture(params=["1.0"])
-def files(request, tmp_path):
-    with tarfile.open(Path(__file__).with_name(f"{request.param}.tar.xz")) as tar:
+# Every file here. Those named `early` are from builds that checksummed a `repr` and let sqlite-utils word the schema:
+#   early-claims-3.11   Python 3.11 and sqlite-utils 3.38, with the first layout of queues
+#   early-3.11          Python 3.11 and sqlite-utils 3.38
+#   early-3.13          Python 3.13 and sqlite-utils 4
+FIXTURES = sorted(Path(__file__).parent.glob("*.tar.xz"))
+WITHOUT_JOBS = "1.0.tar.xz"  # and without `ODD_NAME`
+
+
+@pytest.fixture(params=FIXTURES, ids=lambda path: path.name.removesuffix(".tar.xz"))
+def fixture(request):
+    return request.param
+
+
+@pytest.fixture
+def files(fixture, tmp_path):
+    with tarfile.open(fixture) as tar:
         for member in filter(tarfile.TarInfo.isfile, tar):  # `extractall` has no `filter` before Python 3.11.4
             (path := tmp_path / "files" / member.name).parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             path.write_bytes(tar.extractfile(member).read())
@@ -41,7 +54,17 @@ def node(tmp_path):
         yield nodes[1]
 
 
-def start_and_check(node, *, revision):
+def check_jobs_and_odd_names(node):
+    with Client(node.client_address, user=ODD_NAME, password=PASSWORD, timeout=WAIT_S) as client:
+        assert [change.author for change in client.history("signed")] == [ODD_NAME]
+        queue = client.queue("mail")
+        for value in JOBS:
+            with queue.get(timeout=WAIT_S) as job:
+                assert job.value == value
+        assert len(queue) == 0
+
+
+def start_and_check(node, *, revision, has_jobs=False):
     start(node)
     history = [change for change in HISTORY if change[0] <= revision]
     latest = {key: value for _, key, value, _ in history}
@@ -53,24 +76,32 @@ def start_and_check(node, *, revision):
         with pytest.raises(PermissionDenied):
             client.get("other")
         assert client.get_lease(LEASE_ID).granted_ttl_s == LEASE_TTL_S
-        assert client.revoke_lease(LEASE_ID) == revision + 1
+        revoked_at = client.revoke_lease(LEASE_ID)
+        assert revoked_at > revision + 1 if has_jobs else revoked_at == revision + 1
         assert client.get("app/leased") is None
         assert client.incr("app/count") == int(latest[b"app/count"]) + 1
+    if has_jobs:
+        check_jobs_and_odd_names(node)
     kv_admin("check", node.directory)
 
 
-def test_data_directory(files, node):
+def test_data_directory(fixture, files, node):
     (files / "data").rename(node.directory)
     assert json.loads(kv_admin("sql", node.directory, "select id from retry_sessions", "-o", "json"))
-    start_and_check(node, revision=9)
+    start_and_check(node, revision=9, has_jobs=fixture.name != WITHOUT_JOBS)
 
 
-def test_backup(files, node):
+def test_backup(fixture, files, node):
     kv_admin("restore", files / "backup.db", "--data-dir", node.directory, "--bump-revision=0")
-    start_and_check(node, revision=9)
+    start_and_check(node, revision=9, has_jobs=fixture.name != WITHOUT_JOBS)
 
 
-def test_archive(files, node):
+def test_archive(fixture, files, node):
     kv_admin("spans", files / "archive", "--verify")
+    kv_admin("restore", files / "archive", "--data-dir", node.directory, "--bump-revision=0")
+    start_and_check(node, revision=9, has_jobs=fixture.name != WITHOUT_JOBS)
+
+
+def test_archive_up_to_a_revision(files, node):
     kv_admin("restore", files / "archive", "--to=7", "--data-dir", node.directory, "--bump-revision=0")
     start_and_check(node, revision=7)

@@ -25,7 +25,7 @@ from contextlib import closing, contextmanager
 from typing import Final, NamedTuple
 from zlib import crc32
 
-from kvstore.state.database.schema import create_or_validate, read_progress
+from kvstore.state.database.schema import create_or_validate, read_progress, write_fingerprint
 from kvstore.state.database.verification import Verification
 from kvstore.state.errors import StateCorrupt, translate_open_error
 from kvstore.state.limits import StateLimits
@@ -334,6 +334,7 @@ class SnapshotWriter:
         for name in (name for (name,) in tables if name != _HISTORY):
             connection.execute(f"DELETE FROM main.{name}")  # noqa: S608 - a resumed stream brings newer rows
             connection.execute(f"INSERT INTO main.{name} SELECT * FROM frame.{name}")  # noqa: S608
+        write_fingerprint(connection)  # the sender's schema may be worded differently
         connection.execute("COMMIT")
 
     def _write_history(self, payload: bytes) -> None:

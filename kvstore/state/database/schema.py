@@ -20,8 +20,6 @@ from dataclasses import asdict
 from functools import cache
 from typing import Final, NamedTuple
 
-import sqlite_utils
-
 from kvstore.state.database.tables import (
     AUTHORS,
     CHECKSUMMED_TABLES,
@@ -42,6 +40,7 @@ FORMAT_VERSION: Final = 11
 """Incremented by every incompatible change to the file format."""
 
 
+_COLUMN_TYPES: Final = {int: "INTEGER", str: "TEXT", bytes: "BLOB"}
 _PROGRESS_ID = 0
 _INSTALLED_END = "installed_snapshot_end"  # the `meta` row with the `applied_end` of the last snapshot from a peer
 
@@ -129,7 +128,7 @@ def check_untrusted_schema(connection: sqlite3.Connection) -> None:
 
 
 def _definitions(connection: sqlite3.Connection) -> dict[str, str]:
-    """Return the names by their SQL, without spaces and quotes, which differ between versions of sqlite-utils."""
+    """Return the names by their SQL, without spaces and quotes, which differ between early builds' files."""
     rows = connection.execute("SELECT sql, name FROM sqlite_master WHERE sql NOT NULL")
     return {re.sub(r'[\s"\[\]]', "", str(sql)): name for sql, name in rows}
 
@@ -139,6 +138,11 @@ def _own_definitions() -> dict[str, str]:
     with closing(sqlite3.connect(":memory:", isolation_level=None)) as connection:
         create_or_validate(connection, StateLimits())
         return _definitions(connection)
+
+
+def write_fingerprint(connection: sqlite3.Connection) -> None:
+    """Record the schema's fingerprint, in a new database or one whose `meta` rows were copied from another."""
+    META.write(connection, [("schema", _fingerprint(connection))])
 
 
 def _fingerprint(connection: sqlite3.Connection) -> str:
@@ -163,11 +167,10 @@ def _check_limits(meta: dict[str, str], limits: StateLimits) -> None:
 
 def _create_schema(connection: sqlite3.Connection) -> None:
     """Create the tables and views, and record the format version and the schema's fingerprint."""
-    db = sqlite_utils.Database(connection, recursive_triggers=False, execute_plugins=False)
     connection.execute(f"PRAGMA application_id = {APPLICATION_ID}")
-    _create_table(db, "revisions", HISTORY_COLUMNS, pk=("id",))
+    _create_table(connection, "revisions", HISTORY_COLUMNS, pk=("id",))
     for table in CHECKSUMMED_TABLES:
-        _create_table(db, table.name, table.columns, pk=table.key, without_rowid=table.without_rowid)
+        _create_table(connection, table.name, table.columns, pk=table.key, without_rowid=table.without_rowid)
     connection.execute("CREATE INDEX leases_by_expiry ON leases (expires_at_ms)")
     # The `record` column holds an encoded key-value pair, whose last bytes are the value.
     value = "substr(record, length(record) - value_length + 1)"
@@ -186,14 +189,27 @@ def _create_schema(connection: sqlite3.Connection) -> None:
         f" strftime('%Y-%m-%dT%H:%M:%fZ', {time_ms} / 1000.0, 'unixepoch') AS time,"
         " (SELECT nullif(name, '') FROM authors WHERE id = r.author) AS author FROM revisions r ORDER BY id"
     )
-    META.write(connection, [("format_version", str(FORMAT_VERSION)), ("schema", _fingerprint(connection))])
+    META.write(connection, [("format_version", str(FORMAT_VERSION))])
+    write_fingerprint(connection)
 
 
 def _create_table(
-    db: sqlite_utils.Database, name: str, columns: dict[str, type], *, pk: tuple[str, ...], without_rowid: bool = False
+    connection: sqlite3.Connection,
+    name: str,
+    columns: dict[str, type],
+    *,
+    pk: tuple[str, ...],
+    without_rowid: bool = False,
 ) -> None:
-    sql = db.create_table_sql(name, columns, pk=pk if len(pk) > 1 else pk[0], not_null=columns)
-    db.execute(sql.rstrip().rstrip(";") + (" WITHOUT ROWID" if without_rowid else ""))
+    """Create a table. SQLite stores the statement and the fingerprint covers it, so no library may word it."""
+    definitions = []
+    for column, kind in columns.items():
+        primary_key = " PRIMARY KEY" if pk == (column,) else ""
+        definitions.append(f'"{column}" {_COLUMN_TYPES[kind]}{primary_key} NOT NULL')
+    if len(pk) > 1:
+        definitions.append("PRIMARY KEY (" + ", ".join(f'"{column}"' for column in pk) + ")")
+    body = ",\n   ".join(definitions)
+    connection.execute(f'CREATE TABLE "{name}" (\n   {body}\n)' + (" WITHOUT ROWID" if without_rowid else ""))
 
 
 def _text_if_printable(column: str) -> str:

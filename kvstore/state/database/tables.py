@@ -5,12 +5,17 @@ a CRC-32, which detects disk faults but not tampering. The `revisions` table, wh
 its own, faster checksums (see `history_table`). All other tables are accessed through a `ChecksummedTable`.
 """
 
+import re
 import sqlite3
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 from zlib import crc32
 
+from kvstore.state.database.printable import unprintable_patterns
 from kvstore.state.errors import StateCorrupt
+
+_ESCAPED_ASCII: Final = re.compile(r"[\x00-\x1f\x7f\\]")
+_NAMED_ESCAPES: Final = {"\t": r"\t", "\n": r"\n", "\r": r"\r", "\\": r"\\"}
 
 
 class ChecksummedTable:
@@ -48,15 +53,58 @@ class ChecksummedTable:
     def _verify(self, rows: Iterable[tuple[Any, ...]]) -> Iterator[tuple[Any, ...]]:
         for *columns, checksum in rows:
             row = tuple(columns)
-            if (computed := table_row_checksum(row)) != checksum:
+            computed = table_row_checksum(row)
+            if computed != checksum and checksum not in _early_checksums(row):
                 raise StateCorrupt(f"checksum mismatch in table {self.name}: stored {checksum!r}, computed {computed}")
             yield row
 
 
 def table_row_checksum(row: tuple[Any, ...]) -> int:
-    """Compute a CRC-32 of a `ChecksummedTable` row's values and types. For speed, put a long bytes value last."""
+    """Compute a CRC-32 of a row's values and types. Only the last value may be bytes.
+
+    The input is `[A, B]C` in UTF-8, with each value as `_literal` writes it, but bytes as they are.
+    """
+    text, tail = _checksum_input(row)
+    return crc32(tail, crc32(text.encode()))
+
+
+def _early_checksums(row: tuple[Any, ...]) -> set[int]:
+    """Return what early builds stored for this row. They also escaped what their Python's Unicode could not print."""
+    text, tail = _checksum_input(row)
+    if text.isascii():
+        return set()
+    return {crc32(tail, crc32(pattern.sub(_escape, text).encode())) for pattern in unprintable_patterns().values()}
+
+
+def _checksum_input(row: tuple[Any, ...]) -> tuple[str, bytes]:
     *others, last = row
-    return crc32(last if isinstance(last, bytes) else repr(last).encode(), crc32(repr(others).encode()))
+    text = "[" + ", ".join(map(_literal, others)) + "]"
+    if isinstance(last, bytes):
+        return text, last
+    return text + _literal(last), b""
+
+
+def _literal(value: object) -> str:
+    """Write a value as stored checksums expect, which must never change. `repr` differs between versions of Python."""
+    if isinstance(value, int):
+        return f"{value:d}"
+    if isinstance(value, str):
+        text = _ESCAPED_ASCII.sub(_escape, value)
+        if "'" in text and '"' not in text:
+            return f'"{text}"'
+        return "'" + text.replace("'", r"\'") + "'"
+    if isinstance(value, tuple):
+        return "(" + ", ".join(map(_literal, value)) + ")"
+    return "None" if value is None else "?"  # damage has changed the column's type
+
+
+def _escape(match: re.Match[str]) -> str:
+    if match[0] in _NAMED_ESCAPES:
+        return _NAMED_ESCAPES[match[0]]
+    code = ord(match[0])
+    if code < 0x100:
+        return rf"\x{code:02x}"
+    return rf"\u{code:04x}" if code < 0x10000 else rf"\U{code:08x}"
 
 
 META: Final = ChecksummedTable("meta", {"name": str, "value": str})

@@ -63,6 +63,12 @@ def _check_format(_ctx: click.Context, _parameter: click.Parameter, directory: P
     return directory
 
 
+def _join_endpoints(ctx: click.Context, _parameter: click.Parameter, endpoints: tuple[str, ...]) -> str:
+    if not endpoints and not ctx.resilient_parsing:
+        raise click.UsageError("Missing ENDPOINTS: give client addresses such as localhost:2379, or set KV_ENDPOINTS")
+    return ",".join(endpoints)
+
+
 def _check_destination(_ctx: click.Context, _parameter: click.Parameter, destination: str | Path) -> str | Path:
     """Refuse an endpoint as the last argument. If the destination is forgotten, it would name a file after a node."""
     if re.fullmatch(r"(https?:/+)?([\w.-]+|\[.*\]):\d{2,5}/?(,.*)?", str(destination)):
@@ -74,12 +80,7 @@ _DIRECTORY: Final = click.Path(path_type=Path, file_okay=False)
 _directory = click.argument("directory", metavar="DIR", type=_DIRECTORY, callback=_check_format)
 _output = click.option("-o", "--output", type=OUTPUT_FORMATS, default="table", help="Output format, as in kv-client.")
 _endpoints = click.argument(
-    "endpoints",
-    metavar="[ENDPOINTS]",
-    nargs=-1,
-    required=True,
-    envvar="KV_ENDPOINTS",
-    callback=lambda _ctx, _parameter, values: ",".join(values),
+    "endpoints", metavar="[ENDPOINTS]", nargs=-1, envvar="KV_ENDPOINTS", callback=_join_endpoints
 )
 
 

@@ -82,6 +82,8 @@ def up(*, nodes: int, base_port: int, secure: bool, data_dir: Path, server_flags
     Prints the client endpoints once every node is serving. SERVER_FLAGS are passed to each kv-server. Nodes that exit
     are not restarted automatically. Data and membership are kept for the next `up`.
     """
+    if server_flags and not server_flags[0].startswith("-"):
+        raise click.UsageError(f"{server_flags[0]!r} is not a flag of kv-server; for the cluster's size, use --nodes")
     cluster = LocalCluster(data_dir, nodes=nodes, base_port=base_port, secure=secure, server_flags=server_flags)
     for stop_signal in _STOP_SIGNALS:
         signal.signal(stop_signal, signal.default_int_handler)

@@ -97,6 +97,8 @@ def command(context: click.Context, /, *, dry_run: bool, **settings: Any) -> Non
         if not dry_run:
             _run(config)
     except StartError as error:
+        if not error.remedies:
+            raise
         if is_embedded:
             raise StartError(". ".join([error.problem, *map(_as_keywords, error.remedies)])) from error
         separator = ". " if len(error.remedies) == 1 else "\n  "

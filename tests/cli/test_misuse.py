@@ -62,6 +62,8 @@ def test_repeating_a_list_flag_extends_the_list(command: click.Command, option: 
         ("kv-admin", "archive db1:2379 db2:2379,db3:2379", "looks like an endpoint"),
         ("kv-admin", "import-etcd db1:2379 https://db2:2379", "looks like an endpoint"),
         ("kv-admin", "dump-log . --from 7 --to 7", "--to 8"),
+        ("kv-admin", "doctor", "KV_ENDPOINTS"),
+        ("kv-cluster", "up 5", "--nodes"),
         ("kv-client", "--endpoints 5001 get k", "localhost:5001"),
         ("kv-client", "--password-file secret get k", "needs --user"),
         ("kv-client", "watch first-key last-key", "cannot run last-key"),
@@ -69,6 +71,7 @@ def test_repeating_a_list_flag_extends_the_list(command: click.Command, option: 
 )
 def test_mistake_is_a_usage_error(tmp_path, monkeypatch, program: str, arguments: str, fragment: str) -> None:
     monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("KV_ENDPOINTS", raising=False)
     result = CliRunner().invoke(PROGRAMS[program], arguments, prog_name=program)
     assert result.exit_code == 2
     assert fragment in result.output

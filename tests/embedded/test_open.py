@@ -299,7 +299,7 @@ def test_single_directory_is_not_taken_for_a_replicated_one(data, monkeypatch):
     monkeypatch.setenv("HOME", str(data))
     with kvstore.open("~/1", timeout=WAIT_S) as kv:
         kv.put("key", "value")
-    with pytest.raises(kvstore.OpenError, match=r"lists 3 nodes, but .* belongs to a cluster of 1.*--join"):
+    with pytest.raises(kvstore.OpenError, match=r"lists 3 nodes, but .* belongs to a cluster of 1.*auto_join=True"):
         kvstore.open(data / "1", id=1, peers=peers)
     with kvstore.open(data / "1", timeout=WAIT_S) as kv:
         assert kv.get("key").value == b"value"

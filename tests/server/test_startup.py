@@ -136,5 +136,9 @@ async def test_empty_node_with_a_peer_address_founds_no_cluster(tmp_path: Path, 
     assert not config.data_dir.exists()
 
     SqliteAcceptorLog.open(config.data_dir, node_id=config.node_id).close()  # as an unfinished join leaves it
-    with pytest.raises(ClusterMismatch, match="--replace"):
+    with pytest.raises(ClusterMismatch, match="--replace") as refusal:
         await start_and_count_members(config)
+
+    peers = str(refusal.value).rpartition("--peers ")[2]
+    advised = ServerConfig.build(id=1, peers=peers, data_dir=str(config.data_dir), **{flag: address})
+    assert await start_and_count_members(advised) == 1

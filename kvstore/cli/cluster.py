@@ -249,7 +249,8 @@ def _report_changes(cluster: LocalCluster) -> None:
         time.sleep(_POLL_INTERVAL_S)
         cluster.reload_nodes()
         for node_id in previous.keys() - cluster.node_ids:
-            if (process := previous.pop(node_id)[0]) is not None:
+            process, _ = previous.pop(node_id)
+            if process is not None:
                 reap(process)
             _console.print(f"node {node_id} was removed")
         for node_id in cluster.node_ids:

@@ -268,16 +268,8 @@ def command(context: click.Context, /, **settings: Any) -> None:
     for variable in os.environ:
         if variable.startswith("ETCD_") and _parameter_name(variable) not in context.params:
             ignored[variable] = "etcd has no such flag"
-    for flag, reason in IGNORED.items():
-        if settings.pop(flag.replace("-", "_")) is not None:
-            ignored[flag] = reason
-    for prefix in ("", "peer_"):
-        if settings[f"{prefix}cert_file"] and is_enabled(settings[f"{prefix}auto_tls"] or ""):
-            settings[f"{prefix}auto_tls"] = None
-            ignored[f"{prefix}auto-tls".replace("_", "-")] = "a certificate is given"
-    for flag, remedy in REFUSED.items():
-        if is_enabled(value := settings.pop(flag.replace("-", "_")) or ""):
-            raise ConfigError(f"--{flag} {value} is not supported: {remedy}")
+    ignored |= _pop_ignored_flags(settings)
+    _pop_refused_flags(settings)
     level, is_json = _LOG_LEVELS[settings.pop("log_level")], settings.pop("log_format") == "json"
     try:
         tls, adjustments = TlsFlags.pop_from(settings), _adjust(settings)
@@ -306,6 +298,28 @@ for _name in (*IGNORED, *REFUSED):
     command.params.append(click.Option([f"--{_name}"], is_flag=False, flag_value="true", hidden=True))
 
 
+def _pop_ignored_flags(settings: dict[str, Any]) -> dict[str, str]:
+    """Remove the flags that have no effect, and return the reason for each one that was given."""
+    ignored = {}
+    for flag, reason in IGNORED.items():
+        value = settings.pop(flag.replace("-", "_"))
+        if value is not None:
+            ignored[flag] = reason
+    for prefix in ("", "peer_"):
+        if settings[f"{prefix}cert_file"] and is_enabled(settings[f"{prefix}auto_tls"] or ""):
+            settings[f"{prefix}auto_tls"] = None
+            ignored[f"{prefix}auto-tls".replace("_", "-")] = "a certificate is given"
+    return ignored
+
+
+def _pop_refused_flags(settings: dict[str, Any]) -> None:
+    """Remove the flags of unsupported features, or raise `ConfigError` if one turns its feature on."""
+    for flag, remedy in REFUSED.items():
+        value = settings.pop(flag.replace("-", "_")) or ""
+        if is_enabled(value):
+            raise ConfigError(f"--{flag} {value} is not supported: {remedy}")
+
+
 def _adjust(settings: dict[str, Any]) -> list[str]:
     """Replace the values that etcd accepts and `kv-server` does not. Return a description of each change."""
     changes = []
@@ -314,7 +328,8 @@ def _adjust(settings: dict[str, Any]) -> list[str]:
             changes.append(f"--{name.replace('_', '-')} {settings[name]} is lowered to the maximum, {maximum}")
             settings[name] = maximum
     flag, interval = "--watch-progress-notify-interval", settings["watch_progress_notify_interval"]
-    if (interval_s := 0 if interval == "0" else parse_duration(interval, flag=flag)) < 0.1:
+    interval_s = parse_duration(interval, flag=flag)
+    if interval_s < 0.1:
         settings["watch_progress_notify_interval"] = applied = "100ms" if interval_s else WATCH_PROGRESS_INTERVAL
         changes.append(f"{flag} {interval} counts as {applied}, as in etcd")
     retention = settings["auto_compaction_retention"]

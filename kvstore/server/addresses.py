@@ -77,15 +77,18 @@ def parse_client_urls(text: str, *, flag: str, tls: TlsConfig | None) -> dict[Ad
     Raises:
         ConfigError: If an address is malformed, is `https` although `tls` is None, or is to serve both schemes.
     """
+    is_listener = flag.startswith("--listen")
+    parse = Address.parse_listener if is_listener else Address.parse
     addresses = {}
     is_https_by_socket: dict[tuple[str, int], bool] = {}
     for url in map(str.strip, text.split(",") if text else ()):
-        if (is_https := url.startswith("https://")) and tls is None:
+        is_https = url.startswith("https://")
+        if is_https and tls is None:
             raise ConfigError(f"{flag}: {url} needs TLS certificates for this node; see --cert-file in --help")
-        parse = Address.parse_listener if flag.startswith("--listen") else Address.parse
         address = parse(re.sub("^https?://", "", url).rstrip("/"), flag=flag)
         bound = ("" if is_wildcard(address.host) else address.host, address.port)
-        if is_https_by_socket.setdefault(bound, is_https) != is_https and flag.startswith("--listen"):
+        was_https = is_https_by_socket.setdefault(bound, is_https)
+        if is_listener and was_https != is_https:
             raise ConfigError(f"{flag} lists {address} as both https:// and http://; give each scheme its own port")
         addresses[address] = is_https
     return addresses

@@ -423,10 +423,11 @@ def _resolve_peer_addresses(given: SimpleNamespace, given_id: NodeId | None) -> 
     moved = parse_peers(given.peer_addresses, flag="--peer-addresses") if given.peer_addresses else {}
     if given.given_advertise_peer:
         advertised = Address.parse(given.given_advertise_peer, flag="--advertise-peer")
-        if moved.setdefault(node_id, advertised) != advertised:
+        if moved.get(node_id, advertised) != advertised:
             raise ConfigError(
                 f"--advertise-peer is {advertised}, but --peer-addresses has {moved[node_id]} for this node"
             )
+        moved[node_id] = advertised
     own = moved.get(node_id)
     if own is None and listen is not None and not is_wildcard(listen.host):
         own = listen

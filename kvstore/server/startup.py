@@ -213,10 +213,9 @@ class Startup:
             )
         config, size = self._config, len(cluster.configuration.members)
         # A sole member decides every change itself, and needs no quorum that would tell it of a later one.
-        if size == 1 and any(
-            reply.cluster_id == cluster.cluster_id and reply.configuration.epoch > cluster.configuration.epoch
-            for reply in replies
-        ):
+        epochs = [reply.configuration.epoch for reply in replies if reply.cluster_id == cluster.cluster_id]
+        has_missed_changes = any(epoch > cluster.configuration.epoch for epoch in epochs)
+        if size == 1 and has_missed_changes:
             raise ClusterMismatch(
                 f"{config.data_dir} is an old copy, from before its cluster grew, and would form a second cluster; "
                 "move it away, and join with an empty directory"
@@ -291,10 +290,13 @@ class Startup:
         return [str(address) for node_id, address in addresses.items() if node_id != self._config.node_id]
 
     async def _wait_for_seeds(self) -> list[str]:
-        while not (seeds := await self._find_seeds()) and self._config.join and not must_rejoin(self._log):
+        while True:
+            seeds = await self._find_seeds()
+            depends_on_endpoints = bool(self._config.join) and not must_rejoin(self._log)
+            if seeds or not depends_on_endpoints:
+                return seeds
             self._report_unusable_endpoints()
             await asyncio.sleep(_JOIN_RETRY_S)
-        return seeds
 
     async def _find_seeds(self) -> list[str]:
         """Return peer addresses of other members, from the settings and from the `--join` endpoints that answer."""

@@ -1,5 +1,7 @@
 """The operator commands of `kv-client`: compaction, usage, alarm, hashkv and move-leader."""
 
+import itertools
+
 import click
 
 from kvclient.api.history import Moment, parse_moment
@@ -101,8 +103,8 @@ def hashkv(settings: Settings, *, rev: Moment) -> None:
     hashes = settings.connect().maintenance.hash_kv(rev)
     render.print_hashes(hashes, settings.output)
     fail_on_errors(item.error for item in hashes)
-    hash_by_compact_revision: dict[int, int] = {}
-    if any(hash_by_compact_revision.setdefault(item.compact_revision, item.hash) != item.hash for item in hashes):
+    pairs = itertools.combinations(hashes, 2)
+    if any(one.compact_revision == other.compact_revision and one.hash != other.hash for one, other in pairs):
         fail(ExitCode.NEGATIVE_RESULT, "the hashes differ: at least one node has corrupt data")
 
 

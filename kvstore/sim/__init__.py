@@ -24,8 +24,8 @@ Both raise `InvariantViolation` when a check fails.
 """
 
 from kvstore.sim.checkers.invariants import INVARIANTS, InvariantViolation
-from kvstore.sim.engine.event_text import format_event
-from kvstore.sim.engine.events import Event
+from kvstore.sim.event_text import format_event
+from kvstore.sim.events import Event
 from kvstore.sim.faults import Fault, FaultKind
 from kvstore.sim.simulation import Report, Simulation
 from kvstore.sim.simulation_config import SimulationConfig

@@ -11,8 +11,8 @@ from random import Random
 from kvstore.paxos.types import AcceptorId, NodeId, node_id_of
 from kvstore.replica.membership.changes import AddMember, Change, ChangeOutcome, PromoteMember, RemoveMember
 from kvstore.sim.engine.addresses import address_of
-from kvstore.sim.engine.events import MachineId
 from kvstore.sim.engine.machine import Machine
+from kvstore.sim.events import MachineId
 from kvstore.sim.world import World
 
 

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from random import Random
 from typing import Final
 
-from kvstore.sim.engine.events import MachineId
+from kvstore.sim.events import MachineId
 
 FAILPOINTS: Final = (
     "log_write.before",

@@ -9,11 +9,11 @@ from typing import Final, assert_never
 from kvstore.paxos.types import node_id_of
 from kvstore.sim.administrator import Administrator
 from kvstore.sim.engine.bottleneck import Bottleneck
-from kvstore.sim.engine.events import FaultBegan, FaultEnded, MachineId
 from kvstore.sim.engine.log_files import LogFiles
 from kvstore.sim.engine.machine import Machine, ProcessState
 from kvstore.sim.engine.network import LinkFault
 from kvstore.sim.engine.peer_calls import JoinOptions
+from kvstore.sim.events import FaultBegan, FaultEnded, MachineId
 from kvstore.sim.faults import Fault, FaultKind, Links
 from kvstore.sim.world import World
 

@@ -14,9 +14,9 @@ from typing import Final
 
 from kvstore.paxos.effects import Role
 from kvstore.paxos.types import Ballot
-from kvstore.sim.engine.events import Event, LeadershipChanged, MachineId, PhaseBegan
 from kvstore.sim.engine.network import LinkFault
 from kvstore.sim.engine.peer_calls import RPC_TIMEOUT_IN_ELECTION_TIMEOUTS
+from kvstore.sim.events import Event, LeadershipChanged, MachineId, PhaseBegan
 from kvstore.sim.faults import CORRUPTION_FAULTS, MEMBERSHIP_FAULTS, FaultKind
 from kvstore.sim.linearizability.model import prefix_end
 from kvstore.sim.nemesis import Nemesis

@@ -25,13 +25,13 @@ from kvstore.sim.checkers.state import StateChecker
 from kvstore.sim.engine.addresses import bootstrapped_cluster, machine_of
 from kvstore.sim.engine.bottleneck import Bottleneck
 from kvstore.sim.engine.disk import SimulatedDisk
-from kvstore.sim.engine.events import MachineId, Trace
 from kvstore.sim.engine.machine import Machine, ProcessState
 from kvstore.sim.engine.network import LinkFault, Network
 from kvstore.sim.engine.peer_calls import JoinOptions
 from kvstore.sim.engine.process import NodeSettings
 from kvstore.sim.engine.scheduler import Scheduler, seeded_rng, vary_clock_rate
 from kvstore.sim.engine.state_file import StateFile
+from kvstore.sim.events import MachineId, Trace
 from kvstore.sim.linearizability.history import Recorder
 from kvstore.sim.workloads.clients import Client, ClientLink, SerializableRead
 from kvstore.sim.workloads.jobs import check_queue

@@ -12,10 +12,10 @@ from kvproto.etcd import rpc_pb2 as rpc
 
 from kvstore.acceptor_log.records import encode_value
 from kvstore.paxos.types import Payload, Value
+from kvstore.sim.actions import expand_put_batches
 from kvstore.sim.linearizability.decided_log import Command, LoggedSlot, NoKeyChange
 from kvstore.sim.linearizability.history import Failed, Outcome, Recorder, Unknown
 from kvstore.sim.linearizability.model import Action, CompareAndSwap, Delete, KeyValue, Put, Range, Response
-from kvstore.sim.workloads.actions import expand_put_batches
 from kvstore.testing.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import peers_of
 from tests.e2e.load import Load

@@ -37,19 +37,19 @@ from kvstore.replica.steps import (
     WriteApplied,
 )
 from kvstore.replica.write_queue import Write
+from kvstore.sim.actions import expand_put_batches
 from kvstore.sim.checkers.consensus import ConsensusChecker
 from kvstore.sim.checkers.invariants import InvariantTracker
 from kvstore.sim.checkers.leases import ClockReadings
 from kvstore.sim.checkers.state import StateChecker
 from kvstore.sim.engine.addresses import bootstrapped_cluster
 from kvstore.sim.engine.disk import SimulatedDisk
-from kvstore.sim.engine.events import Trace
 from kvstore.sim.engine.machine import Machine
 from kvstore.sim.engine.network import Network
 from kvstore.sim.engine.process import NodeSettings
 from kvstore.sim.engine.scheduler import Clock, Scheduler
 from kvstore.sim.engine.state_file import StateFile
-from kvstore.sim.workloads.actions import expand_put_batches
+from kvstore.sim.events import Trace
 from kvstore.state.limits import StateLimits
 from kvstore.state.results import Rejection, Result
 

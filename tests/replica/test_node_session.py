@@ -12,7 +12,7 @@ from kvproto.etcd.rpc_pb2 import PutResponse
 
 from kvstore.replica.config import Overloaded
 from kvstore.replica.messages import Forward, ForwardRejected
-from kvstore.sim.workloads.actions import expand_put_batches
+from kvstore.sim.actions import expand_put_batches
 from kvstore.state.results import PutBatchResult
 from tests.replica.cluster import Cluster, Member, forwards_of, lose_forwards, proposed_batches, put
 

@@ -15,7 +15,7 @@ from kvstore.replica.messages import Forward, ForwardRejected
 from kvstore.replica.steps import SessionReady
 from kvstore.replica.write_queue import ProposedBatch, ReceivedForward
 from kvstore.replica.writes import WritePipeline
-from kvstore.sim.workloads.actions import expand_put_batches
+from kvstore.sim.actions import expand_put_batches
 from kvstore.state.results import PutBatchResult, RetrySessionOpened
 from tests.replica.cluster import REQUEST_TO_LEADER_RETRY_S, Cluster, proposed_batches, put, replica_config, session_put
 

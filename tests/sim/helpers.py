@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from kvproto.etcd.rpc_pb2 import RangeResponse
 
 from kvstore.sim import World, WorldConfig
-from kvstore.sim.engine.events import Attempt, Event, LeaseOrLockRequest, Reply
+from kvstore.sim.events import Attempt, Event, LeaseOrLockRequest, Reply
 from kvstore.sim.linearizability.model import Action, Put, Range
 from kvstore.sim.workloads.clients import Script
 

@@ -12,7 +12,7 @@ from kvproto.etcd.rpc_pb2 import RangeResponse
 from kvstore.sim import World
 from kvstore.sim.checkers.consensus import ConsensusChecker
 from kvstore.sim.checkers.state import StateChecker
-from kvstore.sim.engine.events import ProcessExited
+from kvstore.sim.events import ProcessExited
 from kvstore.sim.linearizability.model import Range
 from tests.sim.helpers import collect_events, read, send, start_world, wait, wait_for_election, write
 

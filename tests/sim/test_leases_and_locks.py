@@ -5,8 +5,8 @@ from kvproto.etcd.lock_pb2 import LockRequest, LockResponse
 from kvproto.etcd.rpc_pb2 import LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse
 
 from kvstore.sim import World
-from kvstore.sim.engine.events import LOCK_NAME
 from kvstore.sim.engine.network import LinkFault
+from kvstore.sim.events import LOCK_NAME
 from kvstore.sim.linearizability.history import Unknown
 from kvstore.sim.linearizability.model import Put, Range
 from tests.sim.helpers import any_follower, call, read, send, start_world, wait, wait_for_election

@@ -13,7 +13,7 @@ from kvstore.paxos.types import make_acceptor_id
 from kvstore.replica.membership.changes import RemoveMember
 from kvstore.sim import Simulation, SimulationConfig, World
 from kvstore.sim.checkers.membership import MEMBERSHIP_CHANGE_KINDS
-from kvstore.sim.engine.events import ProcessExited
+from kvstore.sim.events import ProcessExited
 from kvstore.sim.linearizability.model import Range
 from tests.sim.helpers import any_follower, collect_events, read, send, start_world, wait, wait_for_election, write
 

@@ -12,7 +12,7 @@ from kvproto.etcd.rpc_pb2 import AlarmMember, PutResponse, RangeResponse
 
 from kvstore.paxos.types import Slot
 from kvstore.sim import World
-from kvstore.sim.engine.events import Call
+from kvstore.sim.events import Call
 from kvstore.sim.linearizability.model import Put, Range
 from tests.sim.helpers import (
     any_follower,

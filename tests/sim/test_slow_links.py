@@ -7,8 +7,8 @@ from kvproto.etcd.rpc_pb2 import PutResponse
 
 from kvstore.paxos import Heartbeat, Promise, Transfer
 from kvstore.sim import World
-from kvstore.sim.engine.events import LeadershipChanged, MessageDelivered, MessageSent
 from kvstore.sim.engine.network import LinkFault
+from kvstore.sim.events import LeadershipChanged, MessageDelivered, MessageSent
 from kvstore.sim.linearizability.model import Put
 from tests.sim.helpers import (
     PendingRequest,

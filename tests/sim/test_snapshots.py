@@ -10,9 +10,9 @@ from kvstore.replica.membership.changes import RemoveMember
 from kvstore.replica.replica import Replica
 from kvstore.sim import World
 from kvstore.sim.engine.disk import FREE_MIN_BYTES
-from kvstore.sim.engine.events import SnapshotInstalled
 from kvstore.sim.engine.machine import Machine, ProcessState
 from kvstore.sim.engine.network import LinkFault
+from kvstore.sim.events import SnapshotInstalled
 from tests.replica.membership.cluster import Cluster
 from tests.sim.helpers import (
     any_follower,

@@ -6,8 +6,8 @@ from kvproto.etcd.rpc_pb2 import NOSPACE, AlarmMember, DeleteRangeResponse, PutR
 from kvstore.replica.health import HealthStatus
 from kvstore.replica.membership.member_state import Impairment
 from kvstore.sim import World
-from kvstore.sim.engine.events import ProcessStarted
 from kvstore.sim.engine.network import LinkFault
+from kvstore.sim.events import ProcessStarted
 from kvstore.sim.linearizability.model import Delete, Put
 from kvstore.state.results import Rejection
 from tests.sim.helpers import (

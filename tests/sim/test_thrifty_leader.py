@@ -8,7 +8,7 @@ from kvproto.etcd.rpc_pb2 import RangeResponse
 from kvstore.paxos.messages import Accept, Heartbeat
 from kvstore.peers.transport.thrifty import DELAY_MAX_S
 from kvstore.sim import World
-from kvstore.sim.engine.events import MessageSent
+from kvstore.sim.events import MessageSent
 from kvstore.sim.linearizability.model import Range
 from tests.sim.helpers import collect_events, read, send, start_world, wait, wait_for_election, write
 

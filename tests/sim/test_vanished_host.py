@@ -5,8 +5,8 @@ from kvproto.etcd.rpc_pb2 import PutResponse, RangeResponse
 
 from kvstore.paxos import PreVote
 from kvstore.sim import World
-from kvstore.sim.engine.events import LeadershipChanged, MessageSent
 from kvstore.sim.engine.network import LinkFault
+from kvstore.sim.events import LeadershipChanged, MessageSent
 from kvstore.sim.linearizability.model import Put, Range
 from tests.sim.helpers import any_follower, collect_events, send, start_world, wait_for_election, write
 

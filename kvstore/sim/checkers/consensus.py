@@ -29,8 +29,8 @@ from kvstore.paxos.types import ZERO_BALLOT, AcceptorId, Ballot, Configuration, 
 from kvstore.replica.messages import ReadIndex
 from kvstore.sim.checkers.invariants import InvariantTracker
 from kvstore.sim.checkers.membership import AcceptorLogChecker
-from kvstore.sim.engine.event_text import describe
-from kvstore.sim.engine.events import AnyMessage
+from kvstore.sim.event_text import describe
+from kvstore.sim.events import AnyMessage
 
 
 @dataclass(slots=True)

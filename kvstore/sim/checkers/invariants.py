@@ -3,8 +3,8 @@
 from collections.abc import Iterable
 from typing import Final, NoReturn
 
-from kvstore.sim.engine.event_text import format_event
-from kvstore.sim.engine.events import Event
+from kvstore.sim.event_text import format_event
+from kvstore.sim.events import Event
 
 INVARIANTS: Final = {
     "Promise": "an acceptor neither promises nor accepts below its promise",

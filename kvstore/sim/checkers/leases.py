@@ -10,7 +10,7 @@ from kvproto.etcd.rpc_pb2 import LeaseGrantResponse, LeaseRevokeResponse, TxnRes
 
 from kvstore.paxos.types import Payload, Value
 from kvstore.sim.checkers.invariants import InvariantTracker
-from kvstore.sim.engine.events import LOCK_NAME, grant_in
+from kvstore.sim.events import LOCK_NAME, grant_in
 from kvstore.sim.linearizability.model import KeyValue, Model, prefix_end
 from kvstore.state.results import CommandResult, LeasesExpired
 

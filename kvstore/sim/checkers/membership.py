@@ -15,7 +15,7 @@ from kvstore.paxos.messages import Accepted, HeartbeatReply, Promise
 from kvstore.paxos.types import AcceptorId, node_id_of
 from kvstore.replica.membership.changes import ListMembers
 from kvstore.sim.checkers.invariants import InvariantTracker
-from kvstore.sim.engine.events import AnyMessage, Event, MachineId, MembershipChangeAnswered, StateCheckpointed
+from kvstore.sim.events import AnyMessage, Event, MachineId, MembershipChangeAnswered, StateCheckpointed
 
 MEMBERSHIP_CHANGE_KINDS: Final = ("joins", "promotions", "removals", "replacements")
 

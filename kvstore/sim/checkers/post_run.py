@@ -9,16 +9,16 @@ from kvproto.command_pb2 import Origin
 from kvproto.etcd.rpc_pb2 import QueueOp
 
 from kvstore.paxos.types import Payload, Slot, Value
+from kvstore.sim.actions import action_of, expand_put_batches, queue_step_of
 from kvstore.sim.checkers.consensus import ConsensusChecker
 from kvstore.sim.checkers.invariants import InvariantTracker
 from kvstore.sim.checkers.leases import LockChecker
 from kvstore.sim.checkers.state import StateChecker
-from kvstore.sim.engine.events import LOCK_NAME, grant_in
+from kvstore.sim.events import LOCK_NAME, grant_in
 from kvstore.sim.linearizability.checker import check
 from kvstore.sim.linearizability.decided_log import Command, NoKeyChange
 from kvstore.sim.linearizability.history import History
 from kvstore.sim.linearizability.model import EndLease, KeyValue, Model, Put, Write
-from kvstore.sim.workloads.actions import action_of, expand_put_batches, queue_step_of
 from kvstore.sim.workloads.clients import SerializableRead
 from kvstore.sim.workloads.watchers import Watcher, WatchEvent
 from kvstore.state.apply import decode_batch

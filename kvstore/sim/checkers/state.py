@@ -14,12 +14,12 @@ from itertools import chain
 from kvproto.command_pb2 import CommandBatch, Entry
 
 from kvstore.paxos.types import AcceptorId, Payload, ReadId, Slot, Value
+from kvstore.sim.actions import expand_put_batches
 from kvstore.sim.checkers.consensus import ConsensusChecker
 from kvstore.sim.checkers.invariants import InvariantTracker
 from kvstore.sim.checkers.leases import ClockReadings, LeaseChecker
 from kvstore.sim.checkers.sessions import SessionModel
-from kvstore.sim.engine.events import MachineId
-from kvstore.sim.workloads.actions import expand_put_batches
+from kvstore.sim.events import MachineId
 from kvstore.state.limits import StateLimits
 from kvstore.state.put_batch import count_requests, split_result
 from kvstore.state.response_cache import encode_result

@@ -13,8 +13,8 @@ from kvstore.replica.write_queue import Write
 from kvstore.sim import InvariantViolation, World, WorldConfig
 from kvstore.sim.diagrams.recording import Recording
 from kvstore.sim.diagrams.text import TextTrace
-from kvstore.sim.engine.events import Attempt, Event, FaultBegan, FaultEnded, LeadershipChanged, MachineId, MessageSent
 from kvstore.sim.engine.machine import ProcessState
+from kvstore.sim.events import Attempt, Event, FaultBegan, FaultEnded, LeadershipChanged, MachineId, MessageSent
 from kvstore.sim.linearizability.history import Failed
 from kvstore.sim.linearizability.model import Put
 from kvstore.sim.workloads.clients import Client, Script, Sleep, outcome_of

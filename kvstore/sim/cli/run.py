@@ -15,7 +15,7 @@ from kvstore.sim.cli.cluster import ScriptedCluster, config_for_readable_traces
 from kvstore.sim.cli.scenarios import SCENARIOS, WriteRounds
 from kvstore.sim.diagrams.svg import render_svg
 from kvstore.sim.diagrams.text import TRACE_COLUMN_HEADINGS
-from kvstore.sim.engine.event_text import label
+from kvstore.sim.event_text import label
 from kvstore.system.options import SingleOption
 
 

@@ -15,7 +15,7 @@ from kvstore.paxos.messages import Accept
 from kvstore.paxos.types import NodeId
 from kvstore.replica.membership.changes import RemoveMember
 from kvstore.sim.cli.cluster import ScriptedCluster, config_for_readable_traces
-from kvstore.sim.engine.events import LogWritePersisted, MessageDropped, PhaseBegan
+from kvstore.sim.events import LogWritePersisted, MessageDropped, PhaseBegan
 from kvstore.sim.faults import Fault, FaultKind, draw_plan
 from kvstore.sim.nemesis import Nemesis
 from kvstore.sim.world import WorldConfig

@@ -18,9 +18,9 @@ from kvstore.paxos.effects import Role
 from kvstore.paxos.messages import Accept, Accepted, Decided, Heartbeat, Nack, Prepare, PreVoteReply, Promise, Transfer
 from kvstore.paxos.types import AcceptorId, Ballot, Configuration, Slot
 from kvstore.replica.messages import StateDigest
-from kvstore.sim.engine import events
-from kvstore.sim.engine.event_text import describe, format_slots, label
-from kvstore.sim.engine.events import AnyMessage, Event, MachineId
+from kvstore.sim import events
+from kvstore.sim.event_text import describe, format_slots, label
+from kvstore.sim.events import AnyMessage, Event, MachineId
 
 # A state change is attributed to a message only if it follows the delivery within this time.
 CAUSE_WINDOW_S: Final = 0.03

@@ -6,7 +6,7 @@ from random import Random
 from kvstore.acceptor_log.memory_log import MemoryAcceptorLog
 from kvstore.acceptor_log.types import STORAGE_ID_BYTES, ClusterInfo
 from kvstore.paxos.types import AcceptorId, NodeId
-from kvstore.sim.engine.events import MachineId
+from kvstore.sim.events import MachineId
 
 
 def address_of(machine_id: int) -> str:

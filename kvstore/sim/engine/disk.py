@@ -14,9 +14,9 @@ from kvstore.paxos.acceptor import size_of
 from kvstore.paxos.durability import LogWrite, PromiseRecord
 from kvstore.paxos.types import AcceptorId, NodeId
 from kvstore.sim.checkers.consensus import ConsensusChecker
-from kvstore.sim.engine.events import LogReset, LogWriteLost, LogWritePersisted, LogWriteStarted, MachineId, Trace
 from kvstore.sim.engine.log_files import LogFiles
 from kvstore.sim.engine.scheduler import Scheduler
+from kvstore.sim.events import LogReset, LogWriteLost, LogWritePersisted, LogWriteStarted, MachineId, Trace
 
 FREE_MIN_BYTES: Final = 8 << 20
 """The nodes' `--disk-free-min-mib`."""

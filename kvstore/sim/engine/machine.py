@@ -29,21 +29,6 @@ from kvstore.sim.checkers.consensus import ConsensusChecker
 from kvstore.sim.checkers.state import StateChecker
 from kvstore.sim.engine.addresses import address_of, machine_of, machines_of_peers
 from kvstore.sim.engine.disk import FREE_MIN_BYTES, SimulatedDisk
-from kvstore.sim.engine.events import (
-    Call,
-    LinkLost,
-    LinkUp,
-    MachineId,
-    MembershipChangeAnswered,
-    MembershipChangeRequested,
-    ProcessCrashed,
-    ProcessExited,
-    ProcessPaused,
-    ProcessResumed,
-    ProcessStarted,
-    SnapshotInstalled,
-    Trace,
-)
 from kvstore.sim.engine.instrumented import InstrumentedStore
 from kvstore.sim.engine.network import Network, Packet
 from kvstore.sim.engine.peer_calls import (
@@ -58,6 +43,21 @@ from kvstore.sim.engine.peer_calls import (
 from kvstore.sim.engine.process import Failpoint, NodeSettings, ReceivedMessage, SimulatedProcess
 from kvstore.sim.engine.scheduler import Clock, Scheduler
 from kvstore.sim.engine.state_file import StateFile
+from kvstore.sim.events import (
+    Call,
+    LinkLost,
+    LinkUp,
+    MachineId,
+    MembershipChangeAnswered,
+    MembershipChangeRequested,
+    ProcessCrashed,
+    ProcessExited,
+    ProcessPaused,
+    ProcessResumed,
+    ProcessStarted,
+    SnapshotInstalled,
+    Trace,
+)
 from kvstore.sim.faults import FAILPOINTS
 from kvstore.sim.linearizability.history import Failed, Unknown
 from kvstore.sim.workloads.watchers import WatchServer

@@ -24,7 +24,8 @@ from kvstore.peers.transport.host_monitor import Traffic
 from kvstore.peers.transport.link_state import BULK_MESSAGES, Direction, LinkState
 from kvstore.peers.transport.wire import ACK_INTERVAL_S
 from kvstore.sim.engine.bottleneck import Bottleneck
-from kvstore.sim.engine.events import (
+from kvstore.sim.engine.scheduler import Scheduler
+from kvstore.sim.events import (
     AnyMessage,
     DropCause,
     MachineId,
@@ -34,7 +35,6 @@ from kvstore.sim.engine.events import (
     MessageSent,
     Trace,
 )
-from kvstore.sim.engine.scheduler import Scheduler
 
 if TYPE_CHECKING:
     from kvstore.sim.engine.machine import Machine

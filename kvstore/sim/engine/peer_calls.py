@@ -16,10 +16,10 @@ from typing import Any, Final, TypeVar
 from kvstore.acceptor_log.space import DiskSpace
 from kvstore.api.errors import SnapshotFailed
 from kvstore.peers.transport.snapshots import ChunkHandler, SnapshotTransferError
-from kvstore.sim.engine.events import MachineId
 from kvstore.sim.engine.network import Network
 from kvstore.sim.engine.scheduler import Clock, Scheduler, SimulatedEventLoop
 from kvstore.sim.engine.state_file import StateFile, open_in_memory
+from kvstore.sim.events import MachineId
 from kvstore.state.mvcc.key_index import KeyIndex
 from kvstore.state.store import Store
 

@@ -43,7 +43,10 @@ from kvstore.replica.steps import (
     TruncateLog,
 )
 from kvstore.sim.engine.addresses import machines_of_peers
-from kvstore.sim.engine.events import (
+from kvstore.sim.engine.instrumented import InstrumentedPaxos, InstrumentedStore
+from kvstore.sim.engine.scheduler import SimulatedEventLoop
+from kvstore.sim.engine.services import SimulatedNode
+from kvstore.sim.events import (
     AnyMessage,
     Decided,
     LeadershipChanged,
@@ -52,9 +55,6 @@ from kvstore.sim.engine.events import (
     StateCheckpointed,
     TimerFired,
 )
-from kvstore.sim.engine.instrumented import InstrumentedPaxos, InstrumentedStore
-from kvstore.sim.engine.scheduler import SimulatedEventLoop
-from kvstore.sim.engine.services import SimulatedNode
 from kvstore.sim.workloads.watchers import WatchServer
 from kvstore.state.limits import StateLimits
 

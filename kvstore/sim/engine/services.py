@@ -21,8 +21,8 @@ from kvstore.api.watch import WatchService
 from kvstore.replica.replica import Replica
 from kvstore.replica.steps import ClientResponse
 from kvstore.sim.checkers.state import StateChecker
-from kvstore.sim.engine.events import Call, MachineId, Reply, grant_in
 from kvstore.sim.engine.scheduler import SimulatedEventLoop
+from kvstore.sim.events import Call, MachineId, Reply, grant_in
 from kvstore.sim.linearizability.history import Failed, Unknown
 from kvstore.state.errors import RequestRejected
 from kvstore.state.put_batch import split_result

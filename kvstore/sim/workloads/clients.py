@@ -18,11 +18,11 @@ from kvproto.command_pb2 import Entry, OpenRetrySession
 from kvproto.etcd.lock_pb2 import LockRequest, UnlockRequest
 from kvproto.etcd.rpc_pb2 import LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, RangeRequest, TxnRequest
 
-from kvstore.sim.engine.events import Attempt, Call, ClientCalled, ClientReturned, MachineId, Reply
+from kvstore.sim.actions import entry_of, range_request, response_of
 from kvstore.sim.engine.scheduler import Scheduler
+from kvstore.sim.events import Attempt, Call, ClientCalled, ClientReturned, MachineId, Reply
 from kvstore.sim.linearizability.history import Failed, Outcome, Unknown
 from kvstore.sim.linearizability.model import Action, CompareAndSwap, Delete, Put, Range, Response, Write, prefix_end
-from kvstore.sim.workloads.actions import entry_of, range_request, response_of
 from kvstore.state.results import Rejection, RetrySessionOpened
 
 if TYPE_CHECKING:

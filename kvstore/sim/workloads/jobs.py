@@ -11,7 +11,7 @@ from kvproto.etcd.rpc_pb2 import IncrementOp, QueueOp, RequestOp, TxnRequest, Tx
 from kvproto.status import Code
 
 from kvstore.sim.checkers.invariants import InvariantTracker
-from kvstore.sim.engine.events import Attempt
+from kvstore.sim.events import Attempt
 from kvstore.sim.workloads.clients import Client, Script, Sleep
 from kvstore.state.results import CommandResult, Rejection
 

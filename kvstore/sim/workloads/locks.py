@@ -20,7 +20,7 @@ from kvproto.etcd.rpc_pb2 import (
     TxnResponse,
 )
 
-from kvstore.sim.engine.events import LOCK_NAME, Attempt
+from kvstore.sim.events import LOCK_NAME, Attempt
 from kvstore.sim.linearizability.history import Unknown
 from kvstore.sim.linearizability.model import Put
 from kvstore.sim.workloads.clients import KEY_PREFIX, Script, Sleep

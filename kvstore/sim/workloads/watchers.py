@@ -13,7 +13,7 @@ from kvproto.etcd.rpc_pb2 import Event, WatchCreateRequest, WatchResponse
 from kvstore.api.backend import HeaderFields
 from kvstore.api.watch.events import WatchLimits
 from kvstore.api.watch.hub import WatchHub, WatchStream
-from kvstore.sim.engine.events import MachineId
+from kvstore.sim.events import MachineId
 from kvstore.state.store import Store
 
 if TYPE_CHECKING:

@@ -14,7 +14,7 @@ from kvproto.status import Code
 
 from kvstore.api import BATCH_REQUESTS_MAX, ApiError, Context
 from kvstore.callers import Scheduler
-from kvstore.sim.workloads.actions import expand_put_batches
+from kvstore.sim.actions import expand_put_batches
 from tests.api.fake_replica import CLUSTER_ID, FakeReplica, etcd_methods
 from tests.api.frontend import helpers
 from tests.api.frontend.helpers import Server, connect

@@ -21,8 +21,8 @@ from kvstore.peers.bootstrap.join import (
     store_reported_membership,
 )
 from kvstore.replica.membership.changes import AddMember, Refusal, RefusalReason, RemoveMember, UpdateMember
-from kvstore.sim.engine.events import SnapshotInstalled
 from kvstore.sim.engine.machine import Machine
+from kvstore.sim.events import SnapshotInstalled
 from tests.replica.membership.cluster import Cluster, configuration_of, opened_log
 from tests.sim.helpers import collect_events, wait, wait_until_caught_up
 

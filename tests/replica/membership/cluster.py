@@ -21,9 +21,9 @@ from kvstore.peers.transport.wire import encode_frame, parse_frame
 from kvstore.replica.membership.changes import Change, ChangeOutcome
 from kvstore.sim import World, WorldConfig
 from kvstore.sim.engine.addresses import address_of
-from kvstore.sim.engine.events import Call, ProcessExited, Reply
 from kvstore.sim.engine.machine import Machine
 from kvstore.sim.engine.peer_calls import JoinOptions
+from kvstore.sim.events import Call, ProcessExited, Reply
 from tests.sim.helpers import collect_events, wait
 
 

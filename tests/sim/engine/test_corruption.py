@@ -10,8 +10,8 @@ from random import Random
 import pytest
 
 from kvstore.sim import World
-from kvstore.sim.engine.events import LogReset, LogWriteLost, LogWritePersisted
 from kvstore.sim.engine.log_files import LogFiles
+from kvstore.sim.events import LogReset, LogWriteLost, LogWritePersisted
 from tests.sim.helpers import (
     any_follower,
     collect_events,

@@ -8,7 +8,8 @@ from kvproto.etcd.rpc_pb2 import PutResponse, RangeResponse
 
 from kvstore.paxos.effects import Role
 from kvstore.replica.messages import Forward
-from kvstore.sim.engine.events import (
+from kvstore.sim.engine.network import LinkFault
+from kvstore.sim.events import (
     DropCause,
     LogReset,
     LogWriteLost,
@@ -19,7 +20,6 @@ from kvstore.sim.engine.events import (
     ProcessCrashed,
     ProcessStarted,
 )
-from kvstore.sim.engine.network import LinkFault
 from kvstore.sim.faults import FAILPOINTS
 from kvstore.sim.linearizability.history import Failed, Unknown
 from kvstore.sim.linearizability.model import Put, Range

@@ -24,7 +24,7 @@ from kvproto.etcd.rpc_pb2 import (
 )
 from kvproto.etcd.rpc_pb2 import KeyValue as WireKeyValue
 
-from kvstore.sim.engine.events import Reply
+from kvstore.sim.events import Reply
 from kvstore.sim.linearizability.decided_log import NoKeyChange
 from kvstore.sim.linearizability.model import (
     Action,

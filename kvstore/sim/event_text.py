@@ -19,7 +19,7 @@ from kvstore.paxos.durability import AcceptRecord, LearnRecord, PromiseRecord
 from kvstore.paxos.types import Ballot, Configuration, Noop, Payload, Slot, node_id_of
 from kvstore.replica.membership import changes
 from kvstore.replica.messages import Forward
-from kvstore.sim.engine.events import Event
+from kvstore.sim.events import Event
 from kvstore.sim.linearizability.history import Failed, Unknown
 from kvstore.sim.linearizability.model import Put, Response
 

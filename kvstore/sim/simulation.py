@@ -24,7 +24,6 @@ from kvstore.sim.simulation_config import SimulationConfig
 from kvstore.sim.workloads.clients import KEY_PREFIX, Client, Worker, write_until_success
 from kvstore.sim.workloads.jobs import use_queue
 from kvstore.sim.workloads.locks import LEASE_TTL_S, LeaseHolder
-from kvstore.sim.workloads.watchers import Watcher
 from kvstore.sim.world import World
 
 _MINORITY_FAULT_ID: Final = -1
@@ -193,7 +192,12 @@ class Simulation:
             client.run(worker.script())
         for number in range(1, self.config.lease_holders + 1):
             holder = LeaseHolder(
-                number, self.world, keys=self.config.keys, timeout_s=timeout_s * self._rng.uniform(0.3, 2.0)
+                number,
+                add_client=self.world.add_client,
+                checker=self.world.lock_checker,
+                scheduler=self.world.scheduler,
+                keys=self.config.keys,
+                timeout_s=timeout_s * self._rng.uniform(0.3, 2.0),
             )
             self._workers += holder.clients
             holder.run()
@@ -207,9 +211,7 @@ class Simulation:
         def nodes() -> tuple[MachineId, ...]:
             return self._healed_members() if self.healed_nodes else self.world.machine_ids
 
-        watcher = Watcher(name, self.world, key=key, range_end=range_end, nodes=nodes)
-        self.world.watchers.append(watcher)
-        watcher.connect()
+        self.world.add_watcher(name, key=key, range_end=range_end, nodes=nodes).connect()
 
     def _heal(self) -> None:
         self._healed_at = self.world.scheduler.now

@@ -4,10 +4,10 @@ A world injects no faults by itself. Scenarios call methods such as `crash` and 
 module applies a random fault plan.
 """
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from itertools import count, permutations, product
+from itertools import permutations, product
 from random import Random
 from typing import Final
 
@@ -18,9 +18,10 @@ from kvstore.replica.config import APPLY_WORK_MAX, HistoryRetention, ReplicaConf
 from kvstore.replica.membership.changes import Change, ChangeOutcome
 from kvstore.sim.checkers.consensus import ConsensusChecker
 from kvstore.sim.checkers.invariants import CheckFailed, InvariantTracker, InvariantViolation
+from kvstore.sim.checkers.jobs import check_queue
 from kvstore.sim.checkers.leases import ClockReadings, LockChecker
 from kvstore.sim.checkers.membership import ReconfigurationChecker
-from kvstore.sim.checkers.post_run import PostRunChecker
+from kvstore.sim.checkers.post_run import PostRunChecker, SerializableRead
 from kvstore.sim.checkers.state import StateChecker
 from kvstore.sim.engine.addresses import bootstrapped_cluster, machine_of
 from kvstore.sim.engine.bottleneck import Bottleneck
@@ -33,8 +34,7 @@ from kvstore.sim.engine.scheduler import Scheduler, seeded_rng, vary_clock_rate
 from kvstore.sim.engine.state_file import StateFile
 from kvstore.sim.events import MachineId, Trace
 from kvstore.sim.linearizability.history import Recorder
-from kvstore.sim.workloads.clients import Client, ClientLink, SerializableRead
-from kvstore.sim.workloads.jobs import check_queue
+from kvstore.sim.workloads.clients import Client, ClientContext, ClientLink
 from kvstore.sim.workloads.watchers import Watcher
 from kvstore.state.leases import TICK_MS, lifetime_ms
 from kvstore.state.limits import StateLimits
@@ -154,7 +154,14 @@ class World:
         self.serializable_reads: list[SerializableRead] = []
         self.watchers: list[Watcher] = []
         self.lock_checker = LockChecker(self.invariant_tracker, bounded_drift=bool(config.clock_drift))
-        self.call_ids = count(1)
+        self._client_context = ClientContext(
+            machines=self.machines,
+            link=self.client_link,
+            scheduler=self.scheduler,
+            trace=self.trace,
+            recorder=self.recorder,
+            serializable_reads=self.serializable_reads,
+        )
 
     def _create_machine(self, machine_id: MachineId, cluster: ClusterInfo, disk_rng: Random) -> Machine:
         disk = SimulatedDisk(
@@ -299,9 +306,29 @@ class World:
 
     def add_client(self, name: str) -> Client:
         """Add a client, which is idle until `Client.run`."""
-        client = Client(name, self)
+        client = Client(name, self._client_context, self.rng(f"client {name}"))
         self.clients.append(client)
         return client
+
+    def add_watcher(
+        self, name: str, *, key: bytes, range_end: bytes, nodes: Callable[[], Sequence[MachineId]]
+    ) -> Watcher:
+        """Add a watcher, which is idle until `Watcher.connect`."""
+        watcher = Watcher(
+            name,
+            key=key,
+            range_end=range_end,
+            nodes=nodes,
+            machines=self.machines,
+            scheduler=self.scheduler,
+            tracker=self.invariant_tracker,
+            rng=self.rng(f"watcher {name}"),
+            latency_s=self.config.latency_s,
+            reconnect_interval_max_s=2 * self.config.election_timeout_s,
+            is_history_compacted=self.config.compaction_retention_s is not None,
+        )
+        self.watchers.append(watcher)
+        return watcher
 
     def _read_clocks(self) -> ClockReadings:
         """Bound the nodes' clocks. If their drift is bounded, leases must last their TTL in true time."""
@@ -377,7 +404,9 @@ class World:
             checker = PostRunChecker(self.invariant_tracker, self.consensus_checker, self.state_checker)
             checker.check_history(self.recorder.history())
             checker.check_serializable(self.serializable_reads)
-            checker.check_watchers(self.watchers)
+            events = checker.watch_events()
+            for watcher in self.watchers:
+                watcher.check(events)
             check_queue(checker.queue_steps(), self.invariant_tracker)
             checker.check_lock(self.lock_checker)
             for machine in self.machines.values():

@@ -1,6 +1,5 @@
 """Watches across compaction and failover in a simulated cluster (`World`)."""
 
-from kvstore.sim.workloads.watchers import Watcher
 from tests.sim.helpers import any_follower, start_world, wait, wait_for_election, write
 
 
@@ -8,9 +7,9 @@ def test_quiet_watch_fails_over_after_a_compaction() -> None:
     world = start_world(compaction_retention_s=0.5)
     leader = wait_for_election(world)
     nodes = [any_follower(world)]
-    watcher = Watcher("quiet", world, key=b"quiet/", range_end=b"quiet0", nodes=lambda: nodes, slow_read_chance=0.0)
+    watcher = world.add_watcher("quiet", key=b"quiet/", range_end=b"quiet0", nodes=lambda: nodes)
+    watcher.slow_read_chance = 0.0
     watcher.reconnect_interval_max_s = 1000.0
-    world.watchers.append(watcher)
     watcher.connect()
     for number in range(5):
         write(world, leader, b"other", b"%d" % number)

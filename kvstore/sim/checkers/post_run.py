@@ -3,7 +3,9 @@
 The log is replayed on the reference model, which shares no code with the store.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
 
 from kvproto.command_pb2 import Origin
 from kvproto.etcd.rpc_pb2 import QueueOp
@@ -14,15 +16,31 @@ from kvstore.sim.checkers.consensus import ConsensusChecker
 from kvstore.sim.checkers.invariants import InvariantTracker
 from kvstore.sim.checkers.leases import LockChecker
 from kvstore.sim.checkers.state import StateChecker
-from kvstore.sim.events import LOCK_NAME, grant_in
+from kvstore.sim.events import LOCK_NAME, MachineId, grant_in
 from kvstore.sim.linearizability.checker import check
 from kvstore.sim.linearizability.decided_log import Command, NoKeyChange
 from kvstore.sim.linearizability.history import History
-from kvstore.sim.linearizability.model import EndLease, KeyValue, Model, Put, Write
-from kvstore.sim.workloads.clients import SerializableRead
-from kvstore.sim.workloads.watchers import Watcher, WatchEvent
+from kvstore.sim.linearizability.model import EndLease, KeyValue, Model, Put, Range, Response, Write
 from kvstore.state.apply import decode_batch
 from kvstore.state.results import CommandResult, LeasesExpired, Rejection
+
+
+@dataclass(frozen=True, slots=True)
+class SerializableRead:
+    """A completed local read. It may be stale, but must be correct for its revision."""
+
+    node: MachineId
+    action: Range
+    response: Response
+
+
+class WatchEvent(NamedTuple):
+    """A change to a key. `value` is None for a deletion, and `prev_value` is None for a creation."""
+
+    revision: int
+    key: bytes
+    value: bytes | None
+    prev_value: bytes | None
 
 
 class PostRunChecker:
@@ -59,16 +77,15 @@ class PostRunChecker:
         if by_revision:
             self._tracker.fail("Linearizability", f"serializable reads got revisions that never existed: {by_revision}")
 
-    def check_watchers(self, watchers: Iterable[Watcher]) -> None:
-        """Check that each watcher received every event exactly once, in order."""
+    def watch_events(self) -> list[WatchEvent]:
+        """Return every change of a key in order, which is what watchers must have received."""
         events = []
         for model, changes in self._replay():
             for key, before in changes:
                 after = model.get(key)
                 values = (kv and kv.value for kv in (after, before))
                 events.append(WatchEvent(model.revision, key, *values))
-        for watcher in watchers:
-            watcher.check(events)
+        return events
 
     def check_lock(self, lock: LockChecker) -> None:
         """Check that the distributed lock for which the clients compete was always granted to its oldest waiter."""

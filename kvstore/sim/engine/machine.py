@@ -43,6 +43,7 @@ from kvstore.sim.engine.peer_calls import (
 from kvstore.sim.engine.process import Failpoint, NodeSettings, ReceivedMessage, SimulatedProcess
 from kvstore.sim.engine.scheduler import Clock, Scheduler
 from kvstore.sim.engine.state_file import StateFile
+from kvstore.sim.engine.watch_server import WatchServer
 from kvstore.sim.events import (
     Call,
     LinkLost,
@@ -60,7 +61,6 @@ from kvstore.sim.events import (
 )
 from kvstore.sim.faults import FAILPOINTS
 from kvstore.sim.linearizability.history import Failed, Unknown
-from kvstore.sim.workloads.watchers import WatchServer
 from kvstore.state.errors import StateCorrupt
 from kvstore.state.store import Store
 

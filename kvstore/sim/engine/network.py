@@ -15,7 +15,7 @@ from functools import partial
 from itertools import count
 from math import inf
 from random import Random
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol, Self
 
 from kvstore.paxos.messages import Accept
 from kvstore.peers.transport.codec import encode
@@ -35,9 +35,6 @@ from kvstore.sim.events import (
     MessageSent,
     Trace,
 )
-
-if TYPE_CHECKING:
-    from kvstore.sim.engine.machine import Machine
 
 _STALL_POLL_S: Final = 0.05
 _PROBE_BYTES: Final = 66
@@ -121,6 +118,29 @@ class Connection:
     """Messages delayed by a stall, in order."""
 
 
+class Endpoint(Protocol):
+    """What the network needs of a machine. `Machine` implements this."""
+
+    @property
+    def is_up(self) -> bool:
+        """Whether the node is running or paused."""
+
+    def deliver(self, packet: Packet) -> bool:
+        """Put a packet in the inbox. Return False if the inbox is full."""
+
+    def deliver_partial(self, packet: Packet) -> None:
+        """Note that a part of the packet has arrived."""
+
+    def shake_hands(self, other: Self) -> bool:
+        """Dial each other, and return whether both were accepted."""
+
+    def link_up(self, peer: MachineId) -> None:
+        """Note that `peer` is connected."""
+
+    def link_lost(self, peer: MachineId) -> None:
+        """Note that `peer` is disconnected."""
+
+
 class Network:
     """Delivers messages after `latency_s` seconds on average, subject to faults."""
 
@@ -132,7 +152,7 @@ class Network:
         rng: Random,
         trace: Trace,
         latency_s: float,
-        machines: Mapping[MachineId, "Machine"],
+        machines: Mapping[MachineId, Endpoint],
     ) -> None:
         self._nodes = nodes
         self._scheduler = scheduler

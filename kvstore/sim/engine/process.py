@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from random import Random
-from typing import TYPE_CHECKING, Final, NamedTuple, assert_never
+from typing import Final, NamedTuple, Protocol, assert_never
 
 from kvstore.acceptor_log.memory_log import MemoryAcceptorLog
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
@@ -42,10 +42,16 @@ from kvstore.replica.steps import (
     Step,
     TruncateLog,
 )
+from kvstore.sim.checkers.consensus import ConsensusChecker
+from kvstore.sim.checkers.state import StateChecker
 from kvstore.sim.engine.addresses import machines_of_peers
+from kvstore.sim.engine.disk import SimulatedDisk
 from kvstore.sim.engine.instrumented import InstrumentedPaxos, InstrumentedStore
-from kvstore.sim.engine.scheduler import SimulatedEventLoop
+from kvstore.sim.engine.network import Network
+from kvstore.sim.engine.scheduler import Clock, Scheduler, SimulatedEventLoop
 from kvstore.sim.engine.services import SimulatedNode
+from kvstore.sim.engine.state_file import StateFile
+from kvstore.sim.engine.watch_server import WatchServer
 from kvstore.sim.events import (
     AnyMessage,
     Decided,
@@ -54,12 +60,9 @@ from kvstore.sim.events import (
     SlotsApplied,
     StateCheckpointed,
     TimerFired,
+    Trace,
 )
-from kvstore.sim.workloads.watchers import WatchServer
 from kvstore.state.limits import StateLimits
-
-if TYPE_CHECKING:
-    from kvstore.sim.engine.machine import Machine
 
 _WAKE_DELAY_S: Final = 1e-4
 _DEADLINE_SLACK_S: Final = 1e-6  # so that rounding never fires a timer before its deadline
@@ -110,6 +113,40 @@ class ReceivedMessage(NamedTuple):
     message: AnyMessage
 
 
+class Host(Protocol):
+    """What a process needs of the machine that it runs on. `Machine` implements this."""
+
+    id: MachineId
+    settings: NodeSettings
+    scheduler: Scheduler
+    clock: Clock
+    network: Network
+    disk: SimulatedDisk
+    state_file: StateFile
+    consensus: ConsensusChecker
+    state_checker: StateChecker
+    trace: Trace
+    watch_rng: Random
+
+    def kill(self, reason: str) -> None:
+        """Crash the process."""
+
+    def shut_down(self, reason: str) -> None:
+        """Stop the node for good."""
+
+    def on_disk_full(self) -> None:
+        """Crash the process, and start another once there is room."""
+
+    def on_snapshot_offer(self, source: AcceptorId) -> None:
+        """Fetch a snapshot from `source`."""
+
+    def compare_timelines(self) -> None:
+        """Exchange timelines with the connected peers."""
+
+    def intercept(self, step: Step, /) -> bool:
+        """Return True to skip a step."""
+
+
 class SimulatedProcess:
     """A node's process from start to crash. It recovers from disk on construction and is idle until `wake`.
 
@@ -117,9 +154,7 @@ class SimulatedProcess:
         SnapshotNeeded: If the node has no usable key-value database, and must first copy a peer's.
     """
 
-    def __init__(
-        self, machine: "Machine", log: MemoryAcceptorLog, cluster_clock: ClusterClock | None, rng: Random
-    ) -> None:
+    def __init__(self, machine: Host, log: MemoryAcceptorLog, cluster_clock: ClusterClock | None, rng: Random) -> None:
         settings = machine.settings
         self._machine = machine
         self._blocks_on_log_writes = settings.blocks_on_log_writes

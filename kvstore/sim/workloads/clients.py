@@ -8,25 +8,24 @@ A worker without a session retries only writes that definitely failed. A worker 
 number at any node, and sometimes resends a completed write to check that it is applied only once.
 """
 
-from collections.abc import Callable, Generator
-from dataclasses import dataclass
+from collections.abc import Callable, Generator, Iterator, Mapping
+from dataclasses import dataclass, field
 from itertools import count
 from random import Random
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from kvproto.command_pb2 import Entry, OpenRetrySession
 from kvproto.etcd.lock_pb2 import LockRequest, UnlockRequest
 from kvproto.etcd.rpc_pb2 import LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, RangeRequest, TxnRequest
 
 from kvstore.sim.actions import entry_of, range_request, response_of
+from kvstore.sim.checkers.post_run import SerializableRead
+from kvstore.sim.engine.machine import Machine
 from kvstore.sim.engine.scheduler import Scheduler
-from kvstore.sim.events import Attempt, Call, ClientCalled, ClientReturned, MachineId, Reply
-from kvstore.sim.linearizability.history import Failed, Outcome, Unknown
+from kvstore.sim.events import Attempt, Call, ClientCalled, ClientReturned, MachineId, Reply, Trace
+from kvstore.sim.linearizability.history import Failed, Outcome, Recorder, Unknown
 from kvstore.sim.linearizability.model import Action, CompareAndSwap, Delete, Put, Range, Response, Write, prefix_end
 from kvstore.state.results import Rejection, RetrySessionOpened
-
-if TYPE_CHECKING:
-    from kvstore.sim.world import World
 
 KEY_PREFIX: Final = b"k/"
 _ATTEMPTS_MAX: Final = 6
@@ -40,15 +39,6 @@ class Sleep:
 
 
 Script = Generator[Sleep | Attempt, Reply | None, None]
-
-
-@dataclass(frozen=True, slots=True)
-class SerializableRead:
-    """A completed local read. It may be stale, but must be correct for its revision."""
-
-    node: MachineId
-    action: Range
-    response: Response
 
 
 class ClientLink:
@@ -68,23 +58,36 @@ class ClientLink:
         self._scheduler.after(self._latency_s * (0.5 + self._rng.random()), deliver)
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ClientContext:
+    """What all clients of a cluster share: the way to its machines, and the records of what they observe."""
+
+    machines: Mapping[MachineId, Machine]
+    link: ClientLink
+    scheduler: Scheduler
+    trace: Trace
+    recorder: Recorder
+    serializable_reads: list[SerializableRead]
+    call_ids: Iterator[int] = field(default_factory=lambda: count(1))
+
+
 class Client:
     """Runs one script. Setting `stopping` asks the script to finish, and `done` is set when it has."""
 
-    def __init__(self, name: str, world: "World") -> None:
+    def __init__(self, name: str, context: ClientContext, rng: Random) -> None:
         self.name = name
-        self.rng = world.rng(f"client {name}")
+        self.rng = rng
         self.stopping = False
         self.done = False
         self.completed_operations = 0
         """Number of operations that got a response."""
-        self._world = world
+        self._context = context
         self._script: Script | None = None
         self._call: Call | None = None
 
     def any_node(self) -> MachineId:
         """Choose a machine at random."""
-        return self.rng.choice(self._world.machine_ids)
+        return self.rng.choice(list(self._context.machines))
 
     def run(self, script: Script) -> None:
         """Start a script."""
@@ -93,14 +96,14 @@ class Client:
 
     def record_invocation(self, action: Action, *, session: int = 0, sequence: int = 0) -> int:
         """Record an invocation in the history and return its operation id."""
-        return self._world.recorder.record_invocation(
-            self.name, action, at=self._world.scheduler.now, session=session, sequence=sequence
+        return self._context.recorder.record_invocation(
+            self.name, action, at=self._context.scheduler.now, session=session, sequence=sequence
         )
 
     def record_return(self, operation: int, outcome: Outcome) -> None:
         """Record the outcome of an operation."""
         self.completed_operations += isinstance(outcome, Response)
-        self._world.recorder.record_return(operation, outcome, at=self._world.scheduler.now)
+        self._context.recorder.record_return(operation, outcome, at=self._context.scheduler.now)
 
     def send_and_record(self, attempt: Attempt) -> Generator[Attempt, Reply | None, Reply | None]:
         """Send a request once, record it for the checkers if it reads or writes keys, and return the reply."""
@@ -112,7 +115,7 @@ class Client:
         else:
             reply = yield attempt
             if isinstance(action, Range) and (response := response_of(reply)):
-                self._world.serializable_reads.append(SerializableRead(attempt.node, action, response))
+                self._context.serializable_reads.append(SerializableRead(attempt.node, action, response))
         return reply
 
     def _advance(self, reply: Reply | None) -> None:
@@ -123,19 +126,21 @@ class Client:
             self.done = True
             return
         if isinstance(step, Sleep):
-            self._world.scheduler.after(step.seconds, lambda: self._advance(None))
+            self._context.scheduler.after(step.seconds, lambda: self._advance(None))
         else:
             self._attempt(step)
 
     def _attempt(self, attempt: Attempt) -> None:
-        world, link = self._world, self._world.client_link
-        machine, call_id = world.machines[attempt.node], next(world.call_ids)
+        context = self._context
+        link = context.link
+        machine = context.machines[attempt.node]
+        call_id = next(context.call_ids)
 
         def on_reply(reply: Reply) -> None:
             if self._call is call:
                 self._call = None
                 outcome = response_of(reply, prev_kv=attempt.prev_kv) or reply
-                world.trace.emit(ClientReturned(world.scheduler.now, self.name, call_id, attempt.node, outcome))
+                context.trace.emit(ClientReturned(context.scheduler.now, self.name, call_id, attempt.node, outcome))
                 self._advance(reply)
 
         def on_timeout() -> None:
@@ -144,9 +149,9 @@ class Client:
                 on_reply(Unknown("timed out"))
 
         self._call = call = Call(_request(attempt), lambda reply: link.send(lambda: on_reply(reply)))
-        world.trace.emit(ClientCalled(world.scheduler.now, self.name, call_id, attempt))
+        context.trace.emit(ClientCalled(context.scheduler.now, self.name, call_id, attempt))
         link.send(lambda: machine.call(call))
-        world.scheduler.after(attempt.timeout_s, on_timeout)
+        context.scheduler.after(attempt.timeout_s, on_timeout)
 
 
 def write_until_success(client: Client, node: MachineId, *, timeout_s: float) -> Script:
@@ -252,9 +257,8 @@ class Worker:
             reply = yield attempt
             if response := response_of(reply, prev_kv=attempt.prev_kv):
                 self._client.record_return(operation, response)
-                if (
-                    session and self._rng.random() < 0.1
-                ):  # Resend the completed write, which must get the same response.
+                if session and self._rng.random() < 0.1:
+                    # Resend the completed write, which must get the same response.
                     self._switch_node()
                     yield from self._client.send_and_record(self._write_attempt(action))
                 return

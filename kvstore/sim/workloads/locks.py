@@ -7,6 +7,7 @@ A revoke or unlock with an unknown outcome may still take effect later. The hold
 that the late request cannot affect its next lease or lock.
 """
 
+from collections.abc import Callable
 from typing import Final
 
 from kvproto.etcd.lock_pb2 import LockRequest, LockResponse, UnlockRequest
@@ -20,11 +21,12 @@ from kvproto.etcd.rpc_pb2 import (
     TxnResponse,
 )
 
+from kvstore.sim.checkers.leases import LockChecker
+from kvstore.sim.engine.scheduler import Scheduler
 from kvstore.sim.events import LOCK_NAME, Attempt
 from kvstore.sim.linearizability.history import Unknown
 from kvstore.sim.linearizability.model import Put
-from kvstore.sim.workloads.clients import KEY_PREFIX, Script, Sleep
-from kvstore.sim.world import World
+from kvstore.sim.workloads.clients import KEY_PREFIX, Client, Script, Sleep
 from kvstore.state.leases import lifetime_ms
 
 LEASE_TTL_S: Final = 2
@@ -43,13 +45,22 @@ class LeaseHolder:
         timeout_s: Time limit of a request.
     """
 
-    def __init__(self, holder_id: int, world: World, *, keys: int, timeout_s: float) -> None:
+    def __init__(
+        self,
+        holder_id: int,
+        *,
+        add_client: Callable[[str], Client],
+        checker: LockChecker,
+        scheduler: Scheduler,
+        keys: int,
+        timeout_s: float,
+    ) -> None:
         self._holder_id = holder_id
-        self._owner = world.add_client(f"holder{holder_id}")
-        self._renewer = world.add_client(f"keeper{holder_id}")
+        self._owner = add_client(f"holder{holder_id}")
+        self._renewer = add_client(f"keeper{holder_id}")
         self.clients = self._owner, self._renewer
-        self._lock_checker = world.lock_checker
-        self._scheduler = world.scheduler
+        self._lock_checker = checker
+        self._scheduler = scheduler
         self._rng = self._owner.rng
         self._keys = keys
         self._timeout_s = timeout_s

@@ -4,63 +4,18 @@ A watcher reconnects to a random node at random times, resumes after its last re
 must receive every event exactly once and in order, except for revisions that the server reports as compacted.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from random import Random
-from typing import TYPE_CHECKING, NamedTuple
 
 from kvproto.etcd.rpc_pb2 import Event, WatchCreateRequest, WatchResponse
 
-from kvstore.api.backend import HeaderFields
-from kvstore.api.watch.events import WatchLimits
-from kvstore.api.watch.hub import WatchHub, WatchStream
+from kvstore.api.watch.hub import WatchStream
+from kvstore.sim.checkers.invariants import InvariantTracker
+from kvstore.sim.checkers.post_run import WatchEvent
+from kvstore.sim.engine.machine import Machine
+from kvstore.sim.engine.scheduler import Scheduler
+from kvstore.sim.engine.watch_server import WatchServer
 from kvstore.sim.events import MachineId
-from kvstore.state.store import Store
-
-if TYPE_CHECKING:
-    from kvstore.sim.world import World
-
-
-class WatchEvent(NamedTuple):
-    """A change to a key. `value` is None for a deletion, and `prev_value` is None for a creation."""
-
-    revision: int
-    key: bytes
-    value: bytes | None
-    prev_value: bytes | None
-
-
-class WatchServer:
-    """Runs one process's `WatchHub`, which sends the store's events to all watch streams."""
-
-    def __init__(self, machine_id: MachineId, store: Store, rng: Random) -> None:
-        self.store = store
-        self._machine_id = machine_id
-        # Buffer sizes and work per call are often tiny, so that short runs reach these limits.
-        limits = WatchLimits(
-            response_bytes_max=rng.choice((1, 100, 64 << 10)),
-            fragment_bytes_max=rng.choice((1, 100, 2 << 20)),
-            inbox_bytes_max=rng.choice((1, 32 << 20)),  # changes not yet matched to watches
-            feed_bytes_max=rng.choice((1, 5000, 32 << 20)),  # matched events that are kept for slow watches
-            page_rows_max=rng.choice((1, 5, 1000)),  # history that is read at once for a watch that is catching up
-            cached_pages_max=rng.choice((0, 1, 8)),
-            step_matches_max=rng.choice((1, 1000)),  # this limit and the next bound the work of one `hub.step()`
-            step_responses_max=rng.choice((1, 64)),
-        )
-        self.hub = WatchHub(self, limits)
-
-    def header_fields(self) -> HeaderFields:
-        """Return constant response header fields."""
-        return HeaderFields(cluster_id=1, member_id=self._machine_id, raft_term=1)
-
-    def on_iteration_end(self) -> None:
-        """Dispatch the events of the log entries that this pass of the node's loop applied."""
-        self.hub.queue_new_changes()
-        self.drain()
-
-    def drain(self) -> None:
-        """Run the hub until it is idle."""
-        while self.hub.has_work:
-            self.hub.step()
 
 
 class Watcher:
@@ -68,22 +23,33 @@ class Watcher:
 
     Args:
         nodes: Returns the nodes to choose from.
+        is_history_compacted: Whether a compaction may have removed an event's previous value.
+
+    Attributes:
+        reconnect_interval_max_s: The longest time between reconnects.
+        slow_read_chance: The probability of a pause after each batch of responses.
     """
 
     def __init__(
         self,
         name: str,
-        world: "World",
         *,
         key: bytes,
         range_end: bytes,
         nodes: Callable[[], Sequence[MachineId]],
-        slow_read_chance: float = 0.1,
+        machines: Mapping[MachineId, Machine],
+        scheduler: Scheduler,
+        tracker: InvariantTracker,
+        rng: Random,
+        latency_s: float,
+        reconnect_interval_max_s: float,
+        is_history_compacted: bool,
     ) -> None:
         self.name = name
-        self._rng = world.rng(f"watcher {name}")
+        self._rng = rng
         self._nodes = nodes
-        self.reconnect_interval_max_s = 2 * world.config.election_timeout_s  # the longest time between reconnects
+        self.reconnect_interval_max_s = reconnect_interval_max_s
+        self.slow_read_chance = 0.1
         self.revision = 0  # the revision up to which all events have been received or reported as compacted
         self.events: list[WatchEvent] = []
         self.missed: list[range] = []
@@ -91,12 +57,11 @@ class Watcher:
         self._request = WatchCreateRequest(
             key=key, range_end=range_end, prev_kv=True, fragment=self._rng.random() < 0.5, progress_notify=True
         )
-        self._machines = world.machines
-        self._scheduler = world.scheduler
-        self._tracker = world.invariant_tracker
-        self._latency_s = world.config.latency_s
-        self._history_is_compacted = world.config.compaction_retention_s is not None
-        self._slow_read_chance = slow_read_chance
+        self._machines = machines
+        self._scheduler = scheduler
+        self._tracker = tracker
+        self._latency_s = latency_s
+        self._is_history_compacted = is_history_compacted
         self._connection = 0  # counts reconnects, so that responses to an earlier stream are ignored
         self._node = 0
         self._stream: WatchStream | None = None
@@ -124,7 +89,7 @@ class Watcher:
         ]
         self._tracker.checks["Watch delivery"] += len(expected)
         for number, (actual, event) in enumerate(zip(self.events, expected, strict=False)):
-            if actual != event and not (self._history_is_compacted and actual == event._replace(prev_value=None)):
+            if actual != event and not (self._is_history_compacted and actual == event._replace(prev_value=None)):
                 self._tracker.fail("Watch delivery", f"{self.name} got {actual} as event {number}; expected {event}")
         if len(self.events) != len(expected):
             self._tracker.fail("Watch delivery", f"{self.name} got {len(self.events)} events of {len(expected)}")
@@ -152,11 +117,9 @@ class Watcher:
             return
         for encoded in responses:
             self._on_response(WatchResponse.FromString(encoded))
-        pause_s = (
-            self._rng.random() * self.reconnect_interval_max_s / 2
-            if self._rng.random() < self._slow_read_chance
-            else 0.0
-        )
+        pause_s = 0.0
+        if self._rng.random() < self.slow_read_chance:
+            pause_s = self._rng.random() * self.reconnect_interval_max_s / 2
         self._scheduler.after(pause_s, lambda: self._send(lambda _server: stream.allow_next_delivery()))
 
     def _on_response(self, response: WatchResponse) -> None:

@@ -190,21 +190,26 @@ class Outcome:
                 return self._count(message, sender_id)
             case Nack():
                 return Explanation(f"hears that {sender} has promised {message.promised}.", Principle.PROMISES)
-            case Heartbeat():
-                return Explanation(f"hears that {sender} leads at ballot {message.ballot}.", Principle.ELECTION)
-            case HeartbeatReply():
-                return Explanation(f"hears that {sender} follows ballot {message.ballot}.", Principle.ELECTION)
-            case PreVote():
-                refuses = any(isinstance(sent, PreVoteReply) and sent.has_live_leader for sent in self._sent)
-                answer = "has not timed out on its leader yet" if refuses else "has no leader either"
-                return Explanation(f"tells {sender} that it {answer}.", Principle.ELECTION)
-            case PreVoteReply():
-                answer = "still has a leader" if message.has_live_leader else "has no leader"
-                return Explanation(f"hears that {sender} {answer}.", Principle.ELECTION)
+            case Heartbeat() | HeartbeatReply() | PreVote() | PreVoteReply():
+                return Explanation(self._election_receipt(message, sender), Principle.ELECTION)
             case CatchUp():
                 return Explanation(f"tells {sender} what it has decided.", Principle.LEARNING)
             case _:
                 return Explanation(f"hears what {sender} has decided.", Principle.LEARNING)
+
+    def _election_receipt(self, message: Heartbeat | HeartbeatReply | PreVote | PreVoteReply, sender: str) -> str:
+        match message:
+            case Heartbeat():
+                return f"hears that {sender} leads at ballot {message.ballot}."
+            case HeartbeatReply():
+                return f"hears that {sender} follows ballot {message.ballot}."
+            case PreVote():
+                refuses = any(isinstance(sent, PreVoteReply) and sent.has_live_leader for sent in self._sent)
+                answer = "has not timed out on its leader yet" if refuses else "has no leader either"
+                return f"tells {sender} that it {answer}."
+            case PreVoteReply():
+                answer = "still has a leader" if message.has_live_leader else "has no leader"
+                return f"hears that {sender} {answer}."
 
     def _promise_receipt(self, message: Promise, sender: str) -> Explanation:
         if self.before.role is not Role.CANDIDATE or message.ballot != self.before.promised:
@@ -238,24 +243,41 @@ class Outcome:
         return Explanation(f"counts {vote}.", Principle.MAJORITY)
 
     def _consequences(self) -> Iterator[Explanation]:
+        yield from self._changes_of_role()
+        yield from self._decisions()
+        yield from self._proposals()
+        if self._sends(CatchUp):
+            yield Explanation("It has missed a decision, and asks for it.", Principle.LEARNING)
+
+    @property
+    def _quorum(self) -> str:
+        return "A minority is now enough" if Rule.MAJORITY in self.off else "It now has a majority"
+
+    def _receives(self, kind: type) -> bool:
+        return isinstance(self.step, Deliver) and isinstance(self.step.message, kind)
+
+    def _changes_of_role(self) -> Iterator[Explanation]:
         before, after = self.before, self.after
-        quorum = "A minority is now enough" if Rule.MAJORITY in self.off else "It now has a majority"
+        has_new_role = before.role is not after.role
         if after.promised != before.promised and after.role is not Role.FOLLOWER:
             yield Explanation(f"It picks ballot {after.promised} and asks for promises (phase 1).", Principle.BALLOTS)
-        if before.role is not after.role is Role.FOLLOWER:
+        if has_new_role and after.role is Role.FOLLOWER:
             yield Explanation(f"It gives up its own ballot {before.promised}.", self._action().principle)
-        if before.role is not after.role is Role.LEADER:
+        if has_new_role and after.role is Role.LEADER:
             principle = Principle.ADOPT if self._action().principle is Principle.ADOPT else Principle.MAJORITY
-            yield Explanation(f"{quorum}, so it becomes leader.", principle)
-        message = self.step.message if isinstance(self.step, Deliver) else None
+            yield Explanation(f"{self._quorum}, so it becomes leader.", principle)
+
+    def _decisions(self) -> Iterator[Explanation]:
         decisions = [f"{name_of(e.value)} in slot {e.slot}" for e in self.events if isinstance(e, Decision)]
-        if decisions and after.role is Role.LEADER and not isinstance(message, Decided):
-            yield Explanation(f"{quorum}, so it decides {' and '.join(decisions)}.", Principle.MAJORITY)
+        if decisions and self.after.role is Role.LEADER and not self._receives(Decided):
+            yield Explanation(f"{self._quorum}, so it decides {' and '.join(decisions)}.", Principle.MAJORITY)
         elif decisions:
             yield Explanation(f"It learns the result, and decides {' and '.join(decisions)}.", Principle.LEARNING)
+
+    def _proposals(self) -> Iterator[Explanation]:
         accepts = {sent.slot: name_of(sent.value) for sent in self._sent if isinstance(sent, Accept)}
         proposals = " and ".join(f"{name} in slot {slot}" for slot, name in accepts.items())
-        if accepts and isinstance(message, HeartbeatReply):
+        if accepts and self._receives(HeartbeatReply):
             yield Explanation(f"It still lacks that node's vote for {proposals}, and asks again.", Principle.FAULTS)
         elif accepts and isinstance(self.step, Deliver | Sync | Campaign | Timeout):
             principle = Principle.GAPS if "no-op" in accepts.values() else Principle.ADOPT
@@ -264,8 +286,6 @@ class Outcome:
             adopts = principle is Principle.ADOPT and Rule.ADOPT not in self.off
             why = ": no vote that it knows of there, its own included, has a higher ballot" if adopts else ""
             yield Explanation(f"It must now propose {proposals}{why}.", principle)
-        if self._sends(CatchUp):
-            yield Explanation("It has missed a decision, and asks for it.", Principle.LEARNING)
 
 
 def describe_slots(start: int, end: int) -> str:

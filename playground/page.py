@@ -5,6 +5,7 @@ and `at`, the number of moves that have been made. The rest of the moves are sti
 """
 
 import json
+from collections.abc import Sequence
 from dataclasses import replace
 from itertools import count
 from typing import Any, Final
@@ -96,17 +97,21 @@ def _unused_value(run: Run) -> str:
     return next(value for value in values if value not in used)
 
 
+def _log(decided: Sequence[str], now: Observation) -> list[Json]:
+    stored = RecoveredState.from_records(now.records, configurations=()).accepted
+    log: list[Json] = [{"value": value, "state": "decided"} for value in decided]
+    for slot in range(len(decided), max(stored, default=-1) + 1):
+        if (vote := stored.get(Slot(slot))) is None:
+            log.append({"value": "", "state": "empty"})
+        else:
+            log.append(
+                {"value": name_of(vote.value), "state": "learned" if vote.learned else f"voted at {vote.ballot}"}
+            )
+    return log
+
+
 def _node(run: Run, node: Node) -> Json:
     now, decided = Observation.of(node), run.decided[node.id]
-    stored = RecoveredState.from_records(now.records, configurations=()).accepted
-    log = [{"value": value, "state": "decided"} for value in decided]
-    for slot in range(len(decided), max(stored, default=-1) + 1):
-        vote = stored.get(Slot(slot))
-        log.append(
-            {"value": name_of(vote.value), "state": "learned" if vote.learned else f"voted at {vote.ballot}"}
-            if vote
-            else {"value": "", "state": "empty"}
-        )
     disk = [{"text": _record(each), "isSynced": index < len(node.log)} for index, each in enumerate(now.records)]
     if decided:  # the state machine, which keeps all its slots in a crash here
         disk.append({"text": f"{describe_slots(0, len(decided))} decided", "isSynced": True})
@@ -125,7 +130,7 @@ def _node(run: Run, node: Node) -> Json:
         "role": "down" if node.id in run.down else role,
         "isCutOff": node.id in run.cut_off,
         "promised": str(now.promised) if now.promised.round else "",
-        "log": log,
+        "log": _log(decided, now),
         "disk": disk,
         "actions": [{"move": move, "obstacle": (why := run.obstacle(move)) and why.text} for move in moves],
         "inbox": [

@@ -101,10 +101,10 @@ def list_files(location: Location) -> dict[File, Version]:
     """List the bases, segments and starts by slot. Other files are ignored."""
     files = {}
     for name, version in location.versions().items():
-        if (m := _NAME.fullmatch(name)) and (
-            file := File(int(m[1]), int(m[2]), int(m[3]), int(m[4]), m[5])
-        ).name == name:
-            files[file] = version
+        if match := _NAME.fullmatch(name):
+            file = File(int(match[1]), int(match[2]), int(match[3]), int(match[4]), match[5])
+            if file.name == name:  # otherwise a number has leading zeros
+                files[file] = version
     return dict(sorted(files.items()))
 
 
@@ -192,27 +192,48 @@ class Planner:
 
     def plan(self, to: int | datetime | None) -> list[File]:
         """Return a base and the segments to replay on it, or raise `AdminError`."""
-        limit, error = _unix_ms(to) if isinstance(to, datetime) else to, ""
-        for span, base in ((each, base) for each in reversed(self.spans) for base in reversed(each.bases)):
-            if limit is not None and (base.revision if isinstance(to, int) else base.time_ms) > limit:
-                continue
-            files = span.files_from(base)
-            if limit is None:
-                if not span.missing:
-                    return files
-            elif isinstance(to, int):
-                if (last := next((i for i, file in enumerate(files) if file.revision >= limit), None)) is not None:
-                    return files[: last + 1]
-            elif limit <= max(span.until_ms, files[-1].time_ms) or any(file.time_ms == limit for file in files):
-                # Only replaying finds the end, unless the time is one that `spans` or an error has named.
-                named = [i for i, file in enumerate(files) if file.kind == "log" and file.time_ms == limit]
-                return files[: named[-1] + 1] if named else files
-            if span.missing and not error:
-                error = f"{span.missing}; the last moment that can be restored is {files[-1].moment}"
-            if limit is None:
-                break
-        moment = format_time(limit or 0) if isinstance(to, datetime) else f"revision {to}"
+        error = ""
+        for span in reversed(self.spans):
+            for base in reversed(span.bases):
+                if _is_after(base, to):
+                    continue
+                files = span.files_from(base)
+                if needed := _files_needed(files, span, to):
+                    return needed
+                if span.missing and not error:
+                    error = f"{span.missing}; the last moment that can be restored is {files[-1].moment}"
+                if to is None:
+                    raise AdminError(error)  # an older span would not give the latest state
+        moment = format_time(_unix_ms(to)) if isinstance(to, datetime) else f"revision {to}"
         raise AdminError(error or f"{self._url} does not cover {moment}; it can restore {self.describe()}")
+
+
+def _is_after(base: File, to: int | datetime | None) -> bool:
+    if isinstance(to, datetime):
+        return base.time_ms > _unix_ms(to)
+    return to is not None and base.revision > to
+
+
+def _files_needed(files: list[File], span: Span, to: int | datetime | None) -> list[File]:
+    """Return as many of a base and its segments as it takes to reach `to`, or none if they end before it."""
+    if to is None:
+        return [] if span.missing else files
+    if isinstance(to, datetime):
+        return _files_up_to_time(files, span, _unix_ms(to))
+    for index, file in enumerate(files):
+        if file.revision >= to:
+            return files[: index + 1]
+    return []
+
+
+def _files_up_to_time(files: list[File], span: Span, time_ms: int) -> list[File]:
+    # Only replaying finds the end, unless the time is one that `spans` or an error has named.
+    for index, file in reversed(list(enumerate(files))):
+        if file.kind == "log" and file.time_ms == time_ms:
+            return files[: index + 1]
+    is_covered = time_ms <= max(span.until_ms, files[-1].time_ms)
+    is_time_of_a_file = any(file.time_ms == time_ms for file in files)
+    return files if is_covered or is_time_of_a_file else []
 
 
 class _UnusableFile(AdminError):
@@ -230,14 +251,20 @@ class Archive:
     """
 
     def __init__(self, location: Location, warn: Warn = lambda _text: None, *, end: int | None = None) -> None:
-        self._location, self._warn = location, warn
+        self._location = location
+        self._warn = warn
         self.ignored: list[File] = []
         manifest = Manifest.read(location, warn)  # before the listing, so that it promises no file that that lacks
         versions = list_files(location)
         self._files = [file for file in versions if end is None or file.end <= end]
-        segments = [file for file in self._files if file.kind != "base"]
-        manifest = manifest or Manifest(end=max((file.end for file in segments), default=0))
+        if manifest is None:
+            manifest = Manifest(end=max((file.end for file in self._files if file.kind != "base"), default=0))
         self._manifest = manifest if end is None else manifest._replace(end=end)
+        self._ignore_misleading_files(versions, manifest)
+
+    def _ignore_misleading_files(self, versions: dict[File, Version], manifest: Manifest) -> None:
+        location = self._location
+        segments = [file for file in self._files if file.kind != "base"]
         # A segment that does not fit into the chain could mislead the planner by its name alone, so it is read first.
         suspects = {file for pair in pairwise(segments) if pair[1].first < pair[0].end for file in pair}
         for file in self._files.copy():

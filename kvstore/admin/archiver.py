@@ -18,7 +18,7 @@ import logging
 import secrets
 import socket
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
@@ -112,15 +112,21 @@ class Archiver(Collector):
         takeover_s: float = 15.0,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._client, self._location, self._clock = client, location, clock
-        self._interval_s, self._takeover_s = interval_s, takeover_s
-        self._base_interval_ms, self._keep_ms = base_interval_s * 1000, keep_s * 1000
+        self._client = client
+        self._location = location
+        self._clock = clock
+        self._interval_s = interval_s
+        self._takeover_s = takeover_s
+        self._base_interval_ms = base_interval_s * 1000
+        self._keep_ms = keep_s * 1000
         self._drill_interval_ms = drill_interval_s * 1000
         self._jobs = {"base": self._take_base, "prune": self._prune, "drill": self._drill}
-        self._manifest, self._manifest_lock = Manifest(), Lock()
+        self._manifest = Manifest()
+        self._manifest_lock = Lock()
         self._tip: _Tip | None = None
         self._verdicts: dict[File, _Verdict] = {}
-        self._reconcile_at, self._reconcile_lock = -inf, Lock()
+        self._reconcile_at = -inf
+        self._reconcile_lock = Lock()
         self._retries: dict[str, tuple[float, float]] = {}  # by job: the earliest next attempt, and the wait after it
         self.report = Report()
 
@@ -282,7 +288,9 @@ class Archiver(Collector):
         return is_current
 
     def _copy_log(self) -> _Tip:
-        last, segment, size_bytes = self._tip and self._tip.file, LogReadResponse(), 0
+        last = None if self._tip is None else self._tip.file
+        segment = LogReadResponse()
+        size_bytes = 0
         first = _PRESENT if last is None else last.end
         while True:
             page = self._read_log(first + len(segment.values))
@@ -322,7 +330,10 @@ class Archiver(Collector):
     def reconcile(self) -> Report:
         """Find out what the archive can restore and what is due, log new problems, and publish that as `report`."""
         with self._reconcile_lock:
-            began, self._reconcile_at, report, wait_s = self._clock(), inf, Report(), _RECONCILE_MIN_S
+            began = self._clock()
+            self._reconcile_at = inf
+            report = Report()  # published if the survey fails
+            wait_s = _RECONCILE_MIN_S
             try:
                 report = self._survey()
                 wait_s = min(max(10 * (self._clock() - began), wait_s), _RECONCILE_MAX_S)  # a long listing is costly
@@ -342,42 +353,50 @@ class Archiver(Collector):
         # In this order, the manifest promises no file that the listing lacks, and no file is ahead of `present`.
         manifest = Manifest.read(self._location, logger.warning)
         versions = list_files(self._location)
-        present, url = self._read_log(_PRESENT), self._location.url
+        present = self._read_log(_PRESENT)
         if manifest is None or manifest.cluster_id != present.header.cluster_id:
-            return Report(problems=(f"{url} has lost its {MANIFEST}; was it emptied or unmounted?",))
+            return Report(problems=(f"{self._location.url} has lost its {MANIFEST}; was it emptied or unmounted?",))
         verdicts = self._read_back(versions, present, manifest)
         foreign = " ".join(file.name for file in versions if file in verdicts and verdicts[file].is_foreign)
         if foreign != manifest.foreign:
             self._renew(foreign=foreign)
+        report = self._report_coverage(list(versions), verdicts, manifest, now_ms=present.time_ms)
+        if report.oldest_kept is not None:
+            expired = [file for file in _files_before(report.oldest_kept, versions) if file.name not in foreign]
+            report = report._replace(expired=tuple(expired))
+        # These were taken a moment ago, and the next segment will reach them.
+        new_bases = [file for file in _intact_bases(verdicts) if file.end > manifest.end]
+        return report._replace(due=self._find_due_jobs(report, new_bases, now_ms=present.time_ms))
+
+    def _report_coverage(
+        self, listed: list[File], verdicts: dict[File, _Verdict], manifest: Manifest, *, now_ms: int
+    ) -> Report:
+        """Return what the listed files can restore, and what is wrong with them."""
         problems = {file: f"{verdict.problem}; ignoring it" for file, verdict in verdicts.items() if verdict.problem}
         # Later files were written during the listing, or are bases that the next segment will reach.
-        files = [file for file in versions if file not in problems and file.end <= manifest.end]
-        planner = Planner(url, files, manifest)
-        span = next(reversed(Planner(url, [file for file in files if file in verdicts], manifest).spans), None)
+        usable = [file for file in listed if file not in problems and file.end <= manifest.end]
+        planner = Planner(self._location.url, usable, manifest)
+        verified = Planner(self._location.url, [file for file in usable if file in verdicts], manifest)
+        span = verified.spans[-1] if verified.spans else None
         is_whole = span is not None and not span.missing
-        bases = [file for file in verdicts if file.kind == "base" and file.end > manifest.end and file not in problems]
-        bases += span.bases if span and is_whole else []
-        oldest_kept = self._choose_oldest_kept(planner.bases, present.time_ms) if is_whole else None
-        expired = [
-            file
-            for file in sorted(versions, key=lambda file: file.kind != "base")  # bases first, so a crash leaves no hole
-            if oldest_kept and (file < oldest_kept if file.kind == "base" else file.end < oldest_kept.end)
-            if file.name not in foreign
-        ]
-        due = {
-            "base": not any(-_CLOCK_TOLERANCE_MS < present.time_ms - b.time_ms < self._base_interval_ms for b in bases),
-            "prune": bool(expired),
-            "drill": is_whole and 0 < self._drill_interval_ms <= abs(present.time_ms - self._manifest.drill_ms),
-        }
         return Report(
             span=span,
             is_whole=is_whole,
             gap_count=max(len(planner.spans) - 1, 0),
             problems=(*problems.values(), *(each.missing for each in planner.spans if each.missing)),
-            due=frozenset(job for job, is_due in due.items() if is_due),
-            oldest_kept=oldest_kept,
-            expired=tuple(expired),
+            oldest_kept=self._choose_oldest_kept(planner.bases, now_ms) if is_whole else None,
         )
+
+    def _find_due_jobs(self, report: Report, new_bases: list[File], *, now_ms: int) -> frozenset[str]:
+        bases = [*new_bases, *report.span.bases] if report.span and report.is_whole else new_bases
+        has_recent_base = any(-_CLOCK_TOLERANCE_MS < now_ms - base.time_ms < self._base_interval_ms for base in bases)
+        since_drill_ms = abs(now_ms - self._manifest.drill_ms)
+        due = {
+            "base": not has_recent_base,
+            "prune": bool(report.expired),
+            "drill": report.is_whole and 0 < self._drill_interval_ms <= since_drill_ms,
+        }
+        return frozenset(job for job, is_due in due.items() if is_due)
 
     def _read_back(
         self, versions: dict[File, Version], present: LogReadResponse, manifest: Manifest
@@ -387,24 +406,29 @@ class Archiver(Collector):
         Each call goes back only one intact base further than the last, so a start need not read the whole archive.
         """
         verdicts = {file: known for file, known in self._verdicts.items() if known.version == versions.get(file, ())}
-        read_end = min((f.end for f, known in verdicts.items() if f.kind == "base" and not known.problem), default=inf)
+        oldest_read_end = min((base.end for base in _intact_bases(verdicts)), default=inf)
 
         def read(files: Iterable[File]) -> None:
-            unread = {file: versions[file] for file in files if file not in verdicts}
-            is_small = all(version.size_bytes < _SMALL_BYTES for file, version in unread.items() if file.kind != "base")
-            with ThreadPoolExecutor(_READERS if is_small else 1) as pool:
-                found = pool.map(partial(self._judge, present), unread, unread.values())
-                verdicts.update(zip(unread, found, strict=True))
+            verdicts.update(self._judge_all(present, {file: versions[file] for file in files if file not in verdicts}))
 
         read(file for file, version in versions.items() if not version.size_bytes or file.name in manifest.foreign)
-        for base in [file for file in reversed(versions) if file.kind == "base"]:
-            read(file for file in versions if file == base or (file.kind != "base" and file.end >= base.end))
-            if not verdicts[base].problem and base.end < read_end and base.end <= manifest.end:
+        for base in reversed(versions):
+            if base.kind != "base":
+                continue
+            read(_base_and_later_segments(base, versions))
+            is_usable = not verdicts[base].problem and base.end <= manifest.end
+            if is_usable and base.end < oldest_read_end:
                 break
         else:
             read(versions)
         self._verdicts = verdicts
         return verdicts
+
+    def _judge_all(self, present: LogReadResponse, versions: dict[File, Version]) -> dict[File, _Verdict]:
+        is_small = all(version.size_bytes < _SMALL_BYTES for file, version in versions.items() if file.kind != "base")
+        with ThreadPoolExecutor(_READERS if is_small else 1) as pool:
+            verdicts = pool.map(partial(self._judge, present), versions, versions.values())
+            return dict(zip(versions, verdicts, strict=True))
 
     def _judge(self, present: LogReadResponse, file: File, version: Version | None) -> _Verdict:
         self._check_running()
@@ -501,6 +525,21 @@ class Archiver(Collector):
         with self._reconcile_lock:
             for file in files:
                 self._verdicts.pop(file, None)
+
+
+def _intact_bases(verdicts: dict[File, _Verdict]) -> list[File]:
+    return [file for file, verdict in verdicts.items() if file.kind == "base" and not verdict.problem]
+
+
+def _base_and_later_segments(base: File, files: Iterable[File]) -> list[File]:
+    return [file for file in files if file == base or (file.kind != "base" and file.end >= base.end)]
+
+
+def _files_before(base: File, files: Collection[File]) -> list[File]:
+    """Return the files that a base makes needless. Bases come first, so that a crash while deleting leaves no hole."""
+    bases = [file for file in files if file.kind == "base" and file < base]
+    segments = [file for file in files if file.kind != "base" and file.end < base.end]
+    return bases + segments
 
 
 def _is_in_history(end: int, runs: Sequence[Run], present: LogReadResponse) -> bool:

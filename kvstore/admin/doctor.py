@@ -71,6 +71,18 @@ def examine(status: EndpointStatus, tls: SSLContext | None, *, timeout_s: float)
 def diagnose(nodes: Sequence[NodeReport], members: Sequence[Member]) -> Iterator[Finding]:
     """Yield the problems of the cluster, then those of each node."""
     yield from _compare_state_hashes(nodes)
+    yield from _check_members(nodes, members)
+    yield from _compare_releases(nodes, members)
+    settings = _settings_by_flag(nodes)
+    for flag, values in settings.items():
+        if len(set(values.values())) > 1:
+            yield Finding(f"{flag} differs: {_list_by_node(values)}", "restart the nodes in turn with the same value")
+    yield from _check_peer_tls(nodes, settings.get("--peer-tls-mode", {}))
+    for node in nodes:
+        yield from (found._replace(problem=f"{node.endpoint}: {found.problem}") for found in _diagnose_node(node))
+
+
+def _check_members(nodes: Sequence[NodeReport], members: Sequence[Member]) -> Iterator[Finding]:
     voters = [member for member in members if member.role in ("leader", "voter")]
     if voters and sum(voter.is_reachable is not False for voter in voters) <= len(voters) // 2 + 1:
         yield Finding("the cluster cannot survive the loss of another voter", "keep at least three voters running")
@@ -79,31 +91,37 @@ def diagnose(nodes: Sequence[NodeReport], members: Sequence[Member]) -> Iterator
             yield Finding(f"node {member.member_id} does not answer the leader", "start it, or replace it")
         elif not any(_is_endpoint_of(member, node) for node in nodes):
             yield Finding(f"node {member.member_id} was not checked", "add its client address to ENDPOINTS")
+
+
+def _compare_releases(nodes: Sequence[NodeReport], members: Sequence[Member]) -> Iterator[Finding]:
     releases = {member.member_id: member.release for member in members if member.release}
     releases |= {node.member_id: node.release for node in nodes if node.release}
     if len(set(releases.values())) > 1:
         yield Finding(f"the release differs: {_list_by_node(releases)}", "finish the upgrade")
+
+
+def _settings_by_flag(nodes: Sequence[NodeReport]) -> dict[str, dict[int, str]]:
+    """Return each flag's value by node id."""
     settings: dict[str, dict[int, str]] = defaultdict(dict)
     for node in nodes:
         for sample in node.samples:
             if sample.name == "kvstore_setting_info":
                 settings[sample.labels["flag"]][node.member_id] = sample.labels["value"]
-    for flag, values in settings.items():
-        if len(set(values.values())) > 1:
-            yield Finding(f"{flag} differs: {_list_by_node(values)}", "restart the nodes in turn with the same value")
-    if optional := {node: mode for node, mode in settings["--peer-tls-mode"].items() if mode in ("allow", "prefer")}:
+    return settings
+
+
+def _check_peer_tls(nodes: Sequence[NodeReport], modes: dict[int, str]) -> Iterator[Finding]:
+    if optional := {node: mode for node, mode in modes.items() if mode in ("allow", "prefer")}:
         yield Finding(
             f"peers are not authenticated: --peer-tls-mode is {_list_by_node(optional)}",
             "move all nodes to prefer, and then to require",
         )
-    is_plaintext = "off" in settings["--peer-tls-mode"].values()
+    is_plaintext = "off" in modes.values()
     if is_plaintext and any(node.value("kvstore_auth_enabled") for node in nodes):
         yield Finding(
             "authentication is enabled, but peers use no TLS: whoever reaches a peer port can read and change all data",
             "give the nodes certificates, and move --peer-tls-mode through allow and prefer to require",
         )
-    for node in nodes:
-        yield from (found._replace(problem=f"{node.endpoint}: {found.problem}") for found in _diagnose_node(node))
 
 
 def describe_largest_prefixes(client: Client) -> str:

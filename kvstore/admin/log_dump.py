@@ -65,11 +65,18 @@ def dump_records(log: Path, *, from_slot: int | None, to_slot: int | None) -> It
             previous = None
             continue
         previous = row
-        if row.slot is None or row.value is None:
-            if from_slot is None and to_slot is None:
-                yield _format_header(row)
-        elif (from_slot is None or row.slot >= from_slot) and (to_slot is None or row.slot < to_slot):
-            yield _format_header(row) | {"slot": row.slot} | _format_value(decode_value(row.value))
+        yield from _format_if_selected(row, from_slot=from_slot, to_slot=to_slot)
+
+
+def _format_if_selected(row: LogRow, *, from_slot: int | None, to_slot: int | None) -> Iterator[dict[str, Any]]:
+    if row.slot is None or row.value is None:  # a promise, which belongs to no range of slots
+        if from_slot is None and to_slot is None:
+            yield _format_header(row)
+        return
+    is_too_early = from_slot is not None and row.slot < from_slot
+    is_too_late = to_slot is not None and row.slot >= to_slot
+    if not (is_too_early or is_too_late):
+        yield _format_header(row) | {"slot": row.slot} | _format_value(decode_value(row.value))
 
 
 def _read_rows(log: Path) -> Iterator[LogRow | str]:

@@ -196,16 +196,23 @@ class EmbeddedNode:
             raise OpenError(f"cannot open {self._directory}: the directory is not writable")
         if any(name.startswith(("acceptor.db", "high-water")) for name in names):
             return
-        named_by_settings = [Path(value) for value in self._given.values() if isinstance(value, str)]
         for name in names:
-            path = self._directory / name
-            is_own = _is_state_database(path) if name == "state.db" else _OWN_FILE.fullmatch(name)
-            is_own = is_own or _EXPECTED_FILE.fullmatch(name) or (name == _KEPT_SETTINGS and EMBEDDED_CONFIG in names)
-            if not is_own and not any(p.is_relative_to(path) for p in named_by_settings):
+            if not self._may_precede_store(self._directory / name):
                 raise OpenError(
                     f"cannot open {self._directory}: it is not a kvstore data directory, and holds other files such "
                     f"as {name!r}; choose a new or empty directory"
                 )
+
+    def _may_precede_store(self, path: Path) -> bool:
+        """Return whether a directory without an acceptor log can hold this file, and still become a store."""
+        if path.name == "state.db":  # from a restore
+            return _is_state_database(path)
+        if _OWN_FILE.fullmatch(path.name) or _EXPECTED_FILE.fullmatch(path.name):
+            return True
+        if path.name == _KEPT_SETTINGS and self._config.exists():
+            return True
+        named_by_settings = [Path(value) for value in self._given.values() if isinstance(value, str)]
+        return any(named.resolve().is_relative_to(path) for named in named_by_settings if named.is_absolute())
 
     def _check_entry(self, path: Path) -> None:
         """Refuse what another user left in the directory while it was open to that user."""
@@ -386,17 +393,16 @@ class EmbeddedNode:
         _thread.start_new_thread(self._supervise, (os.getpid(),))
 
     def _supervise(self, pid: int) -> None:
-        delay_s, start_at, exited, was_dead = 0.0, 0.0, None, False
+        delay_s = start_at = 0.0
+        exited: Process | None = None  # the last child that has been reaped
+        was_dead = False
         while pid == os.getpid():  # under gevent, this loop survives a fork
             threading.Event().wait(_POLL_INTERVAL_S)
             child = self._child
             if child is not None and child != exited and not processes.is_alive(child):
-                exited, code = child, processes.reap(child)
-                # A node that fails by itself may do so again. One that was killed is restarted at once.
-                delay_s = min(2 * delay_s + _POLL_INTERVAL_S, _RESTART_DELAY_MAX_S) if (code or 0) > 0 else 0.0
+                exited = child
+                delay_s = self._on_exit(child, last_delay_s=delay_s)
                 start_at = monotonic_clock() + delay_s
-                if code != 0 and not self._is_released:
-                    logger.warning("restarting the node of %s: %s", self._directory, _explain_exit(child))
             if self._is_released:
                 if child is None or child == exited:  # otherwise stay to reap it, while other users keep it running
                     return
@@ -413,6 +419,15 @@ class EmbeddedNode:
             except (OSError, OpenError) as error:
                 logger.warning("cannot restart the node of %s: %s", self._directory, error)
                 start_at = monotonic_clock() + _RESTART_DELAY_MAX_S
+
+    def _on_exit(self, child: Process, *, last_delay_s: float) -> float:
+        """Reap a node that has ended, and return the seconds to wait before starting another."""
+        code = processes.reap(child)
+        if code != 0 and not self._is_released:
+            logger.warning("restarting the node of %s: %s", self._directory, _explain_exit(child))
+        # A node that fails by itself may do so again. One that was killed is restarted at once.
+        has_failed = code is not None and code > 0
+        return min(2 * last_delay_s + _POLL_INTERVAL_S, _RESTART_DELAY_MAX_S) if has_failed else 0.0
 
     def _restart(self) -> None:
         with ExitStack() as turn:

@@ -287,17 +287,22 @@ def _draw_amount(rng: Random, kind: FaultKind, election_timeout_s: float) -> flo
 
 def _draw_links(rng: Random, kind: FaultKind, nodes: tuple[MachineId, ...]) -> Links:
     pairs = [(a, b) for a in nodes for b in nodes if a != b]
-    undirected = [(a, b) for a, b in pairs if a < b]
-    if not undirected:
+    if not pairs:
         return ()
     order = rng.sample(nodes, len(nodes))
-    if kind in _LINK_FAULTS:
-        scope = rng.random()
-        if scope < 0.3:
-            return ()  # all links of the target node
-        if scope < 0.6 and kind is not FaultKind.ONE_WAY_PARTITION:
-            return tuple(pairs)
-        return tuple(sorted(rng.sample(pairs, rng.randint(1, max(1, len(pairs) // 3)))))
+    if kind not in _LINK_FAULTS:
+        return _draw_cut(rng, kind, pairs, order)
+    scope = rng.random()
+    if scope < 0.3:
+        return ()  # all links of the target node
+    if scope < 0.6 and kind is not FaultKind.ONE_WAY_PARTITION:
+        return tuple(pairs)
+    return tuple(sorted(rng.sample(pairs, rng.randint(1, max(1, len(pairs) // 3)))))
+
+
+def _draw_cut(rng: Random, kind: FaultKind, pairs: list[tuple[MachineId, MachineId]], order: list[MachineId]) -> Links:
+    """Choose the links that a partition or a reset cuts, given all links and the nodes in a random order."""
+    undirected = [(a, b) for a, b in pairs if a < b]
     match kind:
         case FaultKind.PARTITION:
             left = order[: rng.randint(1, len(order) - 1)]

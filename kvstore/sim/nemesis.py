@@ -4,7 +4,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
 from random import Random
-from typing import Final, assert_never
+from typing import Final
 
 from kvstore.paxos.types import node_id_of
 from kvstore.sim.administrator import Administrator
@@ -18,6 +18,25 @@ from kvstore.sim.faults import Fault, FaultKind, Links
 from kvstore.sim.world import World
 
 _Undo = Callable[[], object]
+
+_LINK_FAULTS: Final = (
+    FaultKind.LOSS,
+    FaultKind.DUPLICATION,
+    FaultKind.REORDERING,
+    FaultKind.DELAY,
+    FaultKind.SLOW_LINK,
+    FaultKind.LINK_STALL,
+    FaultKind.ACCEPT_LOSS,
+)
+_PARTITIONS: Final = (
+    FaultKind.ONE_WAY_PARTITION,
+    FaultKind.ISOLATION,
+    FaultKind.PARTITION,
+    FaultKind.PARTIAL_PARTITION,
+    FaultKind.QUORUM_LOSS,
+    FaultKind.CHAIN_PARTITION,
+)
+_CONNECTION_FAULTS: Final = (FaultKind.STREAM_RESET, FaultKind.HALF_CLOSE, FaultKind.STREAM_STALL, FaultKind.BLACK_HOLE)
 
 _CORRUPTORS: Final[Mapping[FaultKind, Callable[[LogFiles, Random], bool]]] = {
     FaultKind.LOST_FILE: LogFiles.lose_file,
@@ -42,6 +61,32 @@ class Nemesis:
         self._administrator = Administrator(world)
         self._active: dict[int, tuple[Fault, _Undo]] = {}
         self._stopped = False
+        self._injectors: dict[FaultKind, Callable[[Fault, Machine], _Undo | None]] = {
+            **dict.fromkeys(_LINK_FAULTS, self._impair_links),
+            **dict.fromkeys(_PARTITIONS, self._cut_links),
+            FaultKind.FLAPPING: self._flap_links,
+            FaultKind.RESET: self._reset_connections,
+            **dict.fromkeys(_CONNECTION_FAULTS, self._fail_connections),
+            FaultKind.CLIENT_LOSS: self._lose_client_messages,
+            FaultKind.CRASH: _crash,
+            FaultKind.POWER_LOSS: _cut_power,
+            FaultKind.RESTART_LOOP: self._restart_loop,
+            FaultKind.FAILPOINT: self._arm_failpoint,
+            FaultKind.CLUSTER_POWER_LOSS: self._cut_all_power,
+            FaultKind.PAUSE: _pause,
+            FaultKind.LEADERSHIP_TRANSFER: _transfer_leadership,
+            FaultKind.MEMBERSHIP: self._change_membership,
+            FaultKind.REPLACEMENT: self._replace_node,
+            FaultKind.LOST_DISK: self._lose_disk,
+            **dict.fromkeys((*_CORRUPTORS, FaultKind.DIRECTORY_ROLLBACK), self._corrupt_log),
+            FaultKind.SLOW_DISK: _slow_down_disk,
+            FaultKind.DISK_FULL: self._fill_disk,
+            FaultKind.DISK_STALL: _stall_disk,
+            FaultKind.DISK_ERROR: _fail_next_write,
+            FaultKind.CLOCK_DRIFT: _drift_clock,
+            FaultKind.CLOCK_JUMP: _jump_clock,
+        }
+        assert self._injectors.keys() == set(FaultKind), "every kind of fault needs an injector"
         self.fired: dict[FaultKind, int] = dict.fromkeys(FaultKind, 0)
 
     def start(self) -> None:
@@ -80,125 +125,55 @@ class Nemesis:
 
     def _inject(self, fault: Fault, node: MachineId) -> _Undo | None:
         """Inject a fault and return the function that reverts it, or None if the fault does not apply."""
-        machine = self._world.machines[node]
-        amount = fault.amount
-        match fault.kind:
-            case FaultKind.LOSS:
-                return self._degrade_links(fault, node, LinkFault(loss=amount))
-            case FaultKind.DUPLICATION:
-                return self._degrade_links(fault, node, LinkFault(duplicate=amount))
-            case FaultKind.REORDERING:
-                return self._degrade_links(fault, node, LinkFault(reorder=amount))
-            case FaultKind.DELAY:
-                return self._degrade_links(fault, node, LinkFault(delay_s=amount))
-            case FaultKind.SLOW_LINK:
-                queue_s = self._world.config.election_timeout_s * self._rng(fault).choice((0.1, 0.4, 2.0))
-                bottleneck = Bottleneck(self._world.scheduler, bytes_per_s=amount, queue_s=queue_s)
-                return self._degrade_links(fault, node, LinkFault(bottleneck=bottleneck))
-            case FaultKind.LINK_STALL:
-                return self._degrade_links(fault, node, LinkFault(stalled=True))
-            case (
-                FaultKind.ONE_WAY_PARTITION
-                | FaultKind.ISOLATION
-                | FaultKind.PARTITION
-                | FaultKind.PARTIAL_PARTITION
-                | FaultKind.QUORUM_LOSS
-                | FaultKind.CHAIN_PARTITION
-            ):
-                return self._cut_links(fault, node)
-            case FaultKind.FLAPPING:
-                return self._flap_links(fault, node)
-            case FaultKind.RESET:
-                return self._reset_connections(fault, node)
-            case FaultKind.STREAM_RESET | FaultKind.HALF_CLOSE | FaultKind.STREAM_STALL | FaultKind.BLACK_HOLE:
-                return self._fail_connections(fault, node)
-            case FaultKind.CLIENT_LOSS:
-                self._world.client_link.loss[fault.id] = amount
-                return lambda: self._world.client_link.loss.pop(fault.id, None)
-            case FaultKind.CRASH:
-                return self._kill(machine, "SIGKILL")
-            case FaultKind.POWER_LOSS:
-                return self._kill(machine, "power loss", power_lost=True)
-            case FaultKind.RESTART_LOOP:
-                return self._restart_loop(fault, machine)
-            case FaultKind.FAILPOINT:
-                return self._arm_failpoint(fault, machine)
-            case FaultKind.CLUSTER_POWER_LOSS:
-                return self._cut_all_power(fault)
-            case FaultKind.PAUSE:
-                if machine.state is not ProcessState.RUNNING:
-                    return None
-                machine.pause()
-                return machine.resume
-            case FaultKind.LEADERSHIP_TRANSFER:
-                if machine.state is not ProcessState.RUNNING:
-                    return None
-                machine.transfer_leadership()
-                return _no_undo
-            case FaultKind.MEMBERSHIP:
-                return _no_undo if self._administrator.change_membership(machine, self._rng(fault)) else None
-            case FaultKind.REPLACEMENT:
-                return self._replace_node(fault, machine)
-            case FaultKind.LOST_DISK:
-                return self._lose_disk(machine)
-            case (
-                FaultKind.LOST_FILE
-                | FaultKind.BIT_FLIP
-                | FaultKind.TRUNCATED_LOG
-                | FaultKind.LOST_WRITE
-                | FaultKind.LOG_ROLLBACK
-                | FaultKind.DIRECTORY_ROLLBACK
-            ):
-                return self._corrupt_log(fault, machine)
-            case FaultKind.SLOW_DISK:
-                machine.disk.slowdowns[fault.id] = amount
-                return lambda: machine.disk.slowdowns.pop(fault.id, None)
-            case FaultKind.DISK_FULL:
-                return self._fill_disk(fault, machine)
-            case FaultKind.ACCEPT_LOSS:
-                return self._degrade_links(fault, node, LinkFault(loses_accepts=True))
-            case FaultKind.DISK_STALL:
-                machine.disk.next_write_stalls_s = amount
-                return _no_undo
-            case FaultKind.DISK_ERROR:
-                if not machine.is_up:
-                    return None
-                machine.disk.next_write_fails = True
-                return machine.start_if_down
-            case FaultKind.CLOCK_DRIFT:
-                machine.set_clock_rate(amount)
-                return lambda: machine.set_clock_rate(1.0)
-            case FaultKind.CLOCK_JUMP:
-                machine.jump_clock(amount)
-                return _no_undo
-            case _:
-                assert_never(fault.kind)
+        return self._injectors[fault.kind](fault, self._world.machines[node])
 
     # The network
 
-    def _links(self, fault: Fault, node: MachineId) -> Links:
+    def _links(self, fault: Fault, machine: Machine) -> Links:
         if fault.links:
             return fault.links
-        return tuple(link for link in self._world.network.links if node in link)
+        return tuple(link for link in self._world.network.links if machine.id in link)
 
-    def _degrade_links(self, fault: Fault, node: MachineId, link_fault: LinkFault) -> _Undo | None:
-        links = self._links(fault, node)
+    def _impair_links(self, fault: Fault, machine: Machine) -> _Undo | None:
+        match fault.kind:
+            case FaultKind.LOSS:
+                link_fault = LinkFault(loss=fault.amount)
+            case FaultKind.DUPLICATION:
+                link_fault = LinkFault(duplicate=fault.amount)
+            case FaultKind.REORDERING:
+                link_fault = LinkFault(reorder=fault.amount)
+            case FaultKind.DELAY:
+                link_fault = LinkFault(delay_s=fault.amount)
+            case FaultKind.SLOW_LINK:
+                queue_s = self._world.config.election_timeout_s * self._rng(fault).choice((0.1, 0.4, 2.0))
+                bottleneck = Bottleneck(self._world.scheduler, bytes_per_s=fault.amount, queue_s=queue_s)
+                link_fault = LinkFault(bottleneck=bottleneck)
+            case FaultKind.LINK_STALL:
+                link_fault = LinkFault(stalled=True)
+            case FaultKind.ACCEPT_LOSS:
+                link_fault = LinkFault(loses_accepts=True)
+            case _:
+                raise AssertionError(f"{fault.kind} is not a fault of links")
+        return self._degrade_links(fault, machine, link_fault)
+
+    def _degrade_links(self, fault: Fault, machine: Machine, link_fault: LinkFault) -> _Undo | None:
+        links = self._links(fault, machine)
         if not links:
             return None
         for sender, to in links:
             self._world.network.add_fault(fault.id, sender, to, link_fault)
         return lambda: self._world.network.clear_fault(fault.id)
 
-    def _cut_links(self, fault: Fault, node: MachineId) -> _Undo | None:
+    def _cut_links(self, fault: Fault, machine: Machine) -> _Undo | None:
         """Drop all messages on the links. The nodes see a disconnection only if `fault.detected_after_s` is set."""
-        undo = self._degrade_links(fault, node, LinkFault(cut=True))
+        undo = self._degrade_links(fault, machine, LinkFault(cut=True))
         if undo is not None and fault.detected_after_s is not None:
-            for one, other in dict.fromkeys((min(link), max(link)) for link in self._links(fault, node)):
+            for one, other in dict.fromkeys((min(link), max(link)) for link in self._links(fault, machine)):
                 self._world.network.break_connection(one, other, detected_after_s=fault.detected_after_s)
         return undo
 
-    def _flap_links(self, fault: Fault, node: MachineId) -> _Undo | None:
-        if not self._links(fault, node):
+    def _flap_links(self, fault: Fault, machine: Machine) -> _Undo | None:
+        if not self._links(fault, machine):
             return None
 
         def flap(*, cut: bool) -> None:
@@ -206,7 +181,7 @@ class Nemesis:
             if fault.id not in self._active and self._world.scheduler.now > fault.at:
                 return
             if cut:
-                self._cut_links(fault, node)
+                self._cut_links(fault, machine)
             else:
                 self._world.network.clear_fault(fault.id)
             self._world.scheduler.after(fault.amount, lambda: flap(cut=not cut))
@@ -214,16 +189,16 @@ class Nemesis:
         flap(cut=True)
         return lambda: self._world.network.clear_fault(fault.id)
 
-    def _reset_connections(self, fault: Fault, node: MachineId) -> _Undo | None:
-        pairs = dict.fromkeys((min(link), max(link)) for link in self._links(fault, node))
+    def _reset_connections(self, fault: Fault, machine: Machine) -> _Undo | None:
+        pairs = dict.fromkeys((min(link), max(link)) for link in self._links(fault, machine))
         connected = [(a, b) for a, b in pairs if self._world.network.is_connected(a, b)]
         for one, other in connected:
             self._world.network.break_connection(one, other, detected_after_s=fault.detected_after_s)
         return _no_undo if connected else None
 
-    def _fail_connections(self, fault: Fault, node: MachineId) -> _Undo | None:
-        """Fail some of the connections (two each way) between `node` and one peer. The nodes must recover unaided."""
-        network, rng, links = self._world.network, self._rng(fault), self._links(fault, node)
+    def _fail_connections(self, fault: Fault, machine: Machine) -> _Undo | None:
+        """Fail some of the connections (two each way) between `machine` and a peer. The nodes must recover unaided."""
+        network, rng, links = self._world.network, self._rng(fault), self._links(fault, machine)
         if not links:
             return None
         for connection in rng.sample(network.connections(*rng.choice(links)), rng.choice((1, 1, 1, 2, 3, 4))):
@@ -238,13 +213,11 @@ class Nemesis:
                 network.stall(connection, detected_after_s=detected_after_s)
         return _no_undo
 
-    # Processes
+    def _lose_client_messages(self, fault: Fault, _machine: Machine) -> _Undo:
+        self._world.client_link.loss[fault.id] = fault.amount
+        return lambda: self._world.client_link.loss.pop(fault.id, None)
 
-    def _kill(self, machine: Machine, reason: str, *, power_lost: bool = False) -> _Undo | None:
-        if machine.state is ProcessState.DOWN:
-            return None
-        machine.kill(reason, power_lost=power_lost)
-        return machine.start_if_down
+    # Processes
 
     def _corrupt_log(self, fault: Fault, machine: Machine) -> _Undo | None:
         """Corrupt a log, unless the remaining nodes could not form the quorum needed to replace the node."""
@@ -299,7 +272,7 @@ class Nemesis:
         machine.crash_at_failpoint(fault.failpoint, int(fault.amount), then=start_later)
         return machine.disarm_failpoint
 
-    def _cut_all_power(self, fault: Fault) -> _Undo | None:
+    def _cut_all_power(self, fault: Fault, _machine: Machine) -> _Undo | None:
         rng = self._rng(fault)
         for machine in self._world.machines.values():
             machine.kill("cluster power loss", power_lost=True)
@@ -325,7 +298,11 @@ class Nemesis:
         fill()
         return volume.clear
 
-    def _lose_disk(self, machine: Machine) -> _Undo | None:
+    def _change_membership(self, fault: Fault, machine: Machine) -> _Undo | None:
+        is_requested = self._administrator.change_membership(machine, self._rng(fault))
+        return _no_undo if is_requested else None
+
+    def _lose_disk(self, _fault: Fault, machine: Machine) -> _Undo | None:
         """Erase a node's disk, and later start it with `--replace`."""
         if machine.acceptor_id is None or not self._administrator.quorum_survives_log_loss(machine):
             return None
@@ -336,12 +313,68 @@ class Nemesis:
         """Replace a node that only seems dead, and that returns with its old disk when the fault ends."""
         rng = self._rng(fault)
         if not self._administrator.replace_on_spare_machine(machine, rng):
-            return self._lose_disk(machine)  # Without a spare machine, the replacement runs on the same one.
+            return self._lose_disk(fault, machine)  # Without a spare machine, the replacement runs on the same one.
         kind = rng.choice((FaultKind.CRASH, FaultKind.PAUSE, FaultKind.ISOLATION))
         return self._inject(replace(fault, kind=kind), machine.id) or _no_undo
 
     def _rng(self, fault: Fault) -> Random:
         return self._world.rng(f"fault {fault.id}")
+
+
+def _crash(_fault: Fault, machine: Machine) -> _Undo | None:
+    return _kill(machine, "SIGKILL", power_lost=False)
+
+
+def _cut_power(_fault: Fault, machine: Machine) -> _Undo | None:
+    return _kill(machine, "power loss", power_lost=True)
+
+
+def _kill(machine: Machine, reason: str, *, power_lost: bool) -> _Undo | None:
+    if machine.state is ProcessState.DOWN:
+        return None
+    machine.kill(reason, power_lost=power_lost)
+    return machine.start_if_down
+
+
+def _pause(_fault: Fault, machine: Machine) -> _Undo | None:
+    if machine.state is not ProcessState.RUNNING:
+        return None
+    machine.pause()
+    return machine.resume
+
+
+def _transfer_leadership(_fault: Fault, machine: Machine) -> _Undo | None:
+    if machine.state is not ProcessState.RUNNING:
+        return None
+    machine.transfer_leadership()
+    return _no_undo
+
+
+def _slow_down_disk(fault: Fault, machine: Machine) -> _Undo:
+    machine.disk.slowdowns[fault.id] = fault.amount
+    return lambda: machine.disk.slowdowns.pop(fault.id, None)
+
+
+def _stall_disk(fault: Fault, machine: Machine) -> _Undo:
+    machine.disk.next_write_stalls_s = fault.amount
+    return _no_undo
+
+
+def _fail_next_write(_fault: Fault, machine: Machine) -> _Undo | None:
+    if not machine.is_up:
+        return None
+    machine.disk.next_write_fails = True
+    return machine.start_if_down
+
+
+def _drift_clock(fault: Fault, machine: Machine) -> _Undo:
+    machine.set_clock_rate(fault.amount)
+    return lambda: machine.set_clock_rate(1.0)
+
+
+def _jump_clock(fault: Fault, machine: Machine) -> _Undo:
+    machine.jump_clock(fault.amount)
+    return _no_undo
 
 
 def _no_undo() -> None:

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from random import Random
-from typing import Final
+from typing import Final, NamedTuple
 
 from kvstore.sim.engine.scheduler import seeded_rng
 from kvstore.sim.faults import (
@@ -84,29 +84,23 @@ class SimulationConfig:
             membership_profile: Whether to draw a short run with few client operations and many membership changes.
         """
         rng = seeded_rng(seed, "configuration")
-        allowed = tuple(kinds)
-        kinds = tuple(kind for kind in FaultKind if kind in allowed)  # The caller's order must not matter.
-        membership_kinds = tuple(kind for kind in kinds if kind in MEMBERSHIP_FAULTS)
-        corruption_kinds = tuple(kind for kind in kinds if kind in CORRUPTION_FAULTS)
-        impairment_kinds = tuple(kind for kind in kinds if kind in IMPAIRMENT_FAULTS)
-        kinds = tuple(kind for kind in kinds if kind not in MEMBERSHIP_FAULTS + CORRUPTION_FAULTS + IMPAIRMENT_FAULTS)
-        changes_members = bool(membership_kinds) and (
-            membership_profile or not kinds or rng.random() < _MEMBERSHIP_CHANGES_CHANCE
+        allowed = _AllowedFaults.of(kinds)
+        changes_members = bool(allowed.membership) and (
+            membership_profile or not allowed.common or rng.random() < _MEMBERSHIP_CHANGES_CHANCE
         )
         world = _draw_world(
             rng, rng.choice(list(nodes)), changes_members=changes_members, membership_profile=membership_profile
         )
         # Bounded drift rules out clock jumps, which must not be the only kind of fault then.
-        world = _draw_features(seed, world, may_bound_drift=kinds != (FaultKind.CLOCK_JUMP,))
+        world = _draw_features(seed, world, may_bound_drift=allowed.common != (FaultKind.CLOCK_JUMP,))
         if world.clock_drift:
-            kinds = tuple(kind for kind in kinds if kind is not FaultKind.CLOCK_JUMP)
+            allowed = allowed._replace(common=tuple(k for k in allowed.common if k is not FaultKind.CLOCK_JUMP))
         safety_phase_s = world.election_timeout_s * rng.uniform(16.0, 24.0) * (0.6 if membership_profile else 1.0)
         clients = rng.randint(4, 10)
-        machine_ids = tuple(range(1, world.nodes + 1))
         plan = draw_plan(
             rng,
-            nodes=machine_ids,
-            kinds=kinds,
+            nodes=tuple(range(1, world.nodes + 1)),
+            kinds=allowed.common,
             end_s=safety_phase_s,
             election_timeout_s=world.election_timeout_s,
             clock_drift=world.clock_drift,
@@ -126,24 +120,54 @@ class SimulationConfig:
         )
         if membership_profile:
             config = replace(config, clients=2, lease_holders=0, think_time_s=safety_phase_s / 20)
-        fault_rng = seeded_rng(seed, "changes")
-        draw = partial(
-            draw_fixed_count,
-            fault_rng,
-            nodes=machine_ids,
-            end_s=safety_phase_s,
-            election_timeout_s=world.election_timeout_s,
+        return _add_rare_faults(
+            seed, config, allowed, changes_members=changes_members, membership_profile=membership_profile
         )
-        if changes_members:
-            plan += draw(kinds=membership_kinds, count=fault_rng.randint(5, 10), first_id=len(plan) + 1)
-        if corruption_kinds and (membership_profile or not kinds or fault_rng.random() < _CORRUPTION_CHANCE):
-            count = fault_rng.randint(1, 4) if membership_profile else fault_rng.randint(3, 9)
-            plan += draw(kinds=corruption_kinds, count=count, first_id=len(plan) + 1)
-        # After a membership change or a corrupt log, the cluster may be unable to recover unless all nodes are healed.
-        heal_majority_only = config.heal_majority_only and plan == config.plan
-        if impairment_kinds and (not kinds or fault_rng.random() < _IMPAIRMENT_CHANCE):
-            plan += draw(kinds=impairment_kinds, count=fault_rng.randint(2, 6), first_id=len(plan) + 1)
-        return replace(config, plan=plan, heal_majority_only=heal_majority_only)
+
+
+class _AllowedFaults(NamedTuple):
+    """The kinds of faults that a run may have. Every run has common ones, and only some have the others."""
+
+    common: tuple[FaultKind, ...]
+    membership: tuple[FaultKind, ...]
+    corruption: tuple[FaultKind, ...]
+    impairment: tuple[FaultKind, ...]
+
+    @classmethod
+    def of(cls, kinds: Iterable[FaultKind]) -> "_AllowedFaults":
+        given = set(kinds)
+        ordered = [kind for kind in FaultKind if kind in given]  # The caller's order must not matter.
+        rare = MEMBERSHIP_FAULTS + CORRUPTION_FAULTS + IMPAIRMENT_FAULTS
+        return cls(
+            common=tuple(kind for kind in ordered if kind not in rare),
+            membership=tuple(kind for kind in ordered if kind in MEMBERSHIP_FAULTS),
+            corruption=tuple(kind for kind in ordered if kind in CORRUPTION_FAULTS),
+            impairment=tuple(kind for kind in ordered if kind in IMPAIRMENT_FAULTS),
+        )
+
+
+def _add_rare_faults(
+    seed: int, config: SimulationConfig, allowed: _AllowedFaults, *, changes_members: bool, membership_profile: bool
+) -> SimulationConfig:
+    rng = seeded_rng(seed, "changes")
+    draw = partial(
+        draw_fixed_count,
+        rng,
+        nodes=tuple(range(1, config.world.nodes + 1)),
+        end_s=config.safety_phase_s,
+        election_timeout_s=config.world.election_timeout_s,
+    )
+    plan = config.plan
+    if changes_members:
+        plan += draw(kinds=allowed.membership, count=rng.randint(5, 10), first_id=len(plan) + 1)
+    if allowed.corruption and (membership_profile or not allowed.common or rng.random() < _CORRUPTION_CHANCE):
+        count = rng.randint(1, 4) if membership_profile else rng.randint(3, 9)
+        plan += draw(kinds=allowed.corruption, count=count, first_id=len(plan) + 1)
+    # After a membership change or a corrupt log, the cluster may be unable to recover unless all nodes are healed.
+    heal_majority_only = config.heal_majority_only and plan == config.plan
+    if allowed.impairment and (not allowed.common or rng.random() < _IMPAIRMENT_CHANCE):
+        plan += draw(kinds=allowed.impairment, count=rng.randint(2, 6), first_id=len(plan) + 1)
+    return replace(config, plan=plan, heal_majority_only=heal_majority_only)
 
 
 def _draw_features(seed: int, world: WorldConfig, *, may_bound_drift: bool) -> WorldConfig:

@@ -66,6 +66,14 @@ def restart(copies: list[Copy]) -> None:
         copy.wait_serving()
 
 
+def check_one_timer_per_period(timers: list) -> None:
+    for fired, following in pairwise(timers):
+        due_ms, next_ms = (int(timer.key.split(b"/")[2]) for timer in (fired, following))
+        assert next_ms > due_ms, "a period gave two jobs"
+        assert (next_ms - due_ms) % (1000 * REPORT_EVERY_S) == 0, "a restart moved the schedule"
+        assert next_ms / 1000 - following.time.timestamp() < 1.5 * REPORT_EVERY_S, "a future period was skipped"
+
+
 @pytest.mark.slow
 @pytest.mark.e2e
 def test_no_order_is_lost_or_counted_twice_when_copies_are_killed(tmp_path: Path) -> None:
@@ -117,11 +125,7 @@ def test_no_order_is_lost_or_counted_twice_when_copies_are_killed(tmp_path: Path
             assert orders == {ACCEPTED + order: (b"shipped", 2) for order in accepted}
             timers = [c for c in client.history("jobs/timers/", prefix=True) if c.kv and c.revision <= revision]
             assert int(client.get("reports", revision=revision).value) == len(timers) - 1
-        for fired, following in pairwise(timers):
-            due_ms, next_ms = (int(timer.key.split(b"/")[2]) for timer in (fired, following))
-            assert next_ms > due_ms, "a period gave two jobs"
-            assert (next_ms - due_ms) % (1000 * REPORT_EVERY_S) == 0, "a restart moved the schedule"
-            assert next_ms / 1000 - following.time.timestamp() < 1.5 * REPORT_EVERY_S, "a future period was skipped"
+        check_one_timer_per_period(timers)
         for copy in copies:
             block_until(lambda copy=copy: copy.request("/"))
             assert copy.request("/")["shipped"] == len(accepted)

@@ -159,10 +159,8 @@ def run(
     """
     if proposers > nodes:
         raise click.BadParameter(f"{proposers} proposers exceed the cluster size of {nodes}", param_hint="--proposers")
-    if diagram is not None and diagram.suffix != ".svg":
-        raise click.BadParameter(f"{diagram.name} must end in .svg", param_hint="--diagram")
-    if diagram is not None and not diagram.parent.is_dir():
-        raise click.BadParameter(f"directory {diagram.parent} does not exist", param_hint="--diagram")
+    if diagram is not None:
+        _check_diagram_path(diagram)
     config = config_for_readable_traces(nodes)
     if scenario is not None:
         for name in ("nodes", "rounds", "proposers", "faults"):
@@ -186,6 +184,19 @@ def run(
 
     if diagram is not None:
         diagram.write_text(render_svg(cluster.recording, command), encoding="utf-8")
+    _print_result(result, command, output=output, quiet=quiet)
+    if not result.ok:
+        context.exit(common.EXIT_FAILURE)
+
+
+def _check_diagram_path(diagram: Path) -> None:
+    if diagram.suffix != ".svg":
+        raise click.BadParameter(f"{diagram.name} must end in .svg", param_hint="--diagram")
+    if not diagram.parent.is_dir():
+        raise click.BadParameter(f"directory {diagram.parent} does not exist", param_hint="--diagram")
+
+
+def _print_result(result: RunResult, command: str, *, output: str, quiet: bool) -> None:
     if output == "json":
         fields = {"command": command, "ok": result.ok, "verdict": result.verdict, **asdict(result)}
         if quiet:
@@ -195,8 +206,6 @@ def run(
         _print_summary(result)
     else:
         click.echo(f"{result.last_events}\n\nTo reproduce: {command}")
-    if not result.ok:
-        context.exit(common.EXIT_FAILURE)
 
 
 def _print_summary(result: RunResult) -> None:

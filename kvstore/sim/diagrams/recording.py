@@ -182,48 +182,12 @@ class Recording:
     def record(self, event: Event) -> None:
         """Add a simulator event to the recording."""
         self.now = event.at
-        match event:
-            case events.MessageSent():
-                self._record_send(event.message_id, event)
-                if isinstance(event.message, Nack):
-                    self._record_rejection(event, event.message)
-            case events.MessageDuplicated():
-                self._record_send(event.copy_id, event, suffix=" (duplicate)")
-            case events.MessageDelivered():
-                self._end_arrow(event.message_id)
-            case events.MessageDropped():
-                self.drop_counts[event.cause.value] += 1
-                self._end_arrow(event.message_id, event.cause.value)
-            case events.LogWritePersisted():
-                for record in event.write.records:
-                    self._record_durable(event.node, record)
-            case events.LogWriteLost():
-                self._add_mark(event.node, MarkKind.WRITE_LOST, f"loses unsynced writes: {label(event.write.records)}")
-            case events.LogReset():
-                self._add_mark(event.node, MarkKind.WRITE_LOST, f"resets its log: {event.reason}")
-            case events.SlotsApplied():
-                self._record_apply(event.node, event.start, event.end)
-            case events.SnapshotInstalled():
-                self._add_mark(event.node, MarkKind.SNAPSHOT_INSTALLED, f"installs a snapshot from node {event.source}")
-            case events.LeadershipChanged():
-                self._record_role_change(event)
-            case events.FaultBegan():
-                self.faults.append(FaultSpan(event.fault_id, event.kind, event.text, event.at))
-                self.timeline.append((self.now, self.faults[-1]))
-                self._add_point(self.faults[-1])
-            case events.FaultEnded():
-                for span in self.faults:
-                    if span.fault_id == event.fault_id and span.until is None:
-                        span.until = event.at
-                        self._add_point(span, is_end=True)
-            case events.ClientCalled():
-                if event.client not in self.clients:
-                    self.clients.append(event.client)
-                self._add_client_arrow(event.client, str(event.attempt.node), label(event.attempt.action))
-            case events.ClientReturned():
-                self._add_client_arrow(str(event.node), event.client, label(event.outcome))
-            case _:
-                self._record_lifecycle(event)
+        # Each of these ignores the events of the others.
+        self._record_network(event)
+        self._record_storage(event)
+        self._record_faults(event)
+        self._record_clients(event)
+        self._record_lifecycle(event)
 
     def add_note(self, text: str) -> None:
         """Insert an explanatory note at the current time."""
@@ -244,8 +208,59 @@ class Recording:
     def _add_point(self, item: Item, *, is_end: bool = False) -> None:
         self.points.append(TimelinePoint(self.now, item, is_end))
 
+    def _record_network(self, event: Event) -> None:
+        match event:
+            case events.MessageSent():
+                self._record_send(event.message_id, event)
+                if isinstance(event.message, Nack):
+                    self._record_rejection(event, event.message)
+            case events.MessageDuplicated():
+                self._record_send(event.copy_id, event, suffix=" (duplicate)")
+            case events.MessageDelivered():
+                self._end_arrow(event.message_id)
+            case events.MessageDropped():
+                self.drop_counts[event.cause.value] += 1
+                self._end_arrow(event.message_id, event.cause.value)
+
+    def _record_storage(self, event: Event) -> None:
+        match event:
+            case events.LogWritePersisted():
+                for record in event.write.records:
+                    self._record_durable(event.node, record)
+            case events.LogWriteLost():
+                self._add_mark(event.node, MarkKind.WRITE_LOST, f"loses unsynced writes: {label(event.write.records)}")
+            case events.LogReset():
+                self._add_mark(event.node, MarkKind.WRITE_LOST, f"resets its log: {event.reason}")
+            case events.SlotsApplied():
+                self._record_apply(event.node, event.start, event.end)
+            case events.SnapshotInstalled():
+                self._add_mark(event.node, MarkKind.SNAPSHOT_INSTALLED, f"installs a snapshot from node {event.source}")
+
+    def _record_faults(self, event: Event) -> None:
+        match event:
+            case events.FaultBegan():
+                self.faults.append(FaultSpan(event.fault_id, event.kind, event.text, event.at))
+                self.timeline.append((self.now, self.faults[-1]))
+                self._add_point(self.faults[-1])
+            case events.FaultEnded():
+                for span in self.faults:
+                    if span.fault_id == event.fault_id and span.until is None:
+                        span.until = event.at
+                        self._add_point(span, is_end=True)
+
+    def _record_clients(self, event: Event) -> None:
+        match event:
+            case events.ClientCalled():
+                if event.client not in self.clients:
+                    self.clients.append(event.client)
+                self._add_client_arrow(event.client, str(event.attempt.node), label(event.attempt.action))
+            case events.ClientReturned():
+                self._add_client_arrow(str(event.node), event.client, label(event.outcome))
+
     def _record_lifecycle(self, event: Event) -> None:
         match event:
+            case events.LeadershipChanged():
+                self._record_role_change(event)
             case events.ProcessStarted():
                 self._acceptors[event.node] = event.acceptor
                 if event.at == 0:  # A node that runs from the beginning needs no start mark.

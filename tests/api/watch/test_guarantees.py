@@ -177,6 +177,11 @@ def run_scenario(seed: int, *, compacts: bool) -> list[Watcher]:
                 # Delete some or all of the compacted rows.
                 while rng.random() < 0.9 and store.collect_garbage(rows_max=3):
                     pass
+    drain_and_check(harness, log, watchers, compacts=compacts)
+    return watchers
+
+
+def drain_and_check(harness: HubHarness, log: EventLog, watchers: list[Watcher], *, compacts: bool) -> None:
     for watcher in watchers:
         watcher.client.resume_reading()
         watcher.client.stream.request_progress()
@@ -191,7 +196,6 @@ def run_scenario(seed: int, *, compacts: bool) -> list[Watcher]:
         assert watcher.events == expected
         assert watcher.bookmark >= harness.revision or watcher.compact_revision
     assert any(watcher.events for watcher in watchers)
-    return watchers
 
 
 @pytest.mark.parametrize("seed", seeds(range(15), in_ci=6))

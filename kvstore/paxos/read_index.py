@@ -56,11 +56,12 @@ class PendingReads:
         # The voters of a retired configuration are not asked to confirm the read, yet they may have chosen values
         # under another leader before the read arrived. The read index must therefore cover all their slots.
         index_min = max(self._phase_one.recovered_end, self._configurations.effective_from(decided_end))
-        vouchers = dict.fromkeys(read.voucher for read in self.waiting)
-        confirmed = {voucher: self._latest_confirmed(acked, voucher, decided_end) for voucher in vouchers}
+        confirmed: dict[AcceptorId, float] = {}  # the latest heartbeat, for the reads of each voucher
         ready = []
         still_waiting = []
         for read in self.waiting:
+            if read.voucher not in confirmed:
+                confirmed[read.voucher] = self._latest_confirmed(acked, read.voucher, decided_end)
             is_confirmed = read.heartbeat_number <= confirmed[read.voucher]
             # The index may include shared votes. Those slots may change the voters too, or never be filled.
             is_decided = read.index <= decided_end

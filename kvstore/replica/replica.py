@@ -323,11 +323,13 @@ class Replica:
         """Run one iteration. The driver must perform the steps in order and delay other inputs meanwhile."""
         self._paxos.tick(now)
         try:
-            self._run_periodic_checks(now)
+            if now >= self._check_at:
+                self._run_periodic_checks(now)
             self._dispatch_requests(now)
             yield from self._send_and_append()
             now = max(now, self._persisted_at)  # the log write may have been slow
-            yield from self._serve_log_reads()
+            while self._iteration.log_reads:
+                yield ReadLog(self._iteration.log_reads.pop(0))
             if self._corruption is not None:
                 yield from self._finish_quarantined(self._corruption, now)
             else:
@@ -339,8 +341,6 @@ class Replica:
 
     def _run_periodic_checks(self, now: float) -> None:
         """Run the policies that no request waits for. Heartbeats and election timers wake the node often enough."""
-        if now < self._check_at:
-            return
         self._check_at = now + self._paxos.config.heartbeat_s / 2
         self._handover.run(now)
         if self._corruption is not None:
@@ -378,11 +378,6 @@ class Replica:
             if write is None:
                 return
             yield AppendLog(write)
-
-    def _serve_log_reads(self) -> Iterator[Step]:
-        log_reads, self._iteration.log_reads = self._iteration.log_reads, []
-        for log_read in log_reads:
-            yield ReadLog(log_read)
 
     def _report_membership(self) -> Iterator[Step]:
         if results := self.membership.take_results():

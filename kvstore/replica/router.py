@@ -114,9 +114,10 @@ class Router:
     def dispatch(self, now: float) -> None:
         """Dispatch all requests that are due."""
         self._end_backoff_if_due(now)
-        self._retry_reads_and_renewals(now)
+        if self._awaits_reply:
+            self._retry_reads_and_renewals(now)
         # While decided slots wait to be applied, the overdue writes are probably among them and need no resending.
-        if not self._applier.has_backlog:
+        if self._writes.forwards.unanswered and not self._applier.has_backlog:
             self._retry_forwards(now)
         if self._renewals.has_queued:
             self._dispatch_renewals(now)
@@ -135,8 +136,6 @@ class Router:
             self._backoff_until = -inf
 
     def _retry_reads_and_renewals(self, now: float) -> None:
-        if not self._awaits_reply:
-            return
         timeout_s = 0.0 if self._paxos.leadership_changed else self._retry_timeout_s
         if self._reads.sent_at + timeout_s <= now:
             self._reads.retry()
@@ -150,7 +149,8 @@ class Router:
     def _propose(self, now: float) -> None:
         if self._leases.next_proposal_at() <= now and self._paxos.proposal_capacity:
             self._leases.propose_due(now)
-        if not self._applier.has_backlog:  # backpressure: decide slots no faster than they are applied
+        # Backpressure: decide slots no faster than they are applied.
+        if self._writes.queue.request_count and not self._applier.has_backlog:
             self._proposals.propose_queued(now)
 
     def flush_writes(self, now: float) -> None:
@@ -186,7 +186,11 @@ class Router:
         has_writes = self._writes.queue.request_count > 0
         if has_writes and self._proposals.should_propose_now:
             return -inf
-        deadline = min(self.next_forward_retry_at(), self._next_reply_timeout_at(), self._next_lease_proposal_at())
+        deadline = self._next_lease_proposal_at() if self._paxos.is_leader else inf
+        if self._writes.forwards.unanswered:
+            deadline = min(deadline, self.next_forward_retry_at())
+        if self._awaits_reply:
+            deadline = min(deadline, self._next_reply_timeout_at())
         if self._backoff_until > -inf:
             has_queued = has_writes or self._reads.needs_attempt or self._renewals.has_queued
             return min(deadline, self._backoff_until) if has_queued else deadline
@@ -194,14 +198,10 @@ class Router:
         return -inf if can_forward else deadline
 
     def _next_reply_timeout_at(self) -> float:
-        if not self._awaits_reply:
-            return inf
         timeout_s = self._retry_timeout_s
         return min(self._reads.sent_at + timeout_s, self._renewals.sent.next_retry_at(timeout_s))
 
     def _next_lease_proposal_at(self) -> float:
-        if not self._paxos.is_leader:
-            return inf
         due_at = self._leases.next_proposal_at()
         return due_at if due_at < inf and self._paxos.proposal_capacity else inf
 

@@ -66,7 +66,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "lets a follower vouch for the reads of other nodes",
-        Edit(PendingReads.take_confirmed, "confirmed[read.voucher]", "confirmed[self.waiting[-1].voucher]"),
+        Edit(PendingReads.take_confirmed, "(acked, read.voucher,", "(acked, self.waiting[-1].voucher,"),
         test=f"{_TESTS}::test_asker_vouches_for_its_own_reads_only",
     ),
 )

@@ -65,5 +65,6 @@ def test_client_distribution_requires_exactly_what_the_client_imports() -> None:
     assert not [module for module in modules if module.endswith("_pb2_grpc")]  # the stubs import grpcio
     packages = {module.partition(".")[0] for module in modules} - sys.stdlib_module_names
     packages -= {"kvclient", "kvproto", "typing_extensions"}  # only type checkers import the last
+    packages.add("hpack")  # h2 imports it, but accepts versions that are slow on hostile headers
     required = {Requirement(text).name for text in CLIENT["project"]["dependencies"]}
     assert {"protobuf" if package == "google" else package for package in packages} == required

@@ -24,10 +24,10 @@ from kvstore.api.errors import (
 )
 from kvstore.api.method import Context, Policy
 from kvstore.api.pacing import ReadPacer, run_in_slices
-from kvstore.callers import Ticket, write_units
+from kvstore.callers import Account, Ticket, write_units
 from kvstore.state.auth import INTERNAL_CREDENTIAL
 from kvstore.state.errors import RequestRejected
-from kvstore.state.limits import SMALL_COMMAND_BYTES
+from kvstore.state.limits import RESPONSE_BYTES_MAX, SMALL_COMMAND_BYTES
 from kvstore.state.results import Rejection, Result
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable
 
@@ -169,6 +169,8 @@ class _Response(Protocol):
     @property
     def header(self) -> ResponseHeader: ...
 
+    def ByteSize(self) -> int: ...  # noqa: N802 - protobuf's name
+
 
 ResponseT = TypeVar("ResponseT", bound=_Response)
 
@@ -228,50 +230,70 @@ class Service:
             stop_watching()
 
     async def _write(
-        self, entry: Entry, response_class: type[ResponseT], context: Context, *, extra_units: int = 0
+        self, entry: Entry, response_class: type[ResponseT], context: Context, *, read_units: int = 0
     ) -> ResponseT:
-        (response,) = await self._with_deadline(self._write_all([entry], 1, context, extra_units), context)
+        (response,) = await self._with_deadline(self._write_all([entry], 1, context, read_units), context)
         if isinstance(response, Rejection):
             raise write_rejection_to_error(response)
         assert isinstance(response, response_class), f"expected {response_class}, got {type(response)}"
         return self._fill_header(response)
 
     async def _write_all(
-        self, entries: Sequence[Entry], requests: int, context: Context, extra_units: int = 0
+        self, entries: Sequence[Entry], requests: int, context: Context, read_units: int = 0
     ) -> Sequence[Result]:
         """Pass the validated entries of `requests` unary calls through the write window, and replicate them."""
         if context.credential:
             for entry in entries:
                 entry.credential = context.credential
         account = context.account
-        window = account.scheduler.writes
-        units = write_units(requests, context.request_bytes) + extra_units
-        is_response_large = extra_units * BYTES_PER_WORK_UNIT > SMALL_COMMAND_BYTES
         try:
-            ticket = window.try_enter(account, units) or await window.wait(account, units)
-            # Once the write is in the log, its response will be built whether or not there is room for it.
-            while is_response_large and not account.has_room():
-                window.leave(ticket, is_applied=False)  # or the caller's other connections would wait too
-                await account.wait_until(account.has_room)
-                ticket = window.try_enter(account, units) or await window.wait(account, units)
+            ticket = await self.enter_window(entries, account, write_units(requests, context.request_bytes), read_units)
         except asyncio.CancelledError:
             raise (NoLeader if self._backend.status().leader is None else NotProposed) from None
-        reserved_bytes = 0
         try:
-            if is_response_large:
-                account.hold(reserved_bytes := extra_units * BYTES_PER_WORK_UNIT)
             results = await self._backend.write_all(entries)
         except asyncio.CancelledError:  # the backend raises another error if the write is certain not to be proposed
             self.leave_window_when_applied([ticket], context)
             raise
         except BaseException:
-            window.leave(ticket, is_applied=False)
+            account.scheduler.writes.leave(ticket, is_applied=False)
             raise
-        finally:
-            if reserved_bytes:
-                account.hold(-reserved_bytes)
-        window.leave(ticket, is_applied=True)
+        account.scheduler.writes.leave(ticket, is_applied=True)
         return results
+
+    async def enter_window(
+        self, entries: Sequence[Entry], account: Account, request_units: int, read_units: int
+    ) -> Ticket:
+        """Wait for a place in the write window and for the memory of the responses, and reserve both.
+
+        Once a write is in the log, its response will be built whether or not there is room for it.
+
+        Args:
+            request_units: What the requests count towards the window.
+            read_units: What the values that they read count, if that was measured and is not little.
+        """
+        window, units = account.scheduler.writes, request_units + read_units
+        ticket = window.try_enter(account, units)
+        if ticket is not None and not read_units and not account.scheduler.is_short:
+            return ticket
+        while True:
+            ticket = ticket or window.try_enter(account, units) or await window.wait(account, units)
+            # The values may have grown while the writes were waiting.
+            response_bytes = max(read_units * BYTES_PER_WORK_UNIT, self._cheap_read_bytes(entries))
+            if response_bytes <= request_units * BYTES_PER_WORK_UNIT:  # serving them frees as much as it takes
+                return ticket
+            can_respond = account.has_room if response_bytes > SMALL_COMMAND_BYTES else account.can_buffer_response
+            if can_respond():
+                ticket.reserve(min(response_bytes, RESPONSE_BYTES_MAX))
+                return ticket
+            window.leave(ticket, is_applied=False)  # or the caller's other connections would wait too
+            ticket = None
+            await account.wait_until(can_respond)
+
+    def _cheap_read_bytes(self, entries: Sequence[Entry]) -> int:
+        """Return the size of the values that `entries` read, as far as that is known without a dry run."""
+        commands = [getattr(entry, entry.WhichOneof("command") or "") for entry in entries]
+        return sum(filter(None, map(self._backend.store.cheap_read_bytes, commands)))
 
     def leave_window_when_applied(self, tickets: list[Ticket], context: Context) -> None:
         """Keep counting writes that nobody waits for, or cancelling them would let a caller fill the log.
@@ -349,6 +371,18 @@ class Service:
 
         while not await run_in_slices(try_to_delete_all(), context.account):  # noqa: ASYNC110 - there is no event
             await asyncio.sleep(_GC_RETRY_S)
+
+    async def _build_response(self, build: Callable[[], ResponseT], context: Context) -> ResponseT:
+        """Return the result of `build` with a header. If it is large and there is no room, wait and build it again."""
+
+        def steps() -> Resumable[ResponseT]:
+            self._check_policy(context)
+            response = build()
+            response.header.CopyFrom(self._header())
+            yield response.ByteSize() // BYTES_PER_WORK_UNIT
+            return response
+
+        return await self.pacer.run(steps, context.account)
 
     def _header(self) -> ResponseHeader:
         return ResponseHeader(revision=self._backend.store.revision, **self._backend.header_fields()._asdict())

@@ -15,7 +15,7 @@ access.
 import asyncio
 import math
 from collections import Counter
-from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Iterable, Iterator, Sequence
 from contextlib import aclosing, closing, suppress
 from itertools import groupby
 from typing import Final, NamedTuple
@@ -37,7 +37,6 @@ from kvproto.etcd.rpc_pb2 import (
     Compare,
     DeleteRangeRequest,
     Event,
-    KeyValue,
     LeaseGrantRequest,
     LeaseRevokeRequest,
     PutRequest,
@@ -59,8 +58,9 @@ from kvstore.api.kv import KvService
 from kvstore.api.lease import LeaseService
 from kvstore.api.method import Context
 from kvstore.api.watch import WatchService
-from kvstore.callers import Holding
+from kvstore.callers import Holding, drop_tracebacks, write_units
 from kvstore.state.auth import INTERNAL_CREDENTIAL
+from kvstore.state.errors import Compacted
 
 CLEANUPS_MAX: Final = 1024
 """A caller's new calls wait while this many of its failed ones have yet to delete their keys."""
@@ -82,11 +82,15 @@ async def watch_events(
 
     async with aclosing(watches.watch(requests(), context)) as responses:
         async for batch in responses:
-            for response in map(WatchResponse.FromString, batch):
-                if response.canceled:
-                    return
-                if response.events:
-                    yield response
+            for encoded in batch:
+                with closing(Holding(context.account, len(encoded))):  # for the parsed copy
+                    response = WatchResponse.FromString(encoded)
+                    if response.canceled:
+                        return
+                    if response.events:
+                        yield response
+                del encoded, response  # or an idle stream would keep them, uncounted
+            del batch
 
 
 class KeyDeleted(ApiError):
@@ -182,21 +186,7 @@ class WaitQueues(Service):
                 await self._with_deadline(self._backend.keep_alive([lease]), Context())
 
     async def _wait(self, name: bytes, lease: int, value: bytes, context: Context) -> tuple[LeaderKey, ResponseHeader]:
-        request_bytes = 2 * len(name) + len(value)  # the transaction writes the key and reads it back
-        # The put may be applied after the call has ended, and the cleanup needs its response, so shield the task.
-        enqueue = context.account.spawn(
-            self._enqueue(
-                name,
-                lease,
-                value,
-                Context(account=context.account, credential=context.credential, request_bytes=request_bytes),
-            )
-        )
-        try:
-            entry = await self._with_deadline(asyncio.shield(enqueue), context)
-        except BaseException:
-            self._clean_up(self._undo_enqueue(enqueue), context)
-            raise
+        entry = await self._with_deadline(self._enqueue_or_undo(name, lease, value, context), context)
         try:
             while True:
                 header, predecessor = await self._find_predecessor(entry.leader_key, context)
@@ -209,10 +199,28 @@ class WaitQueues(Service):
                 await self._with_deadline(asyncio.shield(self._clean_up(self._dequeue(entry), context)), Context())
             raise
 
-    async def _enqueue(self, name: bytes, lease: int, value: bytes, context: Context) -> _QueueEntry:
+    async def _enqueue_or_undo(self, name: bytes, lease: int, value: bytes, context: Context) -> _QueueEntry:
+        """Put the waiter's key, and arrange for its deletion if the call ends before the put has been answered."""
+        # The put waits for the write window in this task, so that only those in the window can outlive their calls.
+        account, request_bytes = context.account, 2 * len(name) + len(value)  # the key is written and read back
+        ticket = await self.enter_window((), account, write_units(1, request_bytes), 0)
+        enqueue = account.spawn(self._enqueue(name, lease, value, context.credential))
+
+        def leave_window(task: asyncio.Task[_QueueEntry]) -> None:
+            account.scheduler.writes.leave(ticket, is_applied=not task.cancelled() and task.exception() is None)
+
+        enqueue.add_done_callback(leave_window)
+        try:
+            return await asyncio.shield(enqueue)  # the cleanup needs the response
+        except asyncio.CancelledError:
+            self._clean_up(self._undo_enqueue(enqueue), context)
+            raise
+
+    async def _enqueue(self, name: bytes, lease: int, value: bytes, credential: int) -> _QueueEntry:
         key = name + f"/{lease:x}".encode()
         put = RequestOp(request_put=PutRequest(key=key, value=value, lease=lease))
-        response = await self._kv_without_timeout.txn(TxnRequest(success=[put, _range(RangeRequest(key=key))]), context)
+        request = TxnRequest(success=[put, _range(RangeRequest(key=key, keys_only=True))])
+        response = await self._kv_without_timeout.txn(request, Context(credential=credential))
         (kv,) = response.responses[1].response_range.kvs
         return _QueueEntry(
             LeaderKey(name=name, key=key, rev=kv.create_revision, lease=lease), kv.mod_revision, kv.version
@@ -277,10 +285,13 @@ class WaitQueues(Service):
         In any other case the key stays: a retry with the same lease may have written it before this call's put was
         applied, and may now be holding the lock.
         """
-        with suppress(ApiError):
+        try:
             entry = await enqueue
-            if self._is_sole_user(entry):
-                await self._dequeue(entry)
+        except ApiError as error:
+            drop_tracebacks(error)
+            return
+        if self._is_sole_user(entry):
+            await self._dequeue(entry)
 
     def _is_sole_user(self, entry: _QueueEntry) -> bool:
         """Return whether all earlier calls that wrote the entry's key are known to have failed."""
@@ -364,41 +375,68 @@ class ElectionService:
 
     async def leader(self, request: LeaderRequest, context: Context) -> LeaderResponse:
         """Return the current leader's key and value, or raise `ApiError` if there is no leader."""
-        query = _queue_range(request.name)
-        query.sort_order, query.sort_target, query.limit = RangeRequest.ASCEND, RangeRequest.CREATE, 1
-        response = await self._kv.range(query, context)
-        if not response.kvs:
+        response = await self._find_leader(_queue_range(request.name), context)
+        if not response.HasField("kv"):
             raise ApiError(Code.NOT_FOUND, "election: no leader")
-        return LeaderResponse(header=response.header, kv=response.kvs[0])
+        return response
 
     async def observe(self, requests: AsyncIterator[LeaderRequest], context: Context) -> AsyncIterator[LeaderResponse]:
         """Stream the current leader's value, then every change of leader or value, until cancelled."""
         request = await anext(requests, None)
         while request is not None:
-            async with aclosing(self._observe_until_compacted(request.name, context)) as proclamations:
-                async for proclamation in proclamations:
-                    yield proclamation
+            with closing(Holding(context.account, _NAME_COPIES * len(request.name))), suppress(Compacted):
+                async with aclosing(self._observe_until_compacted(request.name, context)) as proclamations:
+                    async for proclamation in proclamations:
+                        yield proclamation
+                        del proclamation  # or an idle stream would keep it, uncounted
 
     async def _observe_until_compacted(self, name: bytes, context: Context) -> AsyncGenerator[LeaderResponse]:
-        initial = await self._kv.range(_queue_range(name), context)
-        candidates = {kv.key: kv for kv in initial.kvs}
-        leader = _oldest(candidates)
-        if leader is not None:
-            yield LeaderResponse(header=initial.header, kv=leader)
-        create = WatchCreateRequest(start_revision=initial.header.revision + 1)
-        create.key, create.range_end = _queue_range(name).key, _queue_range(name).range_end
-        async with aclosing(watch_events(self._watches, [create], context)) as responses:
-            async for response in responses:
-                for revision, changes in groupby(response.events, key=lambda event: event.kv.mod_revision):
-                    for event in changes:
-                        if event.type == Event.PUT:
-                            candidates[event.kv.key] = event.kv
-                        else:
-                            candidates.pop(event.kv.key, None)
-                    previous, leader = leader, _oldest(candidates)
-                    if leader is not None and leader != previous:
-                        response.header.revision = revision
-                        yield LeaderResponse(header=response.header, kv=leader)
+        """Keep only the leader's key, empty if there is none. The candidates may be large, and observers many."""
+        queue = _queue_range(name)
+        first = await self._find_leader(queue, context)
+        leader_key, start_revision = first.kv.key, first.header.revision + 1
+        create = WatchCreateRequest(key=queue.key, range_end=queue.range_end, start_revision=start_revision)
+        with closing(Holding(context.account, len(leader_key))) as holding:
+            if leader_key:
+                yield first
+            del first
+            async with aclosing(_by_revision(watch_events(self._watches, [create], context))) as revisions:
+                async for header, events in revisions:
+                    response = await self._leader_if_changed(name, leader_key, header, events, context)
+                    if response is not None:
+                        leader_key = response.kv.key
+                        holding.set(len(leader_key))
+                        if leader_key:
+                            yield response
+                    del header, events, response
+
+    async def _leader_if_changed(
+        self, name: bytes, leader_key: bytes, header: ResponseHeader, events: Iterable[Event], context: Context
+    ) -> LeaderResponse | None:
+        """Return the leader after the events of one revision, or None if they leave it and its value as they were.
+
+        Raises:
+            Compacted: If a successor cannot be read any more.
+        """
+        if leader_key:
+            event = next((event for event in events if event.kv.key == leader_key), None)
+            if event is None:
+                return None
+            if event.type == Event.PUT:
+                return LeaderResponse(header=header, kv=event.kv)
+        queue = _queue_range(name)
+        queue.revision = header.revision
+        queue.serializable = True  # this node has applied what it reports
+        successor = await self._find_leader(queue, context)
+        successor.header.CopyFrom(header)
+        return successor
+
+    async def _find_leader(self, queue: RangeRequest, context: Context) -> LeaderResponse:
+        """Read the oldest key of a queue. If there is none, the response has only a header."""
+        query = RangeRequest(sort_order=RangeRequest.ASCEND, sort_target=RangeRequest.CREATE, limit=1)
+        query.MergeFrom(queue)
+        response = await self._kv.range(query, context)
+        return LeaderResponse(header=response.header, kv=response.kvs[0] if response.kvs else None)
 
     async def _txn_if_leader(self, leader: LeaderKey, operation: RequestOp, context: Context) -> TxnResponse:
         if not leader.key:
@@ -407,5 +445,14 @@ class ElectionService:
         return await self._kv.txn(TxnRequest(compare=[key_exists], success=[operation]), context)
 
 
-def _oldest(candidates: Mapping[bytes, KeyValue]) -> KeyValue | None:
-    return min(candidates.values(), key=lambda kv: kv.create_revision, default=None)
+async def _by_revision(
+    responses: AsyncGenerator[WatchResponse],
+) -> AsyncGenerator[tuple[ResponseHeader, Iterator[Event]]]:
+    """Yield the events of each revision, with a header that names that revision."""
+    async with aclosing(responses):
+        async for response in responses:
+            for revision, events in groupby(response.events, key=lambda event: event.kv.mod_revision):
+                response.header.revision = revision
+                yield response.header, events
+                del events  # noqa: B031 - it refers to the response
+            del response  # or an idle stream would keep it, uncounted

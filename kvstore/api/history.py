@@ -15,7 +15,7 @@ from kvproto.status import Code
 from kvstore.api.base import Service
 from kvstore.api.errors import ApiError
 from kvstore.api.method import Context
-from kvstore.api.pacing import run_in_slices
+from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable
 
 _CHANGES_MAX: Final = 1000
 
@@ -30,9 +30,14 @@ class HistoryService(Service):
             raise ApiError(Code.INVALID_ARGUMENT, message)
         if not request.serializable:
             await self.wait_for_read_index(context)
-        store, changes = self._backend.store, [(change.key, change.revision) for change in request.changes]
-        stamps = await run_in_slices(store.stamps_in_steps(context.credential, changes), context.account)
-        return StampListResponse(header=self._header(), stamps=[stamp._asdict() for stamp in stamps])
+        return await self.pacer.run(lambda: self._list_stamps(request, context), context.account)
+
+    def _list_stamps(self, request: StampListRequest, context: Context) -> Resumable[StampListResponse]:
+        changes = [(change.key, change.revision) for change in request.changes]
+        stamps = yield from self._backend.store.stamps_in_steps(context.credential, changes)
+        response = StampListResponse(header=self._header(), stamps=[stamp._asdict() for stamp in stamps])
+        yield response.ByteSize() // BYTES_PER_WORK_UNIT
+        return response
 
     async def revision_at(self, request: RevisionAtRequest, context: Context) -> RevisionAtResponse:
         """Return the revision that was current at a time, and the span for which that is known."""
@@ -52,8 +57,10 @@ class HistoryService(Service):
     async def usage(self, request: UsageRequest, context: Context) -> UsageResponse:
         """Return the keys and bytes under each longer prefix, largest first."""
         await self.wait_for_read_index(context)
-        store = self._backend.store
-        found = await run_in_slices(store.usage_in_steps(request.prefix), context.account)
+        return await self.pacer.run(lambda: self._measure_usage(request.prefix), context.account)
+
+    def _measure_usage(self, prefix: bytes) -> Resumable[UsageResponse]:
+        found = yield from self._backend.store.usage_in_steps(prefix)
         response = UsageResponse(header=self._header())
         for name, (keys, live_bytes, history_bytes) in sorted(found.items(), key=lambda item: -sum(item[1][1:])):
             response.prefixes.add(prefix=name, keys=keys, live_bytes=live_bytes, history_bytes=history_bytes)

@@ -110,11 +110,16 @@ class KvService(Service):
                 count += (await self.range(request, context)).count
                 break
             request.limit = max(0, request.limit - page.count)
-            yield RangeStreamResponse(range_response=RangeResponse(kvs=page.kvs))
+            response = RangeStreamResponse(range_response=RangeResponse(kvs=page.kvs))
+            del page  # only the response is counted while it waits for the client
+            yield response
+            del response
             page = await self._range(read_page, request, context)
             count += page.count
         page.header.revision, page.count = revision, count
-        yield RangeStreamResponse(range_response=self._fill_header(page))
+        response = RangeStreamResponse(range_response=self._fill_header(page))
+        del page
+        yield response
 
     async def _range(self, read: Callable[[RangeRequest], Resumable[T]], request: RangeRequest, context: Context) -> T:
         check_range(request)
@@ -142,8 +147,8 @@ class KvService(Service):
             if not _is_serializable(request):
                 await self.wait_for_read_index(context)
             return cast("ResponseT", self._fill_header(await self.read(self.read_txn_in_steps, request, context)))
-        extra_units = await self.reject_if_too_expensive(request, context)
-        return await self._write(self._entry(request), response_class, context, extra_units=extra_units)
+        read_units = await self.reject_if_too_expensive(request, context)
+        return await self._write(self._entry(request), response_class, context, read_units=read_units)
 
     def is_cheap_write(self, request: Message) -> bool:
         """Return whether a request of permitted size is a valid write that needs no dry run and reads little."""

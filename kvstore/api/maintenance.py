@@ -3,8 +3,9 @@
 import asyncio
 import re
 from collections.abc import AsyncIterator
-from contextlib import aclosing
+from contextlib import aclosing, closing
 from dataclasses import replace
+from functools import cached_property
 from hashlib import sha256
 
 from kvproto.command_pb2 import Entry
@@ -36,11 +37,14 @@ from kvstore.api.base import Service
 from kvstore.api.errors import STEPPED_ASIDE_TAG, ApiError, NoLeader, SnapshotFailed, TimedOut
 from kvstore.api.method import Context
 from kvstore.api.pacing import run_in_slices
+from kvstore.callers import Holding
 from kvstore.paxos.types import node_id_of
 from kvstore.system.release import RELEASE
 
 ETCD_API_VERSION = "3.6.0"
 """The etcd API version reported to clients, which parse and compare it. Not the version of this software."""
+_BACKUP_BYTES = 12 << 20  # approximate memory of a download: two frames, their rows, and a database connection
+_LOG_PAGE_BYTES = 2 << 20  # approximate memory of a page of the log, as read and as a response
 
 
 class BackupTrailer:
@@ -65,8 +69,20 @@ class BackupTrailer:
 class MaintenanceService(Service):
     """Handlers of `etcdserverpb.Maintenance`."""
 
+    @cached_property
+    def _hashing(self) -> asyncio.Lock:
+        """Makes the scans of HashKV run one at a time, because each holds a page of rows between its steps."""
+        return asyncio.Lock()
+
     async def status(self, request: StatusRequest, context: Context) -> StatusResponse:
         """Return the local status, which needs no leader. Paxos slots are reported as Raft indexes."""
+        if not request.with_caller:
+            return self._status(request, context)
+        # Logins are replicated through the log, so a lagging node may not know the caller's token yet.
+        await self._authorize_or_catch_up_and_retry(lambda: self._check_policy(context), context)
+        return await self._build_response(lambda: self._status(request, context), context)
+
+    def _status(self, request: StatusRequest, context: Context) -> StatusResponse:
         status = self._backend.status()
         store = self._backend.store
         response = StatusResponse(
@@ -92,10 +108,7 @@ class MaintenanceService(Service):
         if request.with_release:
             response.release = RELEASE
         if request.with_caller:
-            # Logins are replicated through the log, so a lagging node may not know the caller's token yet.
-            await self._authorize_or_catch_up_and_retry(
-                lambda: self._describe_caller(response.caller, context), context
-            )
+            self._describe_caller(response.caller, context)
         return response
 
     def _describe_caller(self, caller: CallerDetails, context: Context) -> None:
@@ -141,6 +154,10 @@ class MaintenanceService(Service):
 
     async def hash_kv(self, request: HashKVRequest, context: Context) -> HashKVResponse:
         """Hash the key history up to a revision. Hashes are comparable if their compact revisions are equal."""
+        async with self._hashing:
+            return await self._hash_kv(request, context)
+
+    async def _hash_kv(self, request: HashKVRequest, context: Context) -> HashKVResponse:
         await self._delete_compacted_rows(context)  # the hash covers all stored rows; nodes delete at their own pace
         self._check_policy(context)
         store = self._backend.store
@@ -156,13 +173,15 @@ class MaintenanceService(Service):
     ) -> AsyncIterator[SnapshotResponse]:
         """Stream a backup that includes at least the header's revision. `remaining_bytes` is an estimate."""
         await self._catch_up(context)
+        await context.account.wait_until(context.account.has_room)
         store, trailer = self._backend.store, BackupTrailer()
         revision, remaining = store.revision, store.size_in_use_bytes()
-        async with aclosing(self._backend.snapshot()) as chunks:
-            async for chunk in chunks:
-                trailer.update(chunk)
-                remaining -= len(chunk)
-                yield self._snapshot_response(chunk, max(remaining, 1), revision)
+        with closing(Holding(context.account, _BACKUP_BYTES)):
+            async with aclosing(self._backend.snapshot()) as chunks:
+                async for chunk in chunks:
+                    trailer.update(chunk)
+                    remaining -= len(chunk)
+                    yield self._snapshot_response(chunk, max(remaining, 1), revision)
         padding, digest = trailer.finish()
         yield self._snapshot_response(padding, len(digest), revision)
         yield self._snapshot_response(digest, 0, revision)
@@ -170,7 +189,9 @@ class MaintenanceService(Service):
     async def read_log(self, request: LogReadRequest, context: Context) -> LogReadResponse:
         """Return a page of the log. A node that is cut off fails, so that an archiver moves on to another."""
         await self.wait_for_read_index(context)
-        page = await self._with_deadline(self._backend.read_log(request.first_slot), context)
+        await context.account.wait_until(context.account.has_room)
+        with closing(Holding(context.account, _LOG_PAGE_BYTES)):
+            page = await self._with_deadline(self._backend.read_log(request.first_slot), context)
         self._check_policy(context)  # the page can end beyond the read index
         return self._fill_header(page)
 

@@ -102,6 +102,7 @@ class ReadPacer:
         if (allowance := self._allowances.get(account.caller)) is None:
             units_max = account.scheduler.memory_max // _ALLOWANCE_DIVISOR // BYTES_PER_WORK_UNIT
             allowance = self._allowances[account.caller] = _Allowance(min(units_max, _READ_MEMORY_UNITS_MAX))
+        await account.wait_until(account.can_buffer_response)
         with suppress(_ReadMemoryFull):
             return await run_in_slices(_counted(start(), account, allowance), account)
         async with self._connection_queues.setdefault(account, asyncio.Lock()):

@@ -15,7 +15,7 @@ connections thus gains a caller nothing, and a caller that is alone gets every t
 
 **Memory.** What a connection makes the node hold counts against its account and the node's limit. At the limit,
 whatever would take more waits. While somebody waits, connections that hold memory and make no progress are closed.
-`MemoryGauge` measures the process, and growth that no account has declared goes to the one in whose slice it happened.
+`MemoryGauge` measures the process, and growth that no account has declared is taken off the limit.
 
 **Writes** cost most of their time after they have entered the log, where they can no longer be reordered. `WriteWindow`
 therefore makes them wait outside it.
@@ -30,6 +30,7 @@ from kvstore.callers.accounts import (
     Group,
     Holding,
     Scheduler,
+    drop_tracebacks,
 )
 from kvstore.callers.memory import ProcessMemory
 from kvstore.callers.write_window import WINDOW_UNITS, Ticket, write_units
@@ -46,5 +47,6 @@ __all__ = [
     "ProcessMemory",
     "Scheduler",
     "Ticket",
+    "drop_tracebacks",
     "write_units",
 ]

@@ -164,7 +164,7 @@ class Account(_Branch):
         """Release all memory. Tasks that are still running keep taking turns."""
         if not self.is_closed:
             self._leave()
-            self.scheduler.forget(self)
+            self.scheduler.awaited_since.pop(self, None)
             self.is_closed, self.held_bytes = True, 0
             self.on_cut_off = lambda _reason: None  # a reference cycle would keep the connection alive
 
@@ -359,6 +359,18 @@ class Holding:
         self.set(0)
 
 
+def drop_tracebacks(error: BaseException) -> None:
+    """Free the frames of an expected exception, and of those that it was raised from.
+
+    They hold the memory of a call that is no longer charged for it. Often one of them also refers to the exception, for
+    example through the task that raised it, and then that memory would wait for the garbage collector.
+    """
+    link: BaseException | None = error
+    while link is not None:
+        link.__traceback__ = None
+        link = link.__context__
+
+
 class _Gate(asyncio.Future[None]):
     """What a task awaits while its next step is queued.
 
@@ -376,7 +388,10 @@ class _Gate(asyncio.Future[None]):
 
     def open(self) -> None:
         self.set_result(None)
-        self._context.run(self._wake, self)
+        try:
+            self._context.run(self._wake, self)
+        finally:
+            del self._wake  # an exception that ends the task refers to this frame, so this would close a cycle
 
 
 class _Sliced(Coroutine[Any, Any, T], Generic[T]):
@@ -407,8 +422,10 @@ class _Sliced(Coroutine[Any, Any, T], Generic[T]):
             if self._error is None:
                 return scheduler.run_slice(account, self._work.send, None)
             return scheduler.run_slice(account, self._deliver_error)
-        except BaseException:  # the coroutine has returned or raised
+        except BaseException as end:  # the coroutine has returned or raised
             account.hold(-self._held_bytes)
+            if type(end) is asyncio.CancelledError:
+                drop_tracebacks(end)
             raise
 
     def _deliver_error(self) -> Any:
@@ -472,8 +489,7 @@ class Scheduler:
         self._waits: dict[asyncio.Future[None], _Wait] = {}
         self._order = itertools.count()
         self._idle: dict[Group, None] = {}  # oldest first
-        self._undeclared: dict[Account, int] = {}  # the part of `held_bytes` that `_charge_growth` has added
-        self._undeclared_bytes = self.overdraft_bytes = 0
+        self.overdraft_bytes = 0
         self.measure_memory()
 
     @property
@@ -541,9 +557,6 @@ class Scheduler:
 
     def run_slice(self, account: Account, work: Callable[..., T], *arguments: object) -> T:
         """Call `work` now, charge `account` for it, and start a pause if the turn is used up."""
-        if is_measured := self.gauge.excess_bytes:
-            self.measure_memory()
-            resident_bytes, missed_bytes = self.gauge.resident_bytes, self.gauge.missed_bytes
         self.slice_started_at = started_at = self.clock()
         try:
             return work(*arguments)
@@ -558,9 +571,7 @@ class Scheduler:
                 self._slice_ended_at = now
                 if self.left_s <= 0 and not self.is_contended:
                     self._start_pause()
-                if is_measured:
-                    self._charge_growth(account, resident_bytes, missed_bytes)
-                elif now > self._measured_at + SLICE_S:
+                if now > self._measured_at + SLICE_S:
                     self.measure_memory()
 
     def enqueue(self, branch: Account | Group) -> None:
@@ -600,18 +611,9 @@ class Scheduler:
         root, gauge = self.root, self.gauge
         self._measured_at = self.clock()
         self.measure_above_bytes = root.held_bytes + gauge.precision_bytes
-        gauge.measure(root.held_bytes - self._undeclared_bytes, root.held_bytes)
-        if (
-            self._undeclared_bytes > gauge.excess_bytes + gauge.precision_bytes
-        ):  # some was freed, and nobody knows whose
-            kept = gauge.excess_bytes / self._undeclared_bytes
-            for account, size in self._undeclared.items():
-                self._undeclared[account] = int(size * kept)
-                account.hold(self._undeclared[account] - size)
-            self._undeclared_bytes = sum(self._undeclared.values())
+        gauge.measure(root.held_bytes)
         # Callers may always hold a quarter, in case it is the node's own memory that has grown.
-        uncharged_bytes = max(0, gauge.missed_bytes - self._undeclared_bytes)
-        root.memory_max = max(gauge.usable_bytes - uncharged_bytes, self.memory_max // 4) + self.overdraft_bytes
+        root.memory_max = max(gauge.usable_bytes - gauge.missed_bytes, self.memory_max // 4) + self.overdraft_bytes
         if root.held_bytes + self.overdraft_bytes <= root.memory_max:
             self.response_margin = 0.0
         self.is_short = root.held_bytes > root.memory_max / 2
@@ -619,20 +621,6 @@ class Scheduler:
             self.overdraft_bytes = 0
         self.caller_count = len([one for one in root.children.values() if one.held_bytes]) if self.is_short else 1
         self.share_bytes = root.memory_max / 4 / self.caller_count
-
-    def _charge_growth(self, account: Account, resident_bytes: int, missed_bytes: int) -> None:
-        """Charge what the process has grown beyond the accounts since it had the given sizes, before a slice."""
-        self.measure_memory()
-        size = min(self.gauge.resident_bytes - resident_bytes, self.gauge.missed_bytes - missed_bytes)
-        if size > 0 and not account.is_closed:
-            self._undeclared[account] = self._undeclared.get(account, 0) + size
-            self._undeclared_bytes += size
-            account.hold(size)
-
-    def forget(self, account: Account) -> None:
-        """Drop the undeclared memory and the transfers of an account that is closing."""
-        self._undeclared_bytes -= self._undeclared.pop(account, 0)
-        self.awaited_since.pop(account, None)
 
     def wait_for_memory(self, wait: _Wait) -> "asyncio.Future[None]":
         """Return a future that completes once the wait seems to be over."""

@@ -29,14 +29,13 @@ class MemoryGauge:
         usable_bytes: The limit, less the headroom for the next step.
         precision_bytes: What the baseline may rise in a second. A smaller change is not worth a measurement.
         missed_bytes: The growth beyond what was declared, at the last measurement.
-        excess_bytes: The part of that which is too much to be caches, so that it is worth finding out who causes it.
     """
 
     def __init__(self, limit: int, process: ProcessMemory | None, clock: Callable[[], float]) -> None:
         self._headroom_bytes = min(_STEP_BYTES, limit // 2) if process else 0
         self.usable_bytes = limit - self._headroom_bytes
         self.precision_bytes = limit // _BASELINE_RISE_S
-        self.resident_bytes = self.missed_bytes = self.excess_bytes = 0
+        self.missed_bytes = 0
         self._limit = limit
         self._process = process
         self._clock = clock
@@ -44,19 +43,18 @@ class MemoryGauge:
         self._measured_at = -math.inf
         self._is_near_limit = False
 
-    def measure(self, declared_bytes: int, held_bytes: int) -> None:
-        """Update the attributes. The accounts hold `held_bytes`, of which they have declared `declared_bytes`."""
+    def measure(self, held_bytes: int) -> None:
+        """Update `missed_bytes`, given what the accounts hold."""
         if self._process is None:
             return
         now, resident = self._clock(), self._process.resident_bytes()
         if not self._is_near_limit:
             highest = self._baseline + self.precision_bytes * (now - self._measured_at)
-            self._baseline = max(self._baseline, min(highest, resident - declared_bytes))
+            self._baseline = max(self._baseline, min(highest, resident - held_bytes))
         if resident - self._baseline > self._limit / 2:
             self._process.release()
             resident = self._process.resident_bytes()
         self._baseline, self._measured_at = min(self._baseline, resident), now
         growth = int(resident - self._baseline)
         self._is_near_limit = growth > self._limit / 2 and held_bytes > self._headroom_bytes / 2
-        self.resident_bytes, self.missed_bytes = resident, max(0, growth - declared_bytes)
-        self.excess_bytes = max(0, self.missed_bytes - _STEP_BYTES)
+        self.missed_bytes = max(0, growth - held_bytes)

@@ -35,6 +35,12 @@ class Ticket:
     units: int
     entered_at: float
     unit_s_at_entry: float
+    response_bytes: int = 0
+
+    def reserve(self, response_bytes: int) -> None:
+        """Count the memory of the responses until the writes leave the window."""
+        self.response_bytes = response_bytes
+        self.account.hold(response_bytes)
 
 
 class WriteWindow:
@@ -80,6 +86,8 @@ class WriteWindow:
         """Charge the writes their part of the time of applying, and admit those that were waiting for their place."""
         if (caller := ticket.caller) is None:
             return
+        if ticket.response_bytes:
+            ticket.account.hold(-ticket.response_bytes)
         if is_applied and ticket.units < WINDOW_UNITS:
             self._latency_min_s = min(self._latency_min_s, self._clock() - ticket.entered_at)
             self._scale = max(1.0, self._latency_min_s / self._latency_s)

@@ -26,7 +26,7 @@ from kvstore.api.backend import Backend
 from kvstore.api.base import Service
 from kvstore.api.errors import ApiError
 from kvstore.api.method import BatchResponses, Context, Method, Policy
-from kvstore.callers import Account
+from kvstore.callers import Account, drop_tracebacks
 from kvstore.state.auth import (
     ACCESS_DENIED_MESSAGES,
     ANONYMOUS,
@@ -119,6 +119,7 @@ class AuthInterceptor(Service):
             await self._check_leader_and_cluster_id(context)
             responses = await method.batch_handler.handle(requests, context)
         except ApiError as error:
+            drop_tracebacks(error)
             responses = iter([error] * len(requests))
 
         def audited() -> BatchResponses:
@@ -133,14 +134,15 @@ class AuthInterceptor(Service):
 
     async def _call_stream(self, method: Method, requests: AsyncIterator[Any], context: Context) -> AsyncIterator[Any]:
         assert method.stream_handler is not None
-        # The handler calls `audit_denial` to log a request that it denies without ending the stream.
-        context = replace(context, audit_denial=lambda reason: self._record(method, context, reason))
         needs_root = method.policy is Policy.ROOT
         try:
             await self._enforce_policy(method.policy, context)
             if needs_root:
                 self._record(method, context, "started")
             await self._check_leader_and_cluster_id(context)
+            # The handler calls `audit_denial` to log a request that it denies without ending the stream. It gets a copy
+            # of the context, because one that referred to itself would keep the connection's buffers alive.
+            context = replace(context, audit_denial=partial(self._record, method, context))
             responses = method.stream_handler(self._while_authenticated(requests, context), context)
             async with aclosing(responses):  # type: ignore[type-var] # handlers are generators
                 async for response in responses:
@@ -150,7 +152,7 @@ class AuthInterceptor(Service):
                     del response  # or an idle stream would keep it, uncounted
         except ApiError as error:
             if _is_denial(error):
-                context.audit_denial(error.message)
+                self._record(method, context, error.message)
             raise
 
     async def _while_authenticated(self, requests: AsyncIterator[Any], context: Context) -> AsyncIterator[Any]:

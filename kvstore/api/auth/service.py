@@ -4,6 +4,7 @@ Changes go through the log, with passwords replaced by their hashes. Queries are
 `ApiError`.
 """
 
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Final
 
@@ -15,7 +16,7 @@ from kvproto.status import Code
 from kvstore.api.auth.passwords import PasswordChecker
 from kvstore.api.auth.tokens import TokenProvider
 from kvstore.api.backend import Backend
-from kvstore.api.base import Service
+from kvstore.api.base import ResponseT, Service
 from kvstore.api.errors import ApiError
 from kvstore.api.method import Context
 from kvstore.state.auth import ROOT, Auth, AuthRejected, InvalidToken, User
@@ -90,40 +91,46 @@ class AuthService(Service):
 
     async def status(self, _request: rpc.AuthStatusRequest, context: Context) -> rpc.AuthStatusResponse:
         """Report whether authentication is enabled."""
-        auth = await self._current_auth_state(context)
+        await self.wait_for_read_index(context)
+        auth = self._backend.store.auth
         return rpc.AuthStatusResponse(header=self._header(), enabled=auth.is_enabled, authRevision=auth.revision)
 
     async def user_get(self, request: rpc.AuthUserGetRequest, context: Context) -> rpc.AuthUserGetResponse:
         """Return a user's roles, to root or to that user."""
-        auth = await self._current_auth_state(context)
-        if (caller := auth.user_with_credential(context.credential)) is None or caller.name != request.name:
-            auth.check_root(context.credential)
-        return rpc.AuthUserGetResponse(header=self._header(), roles=auth.user(request.name).roles)
+
+        def describe(auth: Auth) -> rpc.AuthUserGetResponse:
+            if (caller := auth.user_with_credential(context.credential)) is None or caller.name != request.name:
+                auth.check_root(context.credential)
+            return rpc.AuthUserGetResponse(roles=auth.user(request.name).roles)
+
+        return await self._query(describe, context)
 
     async def user_list(self, _request: rpc.AuthUserListRequest, context: Context) -> rpc.AuthUserListResponse:
         """List the users by name."""
-        auth = await self._current_auth_state(context)
-        return rpc.AuthUserListResponse(header=self._header(), users=sorted(auth.users))
+        return await self._query(lambda auth: rpc.AuthUserListResponse(users=sorted(auth.users)), context)
 
     async def role_get(self, request: rpc.AuthRoleGetRequest, context: Context) -> rpc.AuthRoleGetResponse:
         """Return a role's permissions, to root or to a user that has the role."""
-        auth = await self._current_auth_state(context)
-        if (caller := auth.user_with_credential(context.credential)) is None or request.role not in caller.roles:
-            auth.check_root(context.credential)
-        grants = auth.role(request.role)
-        response = rpc.AuthRoleGetResponse(header=self._header())
-        for key, range_end, kind in [ROOT_GRANT] if request.role == ROOT else grants:
-            response.perm.add(key=key, range_end=range_end, permType=kind)
-        return response
+
+        def describe(auth: Auth) -> rpc.AuthRoleGetResponse:
+            if (caller := auth.user_with_credential(context.credential)) is None or request.role not in caller.roles:
+                auth.check_root(context.credential)
+            grants = auth.role(request.role)
+            response = rpc.AuthRoleGetResponse()
+            for key, range_end, kind in [ROOT_GRANT] if request.role == ROOT else grants:
+                response.perm.add(key=key, range_end=range_end, permType=kind)
+            return response
+
+        return await self._query(describe, context)
 
     async def role_list(self, _request: rpc.AuthRoleListRequest, context: Context) -> rpc.AuthRoleListResponse:
         """List the roles by name."""
-        auth = await self._current_auth_state(context)
-        return rpc.AuthRoleListResponse(header=self._header(), roles=sorted(auth.roles))
+        return await self._query(lambda auth: rpc.AuthRoleListResponse(roles=sorted(auth.roles)), context)
 
-    async def _current_auth_state(self, context: Context) -> Auth:
+    async def _query(self, describe: Callable[[Auth], ResponseT], context: Context) -> ResponseT:
+        """Answer with a linearizable read of the users and roles."""
         await self.wait_for_read_index(context)
-        return self._backend.store.auth
+        return await self._build_response(lambda: describe(self._backend.store.auth), context)
 
 
 def _check_size(request: Message) -> None:

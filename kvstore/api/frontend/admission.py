@@ -21,7 +21,7 @@ from kvstore.api.errors import NotReady, Quarantined
 from kvstore.api.frontend.item_count import has_more_items, is_repeated
 from kvstore.api.method import Authenticator
 from kvstore.api.metrics import Measurement, RequestMetrics
-from kvstore.callers import Account
+from kvstore.callers import Account, drop_tracebacks
 from kvstore.net.http2 import CallRejected, Compressed
 from kvstore.net.unix import host_and_port
 from kvstore.state.errors import RequestTooLarge, StateCorrupt, TooManyOperations
@@ -178,8 +178,8 @@ class Dispatcher:
     def to_api_error(self, error: Exception, path: str) -> ApiError:
         """Convert an exception raised while serving `path` to a client error. Pass corruption to `on_corruption`."""
         if isinstance(error, ApiError):
-            # The frames of a traceback hold the parsed request, often in a cycle that only a collection would free.
-            return error.with_traceback(None)
+            drop_tracebacks(error)
+            return error
         if isinstance(error, StateCorrupt):
             self._on_corruption(error)
             return Quarantined()  # tells the client that this node has stopped serving

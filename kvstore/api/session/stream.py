@@ -27,10 +27,8 @@ from kvstore.api.session.reads import SessionReads
 from kvstore.api.session.responses import ResponseBuffer
 from kvstore.callers import WINDOW_UNITS, Holding, Ticket, write_units
 from kvstore.state.errors import LimitExceeded, RequestRejected
-from kvstore.state.limits import SMALL_COMMAND_BYTES
 from kvstore.state.put_batch import count_requests, split_entry, split_result
 from kvstore.state.results import PutBatchResult, Rejection, Result
-from kvstore.state.resumable import BYTES_PER_WORK_UNIT
 
 IN_FLIGHT_REQUESTS_MAX: Final = 4096
 IN_FLIGHT_BYTES_MAX: Final = 32 << 20
@@ -179,28 +177,31 @@ class SessionStream:
         first_new_sequence = batch.first_new_sequence or _SEQUENCE_LIMIT  # writes with lower sequences may be retries
         measurements = BatchMeasurements(self._metrics, self._write_context)
         account, acknowledged_below = self._context.account, batch.acknowledged_below
-        entries, units = [], 0
+        entries: list[Entry] = []
+        request_units = read_units = 0
         for entry in batch.entries:
             self._check_protocol(entry)
             # The size limit applies to each put, and not to the batch in which the client happened to send it.
             is_oversized = entry.put_batch.ByteSize() > self._backend.limits.request_bytes_max
             for part in split_entry(entry) if is_oversized else (entry,):
-                if part_units := await self._admit(part, measurements, may_be_retry=part.sequence < first_new_sequence):
+                units = await self._admit(part, measurements, may_be_retry=part.sequence < first_new_sequence)
+                if units is not None:
                     entries.append(part)
-                    units += part_units
-            if units >= _SUBMIT_UNITS:
-                await self._submit(entries, units, acknowledged_below)
-                entries, units = [], 0
+                    request_units += units[0]
+                    read_units += units[1]
+            if request_units + read_units >= _SUBMIT_UNITS:
+                await self._submit(entries, request_units, read_units, acknowledged_below)
+                entries = []
+                request_units = read_units = 0
             if account.is_slice_over():
                 await asyncio.sleep(0)
         if entries:
-            await self._submit(entries, units, acknowledged_below)
+            await self._submit(entries, request_units, read_units, acknowledged_below)
 
-    async def _submit(self, entries: list[Entry], units: int, acknowledged_below: int) -> None:
-        account = self._context.account
+    async def _submit(self, entries: list[Entry], request_units: int, read_units: int, acknowledged_below: int) -> None:
         self._count_writes()
         if not self._leader_monitor.is_leaderless:
-            ticket = self._window.try_enter(account, units) or await self._window.wait(account, units)
+            ticket = await self._service.enter_window(entries, self._context.account, request_units, read_units)
             if entries[-1].sequence in self._pending:
                 self._tickets[entries[-1].sequence] = ticket
             else:
@@ -231,10 +232,15 @@ class SessionStream:
             return
         raise ApiError(Code.INVALID_ARGUMENT, f"kvstore: write {entry.sequence} of session {self._session} {problem}")
 
-    async def _admit(self, entry: Entry, measurements: BatchMeasurements, *, may_be_retry: bool) -> int:
-        """Return the entry's units in the write window. If it is invalid or too expensive, respond and return 0."""
+    async def _admit(
+        self, entry: Entry, measurements: BatchMeasurements, *, may_be_retry: bool
+    ) -> tuple[int, int] | None:
+        """Return what the entry and what the values that it reads count towards the write window.
+
+        If it is invalid or too expensive, respond and return None.
+        """
         if entry.sequence in self._pending:
-            return 0  # the response to the pending copy answers this one too
+            return None  # the response to the pending copy answers this one too
         command, requests, size = entry.WhichOneof("command"), count_requests(entry), entry.ByteSize()
         request, measurement = getattr(entry, command or ""), measurements[command]
         self._check_in_flight_limits(requests, size)
@@ -242,20 +248,18 @@ class SessionStream:
         self._writes_in_flight += requests
         self._write_bytes_in_flight += size
         measurement.add(requests)
-        units = write_units(requests, size)
+        read_units = 0
         try:
             self._service.check_write(request, may_be_retry=may_be_retry)
             if command in _READING_COMMANDS and not self._leader_monitor.is_leaderless:
-                units += (read_units := await self._measure(request, may_be_retry=may_be_retry))
-                if read_units * BYTES_PER_WORK_UNIT > SMALL_COMMAND_BYTES:  # later, nothing can hold its response back
-                    await self._context.account.wait_until(self._context.account.has_room)
+                read_units = await self._measure(request, may_be_retry=may_be_retry)
         except RequestRejected as error:
             self.on_results([(entry.sequence, Rejection.from_error(error))])
-            return 0
+            return None
         entry.credential = self._context.credential  # overwrites any identity that the client claims
         if command == "txn":
             self._service.stamp_txn_limit(entry)
-        return units
+        return write_units(requests, size), read_units
 
     async def _measure(self, request: Message, *, may_be_retry: bool) -> int:
         """Return the units of what a write reads. Raise `LimitExceeded` if that is too much, unless it is a retry."""

@@ -16,7 +16,7 @@ from kvstore.api.errors import ApiError, NoLeader
 from kvstore.api.method import Context
 from kvstore.api.pacing import run_in_slices
 from kvstore.api.watch.hub import WatchHub
-from kvstore.callers import UNMETERED, Holding
+from kvstore.callers import UNMETERED, Holding, drop_tracebacks
 from kvstore.state.auth import AccessDenied, PermissionDenied
 
 PROGRESS_INTERVAL_S: Final = 600.0
@@ -189,6 +189,8 @@ class _WatchCall:
         if reader.cancelled():
             return
         if (error := reader.exception()) is not None:
+            if isinstance(error, ApiError):
+                drop_tracebacks(error)  # in case the stream is cancelled before it raises the error
             self.fail(error)
             return
         self._is_half_closed = True
@@ -210,7 +212,7 @@ class _WatchCall:
         raise self._error
 
     async def close(self) -> None:
-        self._waiter = None
+        self._waiter = self._error = None  # the frames of an error refer to this object
         self._delivered.set(0)
         try:
             await run_in_slices(self.stream.close_in_steps(), self.context.account)

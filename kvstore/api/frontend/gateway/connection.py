@@ -465,14 +465,18 @@ class HttpConnection(asyncio.Protocol):
     async def _send_results(self, method: Method, items: tuple[Message | bytes | list[bytes], ...]) -> None:
         """Send one JSON line per item: a message, a serialized message, or a range response serialized in parts."""
         for item in items:
-            response = method.response_class.FromString(item) if isinstance(item, bytes) else item
             with closing(Holding(self._account)) as holding:
-                pieces = await run_in_slices(encode_in_steps(response, holding), self._account)
-                line = b"".join((b'{"result":', *pieces, b"}\n"))  # one chunk, as some of etcd's clients expect
-                holding.add(len(line))
-                self._dispatcher.bytes_sent += len(line)
-                self._send(h11.Data(data=line))
+                self._send(h11.Data(data=await self._encode_result(method, item, holding)))
+                # The socket's buffer now counts the line. A message lives on in its handler, which does not count it.
+                holding.set(item.ByteSize() if isinstance(item, Message) else 0)
                 await self._can_write.wait()
+
+    async def _encode_result(self, method: Method, item: Message | bytes | list[bytes], holding: Holding) -> bytes:
+        response = method.response_class.FromString(item) if isinstance(item, bytes) else item
+        pieces = await run_in_slices(encode_in_steps(response, holding), self._account)
+        line = b"".join((b'{"result":', *pieces, b"}\n"))  # one chunk, as some of etcd's clients expect
+        self._dispatcher.bytes_sent += len(line)
+        return line
 
     def _send_response(self, response: HttpResponse) -> None:
         head = _head(response.status, response.content_type, len(response.body), response.headers)

@@ -65,8 +65,11 @@ def encode_in_steps(response: Message | list[bytes], holding: Holding) -> Resuma
     A list is a range response in serialized parts, and is emptied on the way.
     """
     pieces: list[bytes] = []
+    size = sum(map(len, response)) if isinstance(response, list) else response.ByteSize()
+    # The text is counted from the start, or many responses could begin in the room that only their messages need.
+    text_bytes = size * 4 // 3  # in base64
+    holding.add(size + text_bytes)
     if isinstance(response, list):
-        holding.add(sum(map(len, response)))
         # The last part has the header and the count. The others have only key-value pairs.
         pieces += (encode_message(RangeResponse.FromString(response.pop())).removesuffix(b"}"), b',"kvs":[')
         response.reverse()
@@ -75,8 +78,8 @@ def encode_in_steps(response: Message | list[bytes], holding: Holding) -> Resuma
             yield from _encode_items(RangeResponse.FromString(part).kvs, pieces, holding)
         pieces[-1] = b"]}"
     else:
-        holding.add(response.ByteSize())
         yield from _encode(response, pieces, holding)
+    holding.add(-text_bytes)
     return pieces
 
 

@@ -17,6 +17,7 @@ from contextlib import suppress
 from dataclasses import KW_ONLY, dataclass
 from typing import Any, Final, Literal, NamedTuple
 
+from kvproto.etcd import election_pb2
 from kvproto.etcd import rpc_pb2 as rpc
 from kvproto.session_pb2 import ClientBatch, Read
 
@@ -39,6 +40,9 @@ _DATA_END: Final = PREFIX + b"data0"
 _SESSION: Final = "/kvstore.session.v1.Session/Stream"
 _REFLECTION: Final = "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo"
 _EMPTY_COMPARES: Final = b"\x0a\x00" * 780_000  # a `TxnRequest`
+_QUEUE: Final = PREFIX + b"queue"
+_ELECTION: Final = PREFIX + b"election"
+_LARGE_BYTES: Final = 1_400_000
 _RECONNECT_S: Final = 0.01
 
 
@@ -73,7 +77,10 @@ class _Sink(asyncio.Protocol):
 
 @dataclass(frozen=True, slots=True)
 class RawFlood:
-    """Sends the same bytes on each of its connections, and replaces a connection after `hold_s`."""
+    """Sends the same bytes on each of its connections, and replaces a connection after `hold_s`.
+
+    `setup` returns the writes, as method and request, that store what the flood reads.
+    """
 
     description: str
     build: Callable[[Target], bytes]
@@ -83,6 +90,7 @@ class RawFlood:
     hold_s: float = 0.5
     reads: bool = True
     uses_tls: bool = True
+    setup: Callable[[], list[tuple[str, Any]]] = list
 
     def prepare(self, target: Target, count: Callable[[int], None]) -> list[Awaitable[None]]:
         """Return one endless job per connection."""
@@ -208,11 +216,11 @@ def _largest_txn() -> rpc.TxnRequest:
     return request
 
 
-def _largest_txns(target: Target) -> bytes:
+def _largest_txns(target: Target, count: int = 50) -> bytes:
     request = _largest_txn()
     request.success.add().request_put.CopyFrom(_HOT_PUT)
     return calls(
-        50, header_block("KV/Txn", (*GZIP, *target.login)), message(request.SerializeToString(), compress=True)
+        count, header_block("KV/Txn", (*GZIP, *target.login)), message(request.SerializeToString(), compress=True)
     )
 
 
@@ -240,6 +248,36 @@ def _unread_txns(target: Target, *writes: rpc.RequestOp) -> bytes:
     return calls(100, header_block("KV/Txn", target.login), message(request.SerializeToString()))
 
 
+def _add_large_job() -> list[tuple[str, Any]]:
+    return [("KV/Txn", rpc.TxnRequest(success=[{"request_queue": {"name": _QUEUE, "value": bytes(_LARGE_BYTES)}}]))]
+
+
+def _unread_takes(target: Target) -> bytes:
+    take = rpc.QueueOp(action=rpc.QueueOp.TAKE, name=_QUEUE, token=1, duration_ms=3_600_000, attempts_max=1000)
+    request = rpc.TxnRequest(success=[{"request_queue": take}] * 10)
+    return calls(96, header_block("KV/Txn", target.login), message(request.SerializeToString()))
+
+
+def _unread_small_writes(target: Target) -> bytes:
+    request = rpc.TxnRequest(success=[{"request_put": _HOT_PUT}, {"request_range": {"key": _SMALL_PUT.key}}])
+    return calls(2000, header_block("KV/Txn", target.login), message(request.SerializeToString()))
+
+
+def _add_large_candidates() -> list[tuple[str, Any]]:
+    return [("KV/Put", rpc.PutRequest(key=b"%b/%d" % (_ELECTION, n), value=bytes(1_000_000))) for n in range(20)]
+
+
+def _observers(target: Target) -> bytes:
+    request = election_pb2.LeaderRequest(name=_ELECTION)
+    return calls(40, header_block("/v3electionpb.Election/Observe", target.login), message(request.SerializeToString()))
+
+
+def _large_campaigns(target: Target) -> bytes:
+    request = election_pb2.CampaignRequest(name=PREFIX + b"campaign", lease=1, value=bytes(_LARGE_BYTES))
+    headers = header_block("/v3electionpb.Election/Campaign", (*GZIP, *target.login))
+    return calls(40, headers, message(request.SerializeToString(), compress=True))
+
+
 def _json_ranges(target: Target) -> bytes:
     body = json.dumps({"key": b64encode(DATA_PREFIX).decode(), "range_end": b64encode(_DATA_END).decode()})
     return inputs.post("/v3/kv/range", body.encode(), [("Authorization", target.token)]) * 30
@@ -253,6 +291,7 @@ def _txn_of_puts() -> rpc.TxnRequest:
 _LARGE_READS: Final = [rpc.RequestOp(request_range={"key": DATA_PREFIX, "range_end": _DATA_END})] * 3
 _RANGE: Final = message(rpc.RangeRequest(key=b"k").SerializeToString())
 _HOT_PUT: Final = rpc.PutRequest(key=PREFIX + b"hot", value=bytes(256))
+_SMALL_PUT: Final = rpc.PutRequest(key=PREFIX + b"small", value=bytes(15_000))
 
 FLOODS: Final[dict[str, RawFlood | CallFlood]] = {
     # Without logging in
@@ -400,6 +439,30 @@ MORE_FLOODS: Final[dict[str, RawFlood | CallFlood]] = {
     "user-session-txns": RawFlood("Session batches of 390,000 compares", _session_txns, hold_s=2),
     "unread-session": RawFlood("Session reads that are never read", _unread_session, hold_s=60, reads=False),
     "many-watches": RawFlood("20,000 watches of the history per stream", _many_watches, connections=4, hold_s=60),
+    "unread-takes": RawFlood(
+        "Transactions that take a job of 1.4 MB ten times and are never read",
+        _unread_takes,
+        hold_s=60,
+        reads=False,
+        setup=_add_large_job,
+    ),
+    "unread-small-writes": RawFlood(
+        "32,000 writes that return 15 kB and are never read",
+        _unread_small_writes,
+        connections=16,
+        hold_s=60,
+        reads=False,
+        setup=lambda: [("KV/Put", _SMALL_PUT)],
+    ),
+    "observers": RawFlood(
+        "Observers of an election whose candidates have 20 MB", _observers, hold_s=60, setup=_add_large_candidates
+    ),
+    "abandoned-txns": RawFlood(
+        "Waves of the largest transactions, whose client hangs up", lambda target: _largest_txns(target, 40), hold_s=0.3
+    ),
+    "abandoned-campaigns": RawFlood(
+        "Waves of campaigns of 1.4 MB, whose client hangs up", _large_campaigns, hold_s=0.1
+    ),
 }
 """Other floods of the same kinds, which the soak tests run."""
 
@@ -412,7 +475,13 @@ async def _flood(name: str, target: Target) -> None:
             print("started", flush=True)
         counts.append(sent)
 
-    jobs = (FLOODS | MORE_FLOODS)[name].prepare(target, count)
+    flood = (FLOODS | MORE_FLOODS)[name]
+    if isinstance(flood, RawFlood) and (writes := flood.setup()):
+        transport, channel = await _connect(target.client_port, lambda: Channel(target.login), target.tls("h2"))
+        for method, request in writes:
+            await channel.call(method, request)
+        transport.close()
+    jobs = flood.prepare(target, count)
     stopped = asyncio.ensure_future(asyncio.to_thread(sys.stdin.read))
     done, _ = await asyncio.wait([stopped, *map(asyncio.ensure_future, jobs)], return_when=asyncio.FIRST_COMPLETED)
     for task in done:

@@ -29,6 +29,7 @@ from kvstore.api.frontend.gateway.connection import ROUTES
 from kvstore.callers import Scheduler
 from kvstore.server.memory import process_memory
 from tests.api.fake_replica import FakeReplica
+from tests.callers.every_call import served_methods
 from tests.state.helpers import entry, get, grant, put, txn
 from tests.waiting import until
 
@@ -51,13 +52,6 @@ FIELDS = {
     "create_request": {"key": RANGE.key, "range_end": RANGE.range_end, "start_revision": 1},
     "reads": [Read(range=RANGE)],
 }
-
-
-def served_methods() -> list[Method]:
-    async def list_methods() -> list[Method]:
-        return list(Frontend(all_methods(FakeReplica()))._dispatcher.methods.values())
-
-    return asyncio.run(list_methods())
 
 
 def request_of(method: Method) -> Message:

@@ -24,9 +24,12 @@ from tests.client.cli.runner import COMMAND
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 MEMORY_LIMIT = 128 << 20
+SOAK_S = 30  # memory that is freed too late takes this long to pile up
 SLOW_WRITES = {"unread-writes", "large-txns"}  # heartbeats wait for their longest step, as SECURITY.md says
 # Parsing and memory before login; then a user's writes, long reads, shared work, and unread responses and events.
 ONE_OF_EACH_KIND = ("tiny-chunks", "unfinished-calls", "puts", "ranges", "watches", "unread-ranges", "unread-watches")
+# Responses whose size the request does not show, streams that keep state, and calls that outlive their connection.
+HARD_TO_CHARGE = {"unread-takes": 2, "observers": 2, "abandoned-txns": 8}
 
 
 @contextmanager
@@ -60,7 +63,7 @@ def audit_bytes(cluster: PasswordKvStoreCluster) -> int:
     ("flood", "flood_s"),
     [
         *((name, 2) for name in ONE_OF_EACH_KIND),
-        *(pytest.param(name, 4 * bystander.LOCK_TTL_S, marks=pytest.mark.soak) for name in FLOODS | MORE_FLOODS),
+        *(pytest.param(name, SOAK_S, marks=pytest.mark.soak) for name in FLOODS | MORE_FLOODS),
     ],
 )
 def test_flood_harms_nobody_else(request, flood, flood_s):
@@ -72,6 +75,14 @@ def test_flood_harms_nobody_else(request, flood, flood_s):
     assert {name: result[name] for name in harm} == dict.fromkeys(harm, 0)
     assert result["memory_growth_bytes"] < 1.5 * MEMORY_LIMIT
     assert audit_bytes(cluster) - audit_bytes_before < 150_000
+
+
+@pytest.mark.parametrize(("flood", "flood_s"), HARD_TO_CHARGE.items())
+def test_flood_stays_within_the_memory_limit(tmp_path, flood, flood_s):
+    """The nodes are new, so that the flood cannot reuse memory that an earlier one has freed."""
+    with running_cluster(tmp_path, election_timeout_ms=4000) as cluster:
+        result = bystander.measure(cluster, flood, quiet_s=0.05, flood_s=flood_s, patience=10)
+    assert result["memory_growth_bytes"] < 1.5 * MEMORY_LIMIT
 
 
 async def test_metrics_and_kv_client_name_the_flooding_user(cluster):

@@ -1,0 +1,203 @@
+"""Whatever a client calls, and whenever it gives up, the node charges it for the memory and then frees that.
+
+The nodes here share their process, so they do not measure it: the limit rests on what the accounts were told.
+"""
+
+import asyncio
+import gc
+import itertools
+import math
+import socket
+import sys
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager, contextmanager, nullcontext
+from pathlib import Path
+from types import FrameType
+
+import pytest
+from google.protobuf.message import Message
+
+from kvstore.callers.accounts import TURN_S
+from kvstore.net.listener import CONNECTION_BYTES
+from kvstore.server.memory import process_memory
+from kvstore.state.limits import SMALL_COMMAND_BYTES
+from tests.callers.every_call import CASES, CHEAP_HASHER, RESET_FIRST_CALL, USER, Case, Node, send
+from tests.e2e.measured_server import memory_bytes
+from tests.virtual.cluster import VirtualCluster
+
+MB = 1 << 20
+LIMIT = 16 * MB
+# Beyond the limit come its margins, and the copies of the last response, for which a measured node keeps headroom.
+GROWTH_MAX = 4 * LIMIT
+CONNECTIONS = 24
+JUST_LARGE_BYTES = SMALL_COMMAND_BYTES + 4096
+TIMEOUT_MS = 50
+
+Condition = Callable[[Node], AbstractAsyncContextManager[object]]
+End = Callable[[Node, socket.socket], Awaitable[None]]
+
+pytestmark = [pytest.mark.slow, pytest.mark.kv_cluster(nodes=1, max_client_memory_bytes=LIMIT)]
+
+# Starting a node takes longer than most cases, so those of one protocol and service share a test.
+GROUPS: dict[str, list[Case]] = {}
+for one in CASES:
+    GROUPS.setdefault(one.name.partition("/")[0], []).append(one)
+every_call = pytest.mark.parametrize("cases", GROUPS.values(), ids=GROUPS)
+
+
+@pytest.fixture(autouse=True)
+def cheap_password_hashes(monkeypatch) -> None:
+    monkeypatch.setattr("kvstore.api.auth.passwords._HASHER", CHEAP_HASHER)
+
+
+@asynccontextmanager
+async def busy(node: Node) -> AsyncIterator[None]:
+    """Let every slice use up a turn, so that each step of a call is queued, and long work stops wherever it can."""
+    node.clock_step_s = 2 * TURN_S
+    yield
+    node.clock_step_s = 0
+
+
+@asynccontextmanager
+async def full(node: Node) -> AsyncIterator[None]:
+    """Let another connection of the user hold all the memory, so that whatever is large waits."""
+    neighbour = node.scheduler.open(node.scheduler.pool("another port"), "host")
+    neighbour.log_in(USER)
+    neighbour.hold(2 * LIMIT)
+    yield
+    neighbour.close()
+
+
+@asynccontextmanager
+async def stalled(node: Node) -> AsyncIterator[None]:
+    """Keep back the results of reads and writes, as a leader that is cut off would."""
+    results: list = []
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(node.node, "_deliver_to_clients", results.extend)
+        yield
+    node.node._deliver_to_clients(results)
+
+
+@contextmanager
+def cyclic_garbage() -> Iterator[Counter[str]]:
+    """Afterwards, name the frames, errors, messages and objects of the node that only the collector could free."""
+    found: Counter[str] = Counter()
+    gc.collect()
+    gc.set_debug(gc.DEBUG_SAVEALL)
+    try:
+        yield found
+        gc.collect()
+        for item in gc.garbage:
+            if isinstance(item, FrameType):
+                found[f"frame of {item.f_code.co_qualname}"] += 1
+            elif isinstance(item, BaseException | Message | asyncio.Task) or type(item).__module__.startswith("kv"):
+                found[type(item).__qualname__] += 1
+    finally:
+        gc.set_debug(0)
+        gc.garbage.clear()
+
+
+async def hang_up(_node: Node, connection: socket.socket) -> None:
+    connection.close()
+
+
+async def cancel(_node: Node, connection: socket.socket) -> None:
+    await send(connection, RESET_FIRST_CALL)
+
+
+async def time_out(_node: Node, _connection: socket.socket) -> None:
+    await asyncio.sleep(2 * TIMEOUT_MS / 1000)
+
+
+async def lose_login(node: Node, connection: socket.socket) -> None:
+    await node.revoke_login()
+    await node.wait_until_idle()
+    connection.close()
+
+
+async def interrupt(node: Node, case: Case, condition: Condition, end: End, *, slices: float = math.inf) -> bool:
+    """Make the call, and `end` it after that many slices. Return whether it had ended or was waiting by then."""
+    data = await node.encode(case, headers=[("grpc-timeout", f"{TIMEOUT_MS}m")] if end is time_out else [])
+    with node.connect() as connection:
+        await node.wait_until_idle()
+        async with condition(node):
+            await send(connection, data)
+            was_idle = await node.wait_until_idle(or_slices=node.slices + slices)
+            await end(node, connection)
+            await node.wait_until_idle()
+        await node.wait_until_idle()
+        if end is cancel:  # closing the connection would release whatever the call had left
+            assert node.scheduler.held_bytes <= CONNECTION_BYTES, f"{case.name} after {slices} slices"
+    return was_idle
+
+
+async def interrupt_in_every_way(node: Node, case: Case) -> None:
+    ends = [hang_up] if case.protocol == "json" else [hang_up, cancel]
+    await node.fill(JUST_LARGE_BYTES)
+    for count, end in enumerate(itertools.cycle(ends), start=1):
+        # After each of the first slices, and then ever more rarely, because later ones repeat a loop.
+        if await interrupt(node, case, busy, end, slices=count + (count // 10) ** 6):
+            break
+    await node.fill(JUST_LARGE_BYTES)
+    await interrupt(node, case, full, ends[-1])
+    await interrupt(node, case, stalled, ends[-1])
+    if case.protocol != "json":
+        await interrupt(node, case, stalled, time_out)
+    if case.method.handler is None or case.method.name in ("Lock", "Campaign", "QueueWait"):  # it waits for others
+        await interrupt(node, case, nullcontext, lose_login)
+        await node.fill(JUST_LARGE_BYTES)
+    await node.empty()  # so that many calls fail
+    await interrupt(node, case, stalled, hang_up)
+    await interrupt(node, case, nullcontext, hang_up)
+    await node.wait_until_idle()
+
+
+@every_call
+async def test_cancelled_call_leaves_no_garbage_and_no_charge(virtual_cluster: VirtualCluster, cases: list[Case]):
+    node, garbage = Node(virtual_cluster), {}
+    for case in cases:
+        with cyclic_garbage() as found:
+            await interrupt_in_every_way(node, case)
+        assert node.scheduler.held_bytes == 0, case.name
+        if found:
+            garbage[case.name] = dict(found)
+    assert garbage == {}
+
+
+def reset_peak() -> int:
+    """Return the resident memory, without what is free, and measure the peak from here."""
+    process_memory(lambda: 0).release()
+    Path("/proc/self/clear_refs").write_text("5")
+    return memory_bytes("VmRSS")
+
+
+async def peak_growth(node: Node, case: Case, connections: int) -> int:
+    """Make a call many times without reading, and return by how many bytes the process has grown at its peak."""
+    calls = 32
+    if case.protocol == "json":  # which serves one call at a time
+        connections, calls = 4 * connections, 1
+    floods = [await node.encode(case, calls) for _ in range(connections if case.protocol == "session" else 1)]
+    before = reset_peak()
+    with ExitStack() as sockets:
+        for data in itertools.islice(itertools.cycle(floods), connections):
+            await send(sockets.enter_context(node.connect()), data)
+        await node.wait_until_idle()
+        if case.method.stream_handler is not None:
+            await node.change_values()
+            await node.wait_until_idle()
+    await node.wait_until_idle()
+    return memory_bytes("VmHWM") - before
+
+
+@every_call
+@pytest.mark.skipif(sys.platform != "linux", reason="only on Linux can the process be measured")
+async def test_unread_responses_stay_within_the_limit(virtual_cluster: VirtualCluster, cases: list[Case]):
+    node, growth = Node(virtual_cluster), {}
+    for case in cases:
+        await node.fill(128 << 10)
+        growth[case.name] = await peak_growth(node, case, connections=1)
+        if growth[case.name] > GROWTH_MAX / CONNECTIONS:  # otherwise all connections could not reach the bound either
+            await node.fill(128 << 10)
+            growth[case.name] = await peak_growth(node, case, connections=CONNECTIONS)
+    assert {name: size // MB for name, size in growth.items() if size > GROWTH_MAX} == {}

@@ -108,11 +108,12 @@ lint: setup ## Check style, import rules and generated code
 	$(BIN)/ruff format --check .
 	$(BIN)/lint-imports
 	$(GENERATE_PROTOS) --check
+	$(BIN)/python client/copy_signatures.py --check
 
 .PHONY: types
 types: setup ## Type-check with mypy
 	$(BIN)/mypy
-	$(BIN)/mypy examples protos/generate.py
+	$(BIN)/mypy examples protos/generate.py client/copy_signatures.py
 
 .PHONY: test
 test: setup ## Test every package, including real three-node clusters (a few minutes; needs no other tools)
@@ -182,6 +183,10 @@ image: ## Build the container image `kvstore` with Docker
 .PHONY: protos
 protos: setup ## Regenerate the protobuf modules after editing a .proto file
 	$(GENERATE_PROTOS)
+
+.PHONY: signatures
+signatures: setup ## Copy the signatures and docstrings of the asyncio client to the blocking one
+	$(BIN)/python client/copy_signatures.py
 
 .PHONY: bench
 bench: setup ## List the benchmark suites, or run one: make bench ARGS="scaling --quick"

@@ -38,9 +38,11 @@ from kvclient.errors import (
 )
 from kvclient.model.transaction import Compare, Delete, Get, Increment, Put
 from kvclient.model.values import BYTES, JSON, TEXT, Codec, UndecodableValue
+from kvclient.recipes._update import DELETE
 
 __all__ = [
     "BYTES",
+    "DELETE",
     "JSON",
     "TEXT",
     "AsyncClient",

@@ -15,9 +15,8 @@ from typing import Any, Generic, Literal, Self, TypeVar, Unpack, cast, overload
 from kvclient._connection import calls
 from kvclient._connection.calls import Call, RangeOptions, Scan, grant_call, revoke_call
 from kvclient._connection.clock import monotonic
-from kvclient._connection.context import DEFAULT_TIMEOUT_S, ClientContext, remaining_s
+from kvclient._connection.context import ClientContext, remaining_s
 from kvclient._connection.credentials import Credentials
-from kvclient._connection.endpoints import DEFAULT_ENDPOINT
 from kvclient._connection.manager import ConnectionManager, Dispatcher
 from kvclient._connection.session.pending import PendingCall
 from kvclient._connection.session.pipeline import StreamUnsupported
@@ -29,7 +28,15 @@ from kvclient.api.maintenance import AsyncMaintenance
 from kvclient.api.watch import AsyncWatch, WatchCursor
 from kvclient.errors import ClientClosed, FailedPrecondition, OutOfRange
 from kvclient.model.arguments import Duration, LeaseRef, to_lease_id, to_lease_ttl_s, to_seconds, to_ttl_s
-from kvclient.model.keys import KeyRange, Text, bounded_range, prefix_range, single_key, to_bytes, to_printable
+from kvclient.model.keys import (
+    KeyRange,
+    Text,
+    bounded_range,
+    key_or_prefix,
+    prefix_range,
+    to_bytes,
+    to_printable,
+)
 from kvclient.model.results import (
     DeleteResult,
     EndpointStatus,
@@ -41,7 +48,7 @@ from kvclient.model.results import (
     TxnResult,
     V,
 )
-from kvclient.model.transaction import Put, TransactionBuilder
+from kvclient.model.transaction import ClientTransaction, Put, TransactionBuilder
 from kvclient.model.values import (
     BYTES,
     Codec,
@@ -68,6 +75,11 @@ T = TypeVar("T")
 W = TypeVar("W")
 
 
+def _check_revision(revision: int) -> None:
+    if revision < 0:  # the server would take it to mean "now"
+        raise ValueError(f"a revision is positive, or 0 for the latest, not {revision}; history() lists earlier values")
+
+
 class AsyncClient(Generic[V]):
     """An asyncio client with the same methods, arguments, results and errors as `Client`.
 
@@ -79,12 +91,43 @@ class AsyncClient(Generic[V]):
     a write cancelled later may still be applied.
     """
 
+    @overload
     def __init__(
         self,
-        endpoints: str | Iterable[str] = DEFAULT_ENDPOINT,
+        endpoints: str | Iterable[str] | None = None,
         *,
-        timeout: Duration | None = DEFAULT_TIMEOUT_S,
-        values: Codec[V] | None = None,
+        timeout: Duration | None = None,
+        values: Codec[V] | Literal["bytes"] | None = None,
+        pipelined: bool = True,
+        refresh_members: Duration | None = None,
+        ca_cert: str | PathLike[str] | None = None,
+        cert: str | PathLike[str] | None = None,
+        key: str | PathLike[str] | None = None,
+        user: str | None = None,
+        password: str | None = None,
+    ) -> None: ...
+    @overload
+    def __init__(
+        self: "AsyncClient[str]",
+        endpoints: str | Iterable[str] | None = None,
+        *,
+        values: Literal["text"],
+        **options: Unpack[ClientOptions],
+    ) -> None: ...
+    @overload
+    def __init__(
+        self: "AsyncClient[Any]",
+        endpoints: str | Iterable[str] | None = None,
+        *,
+        values: Literal["json"],
+        **options: Unpack[ClientOptions],
+    ) -> None: ...
+    def __init__(
+        self,
+        endpoints: str | Iterable[str] | None = None,
+        *,
+        timeout: Duration | None = None,
+        values: Codec[V] | str | None = None,
         pipelined: bool = True,
         refresh_members: Duration | None = None,
         ca_cert: str | PathLike[str] | None = None,
@@ -93,17 +136,49 @@ class AsyncClient(Generic[V]):
         user: str | None = None,
         password: str | None = None,
     ) -> None:
-        credentials = Credentials(ca_cert=ca_cert, cert=cert, key=key, user=user, password=password)
+        options = ClientOptions(timeout=timeout, ca_cert=ca_cert, cert=cert, key=key, user=user, password=password)
+        if endpoints is None:
+            given = {name: value for name, value in options.items() if value is not None}
+            endpoints, options = parse_environment(cast("ClientOptions", given))
+        credentials = Credentials(
+            ca_cert=options.get("ca_cert"),
+            cert=options.get("cert"),
+            key=options.get("key"),
+            user=options.get("user"),
+            password=options.get("password"),
+        )
         self._context = ClientContext(
-            endpoints, timeout_s=timeout, refresh_interval_s=refresh_members, credentials=credentials
+            endpoints, timeout_s=options.get("timeout"), refresh_interval_s=refresh_members, credentials=credentials
         )
         self._values = check_codec(values)
-        self.prefix = b""  # of every key; see `namespace`
+        self.prefix = b""
+        """What is added to every key: empty, except in a `namespace`."""
         self._connections = ConnectionManager(self._context, pipelined=pipelined)
         self._dispatcher: Dispatcher = self._connections
 
+    @overload
     @classmethod
-    def from_url(cls, url: str, **overrides: Unpack[ClientOptions]) -> Self:
+    def from_url(cls, url: str, *, values: None = None, **overrides: Unpack[ClientOptions]) -> Self: ...
+    @overload
+    @classmethod
+    def from_url(cls, url: str, *, values: Codec[W], **overrides: Unpack[ClientOptions]) -> "AsyncClient[W]": ...
+    @overload
+    @classmethod
+    def from_url(
+        cls, url: str, *, values: Literal["bytes"], **overrides: Unpack[ClientOptions]
+    ) -> "AsyncClient[bytes]": ...
+    @overload
+    @classmethod
+    def from_url(
+        cls, url: str, *, values: Literal["text"], **overrides: Unpack[ClientOptions]
+    ) -> "AsyncClient[str]": ...
+    @overload
+    @classmethod
+    def from_url(
+        cls, url: str, *, values: Literal["json"], **overrides: Unpack[ClientOptions]
+    ) -> "AsyncClient[Any]": ...
+    @classmethod
+    def from_url(cls, url: str, *, values: Any = None, **overrides: Unpack[ClientOptions]) -> "AsyncClient[Any]":
         """Create a client from a URL.
 
             Client.from_url("https://app:secret@10.0.0.1:2379,10.0.0.2:2379?ca_cert=ca.crt&timeout=2")
@@ -117,11 +192,26 @@ class AsyncClient(Generic[V]):
             ValueError: If the URL is invalid or a file cannot be read.
         """
         endpoints, options = parse_url(url, overrides)
-        return cls(endpoints, **options)
+        return cls(endpoints, values=values, **options)
 
+    @overload
     @classmethod
-    def from_env(cls, **overrides: Unpack[ClientOptions]) -> Self:
-        """Create a client from the environment variables of `kv-client`.
+    def from_env(cls, *, values: None = None, **overrides: Unpack[ClientOptions]) -> Self: ...
+    @overload
+    @classmethod
+    def from_env(cls, *, values: Codec[W], **overrides: Unpack[ClientOptions]) -> "AsyncClient[W]": ...
+    @overload
+    @classmethod
+    def from_env(cls, *, values: Literal["bytes"], **overrides: Unpack[ClientOptions]) -> "AsyncClient[bytes]": ...
+    @overload
+    @classmethod
+    def from_env(cls, *, values: Literal["text"], **overrides: Unpack[ClientOptions]) -> "AsyncClient[str]": ...
+    @overload
+    @classmethod
+    def from_env(cls, *, values: Literal["json"], **overrides: Unpack[ClientOptions]) -> "AsyncClient[Any]": ...
+    @classmethod
+    def from_env(cls, *, values: Any = None, **overrides: Unpack[ClientOptions]) -> "AsyncClient[Any]":
+        """Create a client from the environment variables of `kv-client`, as `Client()` without endpoints does.
 
         These are `KV_ENDPOINTS`, `KV_TIMEOUT`, `KV_CACERT`, `KV_CERT`, `KV_KEY` and `KV_USER`. The password comes from
         `KV_USER=name:password`, `KV_PASSWORD_FILE` or `KV_PASSWORD`, in that order. Empty variables are ignored.
@@ -133,13 +223,19 @@ class AsyncClient(Generic[V]):
             ValueError: If a variable is invalid or a file cannot be read.
         """
         endpoints, options = parse_environment(overrides)
-        return cls(endpoints, **options)
+        return cls(endpoints, values=values, **options)
 
     @overload
-    def namespace(self, prefix: Text) -> "AsyncNamespace[V]": ...
+    def namespace(self, prefix: Text, *, values: None = None) -> "AsyncNamespace[V]": ...
     @overload
     def namespace(self, prefix: Text, *, values: Codec[W]) -> "AsyncNamespace[W]": ...
-    def namespace(self, prefix: Text, *, values: Codec[Any] | None = None) -> "AsyncNamespace[Any]":
+    @overload
+    def namespace(self, prefix: Text, *, values: Literal["bytes"]) -> "AsyncNamespace[bytes]": ...
+    @overload
+    def namespace(self, prefix: Text, *, values: Literal["text"]) -> "AsyncNamespace[str]": ...
+    @overload
+    def namespace(self, prefix: Text, *, values: Literal["json"]) -> "AsyncNamespace[Any]": ...
+    def namespace(self, prefix: Text, *, values: Codec[Any] | str | None = None) -> "AsyncNamespace[Any]":
         """Create a view of this client that is confined to a prefix.
 
         Args:
@@ -212,7 +308,7 @@ class AsyncClient(Generic[V]):
         """
         key = self._key(key)
         if prefix:
-            return await self._range(prefix_range(key), revision, serializable, options, timeout)
+            return await self._range(key_or_prefix(key, prefix=prefix), revision, serializable, options, timeout)
         if options:
             raise TypeError(f"get() of a single key got an unexpected keyword argument {min(options)!r}")
         if revision != 0 or serializable:
@@ -287,7 +383,7 @@ class AsyncClient(Generic[V]):
         puts: bool = True,
         deletes: bool = True,
     ) -> AsyncWatch[V]:
-        """Create a watch on a key or prefix. It starts when entered or first iterated.
+        """Start watching a key or prefix. With asyncio, use `async with`, `async for` or `await`.
 
         Args:
             prefix: Watch all keys that start with `key`.
@@ -296,6 +392,8 @@ class AsyncClient(Generic[V]):
             prev_kv: Include the key's previous state in each event.
         """
         start = parse_moment(start_revision) if isinstance(start_revision, str) else start_revision
+        if isinstance(start, int):
+            _check_revision(start)
         cursor = WatchCursor(
             self._keys(key, prefix=prefix),
             start_revision=start if isinstance(start, int) else 0,
@@ -305,7 +403,10 @@ class AsyncClient(Generic[V]):
             deletes=deletes,
             namespace=self.prefix,
         )
-        return AsyncWatch(self._connections, cursor, timeout_s=self._context.timeout_s, values=self._values)
+        watch = AsyncWatch(self._connections, cursor, timeout_s=self._context.timeout_s, values=self._values)
+        if start == 0:
+            watch._require_prompt_start()
+        return watch
 
     def mirror(
         self, prefix: Text, *, check_interval: Duration = CHECK_INTERVAL_S, timeout: Duration | None = None
@@ -355,7 +456,7 @@ class AsyncClient(Generic[V]):
         if ttl is not None:
             call = calls.transaction(TransactionBuilder().then(Put(key, raw, lease, ttl)))
             return PutResult((await self._run(call, timeout)).revision)
-        if lease:
+        if lease is not None and to_lease_id(lease):
             return await self._run(calls.put(key, raw, lease=to_lease_id(lease)), timeout)
         result: PutResult = await self._dispatcher.run_pipelined(PendingCall.put(key, raw), timeout)
         return result
@@ -419,9 +520,9 @@ class AsyncClient(Generic[V]):
             client.update("tags", lambda value: json.dumps([*json.loads(value or "[]"), "new"]))
 
         Args:
-            function: Takes the current value, or None if the key does not exist, and returns the new value, or None
-                to delete the key. It is called again if another client changes the key first, so it should have no
-                side effects. If it raises an exception, nothing is written. With `AsyncClient` it may be asynchronous.
+            function: Takes the current value, or None if the key does not exist, and returns the new value, or
+                `DELETE`. It is called again if another client changes the key first, so it should have no side
+                effects. If it raises an exception, nothing is written. With `AsyncClient` it may be asynchronous.
             ttl: Delete the key this long after the update. By default, the key keeps its lease.
             timeout: Time limit for all attempts, in seconds.
 
@@ -429,6 +530,7 @@ class AsyncClient(Generic[V]):
             The value that was written, or None if the key was deleted.
 
         Raises:
+            TypeError: If `function` returns None. Nothing was written.
             DeadlineExceeded: If time ran out, for example because of conflicts. Nothing was written.
             UnknownOutcome: If the write may or may not have been applied.
         """
@@ -469,8 +571,9 @@ class AsyncClient(Generic[V]):
                     value: Any = function(state.value)
                     if can_await and inspect.isawaitable(value):
                         value = await state.await_before_deadline(value)
-                    txn = state.build_txn(raw.txn(), value)
-                    if state.record_result(await txn.commit(timeout=state.remaining_s())):
+                    left_s = state.remaining_s()
+                    result = await state.build_txn(raw.txn(), value).commit(timeout=left_s)
+                    if state.record_result(result):
                         return state.new_value
         finally:
             if has_waited:
@@ -603,7 +706,7 @@ class AsyncClient(Generic[V]):
     # Leases and coordination
 
     def lease(self, ttl: Duration = DEFAULT_TTL_S, *, timeout: Duration | None = None) -> AsyncLease:
-        """Create an automatically renewed lease.
+        """Grant a lease, and renew it until it is released. With asyncio, use `async with` or `await`.
 
         Args:
             ttl: Time to live in seconds, at least 1.
@@ -646,7 +749,7 @@ class AsyncClient(Generic[V]):
         return await self._run_unary(list_call(), timeout)
 
     def lock(self, name: Text, ttl: Duration = DEFAULT_TTL_S, *, timeout: Duration | None = None) -> AsyncLock:
-        """Create a distributed lock.
+        """Create a distributed lock. Like a `threading.Lock`, it is not held until `with` or `acquire` takes it.
 
         Args:
             name: The non-empty lock name. Keys under `name/` are reserved for locks; `name/1` is a separate one.
@@ -692,6 +795,61 @@ class AsyncClient(Generic[V]):
             self._connections, name, ttl_s=to_lease_ttl_s(ttl), namespace=self.prefix, values=self._values
         )
 
+    @overload
+    def queue(
+        self,
+        name: Text,
+        ttl: Duration = DEFAULT_TTL_S,
+        *,
+        values: None = None,
+        attempts: int = DEFAULT_ATTEMPTS,
+        backoff: Duration = DEFAULT_BACKOFF_S,
+        time_limit: Duration | None = None,
+    ) -> AsyncQueue[V]: ...
+    @overload
+    def queue(
+        self,
+        name: Text,
+        ttl: Duration = DEFAULT_TTL_S,
+        *,
+        values: Codec[W],
+        attempts: int = DEFAULT_ATTEMPTS,
+        backoff: Duration = DEFAULT_BACKOFF_S,
+        time_limit: Duration | None = None,
+    ) -> AsyncQueue[W]: ...
+    @overload
+    def queue(
+        self,
+        name: Text,
+        ttl: Duration = DEFAULT_TTL_S,
+        *,
+        values: Literal["bytes"],
+        attempts: int = DEFAULT_ATTEMPTS,
+        backoff: Duration = DEFAULT_BACKOFF_S,
+        time_limit: Duration | None = None,
+    ) -> AsyncQueue[bytes]: ...
+    @overload
+    def queue(
+        self,
+        name: Text,
+        ttl: Duration = DEFAULT_TTL_S,
+        *,
+        values: Literal["text"],
+        attempts: int = DEFAULT_ATTEMPTS,
+        backoff: Duration = DEFAULT_BACKOFF_S,
+        time_limit: Duration | None = None,
+    ) -> AsyncQueue[str]: ...
+    @overload
+    def queue(
+        self,
+        name: Text,
+        ttl: Duration = DEFAULT_TTL_S,
+        *,
+        values: Literal["json"],
+        attempts: int = DEFAULT_ATTEMPTS,
+        backoff: Duration = DEFAULT_BACKOFF_S,
+        time_limit: Duration | None = None,
+    ) -> AsyncQueue[Any]: ...
     def queue(
         self,
         name: Text,
@@ -717,7 +875,7 @@ class AsyncClient(Generic[V]):
             self._connections,
             self._dispatcher,
             name,
-            self.txn,
+            partial(TransactionBuilder, self.prefix, self._values),
             values=codec,
             ttl=ttl,
             attempts=attempts,
@@ -772,12 +930,14 @@ class AsyncClient(Generic[V]):
     async def _resolve(self, moment: Moment, timeout: Duration | None) -> tuple[int, Duration | None]:
         """Return the revision of a moment, and what looking it up has left of `timeout`."""
         if isinstance(moment, int):
+            _check_revision(moment)
             return moment, timeout
         deadline = monotonic() + self._context.timeout_or_default(timeout)
         revision = await self._dispatcher.run_on_loop(to_revision(self._connections, moment, timeout))
         return revision, remaining_s(deadline, monotonic())
 
-    async def _commit(self, txn: TransactionBuilder[V], timeout: Duration | None) -> TxnResult[V]:
+    async def _commit(self, txn: ClientTransaction[V], timeout: Duration | None) -> TxnResult[V]:
+        txn._note_commit()
         return decode_txn(txn.codec, await self._run(calls.transaction(txn), timeout))
 
     async def _range(
@@ -796,7 +956,7 @@ class AsyncClient(Generic[V]):
         return self.prefix + to_bytes(key)
 
     def _keys(self, key: Text, *, prefix: bool) -> KeyRange:
-        return (prefix_range if prefix else single_key)(self._key(key))
+        return key_or_prefix(self._key(key), prefix=prefix)
 
     async def _scan(
         self, keys: KeyRange, moment: Moment, timeout: Duration | None, *, keys_only: bool
@@ -820,7 +980,7 @@ class AsyncNamespace(AsyncClient[V]):
         """Do nothing: the connections belong to the client."""
 
 
-class AsyncTransaction(TransactionBuilder[V]):
+class AsyncTransaction(ClientTransaction[V]):
     """A transaction builder returned by `AsyncClient.txn`."""
 
     def __init__(self, client: AsyncClient[V]) -> None:

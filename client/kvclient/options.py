@@ -1,4 +1,4 @@
-"""Client settings from a URL or from environment variables, for `Client.from_url` and `Client.from_env`."""
+"""Client settings from a URL or from environment variables."""
 
 import os
 from collections.abc import Callable
@@ -8,18 +8,14 @@ from urllib.parse import parse_qsl, unquote
 
 from kvclient._connection.endpoints import DEFAULT_ENDPOINT
 from kvclient.model.arguments import Duration
-from kvclient.model.values import (
-    Codec,
-)
 
 __all__ = ["ClientOptions"]
 
 
 class ClientOptions(TypedDict, total=False):
-    """The keyword arguments of `Client` and `AsyncClient`."""
+    """The keyword arguments of `Client` and `AsyncClient`, other than `values`."""
 
     timeout: Duration | None
-    values: Codec[Any] | None
     pipelined: bool  # whether to batch calls on one stream, a kvstore extension
     refresh_members: Duration | None  # seconds between updates of the endpoints from the member list
     ca_cert: str | os.PathLike[str] | None

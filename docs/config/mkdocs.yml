@@ -31,7 +31,6 @@ plugins:
         python:
           paths: [../.., ../../client, ../../protos]
           options:
-            extensions: [derived_methods.py]
             preload_modules: [kvproto]
             filters: ["!^_"]
             inherited_members: true

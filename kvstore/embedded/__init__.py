@@ -1,9 +1,11 @@
 """Opens a data directory like a file: runs a node for it in a child process, and returns a client of that node."""
 
+# ruff: noqa: A001  # `open`, as in `shelve` and `dbm`
+
 import os
 from collections.abc import Generator
 from contextlib import ExitStack
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeVar, cast, overload
 
 from kvstore.embedded.node import EmbeddedNode
 from kvstore.embedded.settings import OpenError
@@ -19,7 +21,15 @@ __all__ = ["OpenError", "PendingClient", "open", "open_async"]
 _CLIENT_OPTIONS: Final = ("timeout", "pipelined", "user", "password", "values")
 
 
-def open(path: str | os.PathLike[str], *, values: "Codec[V] | None" = None, **settings: Any) -> "Client[V]":  # noqa: A001
+@overload
+def open(
+    path: str | os.PathLike[str], *, values: "Codec[V] | Literal['bytes'] | None" = None, **settings: Any
+) -> "Client[V]": ...
+@overload
+def open(path: str | os.PathLike[str], *, values: Literal["text"], **settings: Any) -> "Client[str]": ...
+@overload
+def open(path: str | os.PathLike[str], *, values: Literal["json"], **settings: Any) -> "Client[Any]": ...
+def open(path: str | os.PathLike[str], *, values: object = None, **settings: Any) -> "Client[Any]":
     """Open the store in a directory, creating it if necessary.
 
     All processes that open one directory share one node. Any of them restarts the node if it dies, and it stops once
@@ -38,12 +48,18 @@ def open(path: str | os.PathLike[str], *, values: "Codec[V] | None" = None, **se
         OpenError: If the directory belongs to another user, is locked by `kv-server`, holds other files or cannot be
             written, if a setting is invalid or conflicts with the directory, or if the program is frozen.
     """
-    return cast("Client[V]", _open(path, settings | {"values": values}, is_async=False))
+    return cast("Client[Any]", _open(path, settings | {"values": values}, is_async=False))
 
 
+@overload
 def open_async(
-    path: str | os.PathLike[str], *, values: "Codec[V] | None" = None, **settings: Any
-) -> "PendingClient[V]":
+    path: str | os.PathLike[str], *, values: "Codec[V] | Literal['bytes'] | None" = None, **settings: Any
+) -> "PendingClient[V]": ...
+@overload
+def open_async(path: str | os.PathLike[str], *, values: Literal["text"], **settings: Any) -> "PendingClient[str]": ...
+@overload
+def open_async(path: str | os.PathLike[str], *, values: Literal["json"], **settings: Any) -> "PendingClient[Any]": ...
+def open_async(path: str | os.PathLike[str], *, values: object = None, **settings: Any) -> "PendingClient[Any]":
     """Open a store for asyncio, with the arguments and errors of `open`. The event loop keeps running meanwhile.
 
     Write `async with kvstore.open_async(path) as kv`, or `kv = await kvstore.open_async(path)`.
@@ -57,6 +73,9 @@ class PendingClient(Generic[V]):
     def __init__(self, path: str | os.PathLike[str], settings: dict[str, Any]) -> None:
         self._path = path
         self._settings = settings
+
+    def __bool__(self) -> bool:
+        raise TypeError("the store has not been opened yet, so it has no truth value; use async with or await")
 
     def __await__(self) -> Generator[Any, None, "AsyncClient[V]"]:
         return self.__aenter__().__await__()

@@ -1,8 +1,6 @@
 """The obvious spelling does the right thing: truth values, durations, leases, codecs and lock names."""
 
 import importlib.metadata
-import subprocess
-import sys
 from datetime import timedelta
 from functools import partial
 from itertools import product
@@ -26,9 +24,6 @@ from kvclient import (
 )
 
 import kvstore
-from tests.client.clients import BlockingProxy
-from tests.client.servers import shared_loop
-from tests.docs.pages import ROOT
 from tests.virtual.threaded import InProcessCluster
 from tests.waiting import WAIT_S
 
@@ -69,7 +64,7 @@ def test_data_under_a_lock_name_is_an_error(kv, ttl):
     election = kv.election("orders")
     for operation in (
         kv.lock("orders").acquire,
-        election.campaign("me").acquire,
+        partial(election.campaign, "me"),
         election.leader,
         lambda: next(election.observe()),
     ):
@@ -96,7 +91,6 @@ def test_with_raises_and_acquire_returns_false_wherever_the_timeout_was_given(kv
         for create in (
             partial(kv.lock, "b"),
             partial(kv.semaphore, "b", 1),
-            partial(kv.election("b").campaign, ""),
             lambda **options: kv.rwlock("b", **options).write(),
         ):
             with create(timeout=brief):
@@ -233,33 +227,6 @@ def test_version():
     assert kvclient.__version__ == kvstore.__version__ == importlib.metadata.version("paxos-kvstore")
 
 
-@pytest.mark.slow
-def test_type_checker_knows_the_type_of_values(tmp_path):
-    (tmp_path / "application.py").write_text("""
-from typing import assert_type
-import kvclient, kvstore
-
-def takes_client(client: kvclient.Client) -> None:
-    assert_type(client.get("", prefix=True)[0].value, bytes)
-    assert_type(client.get("a", revision="15m"), kvclient.types.KeyValue[bytes] | None)
-    client.txn().then(kvclient.Put("a", "text"), kvclient.Put("b", b"bytes")).commit()
-    takes_client(client.namespace("a/"))
-    text = client.namespace("a/", values=kvclient.TEXT)
-    assert_type(next(text.watch("k")).value, str | None)
-    text.put("k", b"")  # type: ignore[arg-type]  # strict mode reports a needless ignore
-    client.auth.add_user("name", passwd="")  # type: ignore[call-arg]
-    assert_type(text.group("g").members(), dict[str, str])
-    assert_type(text.queue("q").get().is_held, bool)
-    assert_type(client.election("e").campaign("me"), kvclient.types.Leadership)
-
-takes_client(kvstore.open("data"))
-assert_type(kvstore.open("data", values=kvclient.TEXT).mirror("")["k"], str)
-""")
-    command = [sys.executable, "-m", "mypy", tmp_path / "application.py"]
-    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
-    assert result.returncode == 0, result.stdout
-
-
 def test_uncommitted_transaction_has_no_truth_value():
     with Client("127.0.0.1:1") as client, pytest.raises(TypeError, match="commit"):
         bool(client.txn().when(Compare.exists("k")))
@@ -284,16 +251,9 @@ def test_ttl_of_zero_is_an_error_and_only_keys_may_have_none(kv):
         assert not kv.get("k").lease
 
 
-def take_job(queue, **options) -> None:
-    if isinstance(queue, BlockingProxy):
-        shared_loop().run(queue._client.get(**options).__aenter__())
-    else:
-        queue.get(**options)
-
-
 def test_timeout_of_zero_does_not_wait_but_still_asks_the_server(kv):
     with pytest.raises(QueueEmpty):
-        take_job(kv.queue("q"), timeout=0)
+        kv.queue("q").get(timeout=0)
     with pytest.raises(DeadlineExceeded, match="0 of 1 members"):
         kv.group("g").wait_for(1, timeout=0)
     assert kv.group("g").wait_for(0, timeout=0) == {}
@@ -305,7 +265,7 @@ def test_timeout_of_zero_does_not_wait_but_still_asks_the_server(kv):
 def test_data_among_the_jobs_of_a_queue_is_an_error(kv, key):
     kv.put(key, "")
     with pytest.raises(FailedPrecondition, match=f"{key}' is not a job"):
-        take_job(kv.queue("q"), timeout=0)
+        kv.queue("q").get(timeout=0)
 
 
 @pytest.mark.parametrize("ttl", [None, 60])

@@ -42,7 +42,7 @@ def public_signatures(cls: type) -> dict[str, str]:
 @pytest.mark.parametrize("name", [name for name in EXPORTS if f"Async{name}" in EXPORTS])
 def test_sync_and_async_signatures_match(name):
     async_signatures = public_signatures(EXPORTS[f"Async{name}"])
-    for helper in ("start", "next_nowait", "loss_error"):  # async-only members that the sync classes use internally
+    for helper in ("next_nowait", "loss_error"):  # async-only members that the sync classes use internally
         async_signatures.pop(helper, None)
     if "update" in async_signatures:  # the async version also accepts a coroutine function as its callback
         async_signatures["update"] = async_signatures["update"].replace(short(AsyncUpdater), short(Updater))
@@ -110,6 +110,7 @@ def test_sync_and_async_constructors_match():
     assert inspect.signature(kvclient.Client) == inspect.signature(kvclient.AsyncClient)
     assert set(inspect.signature(kvclient.Client).parameters) == {
         "endpoints",
+        "values",
         *kvclient.types.ClientOptions.__annotations__,
     }
 

@@ -1,6 +1,7 @@
 """Creating clients from a URL or from the environment."""
 
 import pytest
+import trustme
 from kvclient import AsyncClient, Client
 from kvclient.options import parse_environment, parse_url
 
@@ -17,6 +18,28 @@ async def test_both_clients_connect(server, monkeypatch):
             revision = client.put("k", "v").revision
         async with async_client:
             assert (await async_client.get("k")).mod_revision == revision
+
+
+@pytest.mark.parametrize("client_class", [Client, AsyncClient])
+def test_client_without_endpoints_has_the_settings_of_the_environment(client_class, monkeypatch, tmp_path):
+    def settings(client) -> tuple:
+        context = getattr(client, "_inner", client)._context
+        return client.endpoints, context.timeout_s, context.uses_tls, context.credentials.user
+
+    trustme.CA().cert_pem.write_to_path(tmp_path / "ca.crt")
+    variables = {"ENDPOINTS": "a:1,b:2", "TIMEOUT": "7", "CACERT": str(tmp_path / "ca.crt"), "USER": "ann:secret"}
+    for name, value in variables.items():
+        monkeypatch.setenv(f"KV_{name}", value)
+    assert settings(client_class()) == settings(client_class.from_env()) == (("a:1", "b:2"), 7, True, "ann")
+    assert settings(client_class(timeout=1, user="bob", password="other")) == (("a:1", "b:2"), 1, True, "bob")
+    assert settings(client_class("c:3")) == (("c:3",), 5, False, None), "the login is not sent to another cluster"
+
+
+def test_client_reaches_the_same_cluster_as_the_command(cli, monkeypatch, server):
+    cli.ok("put", "k", "v")
+    monkeypatch.setenv("KV_ENDPOINTS", server.endpoint)
+    with Client() as client:
+        assert client.get("k").value == b"v"
 
 
 def test_url_with_everything():

@@ -131,6 +131,8 @@ def range_(
     """Build a Range call, raising TypeError for an unknown option."""
     if unknown := options.keys() - RangeOptions.__optional_keys__:
         raise TypeError(f"unexpected keyword argument {min(unknown)!r}; see kvclient.types.RangeOptions")
+    if options.get("limit", 0) < 0:
+        raise ValueError(f"limit must be positive, or 0 for no limit, not {options.get('limit')}")
     request = _range_request(key_range)
     request.limit = options.get("limit", 0)
     request.revision = revision

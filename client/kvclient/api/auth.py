@@ -9,7 +9,7 @@ from kvproto.etcd import rpc_pb2 as rpc
 from kvclient._connection.calls import Call
 from kvclient._connection.manager import ConnectionManager
 from kvclient.model.arguments import Duration
-from kvclient.model.keys import KeyRange, Text, prefix_range, to_bytes
+from kvclient.model.keys import KeyRange, Text, key_or_prefix, to_bytes
 
 Access = Literal["read", "write", "readwrite"]
 ACCESS_TYPES: tuple[Access, ...] = get_args(Access)  # in the order of etcd's `Permission.Type`
@@ -41,7 +41,7 @@ def _key_range(key: Text, range_end: Text, *, prefix: bool) -> KeyRange:
     if prefix and range_end:
         raise ValueError("prefix and range_end are mutually exclusive")
     if prefix:
-        return prefix_range(key)
+        return key_or_prefix(key, prefix=prefix)
     # Keys cannot be empty, so a range with an empty start begins at the lowest key, a zero byte.
     return KeyRange(to_bytes(key) or (b"\0" if range_end else b""), to_bytes(range_end))
 

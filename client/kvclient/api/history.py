@@ -31,7 +31,7 @@ from kvclient.errors import (
     Unsupported,
 )
 from kvclient.model.arguments import Duration
-from kvclient.model.keys import KeyRange, Text, prefix_range, single_key, to_bytes, to_printable
+from kvclient.model.keys import KeyRange, Text, key_or_prefix, to_bytes, to_printable
 from kvclient.model.results import Event, KeyValue, TxnResult, V
 from kvclient.model.transaction import Compare, Delete, Put, TransactionBuilder
 from kvclient.model.values import BYTES, Codec, decode_kv
@@ -151,7 +151,7 @@ class History(Generic[V]):
     ) -> None:
         self._connections = connections
         self._key = namespace + to_bytes(key)
-        self._keys = prefix_range(self._key) if prefix else single_key(self._key)
+        self._keys = key_or_prefix(self._key, prefix=prefix)
         self._name = f"{'keys under' if prefix else 'the key'} '{to_printable(self._key)}'"
         self._namespace = namespace
         self._values = values

@@ -10,7 +10,7 @@ import math
 import os
 import sys
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Generator
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final, Self, TypeVar
@@ -33,6 +33,7 @@ from kvclient.errors import (
     UnknownOutcome,
 )
 from kvclient.model.arguments import Duration, to_lease_ttl_s, to_wait_s
+from kvclient.model.misuse import require_in_effect
 from kvclient.model.results import LeaseStatus
 
 DEFAULT_TTL_S: Final = 10  # outlasts a leader election, yet frees a crashed holder's lock quickly
@@ -303,11 +304,17 @@ class KeepAlive:
 class AsyncLeaseHolder:
     """Base class of `AsyncLease` and `AsyncLock`: a resource that is held while its lease is alive."""
 
+    _noun = "lease"  # for error messages
+
     def __init__(self, connections: ConnectionManager, *, ttl_s: Duration, timeout_s: float) -> None:
         self._connections = connections
         self._ttl_s = to_lease_ttl_s(ttl_s)
         self._timeout_s = timeout_s
         self._keep_alive: KeepAlive | None = None
+        self._is_acquired = False  # stays true after a loss, until the release
+
+    def __bool__(self) -> bool:
+        return require_in_effect(self._noun, is_in_effect=self.is_held)
 
     @property
     def is_held(self) -> bool:
@@ -349,14 +356,22 @@ class AsyncLeaseHolder:
             raise keep_alive.lease_lost_error() from None
 
     async def acquire(self) -> bool:
-        """Grant the lease and start renewing it. Losing it later does not interrupt the caller.
+        """Grant the lease and start renewing it, unless it is held. Losing it later does not interrupt the caller.
 
         Raises:
-            RuntimeError: If the lease is already held.
-            KvError: If a request fails.
+            LeaseLost: If it was lost and has not been released. The next call grants a new lease.
         """
-        await self._start_lease()
+        if self._is_acquired and not self._require_keep_alive().is_inherited:
+            await self._release_and_raise_if_lost()
+        else:
+            await self._start_lease()
+            self._is_acquired = True
         return True
+
+    async def _release_and_raise_if_lost(self) -> None:
+        if (loss := self.loss_error()) is not None:
+            await self._release()
+            raise loss
 
     async def release(self) -> None:
         """Revoke the lease, which deletes its keys. On failure the lease is left to expire."""
@@ -364,6 +379,7 @@ class AsyncLeaseHolder:
 
     async def _release(self) -> None:
         """Release the resource if it is held. The body of a `with` block may already have released it."""
+        self._is_acquired = False
         if self._keep_alive is not None:
             await self._keep_alive.stop(self._timeout_s)
 
@@ -373,8 +389,6 @@ class AsyncLeaseHolder:
         return keep_alive.lease_lost_error() if keep_alive.is_lost else None
 
     async def _start_lease(self) -> KeepAlive:
-        if self._keep_alive is not None and self._keep_alive.is_held:
-            raise RuntimeError("the lease has already been acquired")
         self._keep_alive = keep_alive = KeepAlive(self._connections, ttl_s=self._ttl_s)
         await keep_alive.start(self._timeout_s)
         return keep_alive
@@ -394,3 +408,7 @@ class AsyncLease(AsyncLeaseHolder):
 
     If the lease is revoked or cannot be renewed in time, the block is cancelled and `LeaseLost` is raised.
     """
+
+    def __await__(self) -> Generator[Any, None, Self]:
+        yield from self._enter().__await__()
+        return self

@@ -9,10 +9,10 @@ import os
 import re
 import weakref
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterable
 from contextlib import suppress
 from copy import copy
-from typing import Final, Generic, NamedTuple, Self
+from typing import Any, Final, Generic, NamedTuple, Self
 
 from google.protobuf.message import DecodeError
 from kvproto.etcd import rpc_pb2 as rpc
@@ -38,6 +38,7 @@ from kvclient._connection.retry import (
 from kvclient.errors import ClientClosed, Code, Compacted, KvError, RequestRejected, ResourceExhausted
 from kvclient.model.arguments import Duration, to_wait_s
 from kvclient.model.keys import KeyRange, single_key
+from kvclient.model.misuse import require_in_effect
 from kvclient.model.results import Event, V
 from kvclient.model.values import (
     Codec,
@@ -407,6 +408,7 @@ class AsyncWatch(AsyncIterator[Event[V]], Generic[V]):
         self._buffer = EventBuffer(max(0, cursor.next_revision - 1))
         self._task: _WatchTask | None = None
         self._is_closed = False
+        self._is_start_overdue = False
 
     @property
     def revision(self) -> int:
@@ -416,8 +418,14 @@ class AsyncWatch(AsyncIterator[Event[V]], Generic[V]):
         """
         return self._buffer.revision
 
+    def __bool__(self) -> bool:
+        return require_in_effect("watch", is_in_effect=self._cursor.is_created and not self._is_closed)
+
+    def __await__(self) -> Generator[Any, None, Self]:
+        return self.__aenter__().__await__()
+
     async def __aenter__(self) -> Self:
-        await self.start()
+        await self._start()
         return self
 
     async def __aexit__(self, *exc_info: object) -> None:
@@ -442,11 +450,16 @@ class AsyncWatch(AsyncIterator[Event[V]], Generic[V]):
             ClientClosed: If the client was closed.
             UndecodableValue: If the event's value is not in the client's format. The next call continues after it.
         """
+        if self._is_start_overdue and self._task is None and not self._is_closed:
+            raise RuntimeError(
+                "the watch was not started, and would miss the changes made since watch() was called; write "
+                "`async with client.watch(...)` or `await client.watch(...)`"
+            )
         wait_s, event = to_wait_s(timeout), self.next_nowait()
         with suppress(TimeoutError):
             async with asyncio.timeout(wait_s):
                 while event is None and not self._is_closed:
-                    await self.start()
+                    await self._start()
                     event = self.next_nowait()
                     if event is None and self._task is not None and await self._task.fill(self._buffer):
                         event = self.next_nowait()
@@ -458,8 +471,15 @@ class AsyncWatch(AsyncIterator[Event[V]], Generic[V]):
         if self._task is not None:
             await self._task.stop()
 
-    async def start(self) -> None:
-        """Start the watch if necessary and wait until a server accepts it. Entering or iterating also does this."""
+    def _require_prompt_start(self) -> None:
+        """Let a read start the watch only until the caller awaits something else, as in `async for e in watch()`."""
+        try:
+            asyncio.get_running_loop().call_soon(setattr, self, "_is_start_overdue", True)
+        except RuntimeError:  # this thread has no event loop
+            self._is_start_overdue = True
+
+    async def _start(self) -> None:
+        """Start the watch if necessary, and wait until a server accepts it."""
         if self._task is not None and self._task.is_inherited:
             self._task.copy_read_ahead(self._buffer)
             self._task = None

@@ -1,22 +1,22 @@
-"""The blocking twins of the classes in `kvclient.api`."""
+"""The blocking twins of the classes in `kvclient.api`, from which their signatures and docstrings are generated."""
 
+import os
 from contextlib import suppress
 from typing import Self
 
-from kvclient.api.auth import AsyncAuth
+from kvproto.log_pb2 import LogReadResponse
+
+from kvclient.api.auth import Access, AsyncAuth, AuthStatus, Permission
 from kvclient.api.cluster import AsyncCluster
+from kvclient.api.history import Moment
 from kvclient.api.lease import AsyncLeaseHolder
-from kvclient.api.maintenance import AsyncMaintenance
+from kvclient.api.maintenance import AsyncMaintenance, Progress
 from kvclient.api.watch import AsyncWatch
-from kvclient.blocking._derive import Blocking, BlockingIterator, blocking, documented_by
-from kvclient.errors import (
-    ClientClosed,
-)
+from kvclient.blocking._base import Blocking, BlockingIterator
+from kvclient.errors import ClientClosed
 from kvclient.model.arguments import Duration
-from kvclient.model.results import (
-    Event,
-    V,
-)
+from kvclient.model.keys import Text
+from kvclient.model.results import Alarm, EndpointCallers, EndpointHash, Event, Member, PrefixUsage, V
 
 
 class Watch(BlockingIterator[Event[V]]):
@@ -26,20 +26,25 @@ class Watch(BlockingIterator[Event[V]]):
             for event in watch:
                 print(event.key, event.value, event.revision)
 
-    The watch starts when entered or first iterated. It then reconnects automatically, without losing or repeating
-    events, until it is closed or garbage collected. Iteration raises the same errors as `next`. Only one thread may
-    read at a time.
+    It reconnects automatically, without losing or repeating events, until it is closed or garbage collected.
+    Iteration raises the same errors as `next`. Only one thread may read at a time.
     """
 
     _inner: AsyncWatch[V]
 
     @property
-    @documented_by(AsyncWatch.revision)
     def revision(self) -> int:
+        """The revision up to which all events have been consumed. To resume later, watch from `revision + 1`.
+
+        The events of a transaction share one revision, which counts only once the last of them has been consumed.
+        """
         return self._inner.revision
 
+    def __bool__(self) -> bool:
+        return bool(self._inner)
+
     def __enter__(self) -> Self:
-        self._run(self._inner.start())
+        self._run(self._inner._start())
         return self
 
     def __exit__(self, *exc_info: object) -> None:
@@ -48,8 +53,19 @@ class Watch(BlockingIterator[Event[V]]):
     def __next__(self) -> Event[V]:
         return self._inner.next_nowait() or super().__next__()
 
-    @documented_by(AsyncWatch.next)
     def next(self, *, timeout: Duration | None = None) -> Event[V] | None:
+        """Return the next event, or None on timeout or if the watch is closed.
+
+        Args:
+            timeout: How long to wait: 0 not at all, and None without limit.
+
+        Raises:
+            Compacted: If undelivered events have been compacted.
+            ClusterChanged: If the cluster was restored from a backup or replaced.
+            PermissionDenied: If the user may not, or may no longer, read the keys.
+            ClientClosed: If the client was closed.
+            UndecodableValue: If the event's value is not in the client's format. The next call continues after it.
+        """
         return self._inner.next_nowait() or self._run(self._inner.next(timeout=timeout))
 
 
@@ -66,7 +82,12 @@ class LeaseHolder(Blocking[AsyncLeaseHolder]):
         """The lease id, for `put(..., lease=...)`. Available once acquired."""
         return self._inner.lease_id
 
-    wait_until_lost = blocking(AsyncLeaseHolder.wait_until_lost)
+    def wait_until_lost(self, *, timeout: Duration | None = None) -> bool:
+        """Wait until the lease is lost or released. Return False after `timeout`, for which None means no limit."""
+        return self._run(self._inner.wait_until_lost(timeout=timeout))
+
+    def __bool__(self) -> bool:
+        return bool(self._inner)
 
     def __enter__(self) -> Self:
         try:
@@ -84,10 +105,16 @@ class LeaseHolder(Blocking[AsyncLeaseHolder]):
         if loss_error is not None and exc_type is None:
             raise loss_error
 
-    acquire = blocking(AsyncLeaseHolder.acquire)
+    def acquire(self) -> bool:
+        """Grant the lease and start renewing it, unless it is held. Losing it later does not interrupt the caller.
 
-    @documented_by(AsyncLeaseHolder.release)
+        Raises:
+            LeaseLost: If it was lost and has not been released. The next call grants a new lease.
+        """
+        return self._run(self._inner.acquire())
+
     def release(self) -> None:
+        """Revoke the lease, which deletes its keys. On failure the lease is left to expire."""
         with suppress(ClientClosed):
             self._run(self._inner.release())
 
@@ -112,10 +139,52 @@ class Cluster(Blocking[AsyncCluster]):
     Timeouts are as for `Client`.
     """
 
-    add_member = blocking(AsyncCluster.add_member)
-    promote_member = blocking(AsyncCluster.promote_member)
-    update_member = blocking(AsyncCluster.update_member)
-    remove_member = blocking(AsyncCluster.remove_member)
+    def add_member(
+        self, peer_address: str, *, learner: bool = False, member_id: int = 0, timeout: Duration | None = None
+    ) -> Member:
+        """Register a member before starting its node. A node started with `kv-server --join` can register itself.
+
+        Args:
+            peer_address: The `host:port` or URL at which other members reach the node.
+            learner: Keep the member a non-voting replica. Otherwise it starts to vote once it has caught up.
+            member_id: The new member's id; 0 lets the cluster choose. An etcd server ignores this argument.
+
+        Raises:
+            InvalidArgument: If the address is malformed.
+            FailedPrecondition: If the id or the address is in use.
+        """
+        return self._run(self._inner.add_member(peer_address, learner=learner, member_id=member_id, timeout=timeout))
+
+    def promote_member(self, member_id: int, *, timeout: Duration | None = None) -> None:
+        """Make a learner a voter.
+
+        Raises:
+            NotFound: If there is no such member.
+            FailedPrecondition: If the member already votes or has not caught up.
+        """
+        self._run(self._inner.promote_member(member_id, timeout=timeout))
+
+    def update_member(self, member_id: int, peer_address: str, *, timeout: Duration | None = None) -> None:
+        """Change the address at which other members reach a member. Restart its node on that address afterwards.
+
+        Args:
+            peer_address: The new address as `host:port`.
+
+        Raises:
+            NotFound: If there is no such member.
+            InvalidArgument: If the address is malformed.
+            FailedPrecondition: If the address is in use.
+        """
+        self._run(self._inner.update_member(member_id, peer_address, timeout=timeout))
+
+    def remove_member(self, member_id: int, *, timeout: Duration | None = None) -> None:
+        """Remove a member. Its node exits, after transferring leadership if it is the leader.
+
+        Raises:
+            NotFound: If there is no such member.
+            FailedPrecondition: If the member is the last voter.
+        """
+        self._run(self._inner.remove_member(member_id, timeout=timeout))
 
 
 class Auth(Blocking[AsyncAuth]):
@@ -130,34 +199,234 @@ class Auth(Blocking[AsyncAuth]):
     its own user or roles. Timeouts and other errors are as for `Client`.
     """
 
-    enable = blocking(AsyncAuth.enable)
-    disable = blocking(AsyncAuth.disable)
-    status = blocking(AsyncAuth.status)
-    add_user = blocking(AsyncAuth.add_user)
-    delete_user = blocking(AsyncAuth.delete_user)
-    change_password = blocking(AsyncAuth.change_password)
-    users = blocking(AsyncAuth.users)
-    user_roles = blocking(AsyncAuth.user_roles)
-    grant_role = blocking(AsyncAuth.grant_role)
-    revoke_role = blocking(AsyncAuth.revoke_role)
-    add_role = blocking(AsyncAuth.add_role)
-    delete_role = blocking(AsyncAuth.delete_role)
-    roles = blocking(AsyncAuth.roles)
-    role_permissions = blocking(AsyncAuth.role_permissions)
-    grant_permission = blocking(AsyncAuth.grant_permission)
-    revoke_permission = blocking(AsyncAuth.revoke_permission)
+    def enable(self, *, timeout: Duration | None = None) -> None:
+        """Require authentication.
+
+        Raises:
+            FailedPrecondition: Unless the user "root" exists and has the role "root".
+        """
+        self._run(self._inner.enable(timeout=timeout))
+
+    def disable(self, *, timeout: Duration | None = None) -> None:
+        """Stop requiring authentication. Users and roles are kept."""
+        self._run(self._inner.disable(timeout=timeout))
+
+    def status(self, *, timeout: Duration | None = None) -> AuthStatus:
+        """Return whether authentication is enabled, and the auth revision."""
+        return self._run(self._inner.status(timeout=timeout))
+
+    def add_user(self, user: str, password: str | None, *, timeout: Duration | None = None) -> None:
+        """Create a user without roles.
+
+        Args:
+            password: The password, or None if only a client certificate may identify the user.
+
+        Raises:
+            FailedPrecondition: If the user exists.
+        """
+        self._run(self._inner.add_user(user, password, timeout=timeout))
+
+    def delete_user(self, user: str, *, timeout: Duration | None = None) -> None:
+        """Delete a user, which also invalidates the user's tokens.
+
+        Raises:
+            FailedPrecondition: If there is no such user.
+        """
+        self._run(self._inner.delete_user(user, timeout=timeout))
+
+    def change_password(self, user: str, password: str, *, timeout: Duration | None = None) -> None:
+        """Set a user's password. Clients that were created with the old one lose access.
+
+        Raises:
+            FailedPrecondition: If there is no such user.
+        """
+        self._run(self._inner.change_password(user, password, timeout=timeout))
+
+    def users(self, *, timeout: Duration | None = None) -> tuple[str, ...]:
+        """List all users."""
+        return self._run(self._inner.users(timeout=timeout))
+
+    def user_roles(self, user: str, *, timeout: Duration | None = None) -> tuple[str, ...]:
+        """List a user's roles.
+
+        Raises:
+            FailedPrecondition: If there is no such user.
+        """
+        return self._run(self._inner.user_roles(user, timeout=timeout))
+
+    def grant_role(self, user: str, role: str, *, timeout: Duration | None = None) -> None:
+        """Give a role to a user. The built-in role "root" may do everything.
+
+        Raises:
+            FailedPrecondition: If there is no such user or role.
+        """
+        self._run(self._inner.grant_role(user, role, timeout=timeout))
+
+    def revoke_role(self, user: str, role: str, *, timeout: Duration | None = None) -> None:
+        """Take a role from a user.
+
+        Raises:
+            FailedPrecondition: If the user does not exist or lacks the role.
+        """
+        self._run(self._inner.revoke_role(user, role, timeout=timeout))
+
+    def add_role(self, role: str, *, timeout: Duration | None = None) -> None:
+        """Create a role without permissions.
+
+        Raises:
+            FailedPrecondition: If the role exists.
+        """
+        self._run(self._inner.add_role(role, timeout=timeout))
+
+    def delete_role(self, role: str, *, timeout: Duration | None = None) -> None:
+        """Delete a role and take it from all users.
+
+        Raises:
+            FailedPrecondition: If there is no such role.
+        """
+        self._run(self._inner.delete_role(role, timeout=timeout))
+
+    def roles(self, *, timeout: Duration | None = None) -> tuple[str, ...]:
+        """List all roles."""
+        return self._run(self._inner.roles(timeout=timeout))
+
+    def role_permissions(self, role: str, *, timeout: Duration | None = None) -> tuple[Permission, ...]:
+        """List a role's permissions.
+
+        Raises:
+            FailedPrecondition: If there is no such role.
+        """
+        return self._run(self._inner.role_permissions(role, timeout=timeout))
+
+    def grant_permission(
+        self,
+        role: str,
+        access: Access,
+        key: Text,
+        *,
+        prefix: bool = False,
+        range_end: Text = b"",
+        timeout: Duration | None = None,
+    ) -> None:
+        """Give a role access to keys. This replaces any permission that it has for exactly the same key or range.
+
+        Args:
+            key: The key, the prefix, or the start of the range.
+            prefix: Cover all keys that start with `key`.
+            range_end: Cover the keys in [key, range_end). A single zero byte means no upper bound.
+
+        Raises:
+            ValueError: If `access` is invalid, or both `prefix` and `range_end` are given.
+        """
+        self._run(self._inner.grant_permission(role, access, key, prefix=prefix, range_end=range_end, timeout=timeout))
+
+    def revoke_permission(
+        self, role: str, key: Text, *, prefix: bool = False, range_end: Text = b"", timeout: Duration | None = None
+    ) -> None:
+        """Remove a permission. Name its keys exactly as in `grant_permission`.
+
+        Args:
+            key: The key, the prefix or the start of the range.
+            prefix: Whether `key` was granted as a prefix.
+            range_end: The exclusive end of the granted range.
+
+        Raises:
+            FailedPrecondition: If the role does not exist or lacks the permission.
+        """
+        self._run(self._inner.revoke_permission(role, key, prefix=prefix, range_end=range_end, timeout=timeout))
 
 
 class Maintenance(Blocking[AsyncMaintenance]):
     """Operator calls, available as `Client.maintenance`. Timeouts and errors are as for `Client`."""
 
-    compact = blocking(AsyncMaintenance.compact)
-    alarms = blocking(AsyncMaintenance.alarms)
-    disarm = blocking(AsyncMaintenance.disarm)
-    hash_kv = blocking(AsyncMaintenance.hash_kv)
-    callers = blocking(AsyncMaintenance.callers)
-    usage = blocking(AsyncMaintenance.usage)
-    move_leader = blocking(AsyncMaintenance.move_leader)
-    defragment = blocking(AsyncMaintenance.defragment)
-    read_log = blocking(AsyncMaintenance.read_log)
-    snapshot = blocking(AsyncMaintenance.snapshot)
+    def compact(self, revision: Moment, *, physical: bool = False, timeout: Duration | None = None) -> None:
+        """Discard history older than `revision`. Reads and watches of older revisions then raise `Compacted`.
+
+        Args:
+            revision: Oldest revision that stays readable, or a time such as `"1h"` ago.
+            physical: Wait until the old versions have been deleted from the database.
+
+        Raises:
+            Compacted: If `revision` is not newer than the last compaction.
+            FutureRevision: If `revision` is newer than the current revision.
+        """
+        self._run(self._inner.compact(revision, physical=physical, timeout=timeout))
+
+    def alarms(self, *, timeout: Duration | None = None) -> tuple[Alarm, ...]:
+        """List the active alarms."""
+        return self._run(self._inner.alarms(timeout=timeout))
+
+    def disarm(self, alarm: Alarm, *, timeout: Duration | None = None) -> None:
+        """Clear an alarm that `alarms` returned. Fix its cause first."""
+        self._run(self._inner.disarm(alarm, timeout=timeout))
+
+    def hash_kv(self, revision: Moment = 0, *, timeout: Duration | None = None) -> tuple[EndpointHash, ...]:
+        """Hash the key history on every endpoint.
+
+        Hashes that differ at the same compact revision indicate corruption.
+
+        Args:
+            revision: The last revision to include, or a time; 0 for the latest.
+
+        Returns:
+            One entry per endpoint. A failure sets that entry's `error` instead of raising.
+        """
+        return self._run(self._inner.hash_kv(revision, timeout=timeout))
+
+    def callers(self, *, timeout: Duration | None = None) -> tuple[EndpointCallers, ...]:
+        """List the time and memory that each caller costs each endpoint. This needs the root role, and etcd lacks it.
+
+        Returns:
+            One entry per endpoint. A failure sets that entry's `error` instead of raising.
+        """
+        return self._run(self._inner.callers(timeout=timeout))
+
+    def usage(self, prefix: Text = b"", *, timeout: Duration | None = None) -> tuple[PrefixUsage, ...]:
+        """Add up the keys under `prefix` by what follows it, up to the next `/`. This needs the root role.
+
+        The node reads its whole history, so allow about a second per 300,000 changes. etcd lacks this call.
+
+        Returns:
+            At most 10,000 entries, largest first. If there would be more, the prefixes are cut shorter.
+        """
+        return self._run(self._inner.usage(prefix, timeout=timeout))
+
+    def move_leader(self, member_id: int, *, timeout: Duration | None = None) -> None:
+        """Transfer leadership to another voter.
+
+        Raises:
+            NoLeader: If the current leader is not among the client's endpoints.
+        """
+        self._run(self._inner.move_leader(member_id, timeout=timeout))
+
+    def defragment(self, *, timeout: Duration | None = None) -> None:
+        """Release unused database space on one endpoint at a time.
+
+        An etcd server blocks other requests while it defragments.
+
+        Args:
+            timeout: Time limit per endpoint in seconds.
+        """
+        self._run(self._inner.defragment(timeout=timeout))
+
+    def read_log(self, first_slot: int, *, timeout: Duration | None = None) -> LogReadResponse:
+        """Return a page of the log, for `kv-admin archive`. This needs the root role, and etcd lacks it.
+
+        The page has `is_truncated` only if no endpoint or member that answers still has the slot.
+
+        Args:
+            first_slot: The position of the page's first value.
+        """
+        return self._run(self._inner.read_log(first_slot, timeout=timeout))
+
+    def snapshot(self, path: str | os.PathLike[str], *, progress: Progress | None = None) -> int:
+        """Save a consistent backup from the first endpoint that can provide one, and return its size in bytes.
+
+        Args:
+            path: The file to write, readable only by its owner. It appears only after its checksum has been verified.
+            progress: Called on the client's event loop with the bytes received and the bytes remaining.
+
+        Raises:
+            OSError: If the file cannot be written.
+        """
+        return self._run(self._inner.snapshot(path, progress=progress))

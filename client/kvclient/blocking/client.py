@@ -1,32 +1,50 @@
-"""The blocking client, derived from `AsyncClient`.
+"""The blocking twin of `AsyncClient`. The signatures and docstrings of its methods are generated from there.
 
 Its methods are the coroutines of an `AsyncClient` whose dispatcher blocks while a background event loop does the I/O.
 They therefore run on the caller's thread, and so does the application's code that they call, such as a codec.
 """
 
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Iterable, Iterator
 from functools import partial
 from os import PathLike
 from typing import Any, Literal, Self, TypeVar, Unpack, overload
 
 from kvclient._connection.bridge import BlockingDispatcher
 from kvclient._connection.calls import RangeOptions
-from kvclient._connection.context import DEFAULT_TIMEOUT_S
-from kvclient._connection.endpoints import DEFAULT_ENDPOINT
-from kvclient.api.history import Moment
-from kvclient.async_client import AsyncClient, AsyncTransaction
-from kvclient.blocking._derive import Blocking, Runner, documented_by, inline, inline_iterator, run_inline, wrapping
+from kvclient.api.history import Change, Diff, Moment, Rollback
+from kvclient.api.lease import DEFAULT_TTL_S
+from kvclient.async_client import AsyncClient
+from kvclient.blocking._base import (
+    Blocking,
+    Runner,
+    iterate_inline,
+    run_inline,
+    started,
+)
 from kvclient.blocking.api import Auth, Cluster, Lease, Maintenance, Watch
 from kvclient.blocking.recipes import Election, Group, Lock, Mirror, Queue, ReadWriteLock, Semaphore
-from kvclient.model.arguments import Duration
+from kvclient.model.arguments import Duration, LeaseRef
 from kvclient.model.keys import Text
-from kvclient.model.results import KeyValue, RangeResult, TxnResult, V
-from kvclient.model.transaction import TransactionBuilder
-from kvclient.model.values import Codec
+from kvclient.model.results import (
+    DeleteResult,
+    EndpointStatus,
+    KeyValue,
+    LeaseStatus,
+    Member,
+    PutResult,
+    RangeResult,
+    TxnResult,
+    V,
+)
+from kvclient.model.transaction import ClientTransaction
+from kvclient.model.values import (
+    Codec,
+    check_codec,
+)
 from kvclient.options import ClientOptions, parse_environment, parse_url
 from kvclient.recipes._update import Updater
-
-__all__ = ["Client", "Namespace", "Transaction"]
+from kvclient.recipes.mirror import CHECK_INTERVAL_S
+from kvclient.recipes.work_queue import DEFAULT_ATTEMPTS, DEFAULT_BACKOFF_S
 
 W = TypeVar("W")
 
@@ -44,6 +62,9 @@ class Client(Blocking[AsyncClient[V]]):
     all, and None without limit. Its requests use the client's timeout. Elsewhere, unless a method says otherwise,
     `timeout` limits the whole call, including retries, and None means the client's default.
 
+    Whatever can be used with `with` is in effect when its call returns, and the block ends it. Only locks and
+    semaphores wait for `with` or `acquire`. Testing the truth of one that is not in effect raises `TypeError`.
+
     Any call can raise a `KvError`, such as `Unavailable` if no server accepts it or `DeadlineExceeded` if a read times
     out. A write that raises `UnknownOutcome` may have been applied; after any other error it was not.
 
@@ -53,8 +74,9 @@ class Client(Blocking[AsyncClient[V]]):
     Args:
         endpoints: Servers as `host:port`, in a comma-separated string or an iterable. The port defaults to 2379. An
             `http://` prefix is allowed, and `https://` turns TLS on. `unix://PATH` is a Unix socket, without TLS.
-        timeout: Default time limit per call in seconds, including retries.
-        values: The format of values: `TEXT`, `JSON` or another `Codec`. By default they are bytes.
+            If None, the environment gives them, and the timeout and credentials not given here; see `from_env`.
+        timeout: Default time limit per call in seconds, including retries; by default 5.
+        values: The format of values: `TEXT`, `JSON`, another `Codec`, `"text"` or `"json"`. By default they are bytes.
         pipelined: Whether to batch calls on a session stream, which also lets writes be retried after a lost
             connection. Opening the session costs one write, so False is faster for a client that makes only one or two
             calls. Against etcd the client falls back to unary RPCs.
@@ -71,12 +93,48 @@ class Client(Blocking[AsyncClient[V]]):
         ValueError: If an endpoint, the timeout or the credentials are invalid.
     """
 
+    prefix: bytes
+    """What is added to every key: empty, except in a `namespace`."""
+
+    _dispatcher: BlockingDispatcher
+
+    @overload
     def __init__(
         self,
-        endpoints: str | Iterable[str] = DEFAULT_ENDPOINT,
+        endpoints: str | Iterable[str] | None = None,
         *,
-        timeout: Duration | None = DEFAULT_TIMEOUT_S,
-        values: Codec[V] | None = None,
+        timeout: Duration | None = None,
+        values: Codec[V] | Literal["bytes"] | None = None,
+        pipelined: bool = True,
+        refresh_members: Duration | None = None,
+        ca_cert: str | PathLike[str] | None = None,
+        cert: str | PathLike[str] | None = None,
+        key: str | PathLike[str] | None = None,
+        user: str | None = None,
+        password: str | None = None,
+    ) -> None: ...
+    @overload
+    def __init__(
+        self: "Client[str]",
+        endpoints: str | Iterable[str] | None = None,
+        *,
+        values: Literal["text"],
+        **options: Unpack[ClientOptions],
+    ) -> None: ...
+    @overload
+    def __init__(
+        self: "Client[Any]",
+        endpoints: str | Iterable[str] | None = None,
+        *,
+        values: Literal["json"],
+        **options: Unpack[ClientOptions],
+    ) -> None: ...
+    def __init__(
+        self,
+        endpoints: str | Iterable[str] | None = None,
+        *,
+        timeout: Duration | None = None,
+        values: Codec[V] | str | None = None,
         pipelined: bool = True,
         refresh_members: Duration | None = None,
         ca_cert: str | PathLike[str] | None = None,
@@ -88,7 +146,7 @@ class Client(Blocking[AsyncClient[V]]):
         inner = AsyncClient(
             endpoints,
             timeout=timeout,
-            values=values,
+            values=check_codec(values),
             pipelined=pipelined,
             refresh_members=refresh_members,
             ca_cert=ca_cert,
@@ -99,27 +157,90 @@ class Client(Blocking[AsyncClient[V]]):
         )
         self._dispatcher = inner._dispatcher = BlockingDispatcher(inner._connections)
         super().__init__(inner, self._dispatcher.run)
-        self.prefix = b""  # of every key; see `namespace`
-
-    @classmethod
-    @documented_by(AsyncClient.from_url)
-    def from_url(cls, url: str, **overrides: Unpack[ClientOptions]) -> Self:
-        endpoints, options = parse_url(url, overrides)
-        return cls(endpoints, **options)
-
-    @classmethod
-    @documented_by(AsyncClient.from_env)
-    def from_env(cls, **overrides: Unpack[ClientOptions]) -> Self:
-        endpoints, options = parse_environment(overrides)
-        return cls(endpoints, **options)
+        self.prefix = b""
 
     @overload
-    def namespace(self, prefix: Text) -> "Namespace[V]": ...
+    @classmethod
+    def from_url(cls, url: str, *, values: None = None, **overrides: Unpack[ClientOptions]) -> Self: ...
+    @overload
+    @classmethod
+    def from_url(cls, url: str, *, values: Codec[W], **overrides: Unpack[ClientOptions]) -> "Client[W]": ...
+    @overload
+    @classmethod
+    def from_url(cls, url: str, *, values: Literal["bytes"], **overrides: Unpack[ClientOptions]) -> "Client[bytes]": ...
+    @overload
+    @classmethod
+    def from_url(cls, url: str, *, values: Literal["text"], **overrides: Unpack[ClientOptions]) -> "Client[str]": ...
+    @overload
+    @classmethod
+    def from_url(cls, url: str, *, values: Literal["json"], **overrides: Unpack[ClientOptions]) -> "Client[Any]": ...
+    @classmethod
+    def from_url(cls, url: str, *, values: Any = None, **overrides: Unpack[ClientOptions]) -> "Client[Any]":
+        """Create a client from a URL.
+
+            Client.from_url("https://app:secret@10.0.0.1:2379,10.0.0.2:2379?ca_cert=ca.crt&timeout=2")
+
+        Args:
+            url: `http[s]://[user[:password]@]host[:port][,...][?name=value&...]`, percent-encoded. The names are
+                `timeout`, `pipelined`, `refresh_members`, `ca_cert`, `cert`, `key` and `password_file`.
+            **overrides: Arguments of `Client`, which take precedence over the URL.
+
+        Raises:
+            ValueError: If the URL is invalid or a file cannot be read.
+        """
+        endpoints, options = parse_url(url, overrides)
+        return cls(endpoints, values=values, **options)
+
+    @overload
+    @classmethod
+    def from_env(cls, *, values: None = None, **overrides: Unpack[ClientOptions]) -> Self: ...
+    @overload
+    @classmethod
+    def from_env(cls, *, values: Codec[W], **overrides: Unpack[ClientOptions]) -> "Client[W]": ...
+    @overload
+    @classmethod
+    def from_env(cls, *, values: Literal["bytes"], **overrides: Unpack[ClientOptions]) -> "Client[bytes]": ...
+    @overload
+    @classmethod
+    def from_env(cls, *, values: Literal["text"], **overrides: Unpack[ClientOptions]) -> "Client[str]": ...
+    @overload
+    @classmethod
+    def from_env(cls, *, values: Literal["json"], **overrides: Unpack[ClientOptions]) -> "Client[Any]": ...
+    @classmethod
+    def from_env(cls, *, values: Any = None, **overrides: Unpack[ClientOptions]) -> "Client[Any]":
+        """Create a client from the environment variables of `kv-client`, as `Client()` without endpoints does.
+
+        These are `KV_ENDPOINTS`, `KV_TIMEOUT`, `KV_CACERT`, `KV_CERT`, `KV_KEY` and `KV_USER`. The password comes from
+        `KV_USER=name:password`, `KV_PASSWORD_FILE` or `KV_PASSWORD`, in that order. Empty variables are ignored.
+
+        Args:
+            **overrides: Arguments of `Client`, which take precedence over the environment.
+
+        Raises:
+            ValueError: If a variable is invalid or a file cannot be read.
+        """
+        endpoints, options = parse_environment(overrides)
+        return cls(endpoints, values=values, **options)
+
+    @overload
+    def namespace(self, prefix: Text, *, values: None = None) -> "Namespace[V]": ...
     @overload
     def namespace(self, prefix: Text, *, values: Codec[W]) -> "Namespace[W]": ...
-    @documented_by(AsyncClient.namespace)
-    def namespace(self, prefix: Text, *, values: Codec[Any] | None = None) -> "Namespace[Any]":
-        return Namespace(self._inner.namespace(prefix, values=values or self._inner._values), self._run)
+    @overload
+    def namespace(self, prefix: Text, *, values: Literal["bytes"]) -> "Namespace[bytes]": ...
+    @overload
+    def namespace(self, prefix: Text, *, values: Literal["text"]) -> "Namespace[str]": ...
+    @overload
+    def namespace(self, prefix: Text, *, values: Literal["json"]) -> "Namespace[Any]": ...
+    def namespace(self, prefix: Text, *, values: Codec[Any] | str | None = None) -> "Namespace[Any]":
+        """Create a view of this client that is confined to a prefix.
+
+        Args:
+            prefix: Added to every key, and removed from results.
+            values: The format of the view's values; by default this client's.
+        """
+        codec = self._inner._values if values is None else check_codec(values)
+        return Namespace(self._inner.namespace(prefix, values=codec), self._run)
 
     @property
     def endpoints(self) -> tuple[str, ...]:
@@ -133,7 +254,7 @@ class Client(Blocking[AsyncClient[V]]):
         self.close()
 
     def close(self) -> None:
-        """Close all connections and fail the calls pending in other threads."""
+        """Close all connections and fail the pending calls."""
         self._dispatcher.close()
 
     # Reads
@@ -159,7 +280,6 @@ class Client(Blocking[AsyncClient[V]]):
         timeout: Duration | None = None,
         **options: Unpack[RangeOptions],
     ) -> RangeResult[V]: ...
-    @documented_by(AsyncClient.get)
     def get(
         self,
         key: Text,
@@ -170,63 +290,506 @@ class Client(Blocking[AsyncClient[V]]):
         timeout: Duration | None = None,
         **options: Unpack[RangeOptions],
     ) -> KeyValue[V] | RangeResult[V] | None:
-        # Not derived, because a derived method has the type of only the first overload.
-        get: Callable[..., Coroutine[Any, Any, KeyValue[V] | RangeResult[V] | None]] = self._inner.get
+        """Read one key, or return None if it does not exist. With `prefix`, read a range in the order of its keys.
+
+        By default the read is linearizable: it sees every write that completed before it started.
+
+        Args:
+            prefix: Read all keys that start with `key`, in one response. Use `scan` for large results.
+            revision: The revision to read at, or a time such as `"15m"` ago; 0 for the latest.
+            serializable: Read the endpoint's local state, which needs no quorum but may be stale.
+            **options: With `prefix`, see `RangeOptions`.
+
+        Raises:
+            Compacted: If `revision` has been compacted.
+            FutureRevision: If `revision` is newer than the current revision.
+        """
         return run_inline(
-            partial(get, key, prefix=prefix, revision=revision, serializable=serializable, timeout=timeout, **options)
+            partial(
+                self._inner.get,
+                key,
+                prefix=prefix,
+                revision=revision,
+                serializable=serializable,
+                timeout=timeout,
+                **options,
+            )
         )
 
-    get_many = inline(AsyncClient.get_many)
-    range = inline(AsyncClient.range)
-    scan = inline_iterator(AsyncClient.scan)
-    watch = wrapping(AsyncClient.watch, Watch)
-    mirror = wrapping(AsyncClient.mirror, Mirror)
+    def get_many(
+        self, keys: Iterable[Text], *, revision: Moment = 0, serializable: bool = False, timeout: Duration | None = None
+    ) -> list[KeyValue[V] | None]:
+        """Read several keys at one revision, and return them in the given order, with None for each missing key.
+
+        The other arguments and the errors are those of `get`. Each 128 keys take one request.
+        """
+        return run_inline(
+            partial(self._inner.get_many, keys, revision=revision, serializable=serializable, timeout=timeout)
+        )
+
+    def range(
+        self,
+        start: Text,
+        end: Text | None,
+        *,
+        revision: Moment = 0,
+        serializable: bool = False,
+        timeout: Duration | None = None,
+        **options: Unpack[RangeOptions],
+    ) -> RangeResult[V]:
+        """Read the keys in [start, end), sorted by their bytes. An `end` of None means no bound.
+
+        The other arguments and errors are those of `get` with `prefix=True`.
+
+        Raises:
+            ValueError: If `end` is empty or a single zero byte.
+        """
+        return run_inline(
+            partial(
+                self._inner.range, start, end, revision=revision, serializable=serializable, timeout=timeout, **options
+            )
+        )
+
+    def scan(
+        self, prefix: Text, *, revision: Moment = 0, keys_only: bool = False, timeout: Duration | None = None
+    ) -> Iterator[KeyValue[V]]:
+        """Iterate over the keys that start with `prefix`, fetching them in pages at a single revision.
+
+        Args:
+            prefix: The key prefix; empty for all keys.
+            revision: The revision or time to read at; 0 for the latest when the first page is read.
+            keys_only: Omit the values.
+            timeout: Time limit per page in seconds.
+
+        Raises:
+            Compacted: If the revision is compacted before the iteration ends.
+        """
+        return iterate_inline(self._inner.scan(prefix, revision=revision, keys_only=keys_only, timeout=timeout))
+
+    def watch(
+        self,
+        key: Text,
+        *,
+        prefix: bool = False,
+        start_revision: Moment = 0,
+        prev_kv: bool = False,
+        puts: bool = True,
+        deletes: bool = True,
+    ) -> Watch[V]:
+        """Start watching a key or prefix. With asyncio, use `async with`, `async for` or `await`.
+
+        Args:
+            prefix: Watch all keys that start with `key`.
+            start_revision: First revision to deliver, or a time for the changes after it; 0 for changes made after the
+                watch starts.
+            prev_kv: Include the key's previous state in each event.
+        """
+        return started(
+            Watch(
+                self._inner.watch(
+                    key, prefix=prefix, start_revision=start_revision, prev_kv=prev_kv, puts=puts, deletes=deletes
+                ),
+                self._run,
+            )
+        )
+
+    def mirror(
+        self, prefix: Text, *, check_interval: Duration = CHECK_INTERVAL_S, timeout: Duration | None = None
+    ) -> Mirror[V]:
+        """Create a local, read-only mapping of a prefix, kept current by a watch.
+
+        Args:
+            prefix: The key prefix, which is removed from the mapping's keys.
+            check_interval: Seconds between checks that the mapping is up to date. `Mirror.staleness` normally stays
+                below twice this interval. Changes arrive independently of these checks.
+            timeout: Time limit for loading the keys, in seconds.
+        """
+        return Mirror(self._inner.mirror(prefix, check_interval=check_interval, timeout=timeout), self._run)
 
     # Writes
 
-    put = inline(AsyncClient.put)
-    delete = inline(AsyncClient.delete)
-    delete_range = inline(AsyncClient.delete_range)
-    compare_and_swap = inline(AsyncClient.compare_and_swap)
+    def put(
+        self,
+        key: Text,
+        value: V | str,
+        *,
+        lease: LeaseRef | None = None,
+        ttl: Duration | None = None,
+        timeout: Duration | None = None,
+    ) -> PutResult:
+        """Set the value of a key.
 
-    @documented_by(AsyncClient.update)
+        Args:
+            lease: A lease, or its id, whose end deletes the key.
+            ttl: Delete the key after this time, using a new lease; None for never.
+
+        Raises:
+            ValueError: If `ttl` is not positive, or both `lease` and `ttl` are given.
+            InvalidArgument: If the key is empty or the request is too large.
+            NotFound: If the lease does not exist.
+            UnknownOutcome: If the write may or may not have been applied.
+        """
+        return run_inline(partial(self._inner.put, key, value, lease=lease, ttl=ttl, timeout=timeout))
+
+    def delete(self, key: Text, *, prefix: bool = False, timeout: Duration | None = None) -> DeleteResult:
+        """Delete one key, or with `prefix` atomically all keys that start with it.
+
+        Returns:
+            The store's revision and the number of keys deleted, which is 0 if none existed.
+
+        Raises:
+            UnknownOutcome: If the delete may or may not have been applied.
+        """
+        return run_inline(partial(self._inner.delete, key, prefix=prefix, timeout=timeout))
+
+    def delete_range(self, start: Text, end: Text | None, *, timeout: Duration | None = None) -> DeleteResult:
+        """Atomically delete the keys in [start, end). An `end` of None means no bound.
+
+        Raises:
+            ValueError: If `end` is empty or a single zero byte.
+            UnknownOutcome: If the delete may or may not have been applied.
+        """
+        return run_inline(partial(self._inner.delete_range, start, end, timeout=timeout))
+
+    def compare_and_swap(
+        self,
+        key: Text,
+        expected: V | str | None,
+        new: V | str,
+        *,
+        ttl: Duration | None = None,
+        timeout: Duration | None = None,
+    ) -> bool:
+        """Atomically set a key if it has the expected value.
+
+        Args:
+            expected: The required current value, or None if the key must not exist.
+            ttl: Delete the key after this time, using a new lease; None for never.
+
+        Raises:
+            UnknownOutcome: If the write may or may not have been applied.
+        """
+        return run_inline(partial(self._inner.compare_and_swap, key, expected, new, ttl=ttl, timeout=timeout))
+
     def update(
         self, key: Text, function: Updater[V], *, ttl: Duration | None = None, timeout: Duration | None = None
     ) -> V | None:
+        """Atomically replace a key's value with a function of that value.
+
+            client.update("tags", lambda value: json.dumps([*json.loads(value or "[]"), "new"]))
+
+        Args:
+            function: Takes the current value, or None if the key does not exist, and returns the new value, or
+                `DELETE`. It is called again if another client changes the key first, so it should have no side
+                effects. If it raises an exception, nothing is written. With `AsyncClient` it may be asynchronous.
+            ttl: Delete the key this long after the update. By default, the key keeps its lease.
+            timeout: Time limit for all attempts, in seconds.
+
+        Returns:
+            The value that was written, or None if the key was deleted.
+
+        Raises:
+            TypeError: If `function` returns None. Nothing was written.
+            DeadlineExceeded: If time ran out, for example because of conflicts. Nothing was written.
+            UnknownOutcome: If the write may or may not have been applied.
+        """
         return run_inline(partial(self._inner._update, key, function, ttl, timeout, can_await=False))
 
-    incr = inline(AsyncClient.incr)
+    def incr(self, key: Text, by: int = 1, *, ttl: Duration | None = None, timeout: Duration | None = None) -> int:
+        """Atomically add to a counter, and return its new value. The key keeps its lease.
+
+        The counter is stored as decimal text, and a missing key counts as 0. kvstore applies the increment itself,
+        exactly once. Against etcd, or with `pipelined=False`, this falls back to `update`, which is much slower.
+
+        Args:
+            by: The amount to add, which may be negative.
+            ttl: If this call creates the counter, delete it after this time. Later calls do not extend that, so the
+                counter counts within a fixed window, as a rate limit needs.
+
+        Raises:
+            FailedPrecondition: If the key holds anything but a signed 64-bit integer.
+            OutOfRange: If the sum would not fit in 64 bits.
+            UnknownOutcome: If the increment may or may not have been applied.
+        """
+        return run_inline(partial(self._inner.incr, key, by, ttl=ttl, timeout=timeout))
 
     def txn(self) -> "Transaction[V]":
-        """Start building a transaction: `client.txn().when(...).then(...).otherwise(...).commit()`."""
+        """Start building a transaction: `await client.txn().when(...).then(...).commit()`."""
         return Transaction(self._inner)
 
     # History
 
-    history = inline_iterator(AsyncClient.history)
-    revision_at = inline(AsyncClient.revision_at)
-    diff = inline(AsyncClient.diff)
-    rollback = inline(AsyncClient.rollback)
+    def history(
+        self, key: Text, *, prefix: bool = False, since: Moment | None = None, timeout: Duration | None = None
+    ) -> Iterator[Change[V]]:
+        """Iterate over the retained changes of a key or prefix, oldest first, fetching them in pages.
+
+        The iteration ends at the revision that was current when it began.
+
+        Args:
+            prefix: Include all keys that start with `key`.
+            since: Return only the changes after this moment.
+            timeout: Time limit per request in seconds.
+
+        Raises:
+            OutOfRange: If `since` is compacted or in the future, or a compaction overtakes the iteration.
+        """
+        return iterate_inline(self._inner.history(key, prefix=prefix, since=since, timeout=timeout))
+
+    def revision_at(self, moment: Moment, *, timeout: Duration | None = None) -> int:
+        """Return the revision that was current at a moment, such as `"15m"` ago.
+
+        Raises:
+            OutOfRange: If the moment is compacted or in the future. The message names the available span.
+            Unsupported: For a time or a duration, if the server is etcd.
+        """
+        return run_inline(partial(self._inner.revision_at, moment, timeout=timeout))
+
+    def diff(
+        self,
+        key: Text,
+        since: Moment,
+        until: Moment | None = None,
+        *,
+        prefix: bool = False,
+        timeout: Duration | None = None,
+    ) -> Diff[V]:
+        """Compare a key or prefix at two moments. A key that was changed and changed back does not differ.
+
+        Args:
+            until: The new moment; by default the latest.
+            prefix: Include all keys that start with `key`.
+            timeout: Time limit per request in seconds.
+
+        Raises:
+            OutOfRange: If a moment is compacted or in the future. The message names the available span.
+        """
+        return run_inline(partial(self._inner.diff, key, since, until, prefix=prefix, timeout=timeout))
+
+    def rollback(
+        self,
+        key: Text,
+        to: Moment,
+        *,
+        prefix: bool = False,
+        dry_run: bool = False,
+        unchanged_since: Moment | None = None,
+        timeout: Duration | None = None,
+    ) -> Rollback:
+        """Atomically restore a key or prefix to its earlier values. Keys with a lease are left alone, and may change.
+
+        The rollback is a new write, so watchers see it and it can be rolled back too.
+
+        Args:
+            to: The moment whose values to restore.
+            prefix: Include all keys that start with `key`.
+            dry_run: Write nothing, but let the server check the size and the permissions.
+            unchanged_since: The `base_revision` of a dry run, to write exactly what that showed or nothing.
+            timeout: Time limit per request in seconds.
+
+        Raises:
+            OutOfRange: If a moment is compacted or in the future. The message names the available span. Also if
+                `to` is a time before the cluster's first write; to delete the keys, pass revision 1.
+            RollbackConflict: If the keys changed after `unchanged_since`, or during the call.
+            RollbackTooLarge: If the writes do not fit in one transaction.
+            UnknownOutcome: If the rollback may or may not have been applied.
+        """
+        return run_inline(
+            partial(
+                self._inner.rollback,
+                key,
+                to,
+                prefix=prefix,
+                dry_run=dry_run,
+                unchanged_since=unchanged_since,
+                timeout=timeout,
+            )
+        )
 
     # Leases and coordination
 
-    lease = wrapping(AsyncClient.lease, Lease)
-    grant_lease = inline(AsyncClient.grant_lease)
-    renew_lease = inline(AsyncClient.renew_lease)
-    revoke_lease = inline(AsyncClient.revoke_lease)
-    get_lease = inline(AsyncClient.get_lease)
-    list_leases = inline(AsyncClient.list_leases)
-    lock = wrapping(AsyncClient.lock, Lock)
-    election = wrapping(AsyncClient.election, Election)
-    semaphore = wrapping(AsyncClient.semaphore, Semaphore)
-    rwlock = wrapping(AsyncClient.rwlock, ReadWriteLock)
-    group = wrapping(AsyncClient.group, Group)
-    queue = wrapping(AsyncClient.queue, Queue)
+    def lease(self, ttl: Duration = DEFAULT_TTL_S, *, timeout: Duration | None = None) -> Lease:
+        """Grant a lease, and renew it until it is released. With asyncio, use `async with` or `await`.
+
+        Args:
+            ttl: Time to live in seconds, at least 1.
+            timeout: Time limit for granting or revoking the lease, in seconds.
+        """
+        return started(Lease(self._inner.lease(ttl, timeout=timeout), self._run))
+
+    def grant_lease(self, ttl: Duration, *, lease_id: int = 0, timeout: Duration | None = None) -> LeaseStatus:
+        """Create a lease that, unlike one from `lease`, is not renewed automatically.
+
+        Args:
+            ttl: Requested time to live in seconds. The server may grant more.
+            lease_id: The id to use; 0 lets the server choose.
+
+        Raises:
+            FailedPrecondition: If `lease_id` is already in use.
+        """
+        return run_inline(partial(self._inner.grant_lease, ttl, lease_id=lease_id, timeout=timeout))
+
+    def renew_lease(self, lease: LeaseRef, *, timeout: Duration | None = None) -> int:
+        """Renew a lease once, and return its new TTL in seconds, or 0 if it does not exist."""
+        return run_inline(partial(self._inner.renew_lease, lease, timeout=timeout))
+
+    def revoke_lease(self, lease: LeaseRef, *, timeout: Duration | None = None) -> int:
+        """Revoke a lease and delete its keys atomically. Return the store's revision afterwards.
+
+        Raises:
+            NotFound: If the lease does not exist.
+        """
+        return run_inline(partial(self._inner.revoke_lease, lease, timeout=timeout))
+
+    def get_lease(self, lease: LeaseRef, *, keys: bool = False, timeout: Duration | None = None) -> LeaseStatus | None:
+        """Look up a lease without renewing it, with its attached keys if `keys` is set. None if it does not exist."""
+        return run_inline(partial(self._inner.get_lease, lease, keys=keys, timeout=timeout))
+
+    def list_leases(self, *, timeout: Duration | None = None) -> tuple[int, ...]:
+        """Return the ids of all leases."""
+        return run_inline(partial(self._inner.list_leases, timeout=timeout))
+
+    def lock(self, name: Text, ttl: Duration = DEFAULT_TTL_S, *, timeout: Duration | None = None) -> Lock:
+        """Create a distributed lock. Like a `threading.Lock`, it is not held until `with` or `acquire` takes it.
+
+        Args:
+            name: The non-empty lock name. Keys under `name/` are reserved for locks; `name/1` is a separate one.
+            ttl: Seconds until the lock is released if its holder dies, at least 1.
+            timeout: How long to wait for other holders: 0 not at all, and None without limit. After that, `with`
+                raises `NotAcquired` and `acquire` returns False.
+        """
+        return Lock(self._inner.lock(name, ttl, timeout=timeout), self._run)
+
+    def election(self, name: Text, ttl: Duration = DEFAULT_TTL_S) -> Election:
+        """Create a handle for campaigning in or observing a leader election.
+
+        Args:
+            name: The non-empty election name, as for `lock`.
+            ttl: Seconds until the leadership ends if the leader dies, at least 1.
+        """
+        return Election(self._inner.election(name, ttl), self._run)
+
+    def semaphore(
+        self, name: Text, limit: int, ttl: Duration = DEFAULT_TTL_S, *, timeout: Duration | None = None
+    ) -> Semaphore:
+        """Create a distributed semaphore. The other arguments are those of `lock`.
+
+        Args:
+            limit: How many may hold it at once. Each caller waits until fewer than its own `limit` are ahead of it.
+        """
+        return Semaphore(self._inner.semaphore(name, limit, ttl, timeout=timeout), self._run)
+
+    def rwlock(self, name: Text, ttl: Duration = DEFAULT_TTL_S, *, timeout: Duration | None = None) -> ReadWriteLock:
+        """Create a distributed lock for many readers or one writer. The arguments are those of `lock`."""
+        return ReadWriteLock(self._inner.rwlock(name, ttl, timeout=timeout), self._run)
+
+    def group(self, name: Text, ttl: Duration = DEFAULT_TTL_S) -> Group[V]:
+        """Create a handle for joining or observing a group of live members.
+
+        Args:
+            name: The non-empty name. Keys directly under `name/` are reserved; `name/web` is a separate group.
+            ttl: Seconds until a member that has died is dropped.
+        """
+        return Group(self._inner.group(name, ttl), self._run)
+
+    @overload
+    def queue(
+        self,
+        name: Text,
+        ttl: Duration = DEFAULT_TTL_S,
+        *,
+        values: None = None,
+        attempts: int = DEFAULT_ATTEMPTS,
+        backoff: Duration = DEFAULT_BACKOFF_S,
+        time_limit: Duration | None = None,
+    ) -> Queue[V]: ...
+    @overload
+    def queue(
+        self,
+        name: Text,
+        ttl: Duration = DEFAULT_TTL_S,
+        *,
+        values: Codec[W],
+        attempts: int = DEFAULT_ATTEMPTS,
+        backoff: Duration = DEFAULT_BACKOFF_S,
+        time_limit: Duration | None = None,
+    ) -> Queue[W]: ...
+    @overload
+    def queue(
+        self,
+        name: Text,
+        ttl: Duration = DEFAULT_TTL_S,
+        *,
+        values: Literal["bytes"],
+        attempts: int = DEFAULT_ATTEMPTS,
+        backoff: Duration = DEFAULT_BACKOFF_S,
+        time_limit: Duration | None = None,
+    ) -> Queue[bytes]: ...
+    @overload
+    def queue(
+        self,
+        name: Text,
+        ttl: Duration = DEFAULT_TTL_S,
+        *,
+        values: Literal["text"],
+        attempts: int = DEFAULT_ATTEMPTS,
+        backoff: Duration = DEFAULT_BACKOFF_S,
+        time_limit: Duration | None = None,
+    ) -> Queue[str]: ...
+    @overload
+    def queue(
+        self,
+        name: Text,
+        ttl: Duration = DEFAULT_TTL_S,
+        *,
+        values: Literal["json"],
+        attempts: int = DEFAULT_ATTEMPTS,
+        backoff: Duration = DEFAULT_BACKOFF_S,
+        time_limit: Duration | None = None,
+    ) -> Queue[Any]: ...
+    def queue(
+        self,
+        name: Text,
+        ttl: Duration = DEFAULT_TTL_S,
+        *,
+        values: Codec[Any] | str | None = None,
+        attempts: int = DEFAULT_ATTEMPTS,
+        backoff: Duration = DEFAULT_BACKOFF_S,
+        time_limit: Duration | None = None,
+    ) -> Queue[Any]:
+        """Create a handle for a job queue. Against etcd, using it raises `Unsupported`.
+
+        Args:
+            name: The non-empty name. Keys under `name/` are reserved for the queue.
+            ttl: Seconds until the job of a worker that has died returns to the queue, at least 1.
+            values: The format of jobs: a `Codec`, `"bytes"`, `"text"` or `"json"`; by default this client's.
+            attempts: How often a job is tried before it is set aside as failed.
+            backoff: Seconds from a job's first failure to its next attempt. The wait doubles, up to an hour.
+            time_limit: Seconds after which a job returns to the queue although its worker is alive.
+        """
+        codec = self._inner._values if values is None else check_codec(values)
+        return Queue(
+            self._inner.queue(name, ttl, values=codec, attempts=attempts, backoff=backoff, time_limit=time_limit),
+            self._run,
+        )
 
     # Cluster
 
-    status = inline(AsyncClient.status)
-    members = inline(AsyncClient.members)
+    def status(self, *, timeout: Duration | None = None) -> tuple[EndpointStatus, ...]:
+        """Ask every endpoint for its status.
+
+        Returns:
+            One entry per endpoint. A failure sets that entry's `error` instead of raising.
+        """
+        return run_inline(partial(self._inner.status, timeout=timeout))
+
+    def members(self, *, serializable: bool = False, timeout: Duration | None = None) -> tuple[Member, ...]:
+        """List the cluster members.
+
+        Args:
+            serializable: Accept the endpoint's own list, which needs no quorum but may be stale.
+        """
+        return run_inline(partial(self._inner.members, serializable=serializable, timeout=timeout))
 
     @property
     def cluster(self) -> Cluster:
@@ -262,13 +825,18 @@ class Namespace(Client[V]):
         """Do nothing: the connections belong to the client."""
 
 
-class Transaction(TransactionBuilder[V]):
+class Transaction(ClientTransaction[V]):
     """A transaction builder returned by `Client.txn`."""
 
     def __init__(self, client: AsyncClient[V]) -> None:
         super().__init__(client.prefix, client._values)
         self._client = client
 
-    @documented_by(AsyncTransaction.commit)
     def commit(self, *, timeout: Duration | None = None) -> TxnResult[V]:
+        """Evaluate the comparisons and run one branch, atomically and at a single revision.
+
+        Raises:
+            InvalidArgument: If a branch writes a key twice or has too many operations.
+            UnknownOutcome: If the transaction contains writes and may or may not have been applied.
+        """
         return run_inline(partial(self._client._commit, self, timeout))

@@ -1,39 +1,28 @@
-"""The blocking twins of the classes in `kvclient.recipes`."""
+"""The blocking twins of the classes in `kvclient.recipes`, from which their signatures and docstrings are generated."""
 
 import threading
-from collections.abc import (
-    Callable,
-    Coroutine,
-)
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
+from datetime import tzinfo
 from functools import partial
 from types import EllipsisType
 from typing import Any, Self, TypeVar
 
 from kvclient.api.history import Moment
-from kvclient.blocking._derive import (
-    Blocking,
-    BlockingIterator,
-    Runner,
-    blocking,
-    documented_by,
-    inline,
-    run_inline,
-    wrapping,
-)
+from kvclient.blocking._base import Blocking, BlockingIterator, Runner, run_inline, started
 from kvclient.blocking.api import LeaseHolder
-from kvclient.errors import (
-    ClientClosed,
-)
+from kvclient.errors import ClientClosed
 from kvclient.model.arguments import Duration, to_wait_s
 from kvclient.model.keys import Text
-from kvclient.model.results import KeyValue, V
-from kvclient.model.transaction import QueueOperation
+from kvclient.model.misuse import require_in_effect
+from kvclient.model.results import KeyValue, TxnResult, V
+from kvclient.model.transaction import Operation, QueueOperation
 from kvclient.recipes.group import AsyncGroup, AsyncGroupMember
 from kvclient.recipes.locks import AsyncElection, AsyncLeadership, AsyncLock
 from kvclient.recipes.mirror import AsyncMirror, MirrorBase
+from kvclient.recipes.schedules import Schedule
 from kvclient.recipes.semaphore import AsyncReadWriteLock, AsyncSemaphore, HeldPermits
-from kvclient.recipes.work_queue import AsyncJob, AsyncQueue
+from kvclient.recipes.work_queue import AsyncJob, AsyncQueue, ends_attempt, FailedJob, QueueStats
 
 T = TypeVar("T")
 
@@ -54,8 +43,23 @@ class Lock(LeaseHolder):
         self._attempt(partial(self._inner._enqueue_and_wait, wait_s=self._inner._wait_s))
         return self
 
-    @documented_by(AsyncLock.acquire)
     def acquire(self, blocking: bool = True, timeout: Duration | EllipsisType | None = ...) -> bool:
+        """Take the lock, like `threading.Lock.acquire`. Threads or tasks may share one lock object.
+
+        Args:
+            blocking: If False, give up at once if the lock is taken.
+            timeout: How long to wait for other holders: 0 not at all, and None or -1 without limit. By default it is
+                the `timeout` that the lock was created with. The requests use the client's timeout.
+
+        Returns:
+            True if the lock is now held, and False if it was still taken when last seen.
+
+        Raises:
+            ValueError: If `timeout` is negative but not -1, or is combined with `blocking=False`.
+            LeaseLost: If the lock's lease was lost while waiting.
+            FailedPrecondition: If an ordinary key lies under the lock's name.
+            KvError: If a request fails, for example because the cluster is unreachable.
+        """
         return self._attempt(partial(self._inner._acquire, blocking=blocking, timeout=timeout))
 
     def _attempt(self, take: Callable[[object], Coroutine[Any, Any, T]]) -> T:
@@ -67,12 +71,16 @@ class Lock(LeaseHolder):
                 self._run(self._inner._leave_queue(owner))
             raise
 
-    @documented_by(AsyncLock.release)
     def release(self) -> None:
+        """Free the lock; call this even if it was lost. If the cluster is unreachable, the lock is left to expire.
+
+        Raises:
+            RuntimeError: If the lock has not been acquired, or has already been released.
+        """
         super().release()
 
-    @documented_by(AsyncLock.locked)
     def locked(self) -> bool:
+        """Check the local state of the lock. `is_held` also checks its lease."""
         return self._inner.locked()
 
     @property
@@ -81,8 +89,15 @@ class Lock(LeaseHolder):
         return self._inner.key
 
     @property
-    @documented_by(AsyncLock.fencing_token)
     def fencing_token(self) -> int:
+        """A number that increases with each new holder.
+
+        Send it with every request to the protected resource. The resource should reject a token lower than the
+        highest it has seen, because the sender has lost the lock.
+
+        Raises:
+            RuntimeError: If the lock has never been acquired.
+        """
         return self._inner.fencing_token
 
 
@@ -91,7 +106,13 @@ class Leadership(Lock):
 
     _inner: AsyncLeadership
 
-    proclaim = blocking(AsyncLeadership.proclaim)
+    def proclaim(self, value: Text) -> None:
+        """Show observers a new value, without a new election.
+
+        Raises:
+            LeaseLost: If this client is no longer the leader.
+        """
+        self._run(self._inner.proclaim(value))
 
 
 class LeaderObserver(BlockingIterator[KeyValue | None]):
@@ -108,9 +129,30 @@ class Election(Blocking[AsyncElection]):
         ```
     """
 
-    campaign = wrapping(AsyncElection.campaign, Leadership)
-    leader = blocking(AsyncElection.leader)
-    observe = wrapping(AsyncElection.observe, LeaderObserver)
+    def campaign(self, value: Text, *, timeout: Duration | None = None) -> "Leadership":
+        """Wait until this client is the leader. With asyncio, use `async with` or `await`.
+
+        The leadership lasts until it is released, its `with` block ends or its lease is lost.
+
+        Args:
+            value: The value that observers see while this client leads, such as its address.
+            timeout: How long to wait for the leadership, as for `Client.lock`.
+
+        Raises:
+            NotAcquired: If another client still leads after `timeout`.
+        """
+        return started(Leadership(self._inner.campaign(value, timeout=timeout), self._run))
+
+    def leader(self) -> KeyValue | None:
+        """Return the leader's key and value, or None if there are no candidates."""
+        return self._run(self._inner.leader())
+
+    def observe(self) -> "LeaderObserver":
+        """Iterate over the current leader and then each change, with None for no leader.
+
+        A slow consumer may skip intermediate leaders but always receives the latest.
+        """
+        return LeaderObserver(self._inner.observe(), self._run)
 
 
 class Semaphore:
@@ -127,6 +169,9 @@ class Semaphore:
         self._new_permit: Callable[[], Lock] = lambda: Lock(inner._new_permit(), run)
         self._held: HeldPermits[Lock] = HeldPermits(threading.get_ident)
 
+    def __bool__(self) -> bool:
+        return require_in_effect("semaphore", is_in_effect=len(self._held) > 0)
+
     def __enter__(self) -> Lock:
         permit = self._new_permit().__enter__()
         self._held.add(permit, is_block=True)
@@ -135,20 +180,24 @@ class Semaphore:
     def __exit__(self, exc_type: type[BaseException] | None, *exc_info: object) -> None:
         self._held.take(is_block=True).__exit__(exc_type)
 
-    @documented_by(AsyncSemaphore.acquire)
     def acquire(self, blocking: bool = True, timeout: Duration | EllipsisType | None = ...) -> bool:
+        """Take a permit and return whether that succeeded. The arguments and errors are those of `Lock.acquire`."""
         permit = self._new_permit()
         if is_acquired := permit.acquire(blocking, timeout):
             self._held.add(permit, is_block=False)
         return is_acquired
 
-    @documented_by(AsyncSemaphore.release)
     def release(self) -> None:
+        """Return the caller's newest permit or, if it has none, one that another thread or task has acquired.
+
+        Raises:
+            RuntimeError: If this object holds no permit from `acquire`.
+        """
         self._held.take(is_block=False).release()
 
     @property
-    @documented_by(AsyncSemaphore.fencing_token)
     def fencing_token(self) -> int:
+        """The token of the caller's newest permit. Tokens increase in the order of arrival."""
         return self._held.find().fencing_token
 
 
@@ -161,43 +210,17 @@ class ReadWriteLock(Blocking[AsyncReadWriteLock]):
     It is not reentrant: a second `read` inside the first waits for ever if a writer has arrived in between.
     """
 
-    read = wrapping(AsyncReadWriteLock.read, Lock)
-    write = wrapping(AsyncReadWriteLock.write, Lock)
+    def read(self) -> Lock:
+        """Create a lock that waits only for the writers that arrived before it."""
+        return Lock(self._inner.read(), self._run)
+
+    def write(self) -> Lock:
+        """Create a lock that waits for all that arrived before it. `Client.lock` with the same name is a writer too."""
+        return Lock(self._inner.write(), self._run)
 
 
 class GroupWatch(BlockingIterator[dict[str, V]]):
     """An iterator over a group's members, returned by `Group.watch`. It runs until closed or garbage collected."""
-
-
-class Group(Blocking[AsyncGroup[V]]):
-    """A set of live members, each with some data such as its address. Returned by `Client.group`.
-
-    Example:
-        ```python
-        workers = client.group("workers")
-        with workers.join("10.0.0.7:8080"):
-            addresses = workers.wait_for(3).values()
-        ```
-    """
-
-    def join(self, data: V | str = "", *, member_id: str | None = None) -> "GroupMember":
-        """Join the group now. The member leaves when it is released, its `with` block ends or its process dies.
-
-        Args:
-            data: What the other members see, in the client's `values` format.
-            member_id: An id without `/`; random by default. A member with the same id is replaced, so that a restarted
-                process need not wait for its old lease to expire.
-        """
-        member = GroupMember(self._inner.join(data, member_id=member_id), self._run)
-        member.acquire()
-        return member
-
-    members = blocking(AsyncGroup.members)
-    watch = wrapping(AsyncGroup.watch, GroupWatch)
-
-    @documented_by(AsyncGroup.wait_for)
-    def wait_for(self, count: int, *, timeout: Duration | None = None) -> dict[str, V]:
-        return self._run(self._inner._wait_for(count, to_wait_s(timeout), caller=threading.get_ident()))
 
 
 class GroupMember(LeaseHolder):
@@ -214,55 +237,64 @@ class GroupMember(LeaseHolder):
         """The id under which the group lists this member."""
         return self._inner.member_id
 
-    @documented_by(AsyncGroupMember.wait_until_lost)
     def wait_until_lost(self, *, timeout: Duration | None = None) -> bool:
+        """Wait until this member has left for good. Return False after `timeout`, for which None means no limit."""
         return self._run(self._inner.wait_until_lost(timeout=timeout))
 
-    @documented_by(AsyncGroupMember.acquire)
     def acquire(self) -> bool:
+        """Join the group again after leaving it. Does nothing while this is a member."""
         self._run(self._inner._join(threading.get_ident()))
         return True
 
 
-class Queue(Blocking[AsyncQueue[V]]):
-    """A job queue, returned by `Client.queue`. Threads may share one object. `len(queue)` is its `size`.
+class Group(Blocking[AsyncGroup[V]]):
+    """A set of live members, each with some data such as its address. Returned by `Client.group`.
 
-        jobs = client.queue("thumbnails")
-        jobs.put("cat.jpg")
-        with jobs.get() as job:
-            resize(job.value)
-
-    A job is never lost, but it runs again if its worker dies or is cut off before finishing it.
+    Example:
+        ```python
+        workers = client.group("workers")
+        with workers.join("10.0.0.7:8080"):
+            addresses = workers.wait_for(3).values()
+        ```
     """
 
-    def __len__(self) -> int:
-        return self.size()
+    def join(self, data: V | str = "", *, member_id: str | None = None) -> "GroupMember":
+        """Join the group. With asyncio, use `async with` or `await`.
 
-    @documented_by(AsyncQueue.enqueue)
-    def enqueue(self, value: V | str, *, delay: Duration = 0, unique: Text | None = None) -> QueueOperation:
-        return self._inner.enqueue(value, delay=delay, unique=unique)
-
-    put = inline(AsyncQueue.put)
-
-    def get(self, *, timeout: Duration | None = None) -> "Job[V]":
-        """Take the job that has been due longest. Once this queue has reached the cluster, the call outlasts outages.
+        The member leaves when it is released, its `with` block ends or its process dies.
 
         Args:
-            timeout: How long to wait for a job: 0 not at all, and None without limit.
+            data: What the other members see, in the client's `values` format.
+            member_id: An id without `/`; random by default. A member with the same id is replaced, so that a restarted
+                process need not wait for its old lease to expire.
+        """
+        return started(GroupMember(self._inner.join(data, member_id=member_id), self._run))
+
+    def members(self) -> dict[str, V]:
+        """Return each member's data by its id, in the order of joining.
 
         Raises:
-            QueueEmpty: If there is no job within `timeout`.
+            FailedPrecondition: If an ordinary key lies directly under the group's name.
         """
-        return Job(run_inline(self._inner.get(timeout=timeout).__aenter__), self._run)
+        return self._run(self._inner.members())
 
-    stats = inline(AsyncQueue.stats)
-    size = inline(AsyncQueue.size)
-    failed = inline(AsyncQueue.failed)
-    retry = inline(AsyncQueue.retry)
-    discard = inline(AsyncQueue.discard)
-    schedule = inline(AsyncQueue.schedule)
-    unschedule = inline(AsyncQueue.unschedule)
-    schedules = inline(AsyncQueue.schedules)
+    def watch(self) -> "GroupWatch[V]":
+        """Return an iterator over the result of `members`, now and after each change."""
+        return GroupWatch(self._inner.watch(), self._run)
+
+    def wait_for(self, count: int, *, timeout: Duration | None = None) -> dict[str, V]:
+        """Wait until the group has at least `count` members, and return them.
+
+        After a thread or task has joined through this object, its first wait looks at every moment since the join. A
+        barrier thus opens for all who were there together, even if some have left before the others look.
+
+        Args:
+            timeout: How long to wait: 0 not at all, and None without limit.
+
+        Raises:
+            DeadlineExceeded: If there are still too few members after `timeout`.
+        """
+        return self._run(self._inner._wait_for(count, to_wait_s(timeout), caller=threading.get_ident()))
 
 
 class Job(Blocking[AsyncJob[V]]):
@@ -279,7 +311,7 @@ class Job(Blocking[AsyncJob[V]]):
 
     @property
     def value(self) -> V:
-        """The value that was put."""
+        """The value that was put. Raises `UndecodableValue` if it is not in the queue's format."""
         return self._inner.value
 
     @property
@@ -288,19 +320,138 @@ class Job(Blocking[AsyncJob[V]]):
         return self._inner.attempt
 
     @property
-    @documented_by(AsyncJob.is_held)
     def is_held(self) -> bool:
+        """False once the attempt has ended or passed its time limit, or another worker is known to have the job."""
         return self._inner.is_held
 
-    finish = inline(AsyncJob.finish)
-    fail = inline(AsyncJob.fail)
-    release = inline(AsyncJob.release)
+    @ends_attempt
+    def finish(self, *operations: Operation[Any]) -> TxnResult[Any]:
+        """Remove the job and run `operations` in one transaction, so that they take effect once per job.
+
+        The operations use the namespace and value format of the client. The call outlasts an outage of a minute.
+
+        Raises:
+            JobLost: If another worker has taken the job. Nothing was written.
+            UnknownOutcome: If the transaction may or may not have been applied. If not, the job runs again.
+        """
+        return run_inline(partial(self._inner.finish, *operations))
+
+    @ends_attempt
+    def fail(self, error: str | BaseException = "failed by the worker") -> None:
+        """Record `error`, and delay the job or, after its last attempt, set it aside. May raise `JobLost`."""
+        run_inline(partial(self._inner.fail, error))
+
+    @ends_attempt
+    def release(self) -> None:
+        """Return the job to the back of the queue without using up an attempt. May raise `JobLost`."""
+        run_inline(self._inner.release)
+
+    def __bool__(self) -> bool:
+        return bool(self._inner)
 
     def __enter__(self) -> Self:
+        run_inline(self._inner.__aenter__)
         return self
 
     def __exit__(self, *exc_info: Any) -> None:
         run_inline(partial(self._inner.__aexit__, *exc_info))
+
+    def _note_requested_end(self, method_name: str) -> None:
+        self._inner._note_requested_end(method_name)
+
+
+class Queue(Blocking[AsyncQueue[V]]):
+    """A job queue, returned by `Client.queue`. Threads may share one object. `len(queue)` is its `size`.
+
+        jobs = client.queue("thumbnails")
+        jobs.put("cat.jpg")
+        with jobs.get() as job:
+            resize(job.value)
+
+    A job is never lost, but it runs again if its worker dies or is cut off before finishing it.
+    """
+
+    def __len__(self) -> int:
+        return self.size()
+
+    def enqueue(self, value: V | str, *, delay: Duration = 0, unique: Text | None = None) -> QueueOperation:
+        """Build the operation with which a transaction or `Job.finish` does the same as `put`. It produces the id."""
+        return self._inner.enqueue(value, delay=delay, unique=unique)
+
+    def put(self, value: V | str, *, delay: Duration = 0, unique: Text | None = None) -> int:
+        """Add a job and return its id. Ids increase, but not by one.
+
+        Args:
+            delay: Seconds until the job is due.
+            unique: If a waiting or delayed job has this key of up to 1,024 bytes, add nothing and return its id.
+
+        Raises:
+            UnknownOutcome: If the job may or may not have been added.
+        """
+        return run_inline(partial(self._inner.put, value, delay=delay, unique=unique))
+
+    def get(self, *, timeout: Duration | None = None) -> "Job[V]":
+        """Take the job that has been due longest. With asyncio, use `async with` or `await`.
+
+        Once this queue has reached the cluster, the call outlasts outages.
+
+        Args:
+            timeout: How long to wait for a job: 0 not at all, and None without limit.
+
+        Raises:
+            QueueEmpty: If there is no job within `timeout`.
+        """
+        return started(Job(self._inner.get(timeout=timeout), self._run))
+
+    def stats(self) -> QueueStats:
+        """Count the jobs. One that awaits its next attempt is delayed, and one whose worker has died is waiting."""
+        return run_inline(self._inner.stats)
+
+    def size(self) -> int:
+        """Return the number of jobs that are waiting, delayed or taken."""
+        return run_inline(self._inner.size)
+
+    def failed(self) -> dict[int, FailedJob[V]]:
+        """Return the jobs that have used up their attempts, by id."""
+        return run_inline(self._inner.failed)
+
+    def retry(self, job_id: int) -> bool:
+        """Make a failed job due now, with new attempts. Return False if there is no such job."""
+        return run_inline(partial(self._inner.retry, job_id))
+
+    def discard(self, job_id: int) -> bool:
+        """Delete a failed job. Return False if there is no such job."""
+        return run_inline(partial(self._inner.discard, job_id))
+
+    def schedule(
+        self,
+        name: str,
+        value: V | str,
+        *,
+        every: Duration | None = None,
+        cron: str | None = None,
+        timezone: str | tzinfo = "UTC",
+    ) -> None:
+        """Create or change a schedule, which adds one job per period. Repeating the call keeps the next due time.
+
+        Jobs are added while any client is open that has called `schedule` or `get` on this queue. The periods that pass
+        without one give a single job.
+
+        Args:
+            value: The value of each job, up to 1 MiB.
+            every: The period in seconds, at least 0.1. The first job is due after one period.
+            cron: Instead of `every`, a cron expression, such as `"0 3 * * *"` or `"@daily"`.
+            timezone: The IANA time zone of `cron`, as a name or `ZoneInfo`.
+        """
+        run_inline(partial(self._inner.schedule, name, value, every=every, cron=cron, timezone=timezone))
+
+    def unschedule(self, name: str) -> bool:
+        """Remove a schedule, but not the jobs that it has added. Return False if there is no such schedule."""
+        return run_inline(partial(self._inner.unschedule, name))
+
+    def schedules(self) -> dict[str, Schedule[V]]:
+        """Return the schedules by name, the next one first."""
+        return run_inline(self._inner.schedules)
 
 
 class Mirror(MirrorBase[V]):
@@ -328,8 +479,17 @@ class Mirror(MirrorBase[V]):
     def __exit__(self, *exc_info: object) -> None:
         self.close()
 
-    @documented_by(AsyncMirror.wait_for)
     def wait_for(self, revision: Moment, *, timeout: Duration | None = None) -> bool:
+        """Wait until the mirror reflects `revision`, for example to read your own write.
+
+        Args:
+            revision: The revision of a write, or a time. A write outside the prefix causes no watch event, so the
+                mirror takes up to `check_interval` to notice it.
+            timeout: How long to wait once the keys are loaded: 0 not at all, and None without limit.
+
+        Returns:
+            Whether the revision was reached.
+        """
         return self._run(self._updater.wait_for(revision, to_wait_s(timeout)))
 
     def close(self) -> None:

@@ -63,6 +63,13 @@ def prefix_range(prefix: Text) -> KeyRange:
     return KeyRange(first or b"\0", end)
 
 
+def key_or_prefix(key: Text, *, prefix: bool) -> KeyRange:
+    """Return the keys that the arguments `key` and `prefix` of a call select."""
+    if prefix not in (True, False):  # otherwise `delete("", prefix="user/")` would delete every key
+        raise TypeError(f"prefix must be True or False; write ({prefix!r}, prefix=True)")
+    return prefix_range(key) if prefix else single_key(key)
+
+
 def to_printable(raw: bytes) -> str:
     """Decode bytes for display, escaping control characters and invalid UTF-8."""
     text = raw.decode("utf-8", "backslashreplace")

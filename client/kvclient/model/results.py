@@ -41,6 +41,17 @@ class KeyValue(Generic[V]):
     version: int
     lease: int
 
+    def __eq__(self, other: object) -> bool:
+        if isinstance(other, str | bytes | int | float | list | dict):
+            raise TypeError(f"a KeyValue never equals {other!r}; compare its .value, which is bytes by default")
+        return self._fields() == other._fields() if isinstance(other, KeyValue) else NotImplemented
+
+    def __hash__(self) -> int:
+        return hash(self._fields())
+
+    def _fields(self) -> tuple[object, ...]:
+        return self.key, self.value, self.create_revision, self.mod_revision, self.version, self.lease
+
 
 @dataclass(frozen=True, slots=True)
 class PutResult:
@@ -77,8 +88,10 @@ class RangeResult(Generic[V]):
         return self.kvs[index]
 
     def __contains__(self, item: object) -> bool:
+        if isinstance(item, KeyValue):
+            return item in self.kvs
         key = item.encode() if isinstance(item, str) else item
-        return any(key in (kv.key, kv) for kv in self.kvs)
+        return any(kv.key == key for kv in self.kvs)
 
     def __bool__(self) -> bool:
         return self.count > 0  # also with `count_only`, which leaves `kvs` empty

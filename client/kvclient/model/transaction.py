@@ -6,17 +6,19 @@
 `Compare.value("k") == "v"` is not a bool but a `Comparison`, which the server evaluates on commit.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Generic, Literal, Self, TypeVar, cast
 
 from kvproto.etcd.rpc_pb2 import QueueOp
 
 from kvclient.model.arguments import Duration, LeaseRef, to_lease_id, to_ttl_s
-from kvclient.model.keys import KeyRange, Text, prefix_range, single_key, to_bytes
+from kvclient.model.keys import KeyRange, Text, key_or_prefix, to_bytes
+from kvclient.model.misuse import Reminder
 from kvclient.model.results import V
 from kvclient.model.values import (
     Codec,
     check_codec,
+    is_ordered_as_bytes,
 )
 
 Target = Literal["VALUE", "VERSION", "CREATE", "MOD", "LEASE"]
@@ -60,6 +62,8 @@ class _Field(Generic[_Operand]):
 
     def _compare(self, relation: Relation, operand: _Operand) -> Comparison:
         if self._target == "VALUE":
+            if operand is None:
+                raise TypeError("a missing key has no value to compare; use Compare.absent or Compare.exists")
             return Comparison(self._key, "VALUE", relation, operand)
         if self._target == "LEASE":
             return Comparison(self._key, "LEASE", relation, to_lease_id(cast("LeaseRef", operand)))
@@ -73,7 +77,10 @@ class Compare:
 
     @staticmethod
     def value(key: Text) -> _Field[Any]:
-        """Compare the key's value. If the key does not exist, every comparison is false, even `!=`."""
+        """Compare the key's stored bytes. If the key does not exist, every comparison is false, even `!=`.
+
+        `<` and `>` take only text or bytes, with the format `BYTES` or `TEXT`. As in Python, `"9" > "50"`.
+        """
         return _Field(key, "VALUE")
 
     @staticmethod
@@ -107,7 +114,7 @@ class Compare:
         return Compare.version(key) == 0
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)  # no `slots`, as for `Codec`
 class Put(Generic[V]):
     """Sets `key` to `value`, with a `lease` or a `ttl` as in `Client.put`. Produces a `PutResult`."""
 
@@ -131,7 +138,7 @@ class Get:
     @property
     def key_range(self) -> KeyRange:
         """The keys to read."""
-        return prefix_range(self.key) if self.prefix else single_key(self.key)
+        return key_or_prefix(self.key, prefix=self.prefix)
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,7 +151,7 @@ class Delete:
     @property
     def key_range(self) -> KeyRange:
         """The keys to delete."""
-        return prefix_range(self.key) if self.prefix else single_key(self.key)
+        return key_or_prefix(self.key, prefix=self.prefix)
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,6 +167,7 @@ class QueueOperation:
     """A step of a job queue, as returned by `Queue.enqueue`. It keeps the namespace and value format of its queue."""
 
     request: QueueOp
+    reminder: Reminder | None = field(default=None, repr=False, compare=False)
 
 
 Operation = Put[V] | Get | Delete | Increment | QueueOperation
@@ -182,13 +190,23 @@ class TransactionBuilder(Generic[V]):
         """Add conditions built with `Compare`. The `then` branch runs if all are true or there are none.
 
         Raises:
-            TypeError: If an argument is not a `Comparison`.
+            TypeError: If an argument is not a `Comparison`, or asks for an order of values other than that of bytes.
         """
         for comparison in comparisons:
             if not isinstance(comparison, Comparison):
                 raise TypeError(f"when() takes comparisons such as Compare.value('k') == 'v', not {comparison!r}")
+            if comparison.target == "VALUE" and comparison.relation in ("GREATER", "LESS"):
+                self._require_byte_order(comparison.operand)
         self.comparisons.extend(comparisons)
         return self
+
+    def _require_byte_order(self, operand: object) -> None:
+        if not is_ordered_as_bytes(self.codec) or not isinstance(operand, str | bytes):
+            raise TypeError(
+                f"cannot compare a value with {operand!r} by < or >, because the server orders the stored bytes, in "
+                "which 9 comes after 50; test the value in the function of client.update(), or get() it and require "
+                "Compare.mod(key) == kv.mod_revision"
+            )
 
     def then(self, *operations: Operation[V]) -> Self:
         """Add operations to run, in order, if all comparisons are true.
@@ -196,7 +214,7 @@ class TransactionBuilder(Generic[V]):
         Raises:
             TypeError: If an argument is not an operation.
         """
-        self.success.extend(_validate_operations(operations))
+        self._add(self.success, operations)
         return self
 
     def otherwise(self, *operations: Operation[V]) -> Self:
@@ -205,12 +223,28 @@ class TransactionBuilder(Generic[V]):
         Raises:
             TypeError: If an argument is not an operation.
         """
-        self.failure.extend(_validate_operations(operations))
+        self._add(self.failure, operations)
         return self
 
+    def _add(self, branch: list[Operation[V]], operations: tuple[Operation[V], ...]) -> None:
+        for operation in operations:
+            if not isinstance(operation, Put | Get | Delete | Increment | QueueOperation):
+                raise TypeError(f"a transaction accepts Put, Get, Delete, Increment and enqueue(), not {operation!r}")
+            if isinstance(operation, QueueOperation) and operation.reminder is not None:
+                operation.reminder.dismiss()
+        branch.extend(operations)
 
-def _validate_operations(operations: tuple[Operation[V], ...]) -> tuple[Operation[V], ...]:
-    for operation in operations:
-        if not isinstance(operation, Put | Get | Delete | Increment | QueueOperation):
-            raise TypeError(f"a transaction accepts only Put, Get, Delete, Increment and enqueue(), not {operation!r}")
-    return operations
+
+class ClientTransaction(TransactionBuilder[V]):
+    """A transaction of an application. It warns if it is dropped with operations that were never committed."""
+
+    _reminder: Reminder | None = None
+
+    def _add(self, branch: list[Operation[V]], operations: tuple[Operation[V], ...]) -> None:
+        super()._add(branch, operations)
+        if operations and self._reminder is None:
+            self._reminder = Reminder("a transaction was never committed, so it did nothing; call commit()")
+
+    def _note_commit(self) -> None:
+        if self._reminder is not None:
+            self._reminder.dismiss()

@@ -20,7 +20,8 @@ class UndecodableValue(ValueError):
         self.value = value
 
 
-@dataclass(frozen=True, slots=True)
+# Not `slots`, with which `Codec[User](...)` raises TypeError on Python 3.11.
+@dataclass(frozen=True)
 class Codec(Generic[V]):
     """The format of values, for the `values` option of a client or namespace: `BYTES`, `TEXT`, `JSON` or your own.
 
@@ -31,7 +32,7 @@ class Codec(Generic[V]):
     Never use pickle: whoever can write a key could then run code in every reader.
     """
 
-    encode: Callable[[V], bytes]
+    encode: Callable[[V], bytes | str]
     decode: Callable[[bytes], V]
 
 
@@ -78,6 +79,11 @@ def decode_value(codec: Codec[V], key: bytes, raw: bytes) -> V:
     except Exception as error:
         message = f"cannot decode the value of {to_printable(key)}, which starts with {raw[:40]!r}: {error}"
         raise UndecodableValue(message, key, raw) from error
+
+
+def is_ordered_as_bytes(codec: Codec[Any]) -> bool:
+    """Return whether values are known to sort like their encodings, which is how the server compares them."""
+    return codec is BYTES or codec is TEXT
 
 
 def has_one_encoding(codec: Codec[Any]) -> bool:

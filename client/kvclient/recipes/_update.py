@@ -1,6 +1,7 @@
 """Optimistic read-modify-write of one key: read it, compute a value, and write that only if the key is unchanged."""
 
 import asyncio
+import enum
 import random
 from collections.abc import Awaitable, Callable
 from typing import Final, Generic, TypeVar
@@ -18,9 +19,19 @@ from kvclient.model.values import (
     encode_value,
 )
 
-# An updater maps the current value (None if the key is absent) to the new one (None to delete the key).
-Updater = Callable[[V | None], V | str | None]
-AsyncUpdater = Callable[[V | None], V | str | Awaitable[V | str | None] | None]
+
+class Deletion(enum.Enum):
+    """The type of `DELETE`."""
+
+    DELETE = "delete"
+
+
+DELETE: Final = Deletion.DELETE
+"""What the function of `Client.update` returns to delete the key."""
+
+# An updater maps the current value (None if the key is absent) to the new one.
+Updater = Callable[[V | None], V | str | Deletion]
+AsyncUpdater = Callable[[V | None], V | str | Deletion | Awaitable[V | str | Deletion]]
 T = TypeVar("T")
 _Transaction = TypeVar("_Transaction", bound=TransactionBuilder)
 
@@ -78,9 +89,14 @@ class UpdateState(Generic[V]):
                 raise self._timeout_error() from None
             raise
 
-    def build_txn(self, txn: _Transaction, value: V | str | None) -> _Transaction:
+    def build_txn(self, txn: _Transaction, value: V | str | Deletion | None) -> _Transaction:
+        if value is None:
+            raise TypeError(
+                f"the function that updates {to_printable(self._key)} returned None, so nothing was written; return "
+                "the new value (methods such as list.append do not), or kvclient.DELETE to delete the key"
+            )
         revision, lease = (0, 0) if self.current is None else (self.current.mod_revision, self.current.lease)
-        raw = None if value is None else encode_value(self._values, value)
+        raw = None if isinstance(value, Deletion) else encode_value(self._values, value)
         self.new_value = None if raw is None else decode_value(self._values, self._key, raw)
         ttl_s = 0 if revision and self._keeps_lease else self._ttl_s
         write = Delete(self._key) if raw is None else Put(self._key, raw, 0 if ttl_s else lease, ttl_s or None)

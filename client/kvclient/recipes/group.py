@@ -14,6 +14,7 @@ from kvclient.api.watch import AsyncWatch, WatchCursor
 from kvclient.errors import ClientClosed, Code, Compacted, DeadlineExceeded, FailedPrecondition, KvError, LeaseLost
 from kvclient.model.arguments import Duration, to_wait_s
 from kvclient.model.keys import Text, to_printable
+from kvclient.model.misuse import Reminder
 from kvclient.model.results import KeyValue, V
 from kvclient.model.transaction import Compare, Put, TransactionBuilder
 from kvclient.model.values import Codec, decode_value, encode_value
@@ -39,7 +40,15 @@ class AsyncGroup(Generic[V]):
         self._arrivals: dict[AsyncGroupMember, object] = {}
 
     def join(self, data: V | str = "", *, member_id: str | None = None) -> "AsyncGroupMember":
-        """Create a member, which joins when awaited or entered with `async with`. See `Group.join`."""
+        """Join the group. With asyncio, use `async with` or `await`.
+
+        The member leaves when it is released, its `with` block ends or its process dies.
+
+        Args:
+            data: What the other members see, in the client's `values` format.
+            member_id: An id without `/`; random by default. A member with the same id is replaced, so that a restarted
+                process need not wait for its old lease to expire.
+        """
         if member_id and "/" in member_id:
             raise ValueError(f"the member id {member_id!r} contains '/', which separates the names of nested groups")
         return AsyncGroupMember(self, member_id or secrets.token_hex(8), encode_value(self._values, data))
@@ -117,6 +126,8 @@ class AsyncGroup(Generic[V]):
 class AsyncGroupMember(AsyncLeaseHolder):
     """The asyncio version of `GroupMember`. Unlike a lock, it never cancels its `async with` block."""
 
+    _noun = "membership"
+
     def __init__(self, group: AsyncGroup[Any], member_id: str, data: bytes) -> None:
         super().__init__(group._connections, ttl_s=group._ttl_s, timeout_s=group._timeout_s)
         self._group = group
@@ -126,6 +137,7 @@ class AsyncGroupMember(AsyncLeaseHolder):
         self._revision = 0
         self._rejoiner: asyncio.Task[None] | None = None  # runs for as long as this is meant to be a member
         self._loss: LeaseLost | None = None  # set if it has given up
+        self._reminder = Reminder("join() was never awaited or entered, so this client did not join the group")
 
     @property
     def member_id(self) -> str:
@@ -161,6 +173,7 @@ class AsyncGroupMember(AsyncLeaseHolder):
         return True
 
     async def _join(self, caller: object) -> None:
+        self._reminder.dismiss()
         if self.is_held or self._connections.is_running(self._rejoiner):
             return
         self._loss = None

@@ -11,10 +11,10 @@ The keys of the lock NAME/part lie in the range of the lock NAME. etcd's clients
 import asyncio
 import math
 import os
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Generator, Sequence
 from contextlib import suppress
 from types import EllipsisType
-from typing import TypeVar
+from typing import Any, Self, TypeVar
 
 from kvproto.etcd import rpc_pb2 as rpc
 
@@ -37,6 +37,7 @@ from kvclient.errors import (
 )
 from kvclient.model.arguments import Duration, to_lease_ttl_s, to_wait_s
 from kvclient.model.keys import KeyRange, Text, prefix_range, single_key, to_bytes, to_printable
+from kvclient.model.misuse import Reminder
 from kvclient.model.results import Event, KeyValue, RangeResult
 from kvclient.model.transaction import Compare, Put, TransactionBuilder
 
@@ -122,6 +123,8 @@ class AsyncLock(AsyncLeaseHolder):
     If the lock's lease is lost, the block is cancelled and `LeaseLost` is raised.
     """
 
+    _noun = "lock"
+
     def __init__(
         self,
         connections: ConnectionManager,
@@ -140,7 +143,6 @@ class AsyncLock(AsyncLeaseHolder):
         self._wait_s = to_wait_s(wait_s)
         self._lookahead = 1  # how many of the contenders ahead `_blockers` must see; 0 for all
         self._create_revision = 0
-        self._is_acquired = False
         # Threads or tasks that share this object take turns, so that it has one lease at a time.
         self._mutex = asyncio.Lock()
         self._mutex_owner: object | None = None
@@ -211,6 +213,8 @@ class AsyncLock(AsyncLeaseHolder):
         await self._enqueue_and_wait(object(), self._wait_s)
 
     async def _acquire(self, owner: object, *, blocking: bool, timeout: Duration | EllipsisType | None) -> bool:
+        if blocking not in (True, False):
+            raise TypeError(f"blocking must be True or False; to limit the wait, write acquire(timeout={blocking!r})")
         if not blocking and timeout not in (..., None, -1):
             raise ValueError("cannot specify a timeout for a non-blocking call")
         wait_s = self._wait_s if isinstance(timeout, EllipsisType) else to_wait_s(None if timeout == -1 else timeout)
@@ -268,24 +272,31 @@ class AsyncLock(AsyncLeaseHolder):
 
     async def _wait_until_first(self, create_revision: int, wait_until: float, deadline: float) -> None:
         """Wait for other contenders until `wait_until`. The server's first answer may take until `deadline`."""
-        blocker, limit = None, self._lookahead and self._lookahead + 1  # this contender's own key comes first
+        blocker: bytes | None = None
+        limit = self._lookahead + 1 if self._lookahead else 0  # this contender's own key comes first; 0 reads all
         while blocker is None or clock() < wait_until:
             call = _by_create_revision(self._queue, "DESCEND", limit=limit, up_to=create_revision)
-            left_s = remaining_s(max(deadline, wait_until) if blocker is None else wait_until, clock())
+            is_first_look = blocker is None
+            left_s = remaining_s(max(deadline, wait_until) if is_first_look else wait_until, clock())
             try:
                 position = await self._connections.run(call, min(self._timeout_s, left_s))
             except (Unavailable, DeadlineExceeded):
-                if blocker is None and clock() >= wait_until:
+                if is_first_look and clock() >= wait_until:
                     raise
                 await asyncio.sleep(0)  # a call can fail without suspending, and this loop would then starve all others
                 continue  # the queue position is safe while the lease is alive
             if not position.kvs or position.kvs[0].key != self._stored_key:
                 raise self._error(LeaseLost, Code.NOT_FOUND, f"{to_printable(self._stored_key)} was deleted")
             ahead = _contenders(self._connections, self._queue, position.kvs[1:])
-            if 1 + len(ahead) < len(position.kvs) == limit:
-                limit = 0  # the keys of longer names may hide contenders
+            is_truncated = len(position.kvs) == limit
+            has_keys_of_longer_names = len(ahead) < len(position.kvs) - 1
+            if is_truncated and has_keys_of_longer_names:
+                limit = 0  # they may hide contenders
                 continue
-            if not (blockers := [contender.key for contender in self._blockers(ahead[: self._lookahead or None])]):
+            if self._lookahead:
+                ahead = ahead[: self._lookahead]
+            blockers = [contender.key for contender in self._blockers(ahead)]
+            if not blockers:
                 return
             blocker = blockers[0]
             if clock() < wait_until:
@@ -321,11 +332,16 @@ class AsyncElection:
         self._namespace = namespace
 
     def campaign(self, value: Text, *, timeout: Duration | None = None) -> "AsyncLeadership":
-        """Create a candidacy. Entering it or calling `acquire` waits until this client is the leader.
+        """Wait until this client is the leader. With asyncio, use `async with` or `await`.
+
+        The leadership lasts until it is released, its `with` block ends or its lease is lost.
 
         Args:
             value: The value that observers see while this client leads, such as its address.
             timeout: How long to wait for the leadership, as for `Client.lock`.
+
+        Raises:
+            NotAcquired: If another client still leads after `timeout`.
         """
         return AsyncLeadership(
             self._connections, self._name, ttl_s=self._ttl_s, wait_s=timeout, value=value, namespace=self._namespace
@@ -334,7 +350,7 @@ class AsyncElection:
     async def leader(self) -> KeyValue | None:
         """Return the leader's key and value, or None if there are no candidates."""
         leader, _ = await _find_holder(self._connections, self._queue)
-        return leader and strip_namespace(leader, self._namespace)
+        return None if leader is None else strip_namespace(leader, self._namespace)
 
     def observe(self) -> "AsyncLeaderObserver":
         """Iterate over the current leader and then each change, with None for no leader.
@@ -346,6 +362,23 @@ class AsyncElection:
 
 class AsyncLeadership(AsyncLock):
     """An `AsyncLock` that publishes a value, returned by `AsyncElection.campaign`."""
+
+    _noun = "leadership"
+
+    def __init__(self, connections: ConnectionManager, name: Text, **lock_options: Any) -> None:
+        super().__init__(connections, name, **lock_options)
+        self._reminder = Reminder("campaign() was never awaited or entered, so this client did not become the leader")
+
+    def __await__(self) -> Generator[Any, None, Self]:
+        yield from self._enter().__await__()
+        return self
+
+    async def _enqueue_and_wait(self, owner: object, wait_s: float | None) -> None:
+        self._reminder.dismiss()
+        if self.locked():  # `with` follows a campaign that has been won
+            await self._release_and_raise_if_lost()
+        else:
+            await super()._enqueue_and_wait(owner, wait_s)
 
     async def proclaim(self, value: Text) -> None:
         """Show observers a new value, without a new election.
@@ -387,7 +420,7 @@ class AsyncLeaderObserver(AsyncIterator[KeyValue | None]):
                 self._watch = AsyncWatch(self._connections, cursor, timeout_s=self._connections.context.timeout_s)
             if leader != self._leader or not self._has_yielded:
                 self._leader, self._has_yielded = leader, True
-                return leader and strip_namespace(leader, self._namespace)
+                return None if leader is None else strip_namespace(leader, self._namespace)
         raise StopAsyncIteration
 
     async def close(self) -> None:

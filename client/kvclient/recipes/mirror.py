@@ -7,10 +7,10 @@ reads the store's revision linearizably, and requests progress notifications unt
 import asyncio
 import logging
 import math
-from collections.abc import ItemsView, Iterator, Mapping, ValuesView
+from collections.abc import Generator, ItemsView, Iterator, Mapping, ValuesView
 from contextlib import suppress
 from copy import copy
-from typing import Final, Generic, Self
+from typing import Any, Final, Generic, Self
 
 from kvclient._connection import calls
 from kvclient._connection.context import remaining_s
@@ -236,7 +236,7 @@ class MirrorBase(Mapping[str, V]):
         if self._updater.needs_start:
             self._start()
         if self._updater.snapshot is None:
-            raise RuntimeError("the mirror has not been started; use it in a with block")
+            raise RuntimeError("the mirror has not been started; use async with or await")
         return self._updater.snapshot
 
     @property
@@ -284,18 +284,17 @@ class MirrorBase(Mapping[str, V]):
 
 
 class AsyncMirror(MirrorBase[V]):
-    """The asyncio version of `Mirror`. Start it with `async with` or `start`; reads need no `await`."""
+    """The asyncio version of `Mirror`. Start it with `async with` or `await`; reads need no `await`."""
+
+    def __await__(self) -> Generator[Any, None, Self]:
+        return self.__aenter__().__await__()
 
     async def __aenter__(self) -> Self:
-        await self.start()
+        await self._updater.start()
         return self
 
     async def __aexit__(self, *exc_info: object) -> None:
         await self.close()
-
-    async def start(self) -> None:
-        """Load the keys and keep them current."""
-        await self._updater.start()
 
     async def wait_for(self, revision: Moment, *, timeout: Duration | None = None) -> bool:
         """Wait until the mirror reflects `revision`, for example to read your own write.

@@ -12,6 +12,7 @@ from typing import Any, Final, Generic, TypeVar
 from kvclient._connection.manager import ConnectionManager
 from kvclient.model.arguments import Duration
 from kvclient.model.keys import Text
+from kvclient.model.misuse import require_in_effect
 from kvclient.model.results import KeyValue
 from kvclient.recipes.locks import AsyncLock
 
@@ -48,6 +49,9 @@ class HeldPermits(Generic[L]):
         self._current_owner = current_owner
         self._permits: dict[L, tuple[object, bool]] = {}
 
+    def __len__(self) -> int:
+        return len(self._permits)
+
     def add(self, permit: L, *, is_block: bool) -> None:
         """Record a permit that the caller has just acquired."""
         self._permits[permit] = self._current_owner(), is_block
@@ -79,6 +83,9 @@ class AsyncSemaphore:
         self._new_permit: Callable[[], AsyncLock] = lambda: _Permit(connections, name, limit=limit, **lock_options)
         self._new_permit()  # checks the arguments
         self._held: HeldPermits[AsyncLock] = HeldPermits(asyncio.current_task)
+
+    def __bool__(self) -> bool:
+        return require_in_effect("semaphore", is_in_effect=len(self._held) > 0)
 
     async def __aenter__(self) -> AsyncLock:
         permit = await self._new_permit().__aenter__()

@@ -5,10 +5,12 @@ coroutines here run on the caller's thread if the client is a blocking one, so t
 """
 
 import asyncio
+import inspect
 import math
 import os
 import re
 import secrets
+import sys
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -27,6 +29,7 @@ from kvclient._connection.session.pending import PendingCall
 from kvclient.api.lease import INTERRUPTED_WAIT_S, RETRY_INTERVAL_S, clock
 from kvclient.model.arguments import Duration, to_lease_ttl_s, to_seconds, to_wait_s
 from kvclient.model.keys import Text, to_bytes, to_printable
+from kvclient.model.misuse import Reminder, require_in_effect
 from kvclient.model.results import TxnResult, V
 from kvclient.model.transaction import Operation, QueueOperation, TransactionBuilder
 from kvclient.model.values import Codec, decode_txn, decode_value, encode_value
@@ -58,17 +61,22 @@ def _describe(error: BaseException | None) -> str:
     return "".join(format_exception_only(error)).strip()
 
 
-def _ends_attempt(method: F) -> F:
-    """Make a coroutine method of `AsyncJob` note each call at once.
+def ends_attempt(method: F) -> F:
+    """Make a method of `Job` or `AsyncJob` note each call at once.
 
     Its body does not run if the arguments are wrong, or if the coroutine is cancelled early or never awaited.
     """
 
     @wraps(method)
-    def call(job: "AsyncJob[Any]", /, *args: Any, **kwargs: Any) -> Any:
-        job._requested_end = method.__name__
+    def call(job: Any, /, *args: Any, **kwargs: Any) -> Any:
+        job._note_requested_end(method.__name__)
         return method(job, *args, **kwargs)
 
+    if inspect.iscoroutinefunction(method):  # mocks must still see one
+        if sys.version_info >= (3, 12):
+            inspect.markcoroutinefunction(call)
+        else:
+            vars(call)["_is_coroutine"] = vars(asyncio.coroutines)["_is_coroutine"]
     return cast("F", call)
 
 
@@ -131,12 +139,20 @@ class AsyncQueue(Generic[V]):
         self._held: set[AsyncJob[V]] = set()
         self._renewer: asyncio.Task[None] | None = None
 
+    def __bool__(self) -> bool:
+        raise TypeError("an asyncio queue has no truth value; test `await queue.size()` or `is not None` instead")
+
     def enqueue(self, value: V | str, *, delay: Duration = 0, unique: Text | None = None) -> QueueOperation:
         """Build the operation with which a transaction or `Job.finish` does the same as `put`. It produces the id."""
+        request = self._enqueue_request(value, delay, unique)
+        reminder = Reminder("the result of enqueue() went into no transaction, so no job was added; use put() instead")
+        return QueueOperation(request, reminder)
+
+    def _enqueue_request(self, value: V | str, delay: Duration, unique: Text | None) -> QueueOp:
         if unique is not None and not to_bytes(unique):
             raise ValueError("unique must be a non-empty key, or None")
         raw, key = encode_value(self._values, value), to_bytes(unique or b"")
-        return QueueOperation(self._request(value=raw, duration_ms=_to_ms("delay", delay), unique=key))
+        return self._request(value=raw, duration_ms=_to_ms("delay", delay), unique=key)
 
     async def put(self, value: V | str, *, delay: Duration = 0, unique: Text | None = None) -> int:
         """Add a job and return its id. Ids increase, but not by one.
@@ -148,12 +164,21 @@ class AsyncQueue(Generic[V]):
         Raises:
             UnknownOutcome: If the job may or may not have been added.
         """
-        result = await self._step(self.enqueue(value, delay=delay, unique=unique).request)
+        result = await self._step(self._enqueue_request(value, delay, unique))
         self._seems_empty = False
         return result.job_id
 
     def get(self, *, timeout: Duration | None = None) -> "AsyncJob[V]":
-        """Create a job, which is taken from the queue when awaited or entered with `async with`. See `Queue.get`."""
+        """Take the job that has been due longest. With asyncio, use `async with` or `await`.
+
+        Once this queue has reached the cluster, the call outlasts outages.
+
+        Args:
+            timeout: How long to wait for a job: 0 not at all, and None without limit.
+
+        Raises:
+            QueueEmpty: If there is no job within `timeout`.
+        """
         return AsyncJob(self, wait_s=to_wait_s(timeout))
 
     async def stats(self) -> QueueStats:
@@ -280,7 +305,7 @@ class AsyncJob(Generic[V]):
 
     @property
     def value(self) -> V:
-        """The value that was put."""
+        """The value that was put. Raises `UndecodableValue` if it is not in the queue's format."""
         key = b"%b/values/%019d" % (self._queue._name, self.job_id)
         return decode_value(self._queue._values, key, self._require_taken().value)
 
@@ -294,13 +319,18 @@ class AsyncJob(Generic[V]):
         """False once the attempt has ended or passed its time limit, or another worker is known to have the job."""
         return self in self._queue._held and clock() < self._limit_at and self._pid == os.getpid()
 
+    def __bool__(self) -> bool:
+        return require_in_effect("job", is_in_effect=self._taken is not None and self._may_hold)
+
     def __await__(self) -> Generator[Any, None, Self]:
         return self.__aenter__().__await__()
 
     async def __aenter__(self) -> Self:
+        if self._taken is not None:
+            self._require_open()
+            return self
         try:
-            if self._taken is None:
-                await self._take()
+            await self._take()
         except BaseException:
             await self._abandon(None)
             raise
@@ -321,7 +351,7 @@ class AsyncJob(Generic[V]):
                 else:
                     await self.fail(self._failure or f"the call of {self._requested_end} did not complete")
 
-    @_ends_attempt
+    @ends_attempt
     async def finish(self, *operations: Operation[Any]) -> TxnResult[Any]:
         """Remove the job and run `operations` in one transaction, so that they take effect once per job.
 
@@ -337,7 +367,7 @@ class AsyncJob(Generic[V]):
             self._failure = _describe(error)
             raise
 
-    @_ends_attempt
+    @ends_attempt
     async def fail(self, error: str | BaseException = "failed by the worker") -> None:
         """Record `error`, and delay the job or, after its last attempt, set it aside. May raise `JobLost`."""
         self._failure = _describe(error) if isinstance(error, BaseException) else str(error)
@@ -345,10 +375,13 @@ class AsyncJob(Generic[V]):
         wait_ms = max(first_ms, min(first_ms << min(self.attempt - 1, 32), _BACKOFF_MAX_MS))
         await self._end("FAIL", value=self._failure.encode(errors="replace")[:_ERROR_BYTES_MAX], duration_ms=wait_ms)
 
-    @_ends_attempt
+    @ends_attempt
     async def release(self) -> None:
         """Return the job to the back of the queue without using up an attempt. May raise `JobLost`."""
         await self._end("RELEASE")
+
+    def _note_requested_end(self, method_name: str) -> None:
+        self._requested_end = method_name
 
     def _must_end(self) -> bool:
         """Return whether the attempt is still open. A forked child leaves it to the parent."""
@@ -357,8 +390,7 @@ class AsyncJob(Generic[V]):
     async def _end(
         self, action: str, *operations: Operation[Any], timeout_s: float | None = None, **fields: Any
     ) -> TxnResult[Any]:
-        if not self._may_hold:
-            raise RuntimeError(f"this attempt at job {self.job_id} has already ended")
+        self._require_open()
         queue, step = self._queue, self._request(action=action, job_id=self.job_id if self._taken else 0, **fields)
         try:
             if operations:
@@ -440,6 +472,10 @@ class AsyncJob(Generic[V]):
                     await queue._connections.run(calls.queue_step(request), queue._ttl_s)
                     return
             queue._held.discard(self)
+
+    def _require_open(self) -> None:
+        if not self._may_hold:
+            raise RuntimeError(f"this attempt at job {self.job_id} has already ended")
 
     def _require_taken(self) -> QueueResult:
         if self._taken is None:

@@ -94,9 +94,10 @@ def test_unknown_lease(client):
         client.put("a", "1", lease=7)
 
 
-def test_held_lease_cannot_be_acquired_again(connect, server):
-    with connect(server.endpoint).lease(600) as lease, pytest.raises(RuntimeError, match="already"):
-        lease.acquire()
+def test_acquiring_a_held_lease_keeps_it(connect, server):
+    with connect(server.endpoint).lease(600) as lease:
+        lease_id = lease.lease_id
+        assert (lease.acquire(), lease.lease_id) == (True, lease_id)
 
 
 def test_ttl_must_be_positive(client):

@@ -106,7 +106,9 @@ async def test_close_wakes_a_reader_whose_watch_is_still_starting():
         watch = client.watch("a", start_revision=5)
         event, _ = await asyncio.gather(watch.next(), watch.close())
         assert (event, watch.revision) == (None, 4)
-        error, _ = await asyncio.gather(client.watch("a").next(), client.close(), return_exceptions=True)
+        error, _ = await asyncio.gather(
+            client.watch("a", start_revision=5).next(), client.close(), return_exceptions=True
+        )
         assert type(error) is ClientClosed
 
 

@@ -212,7 +212,7 @@ async def test_logging_in_again_keeps_watches_leases_and_writes(endpoint, caplog
         assert (await app.get("a")).version == len(revisions)
         assert [(await watch.next(timeout=WAIT_S)).revision for _ in revisions] == sorted(revisions)
         await root.auth.change_password("app", "secret")
-        await app.watch("b").start()
+        await app.watch("b")
         await root.auth.change_password("app", "secret")
         assert (await app.status())[0].error is None
         assert root._connections.pool()._token not in caplog.text
@@ -251,5 +251,5 @@ async def test_rejected_credentials_raise_typed_errors(endpoint):
         (client_as_user(endpoint, "app"), PermissionDenied),
     ]:
         async with client, asyncio.timeout(WAIT_S / 2):
-            calls = (client.put("a", "1"), client.get("a"), client.watch("a").start(), client.lock("a").acquire())
+            calls = (client.put("a", "1"), client.get("a"), client.watch("a"), client.lock("a").acquire())
             assert [type(error) for error in await asyncio.gather(*calls, return_exceptions=True)] == [kind] * 4

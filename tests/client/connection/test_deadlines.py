@@ -54,7 +54,7 @@ async def test_each_request_gets_only_the_remaining_time(client, monkeypatch):
             lambda: client.update("k", lambda _: "new"),
             lambda: client.get("k", revision="0s"),
             lambda: client.maintenance.compact("0s"),
-            client.mirror("c/").start,
+            lambda: client.mirror("c/"),
         ):
             timeouts.clear()
             await operation()

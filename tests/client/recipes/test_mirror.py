@@ -52,13 +52,13 @@ def test_applies_each_transaction_atomically(client):
 
 
 async def test_reads_the_prefix_again_after_compaction(endpoint, monkeypatch):
-    may_watch, start = asyncio.Event(), AsyncWatch.start
+    may_watch, start = asyncio.Event(), AsyncWatch._start
 
     async def start_late(watch):
         await may_watch.wait()
         await start(watch)
 
-    monkeypatch.setattr(AsyncWatch, "start", start_late)
+    monkeypatch.setattr(AsyncWatch, "_start", start_late)
     async with AsyncClient(endpoint) as client:
         await client.put("old", "")
         async with client.mirror("", check_interval=3600) as mirror:

@@ -4,7 +4,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from kvclient import AsyncClient, Client, DeadlineExceeded
+from kvclient import DELETE, AsyncClient, Client, DeadlineExceeded
 
 from tests.api.frontend.helpers import serve
 from tests.waiting import WAIT_S
@@ -21,7 +21,7 @@ def test_concurrent_updates_are_each_applied_once(connect, server) -> None:
     assert sorted(map(int, results)) == list(range(1, 31))
 
 
-def test_lease_is_kept_and_none_deletes(client) -> None:
+def test_lease_is_kept_and_the_marker_deletes(client) -> None:
     lease_id = client.grant_lease(600).lease_id
     client.put("n", "1", lease=lease_id)
     assert client.update("n", increment) == b"2"
@@ -29,7 +29,7 @@ def test_lease_is_kept_and_none_deletes(client) -> None:
     assert client.update("n", lambda _: "") == client.get("n").value == b""
     with pytest.raises(ZeroDivisionError):
         client.update("n", lambda _: 1 / 0)
-    assert client.update("n", lambda _: None) is None
+    assert client.update("n", lambda _: DELETE) is None
     assert client.get("n") is None
 
 

@@ -1,0 +1,95 @@
+"""What the blocking classes share: ways to run the methods of their asyncio twins."""
+
+import inspect
+import operator
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from contextlib import AbstractContextManager, suppress
+from typing import Any, Generic, Protocol, TypeVar
+
+from kvclient.errors import ClientClosed
+
+A = TypeVar("A")
+A_co = TypeVar("A_co", covariant=True)
+S = TypeVar("S", bound=AbstractContextManager[Any])
+T = TypeVar("T")
+
+
+class Runner(Protocol):
+    """Runs a coroutine on a client's event loop and returns its result, or raises `ClientClosed`."""
+
+    def __call__(self, coroutine: Coroutine[Any, Any, T], /) -> T: ...
+
+
+class Blocking(Generic[A]):
+    """Base class of the blocking classes. Holding `run` keeps the client open."""
+
+    def __init__(self, inner: A, run: Runner) -> None:
+        self._inner = inner
+        self._run = run
+
+
+class _Closable(Protocol[A_co]):
+    async def __anext__(self) -> A_co: ...
+    async def close(self) -> None: ...
+
+
+class BlockingIterator(Blocking[_Closable[T]], Iterator[T]):
+    """Base class of the blocking twins of async iterators."""
+
+    def __next__(self) -> T:
+        try:
+            return self._run(self._inner.__anext__())
+        except StopAsyncIteration:
+            raise StopIteration from None
+
+    def close(self) -> None:
+        """End the iteration, waking any thread that is waiting for the next item."""
+        with suppress(ClientClosed):
+            self._run(self._inner.close())
+
+
+def started(resource: S) -> S:
+    """Put a new object into effect, as awaiting its asyncio twin does. Entering it again must do nothing."""
+    resource.__enter__()
+    return resource
+
+
+def run_inline(function: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    """Run a coroutine function without an event loop. Whatever it awaits must block the thread, and not suspend."""
+    created: list[Coroutine[Any, Any, T]] = []
+    try:
+        _call_and_append(function, created)
+        created[0].send(None)
+    except StopIteration as stop:
+        result: T = stop.value
+        return result
+    except RuntimeError as error:
+        # Python replaces a StopIteration that leaves a coroutine. The caller, whose code raised it, sees no coroutine.
+        cause = error.__cause__
+        traceback = cause.__traceback__ if isinstance(cause, StopIteration) else None
+        if cause and traceback and traceback.tb_frame.f_code.co_flags & inspect.CO_COROUTINE:
+            raise cause from None
+        raise
+    finally:
+        if created:
+            created[0].close()
+    raise AssertionError(f"{function!r} was suspended without an event loop")
+
+
+def _call_and_append(function: Callable[[], T], results: list[T]) -> None:
+    """Do `results.append(function())` in a single step, as far as Ctrl-C is concerned.
+
+    Python runs signal handlers only between bytecodes. One that raised between the call and the append would drop the
+    coroutine, which would then warn that it was never awaited. `extend` and `map` do both in C.
+    """
+    results.extend(map(operator.call, [function]))
+
+
+def iterate_inline(iterator: AsyncIterator[T]) -> Iterator[T]:
+    """Iterate with `run_inline` over items that are never None."""
+
+    async def next_item() -> T | None:
+        return await anext(iterator, None)
+
+    while (item := run_inline(next_item)) is not None:
+        yield item

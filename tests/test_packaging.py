@@ -19,7 +19,8 @@ PROJECT = FULL["project"]
 def test_runtime_dependencies_have_only_lower_bounds() -> None:
     """An upper bound makes the package uninstallable beside a library that needs, say, grpcio>=1.80 or protobuf 7."""
     for requirement in map(Requirement, PROJECT["dependencies"]):
-        assert {specifier.operator for specifier in requirement.specifier} - {"!="} == {">="}, requirement
+        allowed = {">=", "<"} if requirement.name == "h2" else {">="}  # docs/internals/dependencies.md says why
+        assert {specifier.operator for specifier in requirement.specifier} - {"!="} == allowed, requirement
 
 
 def test_lock_file_satisfies_the_requirements_and_names_no_index() -> None:

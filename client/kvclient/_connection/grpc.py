@@ -3,8 +3,8 @@
 The wire format is described in https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md. Failures are returned
 as values, and say whether the server can have seen the request.
 
-Two kinds of frames bypass h2: DATA, which it would copy several times and encode slowly, and a received GOAWAY, after
-which it would reject the responses that are still due. This module therefore does the flow control for data itself.
+Two kinds of received frames bypass h2: DATA, which it would copy several times, and GOAWAY, after which it would reject
+the responses that are still due. This module therefore does the flow control for received data itself.
 """
 
 import asyncio
@@ -427,16 +427,13 @@ class Connection(asyncio.BufferedProtocol):
                 view = memoryview(chunk)
                 chunk = view[:size]
                 unsent.appendleft(view[size:])
-            size = len(chunk)
-            self._bytes_sent_since_receive += size
-            if stream.is_request_complete and not unsent:  # h2 must learn that the stream is half-closed
-                h2.send_data(stream.id, chunk, end_stream=True)
+            self._bytes_sent_since_receive += len(chunk)
+            is_last = stream.is_request_complete and not unsent
+            h2.send_data(stream.id, chunk, end_stream=is_last)
+            if is_last:
                 self._flush_soon()
             else:
-                h2.outbound_flow_control_window -= size
-                h2_stream.outbound_flow_control_window -= size
-                header = _FRAME_HEADER.pack(size >> 16, size & 0xFFFF, _DATA, 0, stream.id)
-                self._write(h2.data_to_send() + header + chunk)
+                self._flush()
 
     def _flush_soon(self) -> None:
         if len(self._streams) <= 2:  # deferring gains nothing if few calls are running

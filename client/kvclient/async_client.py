@@ -28,15 +28,7 @@ from kvclient.api.maintenance import AsyncMaintenance
 from kvclient.api.watch import AsyncWatch, WatchCursor
 from kvclient.errors import ClientClosed, FailedPrecondition, OutOfRange
 from kvclient.model.arguments import Duration, LeaseRef, to_lease_id, to_lease_ttl_s, to_seconds, to_ttl_s
-from kvclient.model.keys import (
-    KeyRange,
-    Text,
-    bounded_range,
-    key_or_prefix,
-    prefix_range,
-    to_bytes,
-    to_printable,
-)
+from kvclient.model.keys import KeyRange, Text, bounded_range, key_or_prefix, prefix_range, to_bytes, to_printable
 from kvclient.model.results import (
     DeleteResult,
     EndpointStatus,

@@ -37,10 +37,7 @@ from kvclient.model.transaction import (
     QueueOperation,
     TransactionBuilder,
 )
-from kvclient.model.values import (
-    Codec,
-    encode_value,
-)
+from kvclient.model.values import Codec, encode_value
 
 T = TypeVar("T")
 _Keyed = TypeVar("_Keyed", Comparison, Operation[Any])

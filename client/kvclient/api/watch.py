@@ -40,11 +40,7 @@ from kvclient.model.arguments import Duration, to_wait_s
 from kvclient.model.keys import KeyRange, single_key
 from kvclient.model.misuse import require_in_effect
 from kvclient.model.results import Event, V
-from kvclient.model.values import (
-    Codec,
-    check_codec,
-    decode_event,
-)
+from kvclient.model.values import Codec, check_codec, decode_event
 
 _WATCH_METHOD: Final = "/etcdserverpb.Watch/Watch"
 _STABLE_STREAM_S: Final = 1.0  # only a stream that lasts this long resets the reconnect backoff

@@ -14,13 +14,7 @@ from kvclient._connection.calls import RangeOptions
 from kvclient.api.history import Change, Diff, Moment, Rollback
 from kvclient.api.lease import DEFAULT_TTL_S
 from kvclient.async_client import AsyncClient
-from kvclient.blocking._base import (
-    Blocking,
-    Runner,
-    iterate_inline,
-    run_inline,
-    started,
-)
+from kvclient.blocking._base import Blocking, Runner, iterate_inline, run_inline, started
 from kvclient.blocking.api import Auth, Cluster, Lease, Maintenance, Watch
 from kvclient.blocking.recipes import Election, Group, Lock, Mirror, Queue, ReadWriteLock, Semaphore
 from kvclient.model.arguments import Duration, LeaseRef
@@ -37,10 +31,7 @@ from kvclient.model.results import (
     V,
 )
 from kvclient.model.transaction import ClientTransaction
-from kvclient.model.values import (
-    Codec,
-    check_codec,
-)
+from kvclient.model.values import Codec, check_codec
 from kvclient.options import ClientOptions, parse_environment, parse_url
 from kvclient.recipes._update import Updater
 from kvclient.recipes.mirror import CHECK_INTERVAL_S

@@ -22,7 +22,7 @@ from kvclient.recipes.locks import AsyncElection, AsyncLeadership, AsyncLock
 from kvclient.recipes.mirror import AsyncMirror, MirrorBase
 from kvclient.recipes.schedules import Schedule
 from kvclient.recipes.semaphore import AsyncReadWriteLock, AsyncSemaphore, HeldPermits
-from kvclient.recipes.work_queue import AsyncJob, AsyncQueue, ends_attempt, FailedJob, QueueStats
+from kvclient.recipes.work_queue import AsyncJob, AsyncQueue, FailedJob, QueueStats, ends_attempt
 
 T = TypeVar("T")
 

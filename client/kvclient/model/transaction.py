@@ -15,11 +15,7 @@ from kvclient.model.arguments import Duration, LeaseRef, to_lease_id, to_ttl_s
 from kvclient.model.keys import KeyRange, Text, key_or_prefix, to_bytes
 from kvclient.model.misuse import Reminder
 from kvclient.model.results import V
-from kvclient.model.values import (
-    Codec,
-    check_codec,
-    is_ordered_as_bytes,
-)
+from kvclient.model.values import Codec, check_codec, is_ordered_as_bytes
 
 Target = Literal["VALUE", "VERSION", "CREATE", "MOD", "LEASE"]
 Relation = Literal["EQUAL", "NOT_EQUAL", "GREATER", "LESS"]

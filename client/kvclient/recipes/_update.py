@@ -13,11 +13,7 @@ from kvclient.model.arguments import Duration, to_ttl_s
 from kvclient.model.keys import Text, to_bytes, to_printable
 from kvclient.model.results import KeyValue, RangeResult, TxnResult, V
 from kvclient.model.transaction import Compare, Delete, Get, Put, TransactionBuilder
-from kvclient.model.values import (
-    Codec,
-    decode_value,
-    encode_value,
-)
+from kvclient.model.values import Codec, decode_value, encode_value
 
 
 class Deletion(enum.Enum):

@@ -22,11 +22,7 @@ from kvclient.errors import ClientClosed, DeadlineExceeded, KvError, Unavailable
 from kvclient.model.arguments import Duration, to_wait_s
 from kvclient.model.keys import Text, prefix_range, single_key, to_bytes
 from kvclient.model.results import Event, V
-from kvclient.model.values import (
-    Codec,
-    check_codec,
-    decode_value,
-)
+from kvclient.model.values import Codec, check_codec, decode_value
 
 logger = logging.getLogger(__name__)
 

@@ -274,7 +274,7 @@ class Service:
         """
         window, units = account.scheduler.writes, request_units + read_units
         ticket = window.try_enter(account, units)
-        if ticket is not None and not read_units and not account.scheduler.is_short:
+        if ticket is not None and not read_units and not account.scheduler.is_under_pressure:
             return ticket
         while True:
             ticket = ticket or window.try_enter(account, units) or await window.wait(account, units)
@@ -282,7 +282,9 @@ class Service:
             response_bytes = max(read_units * BYTES_PER_WORK_UNIT, self._cheap_read_bytes(entries))
             if response_bytes <= request_units * BYTES_PER_WORK_UNIT:  # serving them frees as much as it takes
                 return ticket
-            can_respond = account.has_room if response_bytes > SMALL_COMMAND_BYTES else account.can_buffer_response
+            can_respond = (
+                account.can_build_large_response if response_bytes > SMALL_COMMAND_BYTES else account.can_build_response
+            )
             if can_respond():
                 ticket.reserve(min(response_bytes, RESPONSE_BYTES_MAX))
                 return ticket

@@ -128,7 +128,7 @@ class KvService(Service):
         return await self.read(read, request, context)
 
     async def put(self, request: PutRequest, context: Context) -> PutResponse:
-        """Write a key."""
+        """Write a key. Most puts do not come here, but arrive in a batch at `write_batch`."""
         return await self._execute(request, PutResponse, context)
 
     async def delete_range(self, request: DeleteRangeRequest, context: Context) -> DeleteRangeResponse:
@@ -164,7 +164,10 @@ class KvService(Service):
         return write_units(0, read_bytes) <= _BATCHED_READ_UNITS_MAX
 
     async def write_batch(self, requests: Sequence[Any], context: Context) -> BatchResponses:
-        """Replicate cheap writes of one type: puts, deletes, transactions, or the grants or revocations of leases."""
+        """Replicate cheap writes of one type: puts, deletes, transactions, or the grants or revocations of leases.
+
+        This is the usual path of a write over gRPC, even of a lone one. Plain puts share one entry of the log.
+        """
         merged = merge_puts(requests)
         entries = list(map(self._entry, requests)) if merged is None else [merged]
         results = await self._with_deadline(self._write_all(entries, len(requests), context), context)
@@ -183,7 +186,7 @@ class KvService(Service):
     async def get_batch(self, gets: Sequence[RangeRequest], context: Context) -> BatchResponses:
         """Read all keys after waiting once for the local state to reach the leader's read index."""
         await self.wait_for_read_index(context)
-        if context.account.scheduler.is_short:
+        if context.account.scheduler.is_under_pressure:
             await self.wait_to_get(gets[0].key, context.account)
         return self._encode_gets(gets, context)
 
@@ -195,7 +198,11 @@ class KvService(Service):
         for index, result in enumerate(self.get_all(keys, context.credential, as_records=True)):
             if isinstance(result, RequestRejected):
                 yield result
-            elif index and len(result[0]) > _LARGE_VALUE_BYTES and (account.is_slice_over() or not account.has_room()):
+            elif (
+                index
+                and len(result[0]) > _LARGE_VALUE_BYTES
+                and (account.is_slice_over() or not account.can_build_large_response())
+            ):
                 return  # this and the rest get their chance to wait
             else:
                 yield b"".join((header, result[0], _COUNT_OF_ONE)) if result[0] else header
@@ -297,18 +304,22 @@ class KvService(Service):
         start = partial(self._authorized, steps, request, context)
         while True:
             try:
-                if type(request) is not RangeRequest or request.range_end or context.account.scheduler.is_short:
+                if (
+                    type(request) is not RangeRequest
+                    or request.range_end
+                    or context.account.scheduler.is_under_pressure
+                ):
                     return await self.pacer.run(start, context.account)  # which may abandon the read and start it again
                 if context.account.is_slice_over():
                     await asyncio.sleep(0)
                 return finish(start())  # one key needs no pacing
             except TooManyRequests:
-                await context.account.wait_until(context.account.can_buffer_response)
-                if not context.can_buffer_response():
+                await context.account.wait_until(context.account.can_build_response)
+                if not context.can_build_response():
                     raise
 
     def _authorized(self, steps: Callable[[Any], Resumable[T]], request: Message, context: Context) -> Resumable[T]:
-        if not context.can_buffer_response():
+        if not context.can_build_response():
             raise TooManyRequests
         self._backend.store.auth.check(context.credential, request)
         return (yield from steps(request))
@@ -319,9 +330,9 @@ class KvService(Service):
 
     async def wait_to_get(self, key: bytes, account: Account) -> None:
         """Wait until the connection has room for the value of `key`."""
-        if not account.has_room():
+        if not account.can_build_large_response():
             is_large = self._backend.store.value_length(key) > SMALL_COMMAND_BYTES
-            await account.wait_until(account.has_room if is_large else account.can_buffer_response)
+            await account.wait_until(account.can_build_large_response if is_large else account.can_build_response)
 
     def get_all(
         self, keys: Sequence[bytes], credential: int, *, as_records: bool = False

@@ -173,7 +173,7 @@ class MaintenanceService(Service):
     ) -> AsyncIterator[SnapshotResponse]:
         """Stream a backup that includes at least the header's revision. `remaining_bytes` is an estimate."""
         await self._catch_up(context)
-        await context.account.wait_until(context.account.has_room)
+        await context.account.wait_until(context.account.can_build_large_response)
         store, trailer = self._backend.store, BackupTrailer()
         revision, remaining = store.revision, store.size_in_use_bytes()
         with closing(Holding(context.account, _BACKUP_BYTES)):
@@ -189,7 +189,7 @@ class MaintenanceService(Service):
     async def read_log(self, request: LogReadRequest, context: Context) -> LogReadResponse:
         """Return a page of the log. A node that is cut off fails, so that an archiver moves on to another."""
         await self.wait_for_read_index(context)
-        await context.account.wait_until(context.account.has_room)
+        await context.account.wait_until(context.account.can_build_large_response)
         with closing(Holding(context.account, _LOG_PAGE_BYTES)):
             page = await self._with_deadline(self._backend.read_log(request.first_slot), context)
         self._check_policy(context)  # the page can end beyond the read index

@@ -48,7 +48,7 @@ class Context:
         timeout_s: The client's timeout.
         metadata: gRPC metadata, with lower-case keys.
         stopping: Completes when the server begins to shut down.
-        can_buffer_response: Returns whether the buffers of unsent responses have room for another large one.
+        can_build_response: Returns whether the buffers of unsent responses have room for another large one.
         caller: The client's address and certificate.
         account: Is charged for the call. Start the call's tasks with its `spawn`.
         credential: A number that identifies the user and whether they authenticated by password or by certificate.
@@ -64,7 +64,7 @@ class Context:
     timeout_s: float = math.inf
     metadata: Iterable[tuple[str, str | bytes]] = ()
     stopping: "asyncio.Future[None] | None" = None
-    can_buffer_response: Callable[[], bool] = lambda: True
+    can_build_response: Callable[[], bool] = lambda: True
     caller: Caller = Caller()  # noqa: RUF009 - immutable
     account: Account = UNMETERED
     credential: int = ANONYMOUS

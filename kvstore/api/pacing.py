@@ -102,14 +102,16 @@ class ReadPacer:
         if (allowance := self._allowances.get(account.caller)) is None:
             units_max = account.scheduler.memory_max // _ALLOWANCE_DIVISOR // BYTES_PER_WORK_UNIT
             allowance = self._allowances[account.caller] = _Allowance(min(units_max, _READ_MEMORY_UNITS_MAX))
-        await account.wait_until(account.can_buffer_response)
+        await account.wait_until(account.can_build_response)
         with suppress(_ReadMemoryFull):
             return await run_in_slices(_counted(start(), account, allowance), account)
         async with self._connection_queues.setdefault(account, asyncio.Lock()):
             while True:
-                await account.wait_until(account.has_room)  # outside the queues, where it would hold up others
+                await account.wait_until(
+                    account.can_build_large_response
+                )  # outside the queues, where it would hold up others
                 async with allowance.restart_queue, self._restart_queue:
-                    if account.has_room():
+                    if account.can_build_large_response():
                         return await run_in_slices(_counted(start(), account, None), account)
 
 
@@ -124,7 +126,7 @@ def _counted(work: Resumable[T], account: Account, allowance: _Allowance | None)
             units += cost
             # A scan may read far more than it returns, and a response has a limit.
             holding.set(min(units * BYTES_PER_WORK_UNIT, account.scheduler.memory_max // 4))
-            if allowance is not None and units > _SMALL_READ_UNITS and not account.has_room():
+            if allowance is not None and units > _SMALL_READ_UNITS and not account.can_build_large_response():
                 raise _ReadMemoryFull
             if allowance is not None and exceeded is None:
                 shared_units += cost

@@ -2,8 +2,10 @@
 
 The order of waiting slices is start-time fair queueing (Goyal, Vin and Cheng, 1996), which needs no estimate of a
 slice's length: a branch's *tag* grows by the time that its slices took, and the branch with the lowest tag goes next.
-A group's *clock* is the tag of a child that has used exactly its share. A child that uses less falls behind the clock,
-and is *light*. Idling earns it at most one slice of credit.
+A group's *clock* is the tag of a child that has used exactly its share. A child that is under its share falls behind
+the clock. Idling earns it at most one slice of credit.
+
+`kvstore.callers.thresholds` lists what waits as memory fills up.
 """
 
 import asyncio
@@ -19,6 +21,20 @@ from functools import partial
 from typing import Any, Final, Generic, Literal, NamedTuple, TypeAlias, TypeVar
 
 from kvstore.callers.memory import MemoryGauge, ProcessMemory
+from kvstore.callers.thresholds import (
+    CLOSE_AT_ONCE,
+    FAIR_SHARES,
+    FLOOR,
+    FULL,
+    IN_TRANSIT,
+    INPUT,
+    OVERCOMMIT,
+    PARSING,
+    PRESSURE,
+    RESPONSES,
+    UNREAD_RESPONSES,
+    WINDOW_UPDATES,
+)
 from kvstore.callers.write_window import WriteWindow
 
 logger = logging.getLogger(__name__)
@@ -33,7 +49,6 @@ TASK_BYTES: Final = 6 << 10
 """Approximate memory of a task with the frames, futures and context of a call."""
 
 _PAUSE_PASSES: Final = 8  # event loop passes between turns; an iteration of the node loop takes several
-_MARGIN: Final = 1 / 8  # the unit in which work that frees memory may exceed the limit; see `Account.can_parse`
 _IDLE_CALLERS_MAX: Final = 256  # callers without a connection whose totals are kept
 _RECENT_S: Final = 5.0  # how long a caller counts as slowed after it was held back, and a client as reading
 
@@ -104,17 +119,17 @@ class Group(_Branch):
         self.waited_s += now - max(since, self.waited_until)
         self.waited_until = now
         if now - since > TURN_S and self.parent is not None and self.tag >= self.parent.clock:
-            self.slowed_at = now  # a light caller is not held back, only unlucky
+            self.slowed_at = now  # a caller under its share is not held back, only unlucky
 
-    def heaviest(self) -> "Account":
-        """Choose the heaviest caller or host and, of its connections that hold a similar amount, the oldest.
+    def pick_victim(self) -> "Account":
+        """Choose the caller or host that holds most and, of its connections that hold a similar amount, the oldest.
 
         Otherwise a flood of idle connections would displace every login, which holds slightly more than they do.
         """
-        heaviest = max(self.children.values(), key=lambda child: child.held_bytes)
-        if isinstance(heaviest, Account):
-            heaviest = next(child for child in self.children.values() if 2 * child.held_bytes >= heaviest.held_bytes)
-        return heaviest.heaviest() if isinstance(heaviest, Group) else heaviest
+        largest = max(self.children.values(), key=lambda child: child.held_bytes)
+        if isinstance(largest, Account):
+            largest = next(child for child in self.children.values() if 2 * child.held_bytes >= largest.held_bytes)
+        return largest.pick_victim() if isinstance(largest, Group) else largest
 
 
 class Account(_Branch):
@@ -197,7 +212,7 @@ class Account(_Branch):
     # Time
 
     def must_wait(self) -> bool:
-        """Return whether a slice has to queue, given that the scheduler `is_contended`. A light one need not."""
+        """Return whether a slice has to queue, given that the scheduler `is_contended`. Not if under its share."""
         if self.scheduler.left_s > 0 and not self.waiting:
             branch: _Branch = self
             for group in self._path:
@@ -283,45 +298,56 @@ class Account(_Branch):
         self.hold(reserved_bytes - self.reserved_bytes)
         self.unsent_bytes, self.reserved_bytes = unsent_bytes, reserved_bytes
 
-    def fits(self, size: int = 0, margin: float = 0) -> bool:
-        """Return whether `size` more bytes would exceed the limit by no more than the fraction `margin`."""
-        root = self.scheduler.root
-        if self.caller.held_bytes + size <= self.scheduler.share_bytes:  # so that a flood leaves others some room
-            margin = max(margin, 1 / self.scheduler.caller_count)
-        return root.held_bytes + size <= root.memory_max * (1 + margin)
-
-    def is_modest(self, size: int = 0) -> bool:
-        """Return whether the connection would be within its part of its caller's share with `size` more bytes."""
-        return (self.held_bytes + size) * self.caller.connections <= self.scheduler.share_bytes
-
-    def fits_request(self, size: int = 0, margin: float = 0) -> bool:
-        """Like `fits`, with more margin if behind the request may be window updates for unsent responses."""
-        return self.fits(size, margin + 2 * _MARGIN * bool(self.unsent_bytes))
-
-    def can_take_input(self) -> bool:
-        """Return whether input may add memory that was not reserved."""
-        return self.fits_request(margin=_MARGIN / 2) or self.is_modest()
-
-    def can_parse(self) -> bool:
-        """Return whether to parse a large request. Input stops sooner, because only serving it frees its memory."""
-        return self.fits_request(margin=_MARGIN)
-
-    def can_buffer_response(self) -> bool:
+    def can_build_response(self) -> bool:
         """Return whether to build another response, rather than wait until the client has read earlier ones.
 
-        Once half of the memory is used, the threshold is a small part of what is free, which leaves room for newcomers
-        without reserving any (Choudhury and Hahne, "Dynamic queue length thresholds", 1998).
+        Under pressure, the threshold is a small part of what is free, which leaves room for newcomers without reserving
+        any (Choudhury and Hahne, "Dynamic queue length thresholds", 1998).
         """
         if not self.unsent_bytes:
             return True
         group = self.caller if self.is_anonymous else self.scheduler.root
-        free_bytes = group.memory_max - group.held_bytes
-        return group.held_bytes <= free_bytes or self.unsent_bytes <= free_bytes * _MARGIN**2
+        if group.held_bytes <= group.memory_max * PRESSURE:
+            return True
+        return self.unsent_bytes <= (group.memory_max - group.held_bytes) * UNREAD_RESPONSES
 
-    def has_room(self) -> bool:
-        """Return whether to build a large response."""
-        margin = self.scheduler.response_margin
-        return self.fits(0 if margin else self.scheduler.overdraft_bytes, margin) and self.can_buffer_response()
+    def can_build_large_response(self) -> bool:
+        """Return whether to build a response or an event of more than 64 KiB."""
+        if self.scheduler.responses_may_exceed_limit:
+            has_memory = self._is_below(RESPONSES)
+        else:
+            has_memory = self._is_below(FULL, self.scheduler.overcommit_bytes)
+        return has_memory and self.can_build_response()
+
+    def can_create_watch(self) -> bool:
+        """Return whether to create a watch. It gets no overcommitted memory, which it would never give back."""
+        return self._is_below(FULL, self.scheduler.overcommit_bytes) or self.is_within_share()
+
+    def can_reserve_upload(self, size: int) -> bool:
+        """Return whether to reserve `size` more bytes for the rest of a large request."""
+        return self._is_below(self._for_requests(FULL), size)
+
+    def can_read_input(self) -> bool:
+        """Return whether input may add memory that was not reserved."""
+        return self._is_below(self._for_requests(INPUT)) or self.is_within_share()
+
+    def can_parse_large_request(self) -> bool:
+        """Return whether to parse a large request. Input stops sooner, because only serving it frees its memory."""
+        return self._is_below(self._for_requests(PARSING))
+
+    def is_within_share(self, size: int = 0) -> bool:
+        """Return whether the connection would be within its part of its caller's share with `size` more bytes."""
+        return (self.held_bytes + size) * self.caller.connections <= self.scheduler.share_bytes
+
+    def _is_below(self, threshold: float, size: int = 0) -> bool:
+        """Return whether the node would hold at most `threshold` times its limit with `size` more bytes."""
+        root = self.scheduler.root
+        if self.caller.held_bytes + size <= self.scheduler.share_bytes:  # so that a flood leaves others some room
+            threshold = max(threshold, FULL + 1 / self.scheduler.caller_count)
+        return root.held_bytes + size <= root.memory_max * threshold
+
+    def _for_requests(self, threshold: float) -> float:
+        return threshold + WINDOW_UPDATES if self.unsent_bytes else threshold
 
     async def wait_until(self, condition: Callable[[], bool], *, blocks_input: bool = False) -> None:
         """Wait for a condition on memory. Take the memory before the next `await`, or another connection will."""
@@ -459,12 +485,12 @@ class Scheduler:
     Attributes:
         is_contended: Whether callers have used up a turn, and have had slices waiting ever since.
         left_s: The time that is left for slices in this turn or pause.
-        is_short: Whether half of the memory was in use when it was last measured. Until then nothing waits for any.
-        caller_count: The callers that hold memory, counted only while it is short.
-        share_bytes: An equal part, for each of them, of a quarter of the limit.
-        response_margin: The part of the limit by which responses may exceed it. It is 0 unless the node is full of
-            something else, such as watches, or the very requests that wait to be answered.
-        overdraft_bytes: What is added to the limit because nothing under way would free memory.
+        is_under_pressure: Whether half of the memory was in use when it was last measured. Until then nothing waits.
+        caller_count: The callers that hold memory, counted only under pressure.
+        share_bytes: The fair share of each of them.
+        responses_may_exceed_limit: Whether the node is full of something other than responses, such as watches, or the
+            very requests that wait to be answered.
+        overcommit_bytes: What is added to the limit because nothing under way would free memory.
         awaited_since: For each connection whose client has something to read or to send, the time of its last progress.
     """
 
@@ -489,7 +515,7 @@ class Scheduler:
         self._waits: dict[asyncio.Future[None], _Wait] = {}
         self._order = itertools.count()
         self._idle: dict[Group, None] = {}  # oldest first
-        self.overdraft_bytes = 0
+        self.overcommit_bytes = 0
         self.measure_memory()
 
     @property
@@ -584,13 +610,13 @@ class Scheduler:
             branch = group
 
     def _start_pause(self) -> None:
-        """Leave the loop to consensus and peers. Light connections may use one slice's time of the pause."""
+        """Leave the loop to consensus and peers. Connections under their share may use one slice's time."""
         self.is_contended, self.left_s = True, SLICE_S
         asyncio.get_running_loop().call_soon(self._continue_pause, self.clock(), _PAUSE_PASSES)
 
     def _continue_pause(self, since: float, passes: int) -> None:
         """Count a pass. A pause lasts at most a turn, so a slow disk or a long command leaves callers their share."""
-        paused_s = self.clock() - since - (SLICE_S - self.left_s)  # without the slices of light connections
+        paused_s = self.clock() - since - (SLICE_S - self.left_s)  # without the slices that ran in the pause
         if (passes > 0 or self._is_applying()) and paused_s < TURN_S:
             asyncio.get_running_loop().call_soon(self._continue_pause, since, passes - 1)
             return
@@ -612,15 +638,18 @@ class Scheduler:
         self._measured_at = self.clock()
         self.measure_above_bytes = root.held_bytes + gauge.precision_bytes
         gauge.measure(root.held_bytes)
-        # Callers may always hold a quarter, in case it is the node's own memory that has grown.
-        root.memory_max = max(gauge.usable_bytes - gauge.missed_bytes, self.memory_max // 4) + self.overdraft_bytes
-        if root.held_bytes + self.overdraft_bytes <= root.memory_max:
-            self.response_margin = 0.0
-        self.is_short = root.held_bytes > root.memory_max / 2
-        if not self.is_short and not self._waits:
-            self.overdraft_bytes = 0
-        self.caller_count = len([one for one in root.children.values() if one.held_bytes]) if self.is_short else 1
-        self.share_bytes = root.memory_max / 4 / self.caller_count
+        limit = max(gauge.usable_bytes - gauge.missed_bytes, int(self.memory_max * FLOOR))
+        root.memory_max = limit + self.overcommit_bytes
+        if root.held_bytes <= limit:
+            self.responses_may_exceed_limit = False
+        self.is_under_pressure = root.held_bytes > root.memory_max * PRESSURE
+        if self.is_under_pressure:
+            self.caller_count = len([caller for caller in root.children.values() if caller.held_bytes])
+        else:
+            self.caller_count = 1
+            if not self._waits:
+                self.overcommit_bytes = 0
+        self.share_bytes = root.memory_max * FAIR_SHARES / self.caller_count
 
     def wait_for_memory(self, wait: _Wait) -> "asyncio.Future[None]":
         """Return a future that completes once the wait seems to be over."""
@@ -630,57 +659,82 @@ class Scheduler:
         self._waits[woken := loop.create_future()] = wait
         return woken
 
-    def _poll_waits(self, moved_at: float) -> None:
-        """Wake those who have room, the lightest first. It polls because no event tells when the process shrinks."""
+    def _poll_waits(self, progress_at: float) -> None:
+        """End the waits that are over, and keep the others from lasting for ever.
+
+        It polls because no event tells when the process shrinks.
+
+        Args:
+            progress_at: When the connections that wait to be read last had a chance to go on.
+        """
         started_at = self.clock()
-        draining_bytes = sum(one.held_bytes for one in self.awaited_since if one.unsent_bytes)
-        self.response_margin = 2 * _MARGIN if draining_bytes < self.root.memory_max * _MARGIN else 0.0
+        unread_bytes = sum(account.held_bytes for account in self.awaited_since if account.unsent_bytes)
+        self.responses_may_exceed_limit = unread_bytes < self.root.memory_max * IN_TRANSIT
         self.measure_memory()
         is_full = self.root.held_bytes > self.root.memory_max
+        has_woken = self._end_waits()
+        for wait in self._waits.values():
+            wait.account.caller.slowed_at = started_at
+        blocked = {wait.account for wait in self._waits.values() if wait.blocks_input}
+        needs_memory = is_full or bool(blocked)
+        if not blocked or (has_woken and not is_full):
+            progress_at = time.monotonic()
+        if not has_woken:  # those who are woken must still find their room
+            self._adjust_overcommit(is_deadlocked=needs_memory and not self._will_free_memory(blocked))
+        if self._waits:  # however many they are, polling takes a small part of the time
+            delay_s = max(SLICE_S, (self.clock() - started_at) * TURN_S / SLICE_S)
+            asyncio.get_running_loop().call_later(delay_s, self._poll_waits, progress_at)
+            if needs_memory:
+                self._close_stalled(blocked, progress_at)
+
+    def _end_waits(self) -> bool:
+        """Wake those whose wait is over, starting with whoever holds least. Return whether there were any."""
         ready = [(woken, wait.account) for woken, wait in self._waits.items() if not woken.done() and wait.is_over()]
         for woken, account in sorted(ready, key=lambda one: (one[1].caller.held_bytes, one[1].held_bytes)):
             woken.set_result(None)
             if self._waits[woken].blocks_input and account in self.awaited_since:
-                self.awaited_since[account] = time.monotonic()
+                self.awaited_since[account] = time.monotonic()  # it was the node that was late
         self._waits = {woken: wait for woken, wait in self._waits.items() if not woken.done()}
-        for wait in self._waits.values():
-            wait.account.caller.slowed_at = started_at
-        blocked = {wait.account for wait in self._waits.values() if wait.blocks_input}
-        if not blocked or (ready and not is_full):
-            moved_at = time.monotonic()
-        if not ready:  # those who are woken must still find their room
-            self._adjust_overdraft(blocked, is_needed=is_full or bool(blocked))
-        if self._waits:  # however many they are, polling takes a small part of the time
-            delay_s = max(SLICE_S, (self.clock() - started_at) * TURN_S / SLICE_S)
-            asyncio.get_running_loop().call_later(delay_s, self._poll_waits, moved_at)
-            if is_full or blocked:
-                self._close_stalled(blocked, moved_at)
+        return bool(ready)
 
-    def _adjust_overdraft(self, blocked: set[Account], *, is_needed: bool) -> None:
-        """Raise the limit bit by bit until something moves. The gauge may have lowered it below what was let in."""
-        moving_bytes = sum(one.held_bytes for one in self.awaited_since.keys() - blocked)
-        if not is_needed or moving_bytes > self.root.memory_max * _MARGIN or any(self.writes.waiting.values()):
-            self.overdraft_bytes = max(0, self.overdraft_bytes - self.gauge.precision_bytes)
-        elif self.root.memory_max < 1.5 * self.gauge.usable_bytes:
-            self.overdraft_bytes += self.gauge.precision_bytes
+    def _will_free_memory(self, blocked: set[Account]) -> bool:
+        """Return whether work is under way that frees memory without getting any: transfers, or queued writes."""
+        in_transit_bytes = sum(account.held_bytes for account in self.awaited_since.keys() - blocked)
+        return in_transit_bytes > self.root.memory_max * IN_TRANSIT or self.writes.has_waiting
 
-    def _close_stalled(self, blocked: set[Account], moved_at: float) -> None:
-        """Close the heaviest connection that holds more than its share and makes no progress, if there is one.
+    def _adjust_overcommit(self, *, is_deadlocked: bool) -> None:
+        """Raise the limit by one step during a deadlock, and otherwise lower it again.
+
+        All memory can be held by requests that need more before they can be served, because the gauge may lower the
+        limit after they were admitted. Nobody knows how much would suffice, so the first wait that ends stops the rise.
+        """
+        step_bytes = self.gauge.precision_bytes
+        if not is_deadlocked:
+            self.overcommit_bytes = max(0, self.overcommit_bytes - step_bytes)
+        elif self.root.memory_max < self.gauge.usable_bytes * OVERCOMMIT:
+            self.overcommit_bytes += step_bytes
+
+    def _close_stalled(self, blocked: set[Account], progress_at: float) -> None:
+        """Close the largest connection that holds more than its share and makes no progress, if there is one.
 
         Either its client has stopped, or the `blocked` connections hold the memory that they all have been waiting for
-        since `moved_at`. Patience runs out at twice the limit, in case something grows without waiting.
+        since `progress_at`. Beyond the limit they get ever less time, in case something grows without waiting.
         """
-        now, patience_s = time.monotonic(), _RECENT_S * min(1, 2 - self.root.held_bytes / self.memory_max)
-        stalled = {one for one, since in self.awaited_since.items() if now - since > patience_s} - blocked
-        if now - moved_at > 2 * patience_s and sum(one.held_bytes for one in blocked) > self.root.memory_max / 2:
+        now = time.monotonic()
+        in_use = self.root.held_bytes / self.memory_max
+        grace_s = _RECENT_S * min(1, CLOSE_AT_ONCE - in_use)
+        stalled = {account for account, since in self.awaited_since.items() if now - since > grace_s} - blocked
+        blocked_bytes = sum(account.held_bytes for account in blocked)
+        if now - progress_at > 2 * grace_s and blocked_bytes > self.root.memory_max * PRESSURE:
             stalled |= blocked
-        if heavy := [one for one in stalled if not one.is_modest() and not one.waiting]:
-            self._cut_off(max(heavy, key=lambda account: account.held_bytes), self.root)
+        victims = [account for account in stalled if not account.is_within_share() and not account.waiting]
+        if victims:
+            self._cut_off(max(victims, key=lambda account: account.held_bytes), self.root)
 
     def trim_pool(self, pool: Group) -> None:
-        """Close the heaviest connections of an anonymous pool that is over its limit."""
+        """Close the largest connections of an anonymous pool that is over its limit."""
         while pool.held_bytes > pool.memory_max:
-            self._cut_off(pool.heaviest(), pool)
+            self._cut_off(pool.pick_victim(), pool)
 
     def _cut_off(self, account: Account, group: Group) -> None:
         caller = account.caller

@@ -10,6 +10,8 @@ import math
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
+from kvstore.callers.thresholds import PRESSURE
+
 _STEP_BYTES: Final = 48 << 20  # what one step can allocate between two measurements: encoding the largest transaction
 _BASELINE_RISE_S: Final = 256  # the baseline needs this long to rise by the size of the limit
 
@@ -51,10 +53,10 @@ class MemoryGauge:
         if not self._is_near_limit:
             highest = self._baseline + self.precision_bytes * (now - self._measured_at)
             self._baseline = max(self._baseline, min(highest, resident - held_bytes))
-        if resident - self._baseline > self._limit / 2:
+        if resident - self._baseline > self._limit * PRESSURE:
             self._process.release()
             resident = self._process.resident_bytes()
         self._baseline, self._measured_at = min(self._baseline, resident), now
         growth = int(resident - self._baseline)
-        self._is_near_limit = growth > self._limit / 2 and held_bytes > self._headroom_bytes / 2
+        self._is_near_limit = growth > self._limit * PRESSURE and held_bytes > self._headroom_bytes / 2
         self.missed_bytes = max(0, growth - held_bytes)

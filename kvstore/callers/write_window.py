@@ -12,10 +12,7 @@ import itertools
 import math
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from kvstore.callers.accounts import Account
+from typing import Final, Protocol
 
 WINDOW_UNITS: Final = 1024
 _BYTES_PER_UNIT: Final = 2048
@@ -26,11 +23,27 @@ def write_units(requests: int, size_bytes: int) -> int:
     return requests + size_bytes // _BYTES_PER_UNIT
 
 
+class _Caller(Protocol):
+    def note_wait(self, since: float, now: float) -> None: ...
+
+
+class _Account(Protocol):
+    """What the window needs of `kvstore.callers.accounts.Account`."""
+
+    is_exempt: bool
+    tag: float
+
+    @property
+    def caller(self) -> _Caller: ...
+    def charge(self, seconds: float) -> None: ...
+    def hold(self, size: int) -> None: ...
+
+
 @dataclass(slots=True, eq=False)
 class Ticket:
     """Admitted writes. Pass it to `WriteWindow.leave` once they are applied, or certain never to be."""
 
-    account: "Account"
+    account: _Account
     caller: object
     units: int
     entered_at: float
@@ -55,23 +68,28 @@ class WriteWindow:
         self._latency_s = latency_s
         self._latency_min_s, self._scale = math.inf, 1.0
         self._shares: dict[object, int] = {}  # the units of each caller that has writes in flight
-        self.waiting: dict[object, list[tuple[float, int, Account, int, asyncio.Future[Ticket]]]] = {}  # heaps
+        self._waiting: dict[object, list[tuple[float, int, _Account, int, asyncio.Future[Ticket]]]] = {}  # heaps
         self._units = 0
         self._order = itertools.count()
         self._unit_s = 0.0  # the time of applying that a unit would owe if it had always been in flight
 
-    def try_enter(self, account: "Account", units: int) -> Ticket | None:
+    @property
+    def has_waiting(self) -> bool:
+        """Whether any write waits for admission."""
+        return any(self._waiting.values())
+
+    def try_enter(self, account: _Account, units: int) -> Ticket | None:
         """Admit writes, or return None if they must `wait`. A caller with nothing in flight is always admitted."""
         if account.is_exempt:
             return Ticket(account, None, units, 0.0, 0.0)
-        if (caller := account.caller) in self._shares and (self.waiting.get(caller) or self._is_full(caller)):
+        if (caller := account.caller) in self._shares and (self._waiting.get(caller) or self._is_full(caller)):
             return None
         return self._admit(account, caller, units)
 
-    async def wait(self, account: "Account", units: int) -> Ticket:
+    async def wait(self, account: _Account, units: int) -> Ticket:
         """Wait for admission after `try_enter` has failed. Of one caller's connections, the least served goes first."""
         admitted: asyncio.Future[Ticket] = asyncio.get_running_loop().create_future()
-        waiting, started_at = self.waiting.setdefault(account.caller, []), self._clock()
+        waiting, started_at = self._waiting.setdefault(account.caller, []), self._clock()
         heapq.heappush(waiting, (account.tag, next(self._order), account, units, admitted))
         try:
             ticket = await admitted
@@ -94,13 +112,13 @@ class WriteWindow:
         ticket.account.charge(ticket.units * (self._unit_s - ticket.unit_s_at_entry))
         self._shares[caller] -= ticket.units
         self._units -= ticket.units
-        while (waiting := self.waiting.get(caller)) and not self._is_full(caller):
+        while (waiting := self._waiting.get(caller)) and not self._is_full(caller):
             _, _, account, units, admitted = heapq.heappop(waiting)
             if not admitted.done():
                 admitted.set_result(self._admit(account, caller, units))
         if not self._shares[caller]:
             del self._shares[caller]
-            self.waiting.pop(caller, None)
+            self._waiting.pop(caller, None)
 
     def charge(self, apply_s: float) -> None:
         """Divide time that the node spent on applying among the writes in flight."""
@@ -114,7 +132,7 @@ class WriteWindow:
     def _is_full(self, caller: object) -> bool:
         return self._shares[caller] >= WINDOW_UNITS * self._scale / len(self._shares)
 
-    def _admit(self, account: "Account", caller: object, units: int) -> Ticket:
+    def _admit(self, account: _Account, caller: object, units: int) -> Ticket:
         if units >= WINDOW_UNITS:
             units = math.ceil(units * self._scale)
         self._shares[caller] = self._shares.get(caller, 0) + units

@@ -283,7 +283,7 @@ class Listener:
     async def _wait_for_room_in_pool(self) -> None:
         """Wait until connections have logged in, or have had their chance to. Leave an eighth for their input."""
         while self._pool.held_bytes > self._pool.memory_max * 7 / 8:
-            oldest = self._by_account[self._pool.heaviest()]
+            oldest = self._by_account[self._pool.pick_victim()]
             if oldest.account.waiting or asyncio.get_running_loop().time() < oldest.grace_from + _LOGIN_GRACE_S:
                 await asyncio.sleep(_EVICTABLE_AFTER_IDLE_S / 4)
             else:
@@ -299,7 +299,7 @@ class Listener:
             fields = {"port": port, "limit": self._limit, "remote": host}
             cutoff = asyncio.get_running_loop().time() - _EVICTABLE_AFTER_IDLE_S
             if self._pool.connections > max(1, self._limit // _ANONYMOUS_DIVISOR):
-                anonymous = self._by_account[self._pool.heaviest()]
+                anonymous = self._by_account[self._pool.pick_victim()]
                 idle = {anonymous: anonymous.accepted_at}  # even if it has a call open
                 arrived_at = math.inf  # the new connection will find room, so it waits for as long as that takes
             else:
@@ -321,7 +321,7 @@ class Listener:
         caller = max(callers, key=lambda group: group.connections)
         if 2 * caller.connections <= self._limit or (caller.kind != "user" and caller.name == for_host):
             return {}
-        victim = self._by_account.get(caller.heaviest())
+        victim = self._by_account.get(caller.pick_victim())
         return {} if victim is None else {victim: victim.accepted_at}
 
     async def _establish(self, connection: _Connection, tls: TlsCredentials | None) -> None:

@@ -63,18 +63,20 @@ class ScheduledTransport(asyncio.Transport, asyncio.BufferedProtocol):
         if size <= account.reserved_bytes:
             self._reserve(size)
         elif missing_bytes > _LARGE_UPLOAD_BYTES and not (account.is_anonymous or account.is_closed):
-            if account.fits_request(size - account.reserved_bytes):
+            if account.can_reserve_upload(size - account.reserved_bytes):
                 self._reserve(size)
             else:
                 self._reserve(0)  # or connections could wait for each other's reservations
                 self._wait_for_memory(
-                    lambda: account.fits_request(min(size, self._awaitable_bytes)), reserve_bytes=size
+                    lambda: account.can_reserve_upload(min(size, self._awaitable_bytes)), reserve_bytes=size
                 )
 
     def can_expect(self, missing_bytes: int) -> bool:
         """Return whether there is memory for that much, or it is worth waiting for."""
         size, reserved_bytes = _UPLOAD_COPIES * missing_bytes, self.account.reserved_bytes
-        return size <= max(reserved_bytes, self._awaitable_bytes) or self.account.fits_request(size - reserved_bytes)
+        return size <= max(reserved_bytes, self._awaitable_bytes) or self.account.can_reserve_upload(
+            size - reserved_bytes
+        )
 
     @property
     def is_waiting_for_memory(self) -> bool:
@@ -116,7 +118,7 @@ class ScheduledTransport(asyncio.Transport, asyncio.BufferedProtocol):
         before = account.held_bytes - account.unsent_bytes
 
         def may_continue() -> bool:
-            return account.held_bytes - account.unsent_bytes <= before or account.can_take_input()
+            return account.held_bytes - account.unsent_bytes <= before or account.can_read_input()
 
         step()
         if not account.is_closed and not may_continue():
@@ -145,7 +147,7 @@ class ScheduledTransport(asyncio.Transport, asyncio.BufferedProtocol):
         account = self.account
         if account.is_anonymous:  # TLS does not look at the clock, and tiny records are slow to decrypt
             return _read_buffer.view[:_READ_BYTES_MIN]
-        if account.scheduler.is_short and not account.is_exempt:
+        if account.scheduler.is_under_pressure and not account.is_exempt:
             root = account.scheduler.root
             free_bytes = int(root.memory_max - root.held_bytes) // (root.connections + 1)
             return _read_buffer.view[: max(_READ_BYTES_MIN, free_bytes, account.reserved_bytes // _UPLOAD_COPIES)]
@@ -163,7 +165,7 @@ class ScheduledTransport(asyncio.Transport, asyncio.BufferedProtocol):
                 account.run(self._run_step)
         elif account.is_exempt:
             self._protocol.data_received(data)
-        elif scheduler.is_short:
+        elif scheduler.is_under_pressure:
             scheduler.run_slice(account, self._take_input, partial(self._deliver, data))
         else:
             scheduler.run_slice(account, self._protocol.data_received, data)

@@ -21,10 +21,10 @@ async def test_connection_that_reads_however_slowly_is_not_closed_and_delays_no_
     node = Node(memory_max=100 * MB)
     other, neighbour = node.connect("other"), node.connect("user")
     slow = with_responses(node.connect("user"), 110 * MB)
-    waiting = asyncio.create_task(neighbour.wait_until(neighbour.has_room))
+    waiting = asyncio.create_task(neighbour.wait_until(neighbour.can_build_large_response))
     while not waiting.done():
-        assert other.has_room()
-        assert neighbour.can_take_input()
+        assert other.can_build_large_response()
+        assert neighbour.can_read_input()
         with_responses(slow, slow.unsent_bytes - MB)
         await asyncio.sleep(2)
     assert (slow.held_bytes, node.cut_off) == (100 * MB, {})
@@ -37,18 +37,18 @@ async def test_stalled_connections_are_closed_only_as_far_as_somebody_needs_thei
     await asyncio.sleep(60)
     assert not node.cut_off
     with_responses(reading, 69 * MB)
-    await new.wait_until(new.has_room)
+    await new.wait_until(new.can_build_large_response)
     assert list(node.cut_off) == [stalled]
     assert f"user user holds {104 * MB} bytes" in node.cut_off[stalled]
 
 
-async def test_connections_that_wait_for_each_others_memory_lose_the_heaviest():
+async def test_connections_that_wait_for_each_others_memory_lose_the_pick_victim():
     node = Node(memory_max=100 * MB)
     accounts = [node.connect("user") for _ in range(3)]
     for account, size in zip(accounts, (55, 60, 50), strict=True):
         account.hold(size * MB)
-    waits = asyncio.gather(*(account.wait_until(account.can_take_input, blocks_input=True) for account in accounts))
-    await asyncio.sleep(3)  # even the highest overdraft is not enough
+    waits = asyncio.gather(*(account.wait_until(account.can_read_input, blocks_input=True) for account in accounts))
+    await asyncio.sleep(3)  # even the highest overcommit is not enough
     assert not node.cut_off
     await waits
     assert list(node.cut_off) == [accounts[1]]
@@ -57,7 +57,7 @@ async def test_connections_that_wait_for_each_others_memory_lose_the_heaviest():
 async def test_responses_that_did_not_wait_are_not_kept_beyond_twice_the_limit():
     node = Node(memory_max=100 * MB)
     greedy, other = with_responses(node.connect("greedy"), 201 * MB), node.connect("other")
-    await asyncio.wait_for(other.wait_until(other.has_room), 1)
+    await asyncio.wait_for(other.wait_until(other.can_build_large_response), 1)
     assert list(node.cut_off) == [greedy]
 
 
@@ -78,21 +78,21 @@ def test_logging_in_takes_the_memory_out_of_the_pool():
     node = Node(memory_max=70 * MB)
     account = node.connect()
     with_responses(account, 5 * MB)
-    assert not account.has_room()
+    assert not account.can_build_large_response()
     account.log_in("alice")
     account.hold(26 * MB)
-    assert account.has_room()
+    assert account.can_build_large_response()
     assert (node.usage("client port").held_bytes, node.usage("alice").held_bytes) == (0, 31 * MB)
 
 
 def test_connection_with_unread_responses_is_held_back_at_half_of_the_limit_and_its_neighbours_are_not():
     node = Node(memory_max=100 * MB)
     greedy, neighbour = node.connect(""), node.connect("")
-    while greedy.has_room():
+    while greedy.can_build_large_response():
         with_responses(greedy, greedy.unsent_bytes + MB)
     assert greedy.held_bytes == 51 * MB
     neighbour.hold(20 * MB)
-    assert neighbour.has_room()
+    assert neighbour.can_build_large_response()
     assert not node.cut_off
 
 
@@ -131,7 +131,7 @@ class Process:
     def fill(self) -> int:
         """Let a caller take memory until it has to wait, and return the peak of the process."""
         account, peak = self.node.connect("greedy"), 0
-        while account.has_room():
+        while account.can_build_large_response():
             peak = max(peak, self.resident_bytes())
             account.hold(MB)
         account.close()
@@ -147,7 +147,7 @@ def test_free_memory_is_released_before_anybody_waits():
     process = Process()
     process.free = 600 * MB
     (account := process.node.connect("user")).hold(600 * MB)
-    assert (process.free, account.has_room()) == (0, True)
+    assert (process.free, account.can_build_large_response()) == (0, True)
 
 
 def test_growth_of_the_node_itself_leaves_callers_a_quarter_and_is_soon_forgotten():

@@ -100,7 +100,7 @@ class Dispatcher:
             await method.authenticator.authenticate(method, context)
         # Batched methods wait only to read: the client's window updates may be behind writes that it has yet to send.
         if context.account.unsent_bytes and method.batch_handler is None:
-            await context.account.wait_until(context.account.can_buffer_response)
+            await context.account.wait_until(context.account.can_build_response)
 
     def parse(self, method: Method, data: bytes, encoding: str, account: Account) -> tuple[Message, int, int]:
         """Inflate and parse a request of an admitted call, or raise `ApiError`.
@@ -189,7 +189,7 @@ class Dispatcher:
 
 def must_wait_to_parse(method: Method, data: bytes, encoding: str, account: Account) -> bool:
     """Return whether the node is full, and the request could take much memory once it is parsed."""
-    if account.can_parse():
+    if account.can_parse_large_request():
         return False
     if type(data) is Compressed:
         try:
@@ -197,7 +197,7 @@ def must_wait_to_parse(method: Method, data: bytes, encoding: str, account: Acco
         except CallRejected:
             return True
     size = len(data) * (REQUEST_COPIES if is_flat(method.request_class.DESCRIPTOR) else _PARSED_PER_BYTE_MAX)
-    return size > SMALL_COMMAND_BYTES and not account.is_modest(size)
+    return size > SMALL_COMMAND_BYTES and not account.is_within_share(size)
 
 
 def check_anonymous_size(account: Account, size: int) -> None:

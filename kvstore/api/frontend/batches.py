@@ -9,20 +9,17 @@ import asyncio
 from collections.abc import Hashable
 from dataclasses import dataclass
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final, Protocol
 
 from google.protobuf.message import DecodeError
 from kvproto.status import Code
 
-from kvstore.api import BATCH_BYTES_MAX, BATCH_REQUESTS_MAX, ApiError, Context, Method
+from kvstore.api import BATCH_BYTES_MAX, BATCH_REQUESTS_MAX, ApiError, Caller, Context, Method
 from kvstore.api.frontend.admission import REQUEST_COPIES, Dispatcher, is_flat, malformed, must_wait_to_parse
 from kvstore.api.method import BatchResponses
 from kvstore.api.metrics import Measurement
 from kvstore.callers import Account
 from kvstore.net.http2 import RequestHeaders
-
-if TYPE_CHECKING:
-    from kvstore.api.frontend.grpc_connection import GrpcConnection
 
 CALL_BYTES: Final = 1024
 """The memory of a call apart from its message. It covers the further copies of a small request."""
@@ -32,11 +29,36 @@ FLUSH_THRESHOLD_BYTES: Final = 64 << 10
 _connection, _caller, _request = attrgetter("connection"), attrgetter("connection.caller"), attrgetter("request")
 
 
+class Connection(Protocol):
+    """What a batch needs of the `GrpcConnection` on which a call arrived, where these are described."""
+
+    account: Account
+    caller: Caller
+    handlers: "dict[int, asyncio.Task[None] | Batch]"
+    call_bytes: int
+    batched_metadata: object
+
+    def context(self, headers: RequestHeaders, account: Account | None = None) -> Context:
+        """Return the context for a call."""
+
+    def finish(self, call: "Call", response: bytes | list[bytes] | ApiError | None) -> bool:
+        """Release a call, and return whether its client was still waiting."""
+
+    def count_buffers(self) -> None:
+        """Update the account."""
+
+    def flush(self) -> None:
+        """Write the output now."""
+
+    def flush_soon(self) -> None:
+        """Write the output in the next event loop pass."""
+
+
 @dataclass(slots=True)
 class Call:
     """A unary call. Even if it is cancelled, its connection is charged `held_bytes` for as long as a batch has it."""
 
-    connection: "GrpcConnection"
+    connection: Connection
     stream_id: int
     message: bytes
     held_bytes: int
@@ -60,6 +82,7 @@ class Batch:
         self._context = context
         self._calls: list[Call] = []  # those that have not been answered
         self._awaited_count = 0  # those of them that have not been cancelled
+        self._is_batchable = False  # whether they are for the batch handler; otherwise there is one, for the ordinary
         self._has_started = False
         self._task: asyncio.Task[None] | None = context.account.spawn(self._run(key))
 
@@ -81,21 +104,21 @@ class Batch:
     async def _run(self, key: Hashable) -> None:
         dispatcher, method, context, calls = self._dispatcher, self._method, self._context, self._calls
         dispatcher.open_batches.pop(key, None)
-        self._has_started, measurement, count = True, None, 0
+        self._has_started = True
+        measurement, count = None, 0
         try:
             if not self._awaited_count:
                 return
-            is_batchable = False
             if calls[0].request is None:
                 if context.account is calls[0].connection.account:  # only connections that were admitted share a batch
                     await self._admit()
-                is_batchable = self._parse()
+                self._parse()
             if not (count := len(calls)):
                 return
             dispatcher.requests_in_flight += count
             measurement = dispatcher.metrics.measure(method.path, context, count)
             dispatcher.check_not_stopping(method)
-            while is_batchable and calls:
+            while self._is_batchable and calls:
                 assert method.batch_handler is not None
                 context.callers = list(map(_caller, calls))
                 self._respond(await method.batch_handler.handle(list(map(_request, calls)), context), measurement)
@@ -119,65 +142,77 @@ class Batch:
     async def _admit(self) -> None:
         account = self._context.account
         await self._dispatcher.admit(self._method, self._context)
-        if account.scheduler.is_short and self._must_wait(self._calls[0]):
-            await account.wait_until(account.can_parse, blocks_input=True)
+        if account.scheduler.is_under_pressure and self._must_wait(self._calls[0]):
+            await account.wait_until(account.can_parse_large_request, blocks_input=True)
 
     def _must_wait(self, call: Call) -> bool:
         return must_wait_to_parse(self._method, call.message, self.headers.encoding, call.connection.account)
 
-    def _parse(self) -> bool:
-        """Parse the calls that fit into a batch and a slice, and move the rest to new batches.
-
-        A request that the batch handler does not accept needs a task to itself, in the account of its connection.
-
-        Returns:
-            Whether the calls that stay are for the batch handler. Otherwise there is one, for the ordinary handler.
-        """
-        dispatcher, method, account, calls = self._dispatcher, self._method, self._context.account, self._calls
-        accepts = method.batch_handler.accepts if method.batch_handler else None
+    def _parse(self) -> None:
+        """Parse the calls that fit into a batch and a slice, and move the rest to new batches."""
+        account = self._context.account
+        arrived = self._calls[:]
+        self._calls.clear()
         # Small requests with only scalars are the usual ones. They need no precautions, and no look at the clock.
-        plain_bytes_max = CALL_BYTES // REQUEST_COPIES if is_flat(method.request_class.DESCRIPTOR) else -1
-        decode, metadata, scheduler = method.request_class.FromString, self.headers.metadata, account.scheduler
-        later: dict[Account, Batch] = {}
-        arrived, is_over, is_batchable, total_bytes = calls[:], False, True, 0
-        calls.clear()
+        plain_bytes_max = CALL_BYTES // REQUEST_COPIES if is_flat(self._method.request_class.DESCRIPTOR) else -1
+        postponed: dict[Account, Batch] = {}
+        is_closed = False  # once a call has to follow in this account, so do all behind it, to keep their order
         for call in arrived:
-            connection, size = call.connection, len(call.message)
-            if call.stream_id not in connection.handlers:
+            connection = call.connection
+            if call.stream_id not in connection.handlers:  # it was cancelled
                 connection.finish(call, None)
-                continue
-            is_over = (
-                is_over or len(calls) == BATCH_REQUESTS_MAX or (total_bytes + size > BATCH_BYTES_MAX and bool(calls))
-            )
-            if is_over or (scheduler.is_short and self._must_wait(call)):
-                payer = account if is_over else connection.account
-                if payer not in later:
-                    later[payer] = Batch(dispatcher, method, self.headers, connection.context(self.headers, payer))
-                later[payer].add(call)
-                is_over = payer is account
-                continue
-            try:
-                if is_plain := size <= plain_bytes_max and type(call.message) is bytes:
-                    call.request = decode(call.message)
-                else:
-                    size = self._parse_and_charge(call)
-                fits = size <= dispatcher.request_bytes_max and (total_bytes + size <= BATCH_BYTES_MAX or not calls)
-                is_accepted = fits and accepts is not None and accepts(call.request)
-            except Exception as error:
-                self._fail([call], malformed(error) if isinstance(error, DecodeError) else error)
-                is_over = account.is_slice_over()
-                continue
-            connection.batched_metadata = metadata if is_accepted else None
-            if is_accepted or (len(arrived) == 1 and account is connection.account):
-                calls.append(call)
-                is_batchable, total_bytes = is_accepted, total_bytes + size
+            elif is_closed or not self._has_space(len(call.message)):
+                self._postpone(call, account, postponed)
+                is_closed = True
+            elif account.scheduler.is_under_pressure and self._must_wait(call):
+                self._postpone(call, connection.account, postponed)
+                is_closed = connection.account is account
             else:
-                context = connection.context(self.headers)
-                context.request_bytes = size
-                Batch(dispatcher, method, self.headers, context).add(call)
-            is_over = not (is_plain and is_accepted) and account.is_slice_over()
-        self._awaited_count, self._context.request_bytes = len(calls), total_bytes
-        return is_batchable
+                is_plain = len(call.message) <= plain_bytes_max and type(call.message) is bytes
+                is_accepted = self._parse_and_route(call, is_plain=is_plain, is_alone=len(arrived) == 1)
+                is_closed = not (is_plain and is_accepted) and account.is_slice_over()
+        self._awaited_count = len(self._calls)
+
+    def _has_space(self, size: int) -> bool:
+        """Return whether one more request of `size` bytes fits. The first always does."""
+        count = len(self._calls)
+        return not count or (count < BATCH_REQUESTS_MAX and self._context.request_bytes + size <= BATCH_BYTES_MAX)
+
+    def _postpone(self, call: Call, payer: Account, postponed: "dict[Account, Batch]") -> None:
+        """Move a call that is not parsed yet to a later batch of `payer`."""
+        if payer not in postponed:
+            context = call.connection.context(self.headers, payer)
+            postponed[payer] = Batch(self._dispatcher, self._method, self.headers, context)
+        postponed[payer].add(call)
+
+    def _parse_and_route(self, call: Call, *, is_plain: bool, is_alone: bool) -> bool:
+        """Parse a call or answer it with an error, and return whether the batch handler accepts it.
+
+        Any other request needs a task to itself, in the account of its connection.
+        """
+        connection, method = call.connection, self._method
+        try:
+            if is_plain:
+                call.request = method.request_class.FromString(call.message)
+                size = len(call.message)
+            else:
+                size = self._parse_and_charge(call)
+            fits = size <= self._dispatcher.request_bytes_max and (is_plain or self._has_space(size))
+            is_accepted = fits and method.batch_handler is not None and method.batch_handler.accepts(call.request)
+        except Exception as error:
+            self._fail([call], malformed(error) if isinstance(error, DecodeError) else error)
+            return False
+        connection.batched_metadata = self.headers.metadata if is_accepted else None
+        has_own_task = is_alone and self._context.account is connection.account
+        if is_accepted or has_own_task:
+            self._calls.append(call)
+            self._is_batchable = is_accepted
+            self._context.request_bytes += size
+        else:
+            context = connection.context(self.headers)
+            context.request_bytes = size
+            Batch(self._dispatcher, method, self.headers, context).add(call)
+        return is_accepted
 
     def _parse_and_charge(self, call: Call) -> int:
         """Set the call's request, charge its connection for that, and return its size once it is inflated."""

@@ -113,9 +113,11 @@ class _StreamCall(StreamWriter):
             await asyncio.sleep(0)
         assert self.method is not None, f"{self.headers.path} has no handler"
         account, encoding = self._account, self.headers.encoding
-        if account.scheduler.is_short and must_wait_to_parse(self.method, self._messages[0], encoding, account):
+        if account.scheduler.is_under_pressure and must_wait_to_parse(
+            self.method, self._messages[0], encoding, account
+        ):
             self._release_request()
-            await account.wait_until(account.can_parse, blocks_input=True)
+            await account.wait_until(account.can_parse_large_request, blocks_input=True)
         message = self._messages.popleft()
         self._calls.consume(self._stream_id, len(message))
         self._flush_soon()  # the client may be waiting for a window update
@@ -294,7 +296,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         """Return the context for a call that is charged to `account`, by default that of the connection."""
         own, stopping = self.account, self._dispatcher.stopping
         return Context(
-            headers.timeout_s, headers.metadata, stopping, own.can_buffer_response, self.caller, account or own
+            headers.timeout_s, headers.metadata, stopping, own.can_build_response, self.caller, account or own
         )
 
     def _cancel(self, *stream_ids: int) -> None:
@@ -326,7 +328,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
             and type(message) is bytes
             and len(message) <= ANONYMOUS_MESSAGE_BYTES_MAX
             and not account.is_anonymous
-            and (not account.scheduler.is_short or account.has_room())
+            and (not account.scheduler.is_under_pressure or account.can_build_large_response())
         )
         key = (account.caller if is_shared else self, headers, caller.common_name, caller.has_server_certificate)
         batch: Batch | None = dispatcher.open_batches.get(key)
@@ -417,7 +419,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
     async def _run_stream(self, stream_id: int, method: Method, stream: _StreamCall) -> None:
         context = self.context(stream.headers)
         if method.stream_handler is not None:  # otherwise it is a unary call that arrived in pieces
-            context.can_buffer_response = lambda: True  # unread responses block a stream's handler
+            context.can_build_response = lambda: True  # unread responses block a stream's handler
             context.parsed_bytes = lambda: stream.parsed_bytes
         with self._dispatcher.metrics.measure(method.path, context) as measurement:
             self._dispatcher.streams += 1

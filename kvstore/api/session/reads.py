@@ -58,7 +58,7 @@ class SessionReads:
         metrics: RequestMetrics,
     ) -> None:
         self._context = replace(
-            context, can_buffer_response=lambda: not buffer.is_full_for_reads and context.account.can_buffer_response()
+            context, can_build_response=lambda: not buffer.is_full_for_reads and context.account.can_build_response()
         )
         self._backend = backend
         self._service = service
@@ -145,9 +145,9 @@ class SessionReads:
             if account.is_slice_over():
                 await asyncio.sleep(0)
             await buffer.wait_for_read_capacity()
-            if is_short := account.scheduler.is_short:
+            if is_under_pressure := account.scheduler.is_under_pressure:
                 await self._service.wait_to_get(keys[0], account)
-            size_max = SMALL_COMMAND_BYTES if is_short else UNSENT_READ_BYTES_MAX
+            size_max = SMALL_COMMAND_BYTES if is_under_pressure else UNSENT_READ_BYTES_MAX
             results = buffer.batch.get_results
             served = failed = size = 0
             for result in self._service.get_all(keys, self._context.credential):

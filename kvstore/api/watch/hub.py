@@ -310,7 +310,7 @@ class WatchStream:
             may_be_large = (
                 watch.feed.newest_bytes > SMALL_COMMAND_BYTES or watch.next_revision < watch.feed.start_revision
             )
-            if must_wait := may_be_large and not self.account.has_room():
+            if must_wait := may_be_large and not self.account.can_build_large_response():
                 scheduled.appendleft(watch)
                 break
             shared = hub.shared_responses.get((watch.feed, watch.next_revision))

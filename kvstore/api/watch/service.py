@@ -162,10 +162,7 @@ class _WatchCall:
         async for request in requests:
             match request.WhichOneof("request_union"):
                 case "create_request":
-                    # A watch would never pay an overdraft back.
-                    await account.wait_until(
-                        lambda: account.fits(account.scheduler.overdraft_bytes) or account.is_modest()
-                    )
+                    await account.wait_until(account.can_create_watch)
                     if await self._service.may_watch(request.create_request, self.context):
                         stream.create(request.create_request)
                     else:
@@ -208,7 +205,7 @@ class _WatchCall:
             self._service.wake()
             if (responses := await self._waiter) != []:
                 return responses
-            await self.context.account.wait_until(self.context.account.has_room)
+            await self.context.account.wait_until(self.context.account.can_build_large_response)
         raise self._error
 
     async def close(self) -> None:

@@ -389,7 +389,7 @@ class HttpConnection(asyncio.Protocol):
         await self._dispatcher.admit(method, context)
         check_anonymous_size(self._account, len(body))
         if must_wait_to_parse(method, body, "", self._account):
-            await self._account.wait_until(self._account.can_parse, blocks_input=True)
+            await self._account.wait_until(self._account.can_parse_large_request, blocks_input=True)
         return await run_in_slices(decode_in_steps(body, method, holding), self._account)
 
     async def _handle_unary(self, method: Method, body: bytes, context: Context) -> None:

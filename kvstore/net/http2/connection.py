@@ -177,7 +177,7 @@ class ServerConnection:
 
     def _read_frames(self, data: bytes, offset: int, should_stop: Callable[[], bool]) -> int:
         """Process the complete frames, and return the offset of the remaining bytes."""
-        calls, header_cache, end = self.calls, self._header_reader.cache, len(data)
+        end = len(data)
         while end - offset >= FRAME_HEADER_BYTES:
             size_high, size_low, kind, flags, stream_id = unpack_frame_header(data, offset)
             begin = offset + FRAME_HEADER_BYTES
@@ -187,41 +187,52 @@ class ServerConnection:
                 raise Http2ConnectionError(ErrorCode.FRAME_SIZE_ERROR, f"frame too large: {size} bytes")
             if offset > end:
                 return begin - FRAME_HEADER_BYTES
+            # The two frames of an ordinary unary call have fast paths, unless only CONTINUATION may follow.
             if self._partial_headers is not None:
-                pass  # only CONTINUATION may follow, so no fast path applies
+                is_handled = False
             elif kind == DATA and flags == END_STREAM:
-                stream = calls.streams.get(stream_id)
-                if (
-                    stream is not None
-                    and stream.awaits_first_message
-                    and stream.reader is None  # no earlier DATA frame has needed a reader to reassemble messages
-                    and size >= MESSAGE_PREFIX_BYTES
-                    and not data[begin]  # the message is not compressed
-                    and int.from_bytes(data[begin + 1 : begin + MESSAGE_PREFIX_BYTES], "big")
-                    == size - MESSAGE_PREFIX_BYTES
-                ):
-                    stream.awaits_first_message, stream.half_closed = False, True
-                    message = data[begin + MESSAGE_PREFIX_BYTES : offset]
-                    calls.events.append(make_event(UnaryCallReceived, (stream_id, stream.headers, message)))
-                    self._receive_window -= size
-                    continue
+                is_handled = self._try_whole_request(stream_id, data, begin, offset)
             elif kind == HEADERS and flags == END_HEADERS:
-                headers = header_cache.get(data[begin:offset])
-                if (
-                    headers is not None
-                    and stream_id > calls.last_stream_id
-                    and stream_id & 0x80000001 == 1  # odd, and without the reserved bit
-                    and len(calls.streams) < STREAMS_MAX
-                    and headers.path not in LEADER_STREAM_PATHS
-                ):
-                    calls.last_stream_id = stream_id
-                    calls.streams[stream_id] = Stream(headers, self._sender.peer_settings.stream_window)
-                    continue
+                is_handled = self._try_cached_headers(stream_id, data[begin:offset])
+            else:
+                is_handled = False
+            if is_handled:
+                continue
             self._on_frame(kind, flags, stream_id & 0x7FFFFFFF, data[begin:offset])
             if offset < end and should_stop():
                 self.has_unread_frames = True
                 break
         return offset
+
+    def _try_whole_request(self, stream_id: int, data: bytes, begin: int, end: int) -> bool:
+        """Process a last DATA frame if `data[begin:end]` is its call's only message, and return whether it is."""
+        stream = self.calls.streams.get(stream_id)
+        if stream is None or not stream.awaits_first_message:
+            return False
+        if stream.reader is not None:  # an earlier frame had the start of a message
+            return False
+        message_begin = begin + MESSAGE_PREFIX_BYTES
+        if end < message_begin or data[begin]:  # the first byte says whether the message is compressed
+            return False
+        if int.from_bytes(data[begin + 1 : message_begin], "big") != end - message_begin:
+            return False
+        stream.awaits_first_message = False
+        stream.half_closed = True
+        self.calls.events.append(make_event(UnaryCallReceived, (stream_id, stream.headers, data[message_begin:end])))
+        self._receive_window -= end - begin
+        return True
+
+    def _try_cached_headers(self, stream_id: int, block: bytes) -> bool:
+        """Open a stream if its header block has been seen before and needs no event, and return whether it has."""
+        calls, headers = self.calls, self._header_reader.cache.get(block)
+        if headers is None or headers.path in LEADER_STREAM_PATHS:
+            return False
+        is_client_id = stream_id & 0x80000001 == 1  # odd, and without the reserved bit
+        if not is_client_id or stream_id <= calls.last_stream_id or len(calls.streams) >= STREAMS_MAX:
+            return False
+        calls.last_stream_id = stream_id
+        calls.streams[stream_id] = Stream(headers, self._sender.peer_settings.stream_window)
+        return True
 
     def _on_frame(self, kind: int, flags: int, stream_id: int, payload: bytes) -> None:
         if not self._has_settings and (kind != SETTINGS or flags & ACK):

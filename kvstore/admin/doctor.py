@@ -7,7 +7,7 @@ import time
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from http.client import HTTPException
+from http.client import BadStatusLine, HTTPException
 from ssl import SSLContext
 from typing import Final, NamedTuple
 from urllib.request import HTTPSHandler, ProxyHandler, build_opener
@@ -59,6 +59,9 @@ def examine(status: EndpointStatus, tls: SSLContext | None, *, timeout_s: float)
     try:
         with opener.open(f"{'https' if tls else 'http'}://{status.endpoint}/metrics", timeout=timeout_s) as response:
             families = list(text_string_to_metric_families(response.read().decode()))
+    except BadStatusLine:  # the client has found the client port by itself, which plain HTTP cannot do
+        report.error = "cannot read /metrics: no HTTP response; this may be a peer port, not a client port"
+        return report
     except (OSError, HTTPException, ValueError) as error:
         report.error = f"cannot read /metrics: {error}"
         return report

@@ -180,3 +180,9 @@ def test_upgraded_node_with_other_settings_and_clock_that_then_stops(tmp_path, m
         assert re.findall(r"(\S+): cannot connect.*\n  remedy: check that the node runs", output) == [endpoints[2]]
         assert output.count(endpoints[2]) == 1
         assert "differs" not in output
+
+
+@pytest.mark.kv_cluster(nodes=1)
+def test_peer_address_is_recognized(kv_cluster):
+    result = CliRunner().invoke(cli, ["doctor", kv_cluster.peer_address(1), "--timeout", "60"])
+    assert "peer port" in result.output

@@ -235,7 +235,7 @@ async def test_node_is_live_but_unavailable_until_verified(
         "server.server.scrub",
         "server.advertise.publish_member",  # adds the node's name and URLs to the member list
         "server.server.report_low_space",
-        "snapshot.install.SnapshotFetcher.run",
+        "peers.snapshot.install.SnapshotFetcher.run",
         "net.listener.Listener._accept_loop",
     ],
 )

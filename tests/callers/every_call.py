@@ -221,16 +221,16 @@ class Node:
         self._token = (await methods["/etcdserverpb.Auth/Authenticate"].handler(login, Context())).token
         self._auth_revision = auth.revision
 
-    async def change_values(self) -> None:
+    async def change_values(self, rounds: int) -> None:
         """Give the streams something to report."""
-        for n in range(4):
+        for n in range(rounds):
             value = bytes([n]) * self._large_bytes
             await self.write(entry(put(KEY, value)), entry(put(KEY + b"%d" % n, value)))
 
-    def connect(self) -> socket.socket:
-        """Open a connection that takes in little, because nothing reads from it."""
+    def connect(self, *, will_read: bool = False) -> socket.socket:
         connection = socket.socket()
-        connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+        if not will_read:  # so that the kernel takes little off the node
+            connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         # Closing sends a reset. A JSON call goes on after an orderly close, which might be a half-close.
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
@@ -299,3 +299,6 @@ async def send(connection: socket.socket, data: bytes) -> None:
 
 
 RESET_FIRST_CALL = frames.frame(frames.RST_STREAM, 0, 1, frames.ErrorCode.CANCEL.to_bytes(4))
+OPEN_WINDOWS = frames.frame(frames.SETTINGS, 0, 0, b"\0\4" + (1 << 30).to_bytes(4)) + frames.frame(
+    frames.WINDOW_UPDATE, 0, 0, (1 << 30).to_bytes(4)
+)

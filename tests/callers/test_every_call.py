@@ -9,11 +9,12 @@ import itertools
 import math
 import socket
 import sys
+import weakref
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager, contextmanager, nullcontext
 from pathlib import Path
-from types import FrameType
+from types import AsyncGeneratorType, CoroutineType, FrameType, GeneratorType
 
 import pytest
 from google.protobuf.message import Message
@@ -22,17 +23,20 @@ from kvstore.callers.accounts import TURN_S
 from kvstore.net.listener import CONNECTION_BYTES
 from kvstore.server.memory import process_memory
 from kvstore.state.limits import SMALL_COMMAND_BYTES
-from tests.callers.every_call import CASES, CHEAP_HASHER, RESET_FIRST_CALL, USER, Case, Node, send
+from tests.callers.every_call import CASES, CHEAP_HASHER, OPEN_WINDOWS, RESET_FIRST_CALL, USER, Case, Node, send
 from tests.e2e.measured_server import memory_bytes
 from tests.virtual.cluster import VirtualCluster
 
 MB = 1 << 20
 LIMIT = 16 * MB
-# Beyond the limit come its margins, and the copies of the last response, for which a measured node keeps headroom.
-GROWTH_MAX = 4 * LIMIT
+# Beyond the limit come its margins, the node's own caches, and what the allocator keeps.
+GROWTH_MAX = 5 * LIMIT // 2
 CONNECTIONS = 24
+STREAMS = 64
+LARGE_BYTES = 128 << 10
 JUST_LARGE_BYTES = SMALL_COMMAND_BYTES + 4096
 TIMEOUT_MS = 50
+GENERATORS = (GeneratorType, AsyncGeneratorType, CoroutineType)
 
 Condition = Callable[[Node], AbstractAsyncContextManager[object]]
 End = Callable[[Node, socket.socket], Awaitable[None]]
@@ -84,10 +88,14 @@ def cyclic_garbage() -> Iterator[Counter[str]]:
     """Afterwards, name the frames, errors, messages and objects of the node that only the collector could free."""
     found: Counter[str] = Counter()
     gc.collect()
+    gc.disable()
     gc.set_debug(gc.DEBUG_SAVEALL)
     try:
         yield found
+        # The collector breaks a cycle through a suspended generator by closing that, and then reports nothing.
+        suspended = {weakref.ref(item): item.__qualname__ for item in gc.get_objects() if type(item) in GENERATORS}
         gc.collect()
+        found.update(name for reference, name in suspended.items() if reference() is None)
         for item in gc.garbage:
             if isinstance(item, FrameType):
                 found[f"frame of {item.f_code.co_qualname}"] += 1
@@ -96,6 +104,7 @@ def cyclic_garbage() -> Iterator[Counter[str]]:
     finally:
         gc.set_debug(0)
         gc.garbage.clear()
+        gc.enable()
 
 
 async def hang_up(_node: Node, connection: socket.socket) -> None:
@@ -172,11 +181,10 @@ def reset_peak() -> int:
     return memory_bytes("VmRSS")
 
 
-async def peak_growth(node: Node, case: Case, connections: int) -> int:
+async def peak_growth(node: Node, case: Case, *, connections: int, calls: int = 32) -> int:
     """Make a call many times without reading, and return by how many bytes the process has grown at its peak."""
-    calls = 32
     if case.protocol == "json":  # which serves one call at a time
-        connections, calls = 4 * connections, 1
+        connections, calls = max(1, connections * calls // 8), 1
     floods = [await node.encode(case, calls) for _ in range(connections if case.protocol == "session" else 1)]
     before = reset_peak()
     with ExitStack() as sockets:
@@ -184,7 +192,7 @@ async def peak_growth(node: Node, case: Case, connections: int) -> int:
             await send(sockets.enter_context(node.connect()), data)
         await node.wait_until_idle()
         if case.method.stream_handler is not None:
-            await node.change_values()
+            await node.change_values(4)
             await node.wait_until_idle()
     await node.wait_until_idle()
     return memory_bytes("VmHWM") - before
@@ -195,9 +203,31 @@ async def peak_growth(node: Node, case: Case, connections: int) -> int:
 async def test_unread_responses_stay_within_the_limit(virtual_cluster: VirtualCluster, cases: list[Case]):
     node, growth = Node(virtual_cluster), {}
     for case in cases:
-        await node.fill(128 << 10)
-        growth[case.name] = await peak_growth(node, case, connections=1)
-        if growth[case.name] > GROWTH_MAX / CONNECTIONS:  # otherwise all connections could not reach the bound either
-            await node.fill(128 << 10)
-            growth[case.name] = await peak_growth(node, case, connections=CONNECTIONS)
+        await node.fill(LARGE_BYTES)
+        if await peak_growth(node, case, connections=1) < GROWTH_MAX / CONNECTIONS:
+            continue  # all connections together could not reach the bound either
+        await node.fill(LARGE_BYTES)
+        # The last call that is admitted comes on top. A node that measures its process keeps headroom for it.
+        last_call_bytes = await peak_growth(node, case, connections=1, calls=1)
+        await node.fill(LARGE_BYTES)
+        growth[case.name] = await peak_growth(node, case, connections=CONNECTIONS) - last_call_bytes
     assert {name: size // MB for name, size in growth.items() if size > GROWTH_MAX} == {}
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only on Linux can the process be measured")
+async def test_streams_keep_nothing_uncharged_once_their_responses_are_read(virtual_cluster: VirtualCluster):
+    node, uncharged = Node(virtual_cluster), {}
+    loop, buffer = asyncio.get_running_loop(), bytearray(MB)
+    for case in [case for case in CASES if case.protocol == "grpc" and case.method.handler is None]:
+        await node.fill(LARGE_BYTES)
+        data, before = await node.encode(case, STREAMS), reset_peak()
+        with node.connect(will_read=True) as connection:
+            loop.add_reader(connection, connection.recv_into, buffer)
+            await send(connection, data + OPEN_WINDOWS)
+            await node.wait_until_idle()
+            await node.change_values(1)
+            await node.wait_until_idle()
+            uncharged[case.name] = reset_peak() - before - node.scheduler.held_bytes
+            loop.remove_reader(connection)
+        await node.wait_until_idle()
+    assert {name: size // MB for name, size in uncharged.items() if size > STREAMS * LARGE_BYTES * 3 / 4} == {}

@@ -118,10 +118,8 @@ class SnapshotReader:
             history_version=history_version,
             first_row=first_row,
         )
-        self._connect = connect
-        self._frame_rows_max = frame_rows_max
         with _translated_errors():
-            self._frames = self._read_frames(self._begin())
+            self._frames = _read_frames(_begin(connect), connect, self.summary, frame_rows_max)
 
     def read(self) -> Frame:
         """Return the next frame. Read at least two, which ends the transaction that the constructor began.
@@ -133,42 +131,47 @@ class SnapshotReader:
         with _translated_errors():
             return next(self._frames)
 
-    def _begin(self) -> sqlite3.Connection:
-        """Start a read transaction, with an empty database attached as `frame`."""
-        source = self._connect()
-        try:
-            (page_bytes,) = source.execute("PRAGMA page_size").fetchone()
-            source.execute("ATTACH ':memory:' AS frame")
-            source.execute(f"PRAGMA frame.page_size = {page_bytes}")
-            source.execute("BEGIN")
-            source.execute("SELECT count(*) FROM main.sqlite_master").fetchone()  # the first read fixes what it sees
-        except BaseException:
-            source.close()
-            raise
-        return source
 
-    def _read_frames(self, source: sqlite3.Connection) -> Iterator[Frame]:
-        with closing(source):
-            yield Frame(FrameKind.SUMMARY, json.dumps(self.summary._asdict()).encode())
-            payload = _copy_tables(source)
+def _begin(connect: Callable[[], sqlite3.Connection]) -> sqlite3.Connection:
+    """Start a read transaction, with an empty database attached as `frame`."""
+    source = connect()
+    try:
+        (page_bytes,) = source.execute("PRAGMA page_size").fetchone()
+        source.execute("ATTACH ':memory:' AS frame")
+        source.execute(f"PRAGMA frame.page_size = {page_bytes}")
+        source.execute("BEGIN")
+        source.execute("SELECT count(*) FROM main.sqlite_master").fetchone()  # the first read fixes what it sees
+    except BaseException:
+        source.close()
+        raise
+    return source
+
+
+def _read_frames(
+    source: sqlite3.Connection, connect: Callable[[], sqlite3.Connection], summary: Summary, frame_rows_max: int
+) -> Iterator[Frame]:
+    """Yield all frames. As a method, this would form a cycle with its reader that keeps the last frame in memory."""
+    with closing(source):
+        yield Frame(FrameKind.SUMMARY, json.dumps(summary._asdict()).encode())
+        payload = _copy_tables(source)
+    with closing(open_frame(payload)) as frame:
+        verification = Verification(with_history=False)
+        while not verification.step(frame, rows_max=_VERIFIED_ROWS_PER_STEP):
+            pass
+        row_id_end = read_progress(frame).next_row_id
+        history = _HistoryCheck(frame, row_id_end)
+    yield Frame(FrameKind.TABLES, payload)
+    start, rows_max = max(summary.first_row, 1), frame_rows_max
+    while start < row_id_end:
+        with closing(_begin(connect)) as connection:
+            payload, start, rows = _copy_history(connection, start, row_id_end, rows_max)
+        rows_max = min(2 * rows + 1, frame_rows_max)
         with closing(open_frame(payload)) as frame:
-            verification = Verification(with_history=False)
-            while not verification.step(frame, rows_max=_VERIFIED_ROWS_PER_STEP):
-                pass
-            row_id_end = read_progress(frame).next_row_id
-            history = _HistoryCheck(frame, row_id_end)
-        yield Frame(FrameKind.TABLES, payload)
-        start, rows_max = max(self.summary.first_row, 1), self._frame_rows_max
-        while start < row_id_end:
-            with closing(self._begin()) as connection:
-                payload, start, rows = _copy_history(connection, start, row_id_end, rows_max)
-            rows_max = min(2 * rows + 1, self._frame_rows_max)
-            with closing(open_frame(payload)) as frame:
-                history.add(frame)
-            yield Frame(FrameKind.HISTORY, payload)
-        if not self.summary.first_row:  # otherwise only the receiver has seen all rows
-            history.finish()
-        yield Frame(FrameKind.END)
+            history.add(frame)
+        yield Frame(FrameKind.HISTORY, payload)
+    if not summary.first_row:  # otherwise only the receiver has seen all rows
+        history.finish()
+    yield Frame(FrameKind.END)
 
 
 def _copy_tables(source: sqlite3.Connection) -> bytes:

@@ -458,7 +458,7 @@ MORE_FLOODS: Final[dict[str, RawFlood | CallFlood]] = {
         "Observers of an election whose candidates have 20 MB", _observers, hold_s=60, setup=_add_large_candidates
     ),
     "abandoned-txns": RawFlood(
-        "Waves of the largest transactions, whose client hangs up", lambda target: _largest_txns(target, 40), hold_s=0.3
+        "Waves of the largest transactions, whose client hangs up", lambda target: _largest_txns(target, 40), hold_s=1
     ),
     "abandoned-campaigns": RawFlood(
         "Waves of campaigns of 1.4 MB, whose client hangs up", _large_campaigns, hold_s=0.1

@@ -246,7 +246,7 @@ class Node:
             return inputs.post(url, body, [("Authorization", self._token)]) * count
         block = inputs.header_block(case.method.path, [("token", self._token), *headers])
         if case.protocol == "grpc":
-            body = inputs.message(case.request.SerializeToString())
+            body = inputs.message(case.request.SerializeToString(), compress=headers == inputs.GZIP)
             return inputs.calls(count, block, body, end=case.method.handler is not None)
         streams = min(count, 4)
         bodies = [await self._session_stream(case.request, count // streams) for _ in range(streams)]

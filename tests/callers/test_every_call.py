@@ -18,13 +18,17 @@ from types import AsyncGeneratorType, CoroutineType, FrameType, GeneratorType
 
 import pytest
 from google.protobuf.message import Message
+from kvproto.etcd.election_pb2 import CampaignRequest
+from kvproto.etcd.rpc_pb2 import Compare
 
+from benchmarks.isolation.inputs import GZIP
 from kvstore.callers.accounts import TURN_S
 from kvstore.net.listener import CONNECTION_BYTES
 from kvstore.server.memory import process_memory
 from kvstore.state.limits import SMALL_COMMAND_BYTES
 from tests.callers.every_call import CASES, CHEAP_HASHER, OPEN_WINDOWS, RESET_FIRST_CALL, USER, Case, Node, send
 from tests.e2e.measured_server import memory_bytes
+from tests.state.helpers import put, txn
 from tests.virtual.cluster import VirtualCluster
 
 MB = 1 << 20
@@ -42,6 +46,7 @@ Condition = Callable[[Node], AbstractAsyncContextManager[object]]
 End = Callable[[Node, socket.socket], Awaitable[None]]
 
 pytestmark = [pytest.mark.slow, pytest.mark.kv_cluster(nodes=1, max_client_memory_bytes=LIMIT)]
+measures_process = pytest.mark.skipif(sys.platform != "linux", reason="only on Linux can the process be measured")
 
 # Starting a node takes longer than most cases, so those of one protocol and service share a test.
 GROUPS: dict[str, list[Case]] = {}
@@ -199,7 +204,7 @@ async def peak_growth(node: Node, case: Case, *, connections: int, calls: int = 
 
 
 @every_call
-@pytest.mark.skipif(sys.platform != "linux", reason="only on Linux can the process be measured")
+@measures_process
 async def test_unread_responses_stay_within_the_limit(virtual_cluster: VirtualCluster, cases: list[Case]):
     node, growth = Node(virtual_cluster), {}
     for case in cases:
@@ -214,20 +219,52 @@ async def test_unread_responses_stay_within_the_limit(virtual_cluster: VirtualCl
     assert {name: size // MB for name, size in growth.items() if size > GROWTH_MAX} == {}
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="only on Linux can the process be measured")
+async def uncharged_bytes(node: Node, case: Case, *, streams: int) -> int | None:
+    """Open streams and read all their responses. Return what the node then keeps uncharged, or None if they end."""
+    loop = asyncio.get_running_loop()
+    await node.fill(LARGE_BYTES)
+    data, buffer = await node.encode(case, streams), bytearray(MB)
+    before = reset_peak()
+    with node.connect(will_read=True) as connection:
+        loop.add_reader(connection, connection.recv_into, buffer)
+        await send(connection, data + OPEN_WINDOWS)
+        await node.wait_until_idle()
+        await node.change_values(1)
+        await node.wait_until_idle()
+        loop.remove_reader(connection)
+        size = reset_peak() - before - node.scheduler.held_bytes if node.server._frontend.streams else None
+    await node.wait_until_idle()
+    return size
+
+
+@measures_process
 async def test_streams_keep_nothing_uncharged_once_their_responses_are_read(virtual_cluster: VirtualCluster):
     node, uncharged = Node(virtual_cluster), {}
-    loop, buffer = asyncio.get_running_loop(), bytearray(MB)
     for case in [case for case in CASES if case.protocol == "grpc" and case.method.handler is None]:
-        await node.fill(LARGE_BYTES)
-        data, before = await node.encode(case, STREAMS), reset_peak()
-        with node.connect(will_read=True) as connection:
-            loop.add_reader(connection, connection.recv_into, buffer)
-            await send(connection, data + OPEN_WINDOWS)
-            await node.wait_until_idle()
-            await node.change_values(1)
-            await node.wait_until_idle()
-            uncharged[case.name] = reset_peak() - before - node.scheduler.held_bytes
-            loop.remove_reader(connection)
-        await node.wait_until_idle()
+        if await uncharged_bytes(node, case, streams=1) is not None:
+            uncharged[case.name] = await uncharged_bytes(node, case, streams=STREAMS)
+    assert len(uncharged) > 2
     assert {name: size // MB for name, size in uncharged.items() if size > STREAMS * LARGE_BYTES * 3 / 4} == {}
+
+
+LARGE_REQUESTS = {
+    "grpc-KV/Txn": txn(success=[*[txn(success=[txn(compare=[Compare(key=b"k")] * 64)] * 24)] * 25, put(b"k")]),
+    "grpc-Election/Campaign": CampaignRequest(name=b"election", lease=1, value=bytes(MB)),
+}
+
+
+@pytest.mark.parametrize("name", LARGE_REQUESTS)
+@measures_process
+async def test_waves_of_abandoned_calls_do_not_pile_up(virtual_cluster: VirtualCluster, name: str):
+    node = Node(virtual_cluster)
+    await node.fill(JUST_LARGE_BYTES)
+    case = next(case for case in CASES if case.name.startswith(name))._replace(request=LARGE_REQUESTS[name])
+    data, before = await node.encode(case, 40, headers=GZIP), reset_peak()
+    with cyclic_garbage():  # which keeps the collector from running
+        async with stalled(node):
+            for _ in range(25):
+                with node.connect() as connection:
+                    await send(connection, data)
+                    await node.wait_until_idle()
+                await node.wait_until_idle()
+        assert memory_bytes("VmHWM") - before < GROWTH_MAX

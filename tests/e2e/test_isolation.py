@@ -28,8 +28,8 @@ SOAK_S = 30  # memory that is freed too late takes this long to pile up
 SLOW_WRITES = {"unread-writes", "large-txns"}  # heartbeats wait for their longest step, as SECURITY.md says
 # Parsing and memory before login; then a user's writes, long reads, shared work, and unread responses and events.
 ONE_OF_EACH_KIND = ("tiny-chunks", "unfinished-calls", "puts", "ranges", "watches", "unread-ranges", "unread-watches")
-# Responses whose size the request does not show, streams that keep state, and calls that outlive their connection.
-HARD_TO_CHARGE = {"unread-takes": 2, "observers": 2, "abandoned-txns": 8}
+# Responses whose size the request does not show, and streams that keep state.
+HARD_TO_CHARGE = ("unread-takes", "observers")
 
 
 @contextmanager
@@ -77,11 +77,11 @@ def test_flood_harms_nobody_else(request, flood, flood_s):
     assert audit_bytes(cluster) - audit_bytes_before < 150_000
 
 
-@pytest.mark.parametrize(("flood", "flood_s"), HARD_TO_CHARGE.items())
-def test_flood_stays_within_the_memory_limit(tmp_path, flood, flood_s):
+@pytest.mark.parametrize("flood", HARD_TO_CHARGE)
+def test_flood_stays_within_the_memory_limit(tmp_path, flood):
     """The nodes are new, so that the flood cannot reuse memory that an earlier one has freed."""
     with running_cluster(tmp_path, election_timeout_ms=4000) as cluster:
-        result = bystander.measure(cluster, flood, quiet_s=0.05, flood_s=flood_s, patience=10)
+        result = bystander.measure(cluster, flood, quiet_s=0.05, flood_s=3, patience=10)
     assert result["memory_growth_bytes"] < 1.5 * MEMORY_LIMIT
 
 

@@ -16,7 +16,6 @@ class KvError(Exception):
         code: The gRPC status code.
         message: The error text from the server or from the client itself.
         endpoint: The server that the failed request was addressed to.
-        is_timeout: Whether the client ran out of time, as opposed to being refused.
     """
 
     def __init__(self, *, code: Code, message: str, endpoint: str) -> None:
@@ -24,7 +23,6 @@ class KvError(Exception):
         self.code = code
         self.message = message
         self.endpoint = endpoint
-        self.is_timeout = code is Code.DEADLINE_EXCEEDED
 
     def __str__(self) -> str:
         return f"{self.endpoint}: {self.message or self.code.phrase}"

@@ -90,9 +90,7 @@ class Failure:
     cause: Cause = Cause.OTHER
 
     def as_error(self, error_type: type[KvError]) -> KvError:
-        error = error_type(code=self.code, message=self.message, endpoint=self.endpoint)
-        error.is_timeout |= self.cause is Cause.CONNECT_TIMEOUT
-        return error
+        return error_type(code=self.code, message=self.message, endpoint=self.endpoint)
 
 
 def to_error_code(number: int) -> Code:

@@ -123,7 +123,6 @@ def test_cause_of_a_failure_does_not_depend_on_its_text():
     assert (more_informative_failure(refusal, timeout), more_informative_failure(tls, refusal)) == (refusal, tls)
     errors = [copy.copy(decide_retry(failure, is_read=True).error) for failure in (timeout, refusal, tls)]
     assert [type(error) for error in errors] == [Unavailable, Unavailable, TlsError]
-    assert [error.is_timeout for error in errors] == [True, False, False]
 
 
 def test_unsent_write_is_retried():

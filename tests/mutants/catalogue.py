@@ -18,6 +18,7 @@ from tests.mutants import (
     round_trips,
     snapshots,
     stamps,
+    state,
     step_aside,
     upgrades,
     vanished_host,
@@ -42,6 +43,7 @@ _MODULES = (
     step_aside,
     upgrades,
     stamps,
+    state,
     vanished_host,
 )
 MUTANTS: Final[tuple[Mutant, ...]] = tuple(mutant for module in _MODULES for mutant in module.MUTANTS)

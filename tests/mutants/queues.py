@@ -2,7 +2,6 @@
 
 from typing import Final
 
-from kvstore.state.alarms import AlarmTable
 from kvstore.state.operations.queue import QueueRules, QueueStep
 from kvstore.state.space import _drop_txn_values
 from tests.mutants.mutant import Edit, Mutant
@@ -38,16 +37,6 @@ MUTANTS: Final = (
         "lets the steps of a queue fill the disk",
         Edit(QueueStep.plan, "raise NoSpace", "pass"),
         test=f"{_STATE}::test_overdrawn_store_allows_only_the_steps_that_drain_a_queue",
-    ),
-    Mutant(
-        "lets the writes that finish jobs fill the disk",
-        Edit(AlarmTable.admit, "not self.is_overdrawn or", "True or"),
-        test=f"{_STATE}::test_overdrawn_store_allows_only_the_steps_that_drain_a_queue",
-    ),
-    Mutant(
-        "copies an oversized entry at every step",
-        Edit(QueueStep._is_oversized, "> _BOOKKEEPING_BYTES_MAX", "< 0"),
-        test=f"{_STATE}::test_step_reads_no_more_than_the_node_expects_whichever_key_is_large[RENEW]",
     ),
     Mutant(
         "replays an old log by the new rules",

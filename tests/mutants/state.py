@@ -1,0 +1,62 @@
+"""Deliberate bugs that make a replica's results depend on its past, or that exempt an operation from the quota.
+
+The differential test must find each without knowing its input, so these measure its generator.
+"""
+
+from typing import Final
+
+from kvstore.admin import archive
+from kvstore.state.alarms import AlarmTable
+from kvstore.state.auth import Auth
+from kvstore.state.leases import LeaseTable
+from kvstore.state.mvcc.key_index import KeyIndexLoader
+from kvstore.state.operations.queue import QueueStep
+from kvstore.state.retry_sessions import RetrySessions
+from kvstore.state.stamps import Stamper
+from kvstore.state.store import Store
+from tests.mutants.mutant import Edit, Mutant
+
+_REMEMBERED_CHECK: Final = """writers, permissions = vars(self).setdefault("_writers", {}), self.permissions(credential)
+        if writers.get(lease_id) is not permissions:
+            yield from self.check_lease(credential, lease_id)
+        writers[lease_id] = permissions"""
+
+_EDITS: Final = {
+    "remembers who may write the keys of a lease": Edit(
+        Auth.authorize_leases, "yield from self.check_lease(credential, lease_id)", _REMEMBERED_CHECK
+    ),
+    "remembers permissions after a change of roles": Edit(
+        Auth._reset_caches, "Permissions] = {}", 'Permissions] = vars(self).get("_permissions", {})'
+    ),
+    "forgets the last credential at a restart": Edit(
+        Auth._write_status, "self._last_credential", "INTERNAL_CREDENTIAL"
+    ),
+    "keeps dropped tokens on disk": Edit(Auth._drop_tokens, 'self._write("token", digest, None)', "pass"),
+    "remembers a lease's old deadline": Edit(LeaseTable._start, "self._cache[lease_id] = row", "pass"),
+    "remembers a lease that has ended": Edit(LeaseTable.remove, "self._cache.pop(lease_id, None)", "pass"),
+    "forgets rival leaders of the lease clock at a restart": Edit(
+        Store._progress_to_persist, "clock.other_ballots_end", "0"
+    ),
+    "forgets the time at a restart": Edit(Store._progress_to_persist, "self._stamps.time_ms", "0"),
+    "remembers the author of the previous batch": Edit(
+        Stamper.begin_batch, "time_ms), NO_AUTHOR", "time_ms), self.author"
+    ),
+    "remembers that an earlier batch was overdrawn": Edit(
+        AlarmTable.begin_batch, "None, False", "None, self._is_quota_overdrawn"
+    ),
+    "keeps ended alarms on disk": Edit(AlarmTable._deactivate, "_DELETE_ALARM, alarms", "_DELETE_ALARM, []"),
+    "evicts sessions by their order within a slot": Edit(RetrySessions._least_recently_used, "session.id)", "0)"),
+    "forgets the sizes of cached responses at a restart": Edit(
+        RetrySessions.__init__, "session.cached_bytes += size", "pass"
+    ),
+    "loses the leases of keys when it loads the index": Edit(KeyIndexLoader.add, "or header[_LEASE] != _ZERO ", ""),
+    "replays an archive without its members": Edit(archive._apply, "member_set(value)", "None"),
+    "replays an outdated configuration from an archive": Edit(archive._apply, " and value.epoch > epoch", ""),
+    "exempts the writes that end a job from every bound": Edit(AlarmTable.admit, "not self.is_overdrawn or", "True or"),
+    "copies the long tail of an entry at every step": Edit(QueueStep._is_oversized, "> _BOOKKEEPING_BYTES_MAX", "< 0"),
+}
+
+MUTANTS: Final = tuple(
+    Mutant(description, edit, test="tests/state/differential/test_replicas_agree.py::test_replicas_agree")
+    for description, edit in _EDITS.items()
+)

@@ -1,0 +1,301 @@
+"""Random slots with commands of every kind, over so few keys, leases, users and sessions that they keep meeting.
+
+Messages are filled from their descriptors. `Generator._draw` says what each field may hold, mostly by its name alone,
+so a new command with familiar fields is covered at once. A run has phases, each of which uses only a few kinds of
+command (*swarm testing*; Groce et al., 2012): a fault that needs three of them in a row is hidden by all the others.
+"""
+
+from collections.abc import Iterator
+from random import Random
+
+from google.protobuf.descriptor import FieldDescriptor
+from google.protobuf.message import Message
+from kvproto.command_pb2 import AuthCommand, CommandBatch, Entry
+from kvproto.etcd.rpc_pb2 import QueueOp, RequestOp
+
+from kvstore.paxos.cluster_configuration import ClusterConfiguration
+from kvstore.paxos.types import Noop, Payload, Value, make_acceptor_id
+from kvstore.state.auth import ANONYMOUS, INTERNAL_CREDENTIAL
+from kvstore.state.intervals import Interval
+from kvstore.state.store import Store
+from kvstore.system.versions import LATEST_CLUSTER_VERSION
+from tests.state.accounts import auth_entry, enable_auth
+from tests.state.helpers import txn
+
+QUEUES = (b"a/q", b"b/q")
+LARGE_VALUE_BYTES = 20_000
+
+_KEYS = (b"a/1", b"a/2", b"b/1", b"b/2", b"r/1", b"w/1", b"a/", b"b/")
+_RANGE_ENDS = (b"a0", b"b0", b"b/2", b"\0")
+_NAMES = ("root", "alice", "bob", "nobody", "ann\U0001fa77")  # of users and roles; see `enable_auth`
+_SENDERS = ("a node", "root", "alice", "alice", "bob", "nobody")
+_TOKENS = (1, 2, 3)
+_LEASES = (1, 2, -1)
+_PHASE_SLOTS = 10
+_NESTING_MAX = 4  # of messages below an entry
+
+# The chance that a field is set, where it is not `_USUAL_CHANCE`. Most options end a command early if they are set.
+_USUAL_CHANCE = 0.99
+_CHANCES = {
+    "range_end": 0.25,
+    "revision": 0.3,
+    "CompactionRequest.revision": 1.0,
+    "PutRequest.lease": 0.25,
+    "job_id": 0.1,
+    "unique": 0.3,
+    "lease_if_missing": 0.7,
+    "is_overdrawn": 0.7,
+    "resets_time": 0.1,
+    "uptime_ms": 0.1,
+    "acknowledged_below": 0.3,
+    "txn_operations_max": 0.03,
+    **dict.fromkeys(["prev_kv", "limit", "sort_order", "sort_target", "no_password"], 0.3),
+    **dict.fromkeys(["ignore_value", "ignore_lease", "keys_only", "count_only", "serializable"], 0.04),
+    **{f"{bound}_{kind}_revision": 0.05 for bound in ("min", "max") for kind in ("mod", "create")},
+}
+
+# How likely a phase is to use a kind of command or operation, where it is not 1.
+_WEIGHTS = {
+    "txn": 12,
+    "request_queue": 8,
+    "request_put": 8,
+    **dict.fromkeys(["increment", "lease_revoke"], 6),
+    **dict.fromkeys(["put", "lease_grant", "update_leases", "auth"], 3),
+}
+
+
+class Generator:
+    """Draws slots for `store`, which it reads to aim at the users, revisions and jobs that exist."""
+
+    def __init__(self, seed: int, store: Store) -> None:
+        self._rng = Random(seed)
+        self._store = store
+        self._sequences: dict[int, int] = {}
+        self._time_ms = 1_000_000
+        self._ballot = (1, 1)
+        self._epoch = 0
+
+    def slots(self) -> Iterator[Value]:
+        """Yield slots for ever. The caller applies each to the store before it takes the next."""
+        while True:
+            self._begin_phase()
+            yield Payload(CommandBatch(entries=self._preparation()).SerializeToString())
+            for _ in range(_PHASE_SLOTS):
+                draw = self._rng.random()
+                if draw < 0.01:
+                    yield Noop()
+                elif draw < 0.04:
+                    yield self._configuration()
+                else:
+                    yield Payload(self._batch().SerializeToString())
+
+    def _begin_phase(self) -> None:
+        rng = self._rng
+        self._weights: dict[str, float] = {}
+        for message in (Entry, AuthCommand, RequestOp):
+            (oneof,) = message.DESCRIPTOR.oneofs
+            weights = [_WEIGHTS.get(field.name, 1) for field in oneof.fields]
+            favoured = rng.choices(oneof.fields, weights, k=rng.randint(2, 5))
+            self._weights |= {field.full_name: favoured.count(field) + 0.01 for field in oneof.fields}
+        self._chances = _CHANCES | {"quota_room": rng.choice((0, 0, 0.7)), "compare": rng.choice((0, 0.5))}
+        self._keys = rng.sample(_KEYS, rng.choice((2, 4, len(_KEYS))))
+        self._leases = rng.sample(_LEASES, rng.choice((1, 2, len(_LEASES))))
+        self._queue = rng.choice((QUEUES[0], *QUEUES))
+        self._senders = {field.name: rng.choice(_SENDERS) for field in Entry.DESCRIPTOR.fields}  # the usual one
+        self._queue_key_chance = rng.choice((0, 0.5))
+        self._large_value_chance = rng.choice((0, 0.05, 0.5))
+
+    def _preparation(self) -> list[Entry]:
+        """Return commands that set up a state in which many others succeed, whatever the earlier phases have left."""
+        rng, entries = self._rng, []
+        if rng.random() < 0.7:
+            entries += enable_auth()
+        elif rng.random() < 0.5:
+            entries.append(auth_entry(disable={}))
+        if rng.random() < 0.7:
+            entries.append(Entry(delete_range={"key": b"a", "range_end": b"x"}, credential=INTERNAL_CREDENTIAL))
+            entries += [Entry(lease_revoke={"ID": lease}, credential=INTERNAL_CREDENTIAL) for lease in _LEASES]
+        if rng.random() < 0.7:  # most steps of a queue need a job that is taken
+            for token in _TOKENS:
+                take = QueueOp(name=self._queue, action=QueueOp.TAKE, token=token, duration_ms=100, attempts_max=3)
+                for step in (QueueOp(name=self._queue, action=QueueOp.ENQUEUE), take):
+                    entries.append(Entry(txn=txn(success=[step]), credential=INTERNAL_CREDENTIAL))
+        return entries
+
+    def _configuration(self) -> ClusterConfiguration:
+        rng = self._rng
+        self._epoch += rng.random() < 0.8  # otherwise it comes from a deposed leader, and is a no-op
+        members = [make_acceptor_id(node, rng.choice((0, 0, 1))) for node in rng.sample((1, 2, 3), rng.randint(1, 3))]
+        voters = rng.randint(1, len(members))
+        return ClusterConfiguration(self._epoch, tuple(sorted(members[:voters])), tuple(sorted(members[voters:])))
+
+    def _batch(self) -> CommandBatch:
+        rng = self._rng
+        self._time_ms += rng.choice((0, 1, 5, 50, -20))
+        if rng.random() < 0.1:
+            self._ballot = (rng.randint(1, 3), rng.randint(1, 2))
+        batch = CommandBatch()
+        self._fill(batch, depth=-1)
+        for entry in batch.entries:
+            self._number(entry)
+        # Without a session, or under an alarm, most commands are rejected before they reach anything.
+        if len(self._store._sessions._sessions) < 2:
+            batch.entries.add(open_session={})
+        if self._store.alarms.active and rng.random() < 0.7:
+            batch.entries.add(alarm={"action": "DEACTIVATE"}, credential=INTERNAL_CREDENTIAL)
+        return batch
+
+    def _number(self, entry: Entry) -> None:
+        """Give an entry a place in a session, and make it one that a node could have proposed."""
+        rng, puts = self._rng, entry.put_batch
+        if entry.HasField("put_batch"):
+            puts.keys[:] = puts.keys or [self._key()]
+            puts.values[:] = [self._value() for _ in puts.keys]
+            puts.leases[:] = [rng.choice((0, *self._leases)) for _ in puts.keys] if puts.leases else []
+        elif entry.HasField("update_leases") or rng.random() < 0.5:
+            return
+        sessions = sorted(self._store._sessions._sessions)[-4:]
+        entry.session = rng.choice(sessions) if sessions and rng.random() < 0.98 else 1
+        newest = self._sequences.get(entry.session, 0)
+        entry.sequence = max(1, newest + rng.choice((1, 1, 1, 1, 1, 2, 0, -1, -3)))  # new, early, or a retry
+        self._sequences[entry.session] = max(newest, entry.sequence + max(0, len(puts.keys) - 1))
+        if rng.random() < _CHANCES["acknowledged_below"]:
+            entry.acknowledged_below = max(0, entry.sequence - rng.randrange(4))
+
+    def _fill(self, message: Message, depth: int) -> None:
+        rng, descriptor = self._rng, message.DESCRIPTOR
+        message.SetInParent()
+        for oneof in descriptor.oneofs:
+            members = [field for field in oneof.fields if depth < _NESTING_MAX or field.name != "request_txn"]
+            weights = [self._weights.get(field.full_name, 1) for field in members]
+            (chosen,) = rng.choices(members, weights)
+            self._set(message, chosen, depth)
+        for field in descriptor.fields:
+            chance = self._chances.get(f"{descriptor.name}.{field.name}", self._chances.get(field.name, _USUAL_CHANCE))
+            if field.containing_oneof is None and rng.random() < chance:
+                self._set(message, field, depth)
+
+    def _set(self, message: Message, field: FieldDescriptor, depth: int) -> None:
+        target = getattr(message, field.name)
+        if hasattr(target, "append"):
+            for _ in range(self._count(field)):
+                if field.message_type:
+                    self._fill(target.add(), depth + 1)
+                elif (value := self._draw(message, field)) is not None:
+                    target.append(value)
+        elif field.message_type:
+            self._fill(target, depth + 1)
+        elif (value := self._draw(message, field)) is not None:
+            setattr(message, field.name, value)
+
+    def _count(self, field: FieldDescriptor) -> int:
+        match field.name:
+            case "entries":
+                return self._rng.choice((1, 2, 4, 8, 20))
+            case "compare" | "failure" | "member_ids":
+                return self._rng.choice((0, 0, 0, 1, 2))
+            case "deltas":
+                return self._rng.choice((1, 1, 1, 3))
+            case "keys":
+                return self._rng.choice((1, 2, 9))
+            case _:
+                return self._rng.choice((1, 1, 2, 2, 3))
+
+    def _draw(self, message: Message, field: FieldDescriptor) -> object:
+        """Return a value for a field, or None for one that is unknown here or that `_number` sets."""
+        rng, store = self._rng, self._store
+        if field.type == field.TYPE_BOOL:
+            return True
+        if field.enum_type:
+            return self._enum_value(field)
+        match message.DESCRIPTOR.name, field.name:
+            case "QueueOp", "name":
+                return self._queue
+            case "QueueOp", "value":
+                return self._value() if message.action == QueueOp.ENQUEUE else b"error"
+            case "CommandBatch", "version":
+                return rng.choice((0, *[LATEST_CLUSTER_VERSION] * 9))
+            case "Origin", "round" | "acceptor_id":
+                return self._ballot[field.name == "acceptor_id"]
+            case _, "key" | "keys":
+                return self._key()
+            case _, "range_end":
+                return rng.choice(_RANGE_ENDS)
+            case _, "value" | "values":
+                return self._value()
+            case _, "ID" | "lease" | "leases" | "renew" | "expire":
+                return rng.choice(self._leases)
+            case _, "TTL":
+                return rng.choice((1, 3, 5, 60))
+            case _, "delta" | "deltas":
+                return rng.choice((1, 1, -2, 2**63 - 1))
+            case _, "name" | "user" | "role":
+                return rng.choice(_NAMES)
+            case _, "password" | "hashedPassword" | "reset_root_password" | "client_urls" | "peer_urls":
+                return rng.choice(_NAMES)
+            case _, "token_hash" | "unique":
+                return rng.choice((b"1", b"2", b"3"))
+            case _, "credential":
+                return self._credential(message.WhichOneof("command"))
+            case _, name if name.endswith("revision"):
+                return store.revision - rng.choice((0, 0, 1, 2, 5, 20, -1))
+            case _, "decided_end" | "unused_since_slot":
+                return max(0, store.applied_end - rng.choice((0, 1, 3, 10)))
+            case _, "job_id":
+                return rng.choice([int(key[-19:]) for key in self._queue_keys(b"values")] or [1])
+            case _, "time_ms":
+                return self._time_ms
+            case _, "now_s" | "expires_at_s":
+                return store.applied_end + rng.randrange(20)
+            case _, "elapsed_ms":
+                return rng.choice((10, 500, 2000))
+            case _, "duration_ms":
+                return rng.choice((0, 0, 0, 1, 100))
+            case _, "size_bytes":
+                return rng.choice((0, 0, 0, 500, 100_000))
+            case _, "token":
+                return rng.choice(_TOKENS)
+            case _, "member_id":  # of a batch; any other raises an alarm at the quota
+                return rng.choice((0, 0, 0, 1))
+            case _, "node_id" | "member_ids" | "memberID" | "acceptor_id":
+                return rng.randrange(4)
+            case _, "limit" | "version" | "attempts_max" | "txn_operations_max":
+                return rng.randint(1, 3)
+            case _, "incarnation" | "number" | "batch_number" | "start_id" | "uptime_ms" | "boot_id":
+                return rng.choice((1, 1, 1, 2))
+        return None
+
+    def _enum_value(self, field: FieldDescriptor) -> int:
+        values = [value.number for value in field.enum_type.values]
+        if self._rng.random() < 0.01:
+            return max(values) + 1
+        if field.enum_type.name == "Action":
+            values += [QueueOp.ENQUEUE, QueueOp.TAKE, QueueOp.RENEW, QueueOp.FINISH]
+        return self._rng.choice(values)
+
+    def _key(self) -> bytes:
+        """Return one of the few keys, or at times one that is new or belongs to a queue."""
+        rng = self._rng
+        if rng.random() < self._queue_key_chance:
+            part = rng.choice((b"due", b"taken", b"taken", b"failed", b"holders", b"unique", b"values", b"last-id"))
+            if keys := self._queue_keys(part):
+                return rng.choice(keys)
+        key = rng.choice(self._keys)
+        return key + b"-%d" % rng.randrange(1000) if rng.random() < 0.3 else key
+
+    def _queue_keys(self, part: bytes) -> list[bytes]:
+        start = b"%b/%b" % (self._queue, part)
+        return self._store.key_index.first_keys(Interval(start, start + b"0"), 5)
+
+    def _value(self) -> bytes:
+        """Return a value, which is often a counter's, and at times a queue's entry with a long tail."""
+        if self._rng.random() < self._large_value_chance:
+            return b"attempts=1 token=1 round=1 unique=\n".ljust(LARGE_VALUE_BYTES, b"x")
+        return self._rng.choice((b"", b"1", b"1", b"41", b"text"))
+
+    def _credential(self, command: str) -> int:
+        rng = self._rng
+        if rng.random() < 0.03:
+            return rng.choice((ANONYMOUS, rng.randrange(20)))
+        user = self._store.auth.users.get(self._senders[command] if rng.random() < 0.8 else rng.choice(_SENDERS))
+        return INTERNAL_CREDENTIAL if user is None else rng.choice((user.id, user.id, user.id, user.password_id))

@@ -1,0 +1,218 @@
+"""Stores that apply the same slots after different pasts, and the run that compares them (Determinism)."""
+
+import sqlite3
+from collections.abc import Iterator
+from contextlib import closing
+from functools import partial
+from itertools import islice
+from pathlib import Path
+from random import Random
+from unittest import mock
+
+from kvproto.command_pb2 import CommandBatch
+from kvproto.etcd.rpc_pb2 import KeyValue, PutRequest
+from kvproto.log_pb2 import LogReadResponse
+
+from kvstore.acceptor_log.records import encode_value
+from kvstore.admin.archive import Archive, File
+from kvstore.admin.restore import write_backup
+from kvstore.admin.urls import Location
+from kvstore.paxos.types import Configuration, Payload, Value
+from kvstore.peers.snapshot.stream import SnapshotReader, SnapshotWriter, open_frame
+from kvstore.replica.applier import member_set
+from kvstore.state.apply import decode_batch
+from kvstore.state.database.connection import open_state
+from kvstore.state.limits import StateLimits
+from kvstore.state.permissions import flatten_txn
+from kvstore.state.results import PutBatchResult, Result
+from kvstore.state.store import Store
+from kvstore.system.versions import BOUNDED_QUEUES_VERSION
+from tests.state.differential.commands import LARGE_VALUE_BYTES, QUEUES, Generator
+from tests.state.helpers import collect_garbage, get, new_store, verify
+
+SMALL_LIMITS = StateLimits(sessions_max=3, responses_per_session_max=4, response_bytes_per_session_max=200)
+_SEGMENT_SLOTS = 50
+
+
+class Replica:
+    """A store that stays up. It seldom commits, and collects garbage late, so its caches and buffers are full."""
+
+    def __init__(self, limits: StateLimits, seed: int) -> None:
+        self.store = new_store(limits)
+        self._rng = Random(seed)
+        self._epoch = 0
+
+    def apply(self, value: Value) -> list[Result]:
+        self.before_slot()
+        store, arguments = self.store, {}
+        if isinstance(value, Configuration) and value.epoch > self._epoch:
+            self._epoch = value.epoch
+            arguments = {"configuration": encode_value(value), "members": member_set(value)}
+        store.begin_applying()
+        if arguments:
+            store.set_configurations([(store.applied_end, arguments["configuration"])])
+        results = store.apply(store.applied_end, batch_of(value), **arguments)
+        store.end_applying()
+        return comparable(results)
+
+    def before_slot(self) -> None:
+        if self._rng.random() < 0.03:
+            self.store.collect_garbage(rows_max=10)
+            self.store.commit_to_sqlite()
+
+
+class ReopenedReplica(Replica):
+    """A store that is opened anew before every slot, so it remembers only what it has stored."""
+
+    def before_slot(self) -> None:
+        collect_garbage(self.store)
+        self.store.commit_to_sqlite()
+        self.store = Store(self.store._connection, self.store.limits)
+
+
+class RebuiltReplica(Replica):
+    """A store that is often replaced by a snapshot of itself, whose key index is built as the rows arrive."""
+
+    def before_slot(self) -> None:
+        if self._rng.random() > 0.1:
+            return
+        store = self.store
+        store.collect_garbage(rows_max=10)
+        store.commit_to_sqlite()
+        reader = SnapshotReader(store, partial(open_frame, store._connection.serialize()))
+        connection = sqlite3.connect(":memory:", isolation_level=None)
+        writer = SnapshotWriter(connection, store.limits, in_background=self._rng.random() < 0.5)
+        while writer.index is None:
+            writer.write(reader.read())
+        store.close()
+        store.load_database(connection, writer.index)
+
+
+class ArchivedLog:
+    """Writes the slots that a store applies to an archive, and checks that restoring them repeats what it did."""
+
+    def __init__(self, directory: Path, store: Store) -> None:
+        self._directory = directory
+        self._store = store
+        (directory / "archive").mkdir()
+        self._location = Location(str(directory / "archive"))
+        self._values: list[bytes] = []
+        self._results: dict[int, list[Result]] = {}
+        self._write_base()
+
+    def _write_base(self) -> None:
+        store, state, backup = self._store, self._directory / "state.db", self._directory / "backup"
+        store.commit_to_sqlite()
+        with closing(sqlite3.connect(state)) as copy:
+            store._connection.backup(copy)
+        write_backup(state, backup)
+        self._location.write(self._file(store.applied_end, "base").name, backup)
+
+    def _file(self, first: int, kind: str) -> File:
+        return File(first, self._store.applied_end, self._store.revision, self._store.stamps.time_ms, kind)
+
+    def add(self, value: Value, results: list[Result]) -> None:
+        """Record the slot that the store has just applied."""
+        self._results[self._store.applied_end - 1] = results
+        self._values.append(encode_value(value))
+        if len(self._values) == _SEGMENT_SLOTS:
+            self._write_segment()
+
+    def _write_segment(self) -> None:
+        store = self._store
+        file = self._file(store.applied_end - len(self._values), "log")
+        segment = LogReadResponse(values=self._values, applied_end=file.end, state_hash=store.state_hash)
+        content = segment.SerializeToString()
+        self._location.write(file.name, content + file.digest(content))
+        self._values = []
+
+    def check_latest(self) -> None:
+        """Restore the latest state, and compare the results of each slot on the way."""
+        if self._values:
+            self._write_segment()
+        replayed, apply = {}, Store.apply
+
+        def record(store: Store, slot: int, *arguments, **options) -> list[Result]:
+            results = apply(store, slot, *arguments, **options)
+            replayed[slot] = comparable(results)
+            return results
+
+        with mock.patch.object(Store, "apply", record):
+            state_hash, pairs = self._restore(None)
+        assert replayed == self._results
+        assert (state_hash, pairs) == (self._store.state_hash, all_pairs(self._store))
+
+    def check_revision(self, revision: int) -> None:
+        """Restore a revision, which may lie within a slot or a command, and compare it with the store's history."""
+        assert self._restore(revision)[1] == all_pairs(self._store, revision=revision)
+
+    def _restore(self, revision: int | None) -> tuple[bytes, list[KeyValue]]:
+        target, warnings = self._directory / f"restored-{revision}", []
+        summary, _ = Archive(self._location, warnings.append).restore(revision, target, bump_revision=0)
+        assert not warnings
+        with closing(open_state(target / "state.db")) as connection:
+            return summary.state_hash, all_pairs(Store(connection))
+
+
+def batch_of(value: Value) -> CommandBatch | None:
+    return decode_batch(value.data) if isinstance(value, Payload) else None
+
+
+def comparable(results: list[Result]) -> list[Result]:
+    """Return the results with a list in place of a range of revisions."""
+    return [
+        PutBatchResult(list(each.revisions), each.rejections) if isinstance(each, PutBatchResult) else each
+        for each in results
+    ]
+
+
+def all_pairs(store: Store, **options: int) -> list[KeyValue]:
+    return list(store.range(get(b"\0", b"\0", **options)).kvs)
+
+
+def check_writes(batch: CommandBatch, store: Store, *, since_revision: int) -> None:
+    """Check that a batch wrote no large value that it did not pay for, and in an overdrawn store only queues' keys."""
+    if batch.version < BOUNDED_QUEUES_VERSION:
+        return
+    is_overdrawn = batch.quota_room.is_overdrawn and not batch.quota_room.size_bytes
+    put_keys = set()
+    for entry in batch.entries:
+        put_keys.update(entry.put_batch.keys)
+        put_keys.update(part.key for part in (entry.put, *flatten_txn(entry.txn)) if isinstance(part, PutRequest))
+    for pair in all_pairs(store, min_mod_revision=since_revision + 1):
+        is_paid_for = pair.key in put_keys or b"/values/" in pair.key
+        assert len(pair.value) < LARGE_VALUE_BYTES or is_paid_for, f"a command copied a large value to {pair.key}"
+        assert pair.key.startswith(QUEUES) or not is_overdrawn, f"an overdrawn store wrote {pair.key}"
+
+
+def run(seed: int, slots: int, directory: Path) -> Iterator[tuple[CommandBatch, list[Result]]]:
+    """Apply random slots to all kinds of replica, assert that they agree, and yield each batch with its results."""
+    rng = Random(seed)
+    limits = SMALL_LIMITS if seed % 2 else StateLimits()
+    first, *others = (kind(limits, seed) for kind in (Replica, ReopenedReplica, RebuiltReplica))
+    store, archive = first.store, None
+    archive_from = None if limits is SMALL_LIMITS else rng.randint(1, slots // 2)  # a restore has the default limits
+    for slot, value in enumerate(islice(Generator(seed, store).slots(), slots)):
+        if slot == archive_from:
+            archive, base_revision = ArchivedLog(directory, store), store.revision
+        revision, batch = store.revision, batch_of(value)
+        results = first.apply(value)
+        for other in others:
+            where = f"seed {seed}, slot {slot}, {type(other).__name__}"
+            assert other.apply(value) == results, f"the results differ at {where}: {batch}"
+            assert other.store.state_hash == store.state_hash, f"the hashes differ at {where}: {batch}"
+        if archive is not None:
+            archive.add(value, results)
+        if batch is not None:
+            check_writes(batch, store, since_revision=revision)
+            yield batch, results
+    if archive is not None:
+        archive.check_latest()
+        archive.check_revision(rng.randint(max(base_revision, store.compacted_revision), store.revision))
+    for replica in (first, *others):
+        replica.store.commit_to_sqlite()
+        verify(replica.store, rows_max=1000)
+        assert all_pairs(replica.store) == all_pairs(store)
+        assert replica.store.leases.all() == store.leases.all()
+        assert replica.store.members.all() == store.members.all()
+        assert replica.store.auth.tokens == store.auth.tokens

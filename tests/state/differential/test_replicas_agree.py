@@ -1,0 +1,78 @@
+"""A store that stays up, one that is reopened, one rebuilt from snapshots and one restored from an archive must agree.
+
+`tests/mutants/state.py` plants faults that the seeds of the first test must find, which measures the generator.
+"""
+
+from collections.abc import Iterator
+from itertools import islice
+
+import pytest
+from google.protobuf.descriptor import Descriptor
+from google.protobuf.message import Message
+from kvproto.command_pb2 import CommandBatch
+
+from kvstore.state.limits import StateLimits
+from kvstore.state.results import Rejection
+from tests.state.differential.commands import Generator
+from tests.state.differential.replicas import Replica, batch_of, run
+
+SEEDS = range(24)
+SLOTS = 250
+
+
+@pytest.mark.slow
+def test_replicas_agree(tmp_path_factory) -> None:
+    for seed in SEEDS:
+        for _ in run(seed, SLOTS, tmp_path_factory.mktemp("archive")):
+            pass
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("seed", range(len(SEEDS), 300))
+def test_replicas_agree_in_more_runs(seed: int, tmp_path) -> None:
+    for _ in run(seed, 2 * SLOTS, tmp_path):
+        pass
+
+
+def declared(descriptor: Descriptor, names: set[str]) -> set[str]:
+    """Add the names of all fields that a message can contain, and of their enum values."""
+    for field in descriptor.fields:
+        if field.full_name not in names:
+            names.add(field.full_name)
+            if field.message_type:
+                declared(field.message_type, names)
+            if field.enum_type:
+                names.update(f"{field.full_name}={value.number}" for value in field.enum_type.values if value.number)
+    return names
+
+
+def used(message: Message) -> Iterator[str]:
+    for field, value in message.ListFields():
+        yield field.full_name
+        if field.enum_type:
+            yield f"{field.full_name}={value}"
+        if field.message_type:
+            for part in [value] if isinstance(value, Message) else value:
+                yield from used(part)
+
+
+@pytest.mark.slow
+def test_generator_sets_every_field_in_a_command_that_succeeds() -> None:
+    """If this fails after a change to the protos, tell `Generator._draw` what the new field may hold."""
+    missing = declared(CommandBatch.DESCRIPTOR, set())
+    for seed in SEEDS:
+        replica = Replica(StateLimits(), seed)
+        for value in islice(Generator(seed, replica.store).slots(), SLOTS):
+            results, batch = replica.apply(value), batch_of(value)
+            if batch is not None:
+                applied = [
+                    entry
+                    for entry, result in zip(batch.entries, results, strict=True)
+                    if not isinstance(result, Rejection)
+                ]
+                batch.ClearField("entries")
+                batch.entries.extend(applied)
+                missing.difference_update(used(batch))
+        if not missing:
+            break
+    assert not missing

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from kvproto.command_pb2 import Entry, OpenRetrySession
+from kvproto.command_pb2 import AuthCommand, Entry, OpenRetrySession
 from kvproto.etcd.lock_pb2 import LockRequest, LockResponse, UnlockRequest, UnlockResponse
 from kvproto.etcd.rpc_pb2 import (
     LeaseGrantRequest,
@@ -66,7 +66,7 @@ class Attempt:
     """
 
     node: MachineId
-    action: Action | LeaseOrLockRequest | OpenRetrySession | TxnRequest
+    action: Action | LeaseOrLockRequest | OpenRetrySession | TxnRequest | AuthCommand
     timeout_s: float
     session: int = 0
     sequence: int = 0
@@ -76,10 +76,11 @@ class Attempt:
 
 @dataclass(eq=False, slots=True)
 class Call:
-    """An `Attempt` as its node receives it. `respond` is called at most once."""
+    """An `Attempt` as its node receives it. `respond` is called at most once. `user` is as in a certificate."""
 
     request: Entry | RangeRequest | LeaseKeepAliveRequest | LockRequest | UnlockRequest
     respond: Callable[[Reply], None]
+    user: str
 
 
 class DropCause(enum.Enum):

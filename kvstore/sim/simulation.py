@@ -21,6 +21,7 @@ from kvstore.sim.faults import CORRUPTION_FAULTS, MEMBERSHIP_FAULTS, FaultKind
 from kvstore.sim.linearizability.model import prefix_end
 from kvstore.sim.nemesis import Nemesis
 from kvstore.sim.simulation_config import SimulationConfig
+from kvstore.sim.workloads.access import USERS, manage_access
 from kvstore.sim.workloads.clients import KEY_PREFIX, Client, Worker, write_until_success
 from kvstore.sim.workloads.jobs import use_queue
 from kvstore.sim.workloads.locks import LEASE_TTL_S, LeaseHolder
@@ -204,8 +205,17 @@ class Simulation:
         for number in range(1, self.config.job_workers + 1):
             self._workers.append(client := self.world.add_client(f"jobs{number}"))
             client.run(use_queue(client, timeout_s=timeout_s))
+        if self.config.uses_auth:
+            self._start_access_control(timeout_s)
         self._start_watcher("watcher1", KEY_PREFIX, range_end=prefix_end(KEY_PREFIX))
         self._start_watcher("watcher2", KEY_PREFIX + b"0", range_end=b"")
+
+    def _start_access_control(self, timeout_s: float) -> None:
+        operator = self.world.add_client("operator")
+        for client in self._workers:
+            client.user = operator.rng.choice(USERS)
+        self._workers.append(operator)
+        operator.run(manage_access(operator, timeout_s=timeout_s))
 
     def _start_watcher(self, name: str, key: bytes, *, range_end: bytes) -> None:
         def nodes() -> tuple[MachineId, ...]:

@@ -31,6 +31,7 @@ _LOG_TRUNCATION_CHANCE: Final = 0.5
 _HOST_MONITOR_CHANCE: Final = 0.3
 _THRIFTY_LEADER_CHANCE: Final = 0.5  # A thrifty leader, when busy, delays messages to its slower followers.
 _LEADER_PRIORITIES_CHANCE: Final = 0.2
+_AUTH_CHANCE: Final = 0.25
 _COMPACTIONS_CHANCE: Final = 0.5
 _AWAIT_LEASE_EXPIRY_CHANCE: Final = 0.5
 _MEMBERSHIP_CHANGES_CHANCE: Final = 0.3
@@ -51,6 +52,7 @@ class SimulationConfig:
         clients: Number of clients, including the `lease_holders`, which use etcd's TTL leases and locks.
         think_time_s: A client's mean pause between operations.
         job_workers: Number of further clients, which use a job queue.
+        uses_auth: Whether an operator switches authentication on, and changes permissions.
         heal_majority_only: Whether a minority may stay faulty after the safety phase.
         await_lease_expiry: Whether the run lasts until all TTL leases have expired.
     """
@@ -63,6 +65,7 @@ class SimulationConfig:
     think_time_s: float
     lease_holders: int = _LEASE_HOLDERS
     job_workers: int = 0
+    uses_auth: bool = False
     heal_majority_only: bool = False
     await_lease_expiry: bool = True
 
@@ -116,6 +119,7 @@ class SimulationConfig:
             think_time_s=(clients - _LEASE_HOLDERS) * safety_phase_s / rng.choice((350.0, 500.0, 750.0)),
             heal_majority_only=world.blocks_on_log_writes and not changes_members and rng.random() < 0.3,
             job_workers=0 if membership_profile else seeded_rng(seed, "jobs").choice((0, 0, 0, 2)),
+            uses_auth=not membership_profile and seeded_rng(seed, "auth").random() < _AUTH_CHANCE,
             await_lease_expiry=seeded_rng(seed, "end").random() < _AWAIT_LEASE_EXPIRY_CHANCE,
         )
         if membership_profile:

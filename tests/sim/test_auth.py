@@ -8,12 +8,13 @@ import re
 
 import pytest
 from kvproto.command_pb2 import AuthCommand, Entry
+from kvproto.etcd.rpc_pb2 import PutResponse
 
-from kvstore.sim import World
+from kvstore.sim import Simulation, SimulationConfig, World
 from kvstore.state.auth import ANONYMOUS
 from tests.api.auth.random_requests import RandomRequests, Request, setup_requests
 from tests.sim.helpers import any_follower, start_world, wait, wait_for_election, wait_until_caught_up
-from tests.state.accounts import REVOCATIONS, enable_auth
+from tests.state.accounts import DENIED, REVOCATIONS, enable_auth
 from tests.state.helpers import grant, put
 
 # Nodes keep so little of the log, on disk and in memory, that a lagging peer soon needs a snapshot.
@@ -117,3 +118,17 @@ def test_replicas_agree_on_random_writes_and_auth_changes_under_faults(seed: int
     stores = [machine.store for machine in world.machines.values()]
     assert len({store.state_hash for store in stores}) == 1
     assert min(stores[0].revision, stores[0].auth.revision) > 30, "too few requests were permitted"
+
+
+@pytest.mark.slow
+def test_random_runs_permit_some_writes_and_deny_others() -> None:
+    seeds = [seed for seed in range(1, 40) if SimulationConfig.from_seed(seed).uses_auth]
+    assert seeds
+    for seed in seeds:
+        simulation = Simulation(seed)
+        simulation.run()
+        results = [result for slot in simulation.world.state_checker.results.values() for result in slot]
+        denied = [index for index, result in enumerate(results) if getattr(result, "message", "") == DENIED]
+        if denied and any(isinstance(result, PutResponse) for result in results[denied[0] :]):
+            return
+    pytest.fail(f"no write was denied in the runs of seeds {seeds}")

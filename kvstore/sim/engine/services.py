@@ -10,7 +10,7 @@ from kvproto.etcd.lock_pb2 import LockRequest, UnlockRequest
 from kvproto.etcd.rpc_pb2 import LeaseKeepAliveRequest, LeaseKeepAliveResponse, RangeRequest
 from kvproto.status import Code
 
-from kvstore.api.backend import Backend, HeaderFields, NodeLimits
+from kvstore.api.backend import Backend, HeaderFields, NodeLimits, NodeStatus
 from kvstore.api.client_requests import ClientRequests
 from kvstore.api.concurrency import LockService, WaitQueues
 from kvstore.api.errors import ApiError, NoLeader, NotProposed, TooManyRequests
@@ -18,12 +18,14 @@ from kvstore.api.kv import KvService
 from kvstore.api.lease import LeaseService
 from kvstore.api.method import Context
 from kvstore.api.watch import WatchService
+from kvstore.paxos.types import node_id_of
 from kvstore.replica.replica import Replica
 from kvstore.replica.steps import ClientResponse
 from kvstore.sim.checkers.state import StateChecker
 from kvstore.sim.engine.scheduler import SimulatedEventLoop
 from kvstore.sim.events import Call, MachineId, Reply, grant_in
 from kvstore.sim.linearizability.history import Failed, Unknown
+from kvstore.state.auth import ANONYMOUS
 from kvstore.state.errors import RequestRejected
 from kvstore.state.put_batch import split_result
 from kvstore.state.results import Rejection, Result, RetrySessionOpened
@@ -94,6 +96,12 @@ class SimulatedNode(ClientRequests):
         (leases.on_not_found if ttls_s[lease_id] < 0 else leases.on_granted_or_renewed)(check_id)
         return ttls_s
 
+    def status(self) -> NodeStatus:
+        """Return the node's status, of which the lock service reads only whether there is a leader."""
+        status = self.replica.status()
+        leader = None if status.leader is None else node_id_of(status.leader)
+        return NodeStatus(leader=leader, decided_end=status.decided_end, is_learner=False)
+
     def header_fields(self) -> HeaderFields:
         """Return fields for a response header, which no checker reads."""
         return HeaderFields(cluster_id=1, member_id=self._machine_id, raft_term=1)
@@ -130,6 +138,10 @@ class SimulatedNode(ClientRequests):
 
     def call(self, call: Call) -> None:
         """Receive a client's request."""
+        user = self.store.auth.users.get(call.user) if self.store.auth.is_enabled else None
+        credential = ANONYMOUS if user is None else user.id
+        if isinstance(call.request, Entry):
+            call.request.credential = credential
         match request := call.request:
             case Entry() if request.session:
                 self._start_to_completion(call, partial(self._write_in_session, request))
@@ -142,9 +154,9 @@ class SimulatedNode(ClientRequests):
             case LeaseKeepAliveRequest():
                 self._start_to_completion(call, partial(self._renew, request.ID))
             case LockRequest():
-                self.start(call, partial(self._locks.lock, request, Context()), call.respond)
+                self.start(call, partial(self._locks.lock, request, Context(credential=credential)), call.respond)
             case UnlockRequest():
-                self.start(call, partial(self._locks.unlock, request, Context()), call.respond)
+                self.start(call, partial(self._locks.unlock, request, Context(credential=credential)), call.respond)
             case _:
                 assert_never(request)
 

@@ -14,7 +14,7 @@ from itertools import count
 from random import Random
 from typing import Final
 
-from kvproto.command_pb2 import Entry, OpenRetrySession
+from kvproto.command_pb2 import AuthCommand, Entry, OpenRetrySession
 from kvproto.etcd.lock_pb2 import LockRequest, UnlockRequest
 from kvproto.etcd.rpc_pb2 import LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, RangeRequest, TxnRequest
 
@@ -25,6 +25,7 @@ from kvstore.sim.engine.scheduler import Scheduler
 from kvstore.sim.events import Attempt, Call, ClientCalled, ClientReturned, MachineId, Reply, Trace
 from kvstore.sim.linearizability.history import Failed, Outcome, Recorder, Unknown
 from kvstore.sim.linearizability.model import Action, CompareAndSwap, Delete, Put, Range, Response, Write, prefix_end
+from kvstore.state.auth import ROOT
 from kvstore.state.results import Rejection, RetrySessionOpened
 
 KEY_PREFIX: Final = b"k/"
@@ -76,6 +77,8 @@ class Client:
 
     def __init__(self, name: str, context: ClientContext, rng: Random) -> None:
         self.name = name
+        self.user = ROOT
+        """Who the client is while authentication is on."""
         self.rng = rng
         self.stopping = False
         self.done = False
@@ -148,7 +151,7 @@ class Client:
                 link.send(lambda: machine.cancel(call))
                 on_reply(Unknown("timed out"))
 
-        self._call = call = Call(_request(attempt), lambda reply: link.send(lambda: on_reply(reply)))
+        self._call = call = Call(_request(attempt), lambda reply: link.send(lambda: on_reply(reply)), self.user)
         context.trace.emit(ClientCalled(context.scheduler.now, self.name, call_id, attempt))
         link.send(lambda: machine.call(call))
         context.scheduler.after(attempt.timeout_s, on_timeout)
@@ -285,6 +288,8 @@ def _request(attempt: Attempt) -> Entry | RangeRequest | LeaseKeepAliveRequest |
     match attempt.action:
         case OpenRetrySession() as open_session:
             return Entry(open_session=open_session)
+        case AuthCommand() as command:
+            return Entry(auth=command)
         case TxnRequest() as txn:
             return Entry(txn=txn)
         case Range() as action:

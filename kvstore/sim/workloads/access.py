@@ -1,0 +1,64 @@
+"""The access control workload: an operator who switches authentication on, and keeps changing who may do what.
+
+Every replica authorizes a write when it applies it, so the checkers' comparison of results and state hashes also shows
+that restarts and snapshots change no decision.
+"""
+
+from collections.abc import Iterator
+from random import Random
+from typing import Final
+
+from kvproto.command_pb2 import AuthCommand
+from kvproto.etcd.rpc_pb2 import AuthStatusResponse
+
+from kvstore.sim.events import LOCK_NAME, Attempt
+from kvstore.sim.linearizability.model import prefix_end
+from kvstore.sim.workloads.clients import KEY_PREFIX, Client, Script, Sleep
+from kvstore.state.auth import ROOT
+from kvstore.state.results import Rejection
+
+USERS: Final = ("alice", "bob")
+"""Each has a role of the same name."""
+
+_PREFIXES: Final = (KEY_PREFIX, LOCK_NAME, b"ttl/", b"jobs/", b"steps")  # of all keys that the other workloads write
+_GRANT_CHANCE: Final = 0.7  # higher than that of a revocation, so that most writes still succeed
+
+
+def manage_access(client: Client, *, timeout_s: float) -> Script:
+    """Create the users and enable authentication, then grant and revoke permissions at random."""
+    for command in _setup():
+        reply = None
+        while not isinstance(reply, AuthStatusResponse | Rejection):  # a repeated command is rejected, which is fine
+            if client.stopping:
+                return
+            if reply is not None:
+                yield Sleep(timeout_s / 4)
+            reply = yield Attempt(client.any_node(), command, timeout_s)
+    while not client.stopping:
+        yield Attempt(client.any_node(), _random_change(client.rng), timeout_s)
+        yield Sleep(client.rng.expovariate(2 / timeout_s))
+
+
+def _setup() -> Iterator[AuthCommand]:
+    yield AuthCommand(user_add={"name": ROOT})
+    yield AuthCommand(user_grant_role={"user": ROOT, "role": ROOT})
+    for name in USERS:
+        yield AuthCommand(user_add={"name": name})
+        yield AuthCommand(role_add={"name": name})
+        yield AuthCommand(user_grant_role={"user": name, "role": name})
+        yield from (_grant(name, prefix) for prefix in _PREFIXES)
+    yield AuthCommand(enable={})
+
+
+def _grant(role: str, prefix: bytes) -> AuthCommand:
+    permission = {"permType": "READWRITE", "key": prefix, "range_end": prefix_end(prefix)}
+    return AuthCommand(role_grant_permission={"name": role, "perm": permission})
+
+
+def _random_change(rng: Random) -> AuthCommand:
+    role, prefix = rng.choice(USERS), rng.choice(_PREFIXES)
+    if rng.random() < 0.2:
+        return AuthCommand(disable={}) if rng.random() < 0.1 else AuthCommand(enable={})
+    if rng.random() < _GRANT_CHANCE:
+        return _grant(role, prefix)
+    return AuthCommand(role_revoke_permission={"role": role, "key": prefix, "range_end": prefix_end(prefix)})

@@ -160,7 +160,9 @@ class Executor:
                 return False
         return all(lease in self._keyspace.leases for lease in leases)
 
-    def _dispatch(self, slot: int, entry: Entry, command: str | None) -> Resumable[Response | EncodedTxnResponse]:
+    def _dispatch(  # noqa: C901 - a flat dispatch
+        self, slot: int, entry: Entry, command: str | None
+    ) -> Resumable[Response | EncodedTxnResponse]:
         match command:
             case "put":
                 return self._put(entry.put)

@@ -201,7 +201,7 @@ class Generator:
             case _:
                 return self._rng.choice((1, 1, 2, 2, 3))
 
-    def _draw(self, message: Message, field: FieldDescriptor) -> object:
+    def _draw(self, message: Message, field: FieldDescriptor) -> object:  # noqa: C901 - a flat dispatch
         """Return a value for a field, or None for one that is unknown here or that `_number` sets."""
         rng, store = self._rng, self._store
         if field.type == field.TYPE_BOOL:

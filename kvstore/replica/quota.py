@@ -15,6 +15,7 @@ from kvproto.etcd.rpc_pb2 import NOSPACE, AlarmRequest
 from kvstore.paxos.types import node_id_of
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.write_queue import ProposedBatch
+from kvstore.state.mvcc.key_index import KeyIndex
 from kvstore.state.space import added_bytes, drop_values
 from kvstore.state.store import Store
 
@@ -38,7 +39,7 @@ class Quota:
         has_alarm = store.alarms.active and any(alarm.alarm == NOSPACE for alarm in store.alarms.all())
         # A follower can apply and acknowledge the end of the alarm before the leader has applied it.
         if has_alarm and not any(map(_may_end_alarm, unapplied)):
-            _reject_without_logging_values(batch)
+            _reject_without_logging_values(batch, store.key_index)
             batch.quota_room.is_overdrawn = self._is_overdrawn(index_quota)
             return
         if store.key_index.memory_bytes > index_quota and store.index_size_in_use_bytes() > index_quota:
@@ -66,7 +67,7 @@ def _may_end_alarm(proposal: ProposedBatch) -> bool:
     return any(entry.alarm.action == AlarmRequest.DEACTIVATE or entry.HasField("disk_alarm") for entry in entries)
 
 
-def _reject_without_logging_values(batch: CommandBatch) -> None:
+def _reject_without_logging_values(batch: CommandBatch, index: KeyIndex) -> None:
     """Keep clients that retry during NOSPACE from filling the logs, which would leave no room for deletes.
 
     The writes must still be applied, because a retry may have a cached response. A room of 0 makes sure that the others
@@ -74,4 +75,4 @@ def _reject_without_logging_values(batch: CommandBatch) -> None:
     """
     batch.quota_room.SetInParent()
     for entry in batch.entries:
-        drop_values(entry)
+        drop_values(entry, index)

@@ -30,6 +30,7 @@ from kvstore.replica.membership.changes import Change, ChangeOutcome
 from kvstore.replica.messages import ReplicaMessage
 from kvstore.sim.linearizability.history import Failed, Outcome, Unknown
 from kvstore.sim.linearizability.model import Action
+from kvstore.state.auth import ROOT
 from kvstore.state.results import Result
 
 LOCK_NAME: Final = b"lock"
@@ -80,7 +81,7 @@ class Call:
 
     request: Entry | RangeRequest | LeaseKeepAliveRequest | LockRequest | UnlockRequest
     respond: Callable[[Reply], None]
-    user: str
+    user: str = ROOT
 
 
 class DropCause(enum.Enum):

@@ -127,19 +127,24 @@ class Executor:
         keys, values = puts.keys[:], puts.values[:]
         leases = puts.leases[:] or [0] * len(keys)
         assert len(keys) == len(values) == len(leases) > 0, f"slot {slot}: malformed put batch of {len(keys)} keys"
-        session, sequence, acknowledged_below = entry.session, entry.sequence, entry.acknowledged_below
-        cannot_fail = all(keys) and self._alarms.may_put(keys, values) and self._auth.may_put(entry.credential, keys)
-        if cannot_fail and any(leases):
-            cannot_fail = yield from self._may_attach_to_leases(entry.credential, set(leases) - {0})
-        # Marking the session as used postpones its expiry. On the path below, `lookup` does that for each put.
-        if cannot_fail and self._sessions.mark_used_if_no_retries(
-            session, sequence, len(keys), slot, acknowledged_below
-        ):
-            self._alarms.charge_puts(keys, values)
-            put_revisions = self._keyspace.put_each(keys, values, leases)
-            self._sessions.record_puts(session, sequence, put_revisions)
-            yield len(keys) // 2  # a put in bulk costs about half as much as a single one
-            return PutBatchResult(put_revisions)
+        session, sequence = entry.session, entry.sequence
+        is_bulk = (
+            all(keys)
+            and self._sessions.are_new(session, sequence, len(keys))
+            and self._alarms.may_put(keys, values)
+            and self._auth.may_put(entry.credential, keys)
+        )
+        if is_bulk and any(leases):
+            is_bulk = yield from self._may_attach_to_leases(entry.credential, set(leases) - {0})
+        if not is_bulk:
+            return (yield from self._apply_puts_singly(slot, entry))
+        self._alarms.charge_puts(keys, values)
+        put_revisions = self._keyspace.put_each(keys, values, leases)
+        self._sessions.record_puts(session, sequence, put_revisions, slot, entry.acknowledged_below)
+        yield len(keys) // 2  # a put in bulk costs about half as much as a single one
+        return PutBatchResult(put_revisions)
+
+    def _apply_puts_singly(self, slot: int, entry: Entry) -> Resumable[PutBatchResult | Rejection]:
         results = []
         for put in split_entry(entry):
             result = yield from self.apply(slot, put)

@@ -49,7 +49,15 @@ class Draft:
         if key in self.writes:
             written = self.writes[key]
             return len(written[0]) if written else 0
-        return self.keyspace.value_length(key)
+        return self.keyspace.index.value_length(key)
+
+    def lease(self, key: bytes) -> int:
+        """Return the id of a key's lease, or 0 if it has none or is absent. This is free too."""
+        if key in self.writes:
+            written = self.writes[key]
+            return written[1] if written else 0
+        header = self.keyspace.live_header(key)
+        return header.lease if header else 0
 
     def has(self, key: bytes) -> bool:
         """Return whether a key exists."""
@@ -57,7 +65,7 @@ class Draft:
         return (self.writes[key] if key in self.writes else self.keyspace.live_header(key)) is not None
 
     def set(self, key: bytes, value: bytes | None, lease: int = 0) -> None:
-        """Plan a put or, with None, a delete."""
+        """Plan a put or, with None, a delete. As in a put, the key loses its lease unless that is passed."""
         self.budget.charge_access(len(key))
         if key not in self.writes:
             self.keys.append(key)

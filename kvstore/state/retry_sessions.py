@@ -185,15 +185,10 @@ class RetrySessions:
             return decode_result(kind, number, body)
         return None
 
-    def mark_used_if_no_retries(
-        self, session_id: int, sequence: int, count: int, slot: int, acknowledged_below: int
-    ) -> bool:
-        """Return whether `count` consecutive puts are certainly new. If so, update the session as `lookup` does."""
+    def are_new(self, session_id: int, sequence: int, count: int) -> bool:
+        """Return whether `count` consecutive requests are valid and certainly not retries."""
         session = self._sessions.get(session_id)
-        if session is None or sequence <= session.highest_sequence or sequence + count - 1 > _INTEGER_MAX:
-            return False
-        self._touch(session, sequence, slot, acknowledged_below)
-        return True
+        return session is not None and session.highest_sequence < sequence <= _INTEGER_MAX + 1 - count
 
     def record(self, session_id: int, sequence: int, result: CommandResult | EncodedTxnResponse) -> None:
         """Cache the result of a request that `lookup` found to be new."""
@@ -235,9 +230,10 @@ class RetrySessions:
                 self._evict_responses(session)
                 self._changed[session.id] = session
 
-    def record_puts(self, session_id: int, sequence: int, revisions: range) -> None:
-        """Cache the revisions of the puts that `mark_used_if_no_retries` admitted."""
+    def record_puts(self, session_id: int, sequence: int, revisions: range, slot: int, acknowledged_below: int) -> None:
+        """Do for consecutive puts that `are_new` what `lookup` and `record` do for one request."""
         session = self._sessions[session_id]
+        self._touch(session, sequence, slot, acknowledged_below)
         session.puts.add(sequence, revisions.start, len(revisions))
         self._on_responses_cached(session, sequence, len(revisions))
 

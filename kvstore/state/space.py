@@ -10,7 +10,6 @@ from typing import Final
 from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import PutRequest, RequestOp, TxnRequest
 
-from kvstore.state.mvcc.history_table import ROW_HEADER, make_header
 from kvstore.state.mvcc.key_index import KeyIndex
 from kvstore.state.operations import EXTENSIONS
 from kvstore.state.operations.base import NewRow
@@ -48,8 +47,8 @@ def _rows_bytes(rows: Iterable[NewRow]) -> int:
 
 def _put_bytes(put: PutRequest, index: KeyIndex) -> int:
     size_bytes = puts_bytes([put.key], [put.value])
-    if put.ignore_value and (header := index.get(put.key)) is not None:  # the new row repeats the current value
-        size_bytes += make_header(ROW_HEADER.unpack(header)).value_length
+    if put.ignore_value:  # the new row repeats the current value
+        size_bytes += index.value_length(put.key)
     return size_bytes
 
 
@@ -67,23 +66,23 @@ def _branch_bytes(operations: Sequence[RequestOp], index: KeyIndex, exempts_fini
         elif kind == "request_txn":
             size_bytes += _txn_bytes(operation.request_txn, index, exempts_finish)
         elif kind in EXTENSIONS:
-            size_bytes += _rows_bytes(EXTENSIONS[kind].new_rows(getattr(operation, kind)))
-    if exempts_finish and 0 < size_bytes <= FINISH_BYTES_MAX and finishes_job(operations, _new_keys(operations)):
+            size_bytes += _rows_bytes(EXTENSIONS[kind].new_rows(index, getattr(operation, kind)))
+    if exempts_finish and 0 < size_bytes <= FINISH_BYTES_MAX and finishes_job(operations, _new_keys(operations, index)):
         return 0
     return size_bytes
 
 
-def _new_keys(operations: Sequence[RequestOp]) -> Iterator[bytes]:
+def _new_keys(operations: Sequence[RequestOp], index: KeyIndex) -> Iterator[bytes]:
     """Yield the keys of the rows that a branch adds, apart from those of nested transactions."""
     for operation in operations:
         kind = operation.WhichOneof("request")
         if kind == "request_put":
             yield operation.request_put.key
         elif kind in EXTENSIONS:
-            yield from (row.key for row in EXTENSIONS[kind].new_rows(getattr(operation, kind)))
+            yield from (row.key for row in EXTENSIONS[kind].new_rows(index, getattr(operation, kind)))
 
 
-def drop_values(entry: Entry) -> None:
+def drop_values(entry: Entry, index: KeyIndex) -> None:
     """Clear the values of a command that is certain to be rejected if there is no room. It still counts afterwards."""
     match entry.WhichOneof("command"):
         case "put":
@@ -91,18 +90,18 @@ def drop_values(entry: Entry) -> None:
         case "put_batch":
             entry.put_batch.values[:] = [b""] * len(entry.put_batch.keys)
         case "txn":
-            _drop_txn_values(entry.txn)
+            _drop_txn_values(entry.txn, index)
 
 
-def _drop_txn_values(txn: TxnRequest) -> None:
+def _drop_txn_values(txn: TxnRequest, index: KeyIndex) -> None:
     for branch in (txn.success, txn.failure):
-        if finishes_job(branch, _new_keys(branch)):
+        if finishes_job(branch, _new_keys(branch, index)):
             continue  # without their values, its writes would be small enough to be applied
         for operation in branch:
             kind = operation.WhichOneof("request")
             if kind == "request_put":
                 operation.request_put.value = b""
             elif kind == "request_txn":
-                _drop_txn_values(operation.request_txn)
+                _drop_txn_values(operation.request_txn, index)
             elif kind in EXTENSIONS:
                 EXTENSIONS[kind].drop_values(getattr(operation, kind))

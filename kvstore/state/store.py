@@ -582,11 +582,11 @@ class Store:
 
     def value_length(self, key: bytes) -> int:
         """Return the length of a key's current value, or 0 if the key is absent, without reading the value."""
-        return self._keyspace.value_length(key)
+        return self.key_index.value_length(key)
 
     def cheap_read_bytes(self, request: object) -> int | None:
         """Run `kvstore.state.txn.cheap_read_bytes`."""
-        return cheap_read_bytes(self._keyspace, request)
+        return cheap_read_bytes(self.key_index, request)
 
     def dry_run_txn_in_steps(self, request: TxnRequest) -> Resumable[int]:
         """Check a validated transaction against the current state, and return the bytes that it would read or return.

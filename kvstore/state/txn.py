@@ -3,6 +3,7 @@
 As in etcd, a transaction is fully checked before it writes. First its compares, nested ones included, are evaluated
 against the state before the transaction. Then the operations of the selected branches are checked. A rejection
 therefore needs no rollback. Ranges see the transaction's earlier writes, and all writes share one revision.
+`kvstore.state.operations.base` says how the operations that etcd lacks take part.
 
 A record merges straight into a `PutResponse` as its `prev_kv`. `as_prev_kv` changes the field number to that of
 `DeleteRangeResponse.prev_kvs`.
@@ -79,43 +80,43 @@ def _operation_is_readonly(operation: RequestOp) -> bool:
             return False
 
 
-def cheap_read_bytes(keyspace: Keyspace, request: object) -> int | None:
+def cheap_read_bytes(index: KeyIndex, request: object) -> int | None:
     """Return the most bytes of stored values that a write would read now, without reading them.
 
     Returns:
         None if the write may be expensive: it has a range of keys, a nested transaction, or more than a few reads.
     """
     if type(request) is not TxnRequest:
-        return _single_key_read_bytes(keyspace, request)
+        return _single_key_read_bytes(index, request)
     compares = request.compare[: _CHEAP_READS_MAX + 1]
     reads, size_bytes = len(compares), 0
     for compare in compares:
         if compare.range_end:
             return None
         if compare.target == _VALUE:
-            size_bytes += keyspace.value_length(compare.key)
+            size_bytes += index.value_length(compare.key)
     for operation in request.success[:] + request.failure[:]:  # a slice iterates faster than the protobuf container
         kind = operation.WhichOneof("request")
         if kind is None or kind == "request_txn":
             return None
         part = getattr(operation, kind)
         if kind in EXTENSIONS:
-            size_bytes += EXTENSIONS[kind].read_bytes(keyspace.index, part)
+            size_bytes += EXTENSIONS[kind].read_bytes(index, part)
             reads += 1
         elif kind != "request_put" and part.range_end:
             return None
         elif _reads_value(part):
-            size_bytes += keyspace.value_length(part.key)
+            size_bytes += index.value_length(part.key)
             reads += 1
         if reads > _CHEAP_READS_MAX:
             return None
     return size_bytes if reads <= _CHEAP_READS_MAX else None
 
 
-def _single_key_read_bytes(keyspace: Keyspace, request: Any) -> int | None:
+def _single_key_read_bytes(index: KeyIndex, request: Any) -> int | None:
     if type(request) is DeleteRangeRequest and request.range_end:
         return None
-    return keyspace.value_length(request.key) if _reads_value(request) else 0
+    return index.value_length(request.key) if _reads_value(request) else 0
 
 
 def _reads_value(request: object) -> bool:
@@ -175,46 +176,52 @@ def plan_txn(
     """
     plan = yield from _choose_branches(keyspace, request, budget, pinned_revision)
     operations = list(_operations(plan)) if plan.nested else plan.operations
-    # A plain put does not read the existing key, and adds only a fixed overhead to the response. A transaction of plain
-    # puts is not charged to `budget`, provided that its response is small enough to be exempt from the limits.
-    only_plain_puts = len(operations) * ITEM_OVERHEAD_BYTES <= SMALL_COMMAND_BYTES
+    # A plain put adds only a fixed overhead to the response. Such puts are not charged to `budget`, provided that their
+    # response is small enough to be exempt from the limits.
+    plan.only_puts = 0 < len(operations) * ITEM_OVERHEAD_BYTES <= SMALL_COMMAND_BYTES and _are_plain_puts(operations)
     draft = None
     # etcd checks all puts before any range, which determines the error if both are invalid.
     for kind, operation in operations:
-        if kind != "request_put":
-            only_plain_puts = False
-            if kind in EXTENSIONS:
-                draft = draft or (new_draft() if new_draft else Draft(keyspace, budget))
-                yield _plan_extension(draft, kind, operation)
-            continue
-        if operation.prev_kv or operation.ignore_value or operation.ignore_lease:
-            only_plain_puts = False
+        if kind in EXTENSIONS:
+            draft = draft or (new_draft() if new_draft else Draft(keyspace, budget))
+            yield _plan_extension(draft, kind, operation)
+        elif kind == "request_put" and (operation.lease or not plan.only_puts):
             check_key_exists_if_required(keyspace, operation)
-        if (lease := operation.lease) and not (draft and lease in draft.leases):
-            check_put_lease(keyspace, operation)
-        if lease or not only_plain_puts:
+            if draft is None or operation.lease not in draft.leases:
+                check_put_lease(keyspace, operation)
             budget.work += 1
             if budget.work >= STEP_WORK_MIN:
                 yield budget.take_work()
-    if not only_plain_puts:
-        for kind, operation in operations:
-            if kind == "request_range":
-                _check_revision(keyspace, operation.revision)
-        planned = []
-        if draft:
-            check_planned_writes(operations, draft.keys)
-            planned = [(key, len(written[0]) if written else 0) for key, written in draft.writes.items()]
+    if plan.only_puts:
+        return plan
+    for kind, operation in operations:
+        if kind == "request_range":
+            _check_revision(keyspace, operation.revision)
+    planned = []
+    if draft:
+        check_planned_writes(operations, draft.keys)
+        planned = [(key, draft.value_length(key)) for key in draft.keys]
+    if operations:
         yield from budget.charge_operations(operations, planned)
-    plan.only_puts = only_plain_puts and bool(operations)
     return plan
+
+
+def _are_plain_puts(operations: list[Operation]) -> bool:
+    """Return whether all operations are puts that do not read the existing key."""
+    for kind, put in operations:
+        if kind != "request_put" or put.prev_kv or put.ignore_value or put.ignore_lease:
+            return False
+    return True
 
 
 def _plan_extension(draft: Draft, kind: str, operation: ParsedExtension) -> int:
     """Fill in the outcome of `operation`, and return the cost in work units."""
-    first, measured_bytes = len(draft.keys), draft.budget.measured_bytes
+    keys_before = len(draft.keys)
+    bytes_before = draft.budget.measured_bytes
     operation.response = EXTENSIONS[kind].plan(draft, operation.request)
-    operation.writes = draft.execute(draft.keys[first:])
-    return 1 + len(draft.keys) - first + (draft.budget.measured_bytes - measured_bytes) // BYTES_PER_WORK_UNIT
+    operation.draft = draft
+    operation.keys = draft.keys[keys_before:]
+    return 1 + len(operation.keys) + (draft.budget.measured_bytes - bytes_before) // BYTES_PER_WORK_UNIT
 
 
 def apply_lone_extension(draft: Draft, kind: str, operation: ParsedExtension) -> Resumable[TxnResponse]:
@@ -223,7 +230,7 @@ def apply_lone_extension(draft: Draft, kind: str, operation: ParsedExtension) ->
     response = TxnResponse(succeeded=True)
     getattr(response.responses.add(), RESPONSE_FIELDS[kind]).CopyFrom(result)
     draft.budget.work += 1 + draft.budget.measured_bytes // BYTES_PER_WORK_UNIT
-    yield sum(draft.execute(draft.keys))  # a few rows
+    yield from draft.execute(draft.keys)
     draft.keyspace.end_write_txn()
     response.header.revision = draft.keyspace.revision
     return response
@@ -395,7 +402,7 @@ def _execute(
                 yield from _execute(keyspace, next(nested), add().response_txn, budget, pinned_revision)
                 budget.work += 1
             case _:
-                yield from operation.writes
+                yield from operation.draft.execute(operation.keys)
                 getattr(add(), RESPONSE_FIELDS[kind]).CopyFrom(operation.response)
         if budget.work >= STEP_WORK_MIN:
             yield budget.take_work()

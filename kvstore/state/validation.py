@@ -5,13 +5,14 @@ a release with different checks may have proposed the entry. Their order follows
 gets the same error as in etcd. Every `check_` function raises a subclass of `RequestRejected`.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from math import inf
 from typing import Any
 
 from kvproto.etcd.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
 
+from kvstore.state.draft import Draft
 from kvstore.state.errors import (
     DuplicateKey,
     InvalidCompare,
@@ -73,11 +74,12 @@ class ParsedTxn:
 
 @dataclass(slots=True)
 class ParsedExtension:
-    """An operation that etcd lacks. Planning adds its response, and the work that makes its writes."""
+    """An operation that etcd lacks. Planning adds its response, and the keys that it is the first to write."""
 
     request: Any
     response: Any = None
-    writes: Iterable[int] = ()
+    draft: Draft | None = None
+    keys: Sequence[bytes] = ()
 
 
 def parse_txn(request: TxnRequest, limits: StateLimits) -> ParsedTxn:

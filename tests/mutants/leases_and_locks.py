@@ -91,7 +91,7 @@ MUTANTS: Final = (
     # Expiry
     Mutant(
         "restarts a counter's TTL at each increment",
-        Edit(increment.execute_increment, " and keyspace.live_header(key) is None", ""),
+        Edit(increment.execute_increment, "header is None and ", ""),
         test="tests/state/test_counters.py::test_only_the_increment_that_creates_a_counter_grants_its_lease",
     ),
     Mutant(

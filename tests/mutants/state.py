@@ -10,7 +10,8 @@ from kvstore.state.alarms import AlarmTable
 from kvstore.state.auth import Auth
 from kvstore.state.leases import LeaseTable
 from kvstore.state.mvcc.key_index import KeyIndexLoader
-from kvstore.state.operations.queue import QueueStep
+from kvstore.state.operations.increment import IncrementRules
+from kvstore.state.operations.queue import QueueRules, QueueStep
 from kvstore.state.retry_sessions import RetrySessions
 from kvstore.state.stamps import Stamper
 from kvstore.state.store import Store
@@ -56,7 +57,21 @@ _EDITS: Final = {
     "copies the long tail of an entry at every step": Edit(QueueStep._is_oversized, "> _BOOKKEEPING_BYTES_MAX", "< 0"),
 }
 
-MUTANTS: Final = tuple(
+MUTANTS = tuple(
     Mutant(description, edit, test="tests/state/differential/test_replicas_agree.py::test_replicas_agree")
     for description, edit in _EDITS.items()
+)
+
+_WRONG_RULES: Final = {
+    "lets a reader increment": Edit(IncrementRules.access, "writes=True", "writes=False"),
+    "charges a new job without its value": Edit(QueueRules.new_rows, "len(request.value)", "0"),
+    "expects a take to read nothing": Edit(
+        QueueRules.read_bytes, "QueueOp.ENQUEUE, ", "QueueOp.ENQUEUE, QueueOp.TAKE, "
+    ),
+    "caches a taken job for free": Edit(QueueRules.returned_bytes, "len(response.value)", "0"),
+}
+
+MUTANTS += tuple(
+    Mutant(description, edit, test="tests/state/differential/test_rules.py::test_extensions_do_what_their_rules_say")
+    for description, edit in _WRONG_RULES.items()
 )

@@ -58,7 +58,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "logs the values of puts during NOSPACE",
-        Edit(Quota.limit, "_reject_without_logging_values(batch)", "pass"),
+        Edit(Quota.limit, "_reject_without_logging_values(batch, store.key_index)", "pass"),
         test=f"{_SCENARIOS}::test_nospace_is_raised_while_no_quorum_has_room",
     ),
     Mutant(

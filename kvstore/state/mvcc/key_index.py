@@ -106,6 +106,11 @@ class KeyIndex:
         """Return the key's packed header, which may be a tombstone, or None if it has no rows."""
         return self._shards[hash(key) % _SHARDS].get(key)
 
+    def value_length(self, key: bytes) -> int:
+        """Return the length of the key's newest value, or 0 if the key is absent or deleted."""
+        header = self.get(key)
+        return 0 if header is None else int.from_bytes(header[_LENGTH])
+
     def headers(self, keys: Iterable[bytes]) -> list[bytes]:
         """Return the packed headers of keys that are in the index."""
         shards = self._shards

@@ -125,11 +125,6 @@ class Keyspace:
         packed = self.index.get(key)
         return header if packed and (header := make_header(_unpack(packed))).version else None
 
-    def value_length(self, key: bytes) -> int:
-        """Return the length of the key's newest value, or 0 if the key is absent."""
-        header = self.live_header(key)
-        return header.value_length if header else 0
-
     def value(self, header: RowHeader) -> bytes:
         """Return the value stored in a row, or raise `StateCorrupt` if the row is missing or fails its checksum."""
         return value_of(self.rows.record(header.row), header.value_length)
@@ -287,17 +282,22 @@ class Keyspace:
         revision: int = 0,
         created_and_version: tuple[int, int] | None = None,
     ) -> None:
-        """Append a row. By default it is a put in the write transaction in progress."""
+        """Append a row, and make it the key's newest in the index.
+
+        By default the row is a put in the write transaction in progress. A tombstone or an imported pair states its
+        create revision and version. `RowHeader` explains the links to the key's earlier rows.
+        """
         revision = revision or self.revision + 1
-        self.put_count += created_and_version is None
         old = self.index.get(key)
-        if old is None:
-            previous = create_revision = old_version = old_lease = old_length = skip_link = skip_count = 0
+        old_fields = _NO_HEADER if old is None else _unpack(old)  # a plain tuple, which is faster than a `RowHeader`
+        previous, _, create_revision, old_version, old_lease, _, old_length, skip_link, skip_count = old_fields
+        if created_and_version is None:
+            create_revision, version = create_revision or revision, old_version + 1
+            self.put_count += 1
         else:
-            previous, _, create_revision, old_version, old_lease, _, old_length, skip_link, skip_count = _unpack(old)
-            if not skip_count:
-                skip_link = previous
-        create_revision, version = created_and_version or (create_revision or revision, old_version + 1)
+            create_revision, version = created_and_version
+        if skip_count == 0:
+            skip_link = previous
         skip_count = (skip_count + 1) % KEY_CHANGES_PER_SKIP_LINK
         header = (
             self.rows.next_row_id,

@@ -4,11 +4,13 @@ To add an operation NAME:
 
 1. Add the fields `request_NAME` to `RequestOp` and `response_NAME` to `ResponseOp` in `protos/kvproto/etcd/rpc.proto`,
    and run `make protos`.
-2. Write the module `NAME.py` here, with a subclass of `base.Extension` whose instance is `RULES`. `count.py` is the
-   shortest example.
+2. Write the module `NAME.py` here, with a subclass of `base.Extension` whose instance is `RULES`. `count.py` is an
+   example that reads, and `increment.py` one that writes.
+3. Before a release, raise both versions in `kvstore/system/versions.py`: a node that lacks the operation would reject
+   it and diverge. A test reminds you.
 
-A missing module or rule is an error when this package is imported. Nodes that lack the operation would reject it and
-diverge, so a release that adds one also needs a new cluster version (see `kvstore.system.versions`).
+A missing module or rule is an error when this package is imported. `tests/state/differential` and
+`tests/callers/test_every_call.py` find the operation by its fields, and check what it does against its rules.
 """
 
 from importlib import import_module

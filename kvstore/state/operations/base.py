@@ -4,6 +4,10 @@ What an extension writes depends on the stored data. So that a rejection still n
 while the transaction is planned, and its writes reach the key space when the transaction is executed. It sees the state
 before the transaction, with the writes of earlier extensions. No put or delete may write the same keys.
 
+A key gets one row per revision. If several extensions of a transaction write it, its final value is therefore stored at
+the first of them, and a range between them already sees that value. An operation whose users would notice raises
+`DuplicateKey` instead if its key is in `draft.writes`.
+
 All replicas must get the same answers from these rules, also when they replay the log of an earlier release
 (Determinism). The exception is `read_bytes`, which only the node that receives a request asks.
 """
@@ -52,12 +56,15 @@ class Extension(ABC, Generic[RequestT, ResponseT]):
         """Write to the draft and return the response, or raise `RequestRejected`.
 
         The draft charges each access to the command's budget. Charge a stored value that the response returns with
-        `draft.budget.charge_returned_value`.
+        `draft.budget.charge_returned_value`. Write no value longer than `limits.REQUEST_BYTES_MAX`.
         """
 
     @abstractmethod
-    def new_rows(self, request: RequestT) -> list[NewRow]:
-        """Estimate what counts against the quota. A request with no rows is applied even when the store is full."""
+    def new_rows(self, index: KeyIndex, request: RequestT) -> list[NewRow]:
+        """Estimate what counts against the quota. A request with no rows is applied even when the store is full.
+
+        A row holds the whole value, so count stored bytes that it repeats: `index.value_length` has them.
+        """
 
     @abstractmethod
     def drop_values(self, request: RequestT) -> None:

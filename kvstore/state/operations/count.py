@@ -24,7 +24,7 @@ class CountRules(Extension[RangeRequest, RangeResponse]):
         draft.budget.charge_access(0)
         return RangeResponse(count=draft.keyspace.index.count(interval(request.key, request.range_end)))
 
-    def new_rows(self, request: RangeRequest) -> list[NewRow]:
+    def new_rows(self, index: KeyIndex, request: RangeRequest) -> list[NewRow]:
         return []
 
     def drop_values(self, request: RangeRequest) -> None:

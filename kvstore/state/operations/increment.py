@@ -33,15 +33,14 @@ class IncrementRules(Extension[IncrementOp, IncrementResult]):
 
     def plan(self, draft: Draft, request: IncrementOp) -> IncrementResult:
         if request.key in draft.writes:
-            raise DuplicateKey
-        value, lease = _read(draft.keyspace, request.key)
-        value += request.delta
+            raise DuplicateKey  # as for two puts
+        value = _read(draft.keyspace, request.key) + request.delta
         if value not in _VALUES:
             raise CounterOverflow
-        draft.set(request.key, b"%d" % value, lease)
+        draft.set(request.key, b"%d" % value, draft.lease(request.key))
         return IncrementResult(value=value)
 
-    def new_rows(self, request: IncrementOp) -> list[NewRow]:
+    def new_rows(self, index: KeyIndex, request: IncrementOp) -> list[NewRow]:
         return [NewRow(request.key, 0)]
 
     def drop_values(self, request: IncrementOp) -> None:
@@ -61,8 +60,10 @@ def execute_increment(keyspace: Keyspace, request: Increment) -> IncrementRespon
     """Apply the command, or raise `RequestRejected` without writing."""
     RULES.check(request)
     key = request.key
-    value, lease = _read(keyspace, key)
-    if request.HasField("lease_if_missing") and keyspace.live_header(key) is None:
+    value = _read(keyspace, key)
+    header = keyspace.live_header(key)
+    lease = header.lease if header else 0
+    if header is None and request.HasField("lease_if_missing"):
         lease = keyspace.leases.grant(request.lease_if_missing.ID, request.lease_if_missing.TTL).id
     response, texts = IncrementResponse(), []
     for index, delta in enumerate(request.deltas):
@@ -100,11 +101,11 @@ def cut_increment(request: Increment, text: bytes, revisions: int) -> None:
             value, revisions = value + delta, revisions - 1
 
 
-def _read(keyspace: Keyspace, key: bytes) -> tuple[int, int]:
-    """Return a counter's value and lease, or raise `NotAnInteger`."""
+def _read(keyspace: Keyspace, key: bytes) -> int:
+    """Return a counter's value, or raise `NotAnInteger`."""
     if (header := keyspace.live_header(key)) is None:
-        return 0, 0
+        return 0
     text = keyspace.value(header) if header.value_length <= _DECIMAL_BYTES_MAX else b""
     if not _DECIMAL.fullmatch(text) or int(text) not in _VALUES:
         raise NotAnInteger
-    return int(text), header.lease
+    return int(text)

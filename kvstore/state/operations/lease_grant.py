@@ -27,7 +27,7 @@ class LeaseGrantRules(Extension[LeaseGrantRequest, LeaseGrantResponse]):
         draft.leases[request.ID] = ttl_s
         return LeaseGrantResponse(ID=request.ID, TTL=ttl_s)
 
-    def new_rows(self, request: LeaseGrantRequest) -> list[NewRow]:
+    def new_rows(self, index: KeyIndex, request: LeaseGrantRequest) -> list[NewRow]:
         return [NewRow(b"", 0)]
 
     def drop_values(self, request: LeaseGrantRequest) -> None:

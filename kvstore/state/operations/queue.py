@@ -73,7 +73,7 @@ class QueueRules(Extension[QueueOp, QueueResult]):
     def plan(self, draft: Draft, request: QueueOp) -> QueueResult:
         return QueueStep(draft, request).plan()
 
-    def new_rows(self, request: QueueOp) -> list[NewRow]:
+    def new_rows(self, index: KeyIndex, request: QueueOp) -> list[NewRow]:
         if request.action != QueueOp.ENQUEUE:
             return []  # so that a full store can drain
         key = request.name + request.unique  # about as long as the keys of the value, the entry and the unique key

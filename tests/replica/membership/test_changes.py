@@ -11,7 +11,7 @@ from functools import partial
 
 import pytest
 from kvproto.command_pb2 import Entry, PublishMember
-from kvproto.etcd.rpc_pb2 import CORRUPT, NOSPACE, AlarmRequest, PutResponse
+from kvproto.etcd.rpc_pb2 import CORRUPT, NOSPACE, AlarmRequest, PutResponse, RequestOp
 from kvproto.paxos_pb2 import Configuration as WireConfiguration
 from kvproto.paxos_pb2 import PeerMessage
 
@@ -358,5 +358,5 @@ def test_absent_member_does_not_hold_the_version_below_that_of_every_peer(monkey
 
 def test_formats_change_only_with_the_cluster_version() -> None:
     """If this fails, raise `LATEST_CLUSTER_VERSION` and use the new format only once the cluster has reached it."""
-    field_counts = [len(message.DESCRIPTOR.fields) for message in (Entry, PeerMessage, WireConfiguration)]
-    assert (LATEST_CLUSTER_VERSION, FORMAT_VERSION, field_counts) == (10, 11, [20, 23, 11])
+    field_counts = [len(message.DESCRIPTOR.fields) for message in (Entry, RequestOp, PeerMessage, WireConfiguration)]
+    assert (LATEST_CLUSTER_VERSION, FORMAT_VERSION, field_counts) == (10, 11, [20, 8, 23, 11])

@@ -10,7 +10,7 @@ from random import Random
 from unittest import mock
 
 from kvproto.command_pb2 import CommandBatch
-from kvproto.etcd.rpc_pb2 import KeyValue, PutRequest
+from kvproto.etcd.rpc_pb2 import KeyValue, PutRequest, TxnRequest
 from kvproto.log_pb2 import LogReadResponse
 
 from kvstore.acceptor_log.records import encode_value
@@ -23,6 +23,8 @@ from kvstore.replica.applier import member_set
 from kvstore.state.apply import decode_batch
 from kvstore.state.database.connection import open_state
 from kvstore.state.limits import StateLimits
+from kvstore.state.operations import EXTENSIONS
+from kvstore.state.operations.base import NewRow
 from kvstore.state.permissions import flatten_txn
 from kvstore.state.results import PutBatchResult, Result
 from kvstore.state.store import Store
@@ -179,10 +181,20 @@ def check_writes(batch: CommandBatch, store: Store, *, since_revision: int) -> N
     for entry in batch.entries:
         put_keys.update(entry.put_batch.keys)
         put_keys.update(part.key for part in (entry.put, *flatten_txn(entry.txn)) if isinstance(part, PutRequest))
+        put_keys.update(row.key for row in new_rows_of_extensions(entry.txn, store))
     for pair in all_pairs(store, min_mod_revision=since_revision + 1):
         is_paid_for = pair.key in put_keys or b"/values/" in pair.key
         assert len(pair.value) < LARGE_VALUE_BYTES or is_paid_for, f"a command copied a large value to {pair.key}"
         assert pair.key.startswith(QUEUES) or not is_overdrawn, f"an overdrawn store wrote {pair.key}"
+
+
+def new_rows_of_extensions(txn: TxnRequest, store: Store) -> Iterator[NewRow]:
+    for operation in (*txn.success, *txn.failure):
+        kind = operation.WhichOneof("request")
+        if kind == "request_txn":
+            yield from new_rows_of_extensions(operation.request_txn, store)
+        elif kind in EXTENSIONS:
+            yield from EXTENSIONS[kind].new_rows(store.key_index, getattr(operation, kind))
 
 
 def run(seed: int, slots: int, directory: Path) -> Iterator[tuple[CommandBatch, list[Result]]]:

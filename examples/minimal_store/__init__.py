@@ -1,7 +1,8 @@
 """A replicated key-value store, small enough to read in ten minutes: Paxos, a SQLite log, a dictionary and gRPC.
 
-Read `store.proto`, `node.py`, `server.py` and `client.py`, in that order. To run it, start three nodes from the root of
-the repository, each in its own terminal, and use any two of them:
+Read `store.proto`, `node.py`, `server.py` and `client.py`, in that order. To run it, run `make setup` once in the root
+of the repository, and `source .venv/bin/activate` there in each of four terminals. Any two of the three nodes suffice,
+and each prints which of them leads:
 
     python -m examples.minimal_store.server 1
     python -m examples.minimal_store.server 2

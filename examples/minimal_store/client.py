@@ -61,13 +61,18 @@ def main() -> None:
     parser.add_argument("value", nargs="?")
     parser.add_argument("--nodes", default=ADDRESSES, help="the addresses of all nodes (default: %(default)s)")
     options = parser.parse_args()
-    with closing(Client(options.nodes.split(","))) as client:
-        if options.value is not None:
-            client.put(options.key, options.value)
-        elif (value := client.get(options.key)) is not None:
-            print(value)
-        else:
-            sys.exit(f"{options.key} has no value")
+    try:
+        with closing(Client(options.nodes.split(","))) as client:
+            if options.value is not None:
+                client.put(options.key, options.value)
+            elif (value := client.get(options.key)) is not None:
+                print(value)
+            else:
+                sys.exit(f"{options.key} has no value")
+    except TimeoutError as error:
+        sys.exit(str(error))
+    except grpc.RpcError as error:
+        sys.exit(f"the put was not acknowledged, and may or may not take effect: {error.details()}")
 
 
 if __name__ == "__main__":

@@ -33,6 +33,7 @@ class Node:
         self._send = send
         # The dictionary does not survive a restart. Paxos gets its promise and votes back, and decides all slots again.
         self._data: dict[str, str] = {}
+        self._applied_end = 0  # all slots below this one are applied
         stored = log.recover(from_slot=paxos.Slot(0))
         members = paxos.Configuration(epoch=1, voters=tuple(sorted(voters)))
         recovered = paxos.RecoveredState(
@@ -90,6 +91,7 @@ class Node:
             self._persist(effects)
             self._apply(effects)
             self._answer_gets(effects)
+            self._print_leader(effects)
             with suppress(TimeoutError):
                 async with asyncio.timeout(self._paxos.next_deadline() - time.monotonic()):
                     await self._has_input.wait()
@@ -114,13 +116,20 @@ class Node:
             if isinstance(decided.value, paxos.Payload):  # otherwise a new leader has filled a gap with a no-op
                 command = Command.FromString(decided.value.data)
                 self._data[command.key] = command.value
+            self._applied_end = decided.slot + 1
             if decided.proposal_id is not None:
                 self._puts.pop(decided.proposal_id).set_result(True)
         for proposal_id in effects.proposals_lost:  # another leader's value has won the slot
             self._puts.pop(proposal_id).set_result(False)
 
     def _answer_gets(self, effects: paxos.Effects) -> None:
-        for ready in effects.reads_ready:  # `_apply` has just applied all slots that these reads must see
+        for ready in effects.reads_ready:
+            assert ready.index <= self._applied_end, "`_apply` must first apply all slots that this read has to see"
             self._gets.pop(ready.read_id).set_result(True)
         for read_id in effects.reads_failed:
             self._gets.pop(read_id).set_result(False)
+
+    def _print_leader(self, effects: paxos.Effects) -> None:
+        if effects.leadership_change is not None:
+            leader = effects.leadership_change.leader
+            print("no leader is known" if leader is None else f"node {leader} leads", flush=True)

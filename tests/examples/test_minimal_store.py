@@ -6,13 +6,14 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import closing, suppress
+from functools import partial
 from pathlib import Path
 
 import grpc
 import pytest
 
 from examples import minimal_store
-from examples.minimal_store.client import Client
+from examples.minimal_store.client import Client, main
 from examples.minimal_store.server import PUT_BYTES_MAX
 from examples.minimal_store.store_pb2 import GetRequest
 from examples.minimal_store.store_pb2_grpc import StoreStub
@@ -98,6 +99,18 @@ def test_puts_survive_the_leaders_death_and_a_restart_of_all(cluster: Cluster, c
     cluster.kill(old_leader)
     subprocess.run(cluster.command("client", "key1", "third"), cwd=SOURCE.parents[1], check=True)
     assert subprocess.check_output(cluster.command("client", "key1"), cwd=SOURCE.parents[1]) == b"third\n"
+
+
+def test_nodes_print_who_leads(capfd: pytest.CaptureFixture[str], request: pytest.FixtureRequest) -> None:
+    cluster = request.getfixturevalue("cluster")  # the nodes must inherit the output that `capfd` captures
+    assert f"node {cluster.leader()} leads\n" in capfd.readouterr().out
+
+
+def test_client_without_a_leader_exits_with_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("examples.minimal_store.client.Client", partial(Client, timeout_s=0.05))
+    monkeypatch.setattr(sys, "argv", ["client", f"--nodes={HOST}:{free_base_port()}", "key"])
+    with pytest.raises(SystemExit, match="start a majority of the nodes"):
+        main()
 
 
 def test_leader_without_a_majority_serves_no_get(cluster: Cluster, client: Client) -> None:

@@ -130,7 +130,7 @@ class SqliteAcceptorLog(AcceptorLog):
         index = self._index
         rows = build_rows(write.records, sequence=index.sequence, chain_hash=index.chain_hash)
         assert rows, f"write {write.write_id} has no records"
-        self._insert(rows)
+        self._insert(rows)  # the fsync: with `synchronous=FULL`, SQLite syncs its write-ahead log in every commit
         if (missing := self.directory.find_missing()) is not None:
             self._failure = "it has been deleted or moved"
             raise LogWriteFailed(missing, reason=self._failure)
@@ -228,7 +228,7 @@ class SqliteAcceptorLog(AcceptorLog):
         self._write_high_water_mark()
 
     def _insert(self, rows: list[LogRow]) -> None:
-        """Commit `rows`. A single statement is atomic by itself, so one row needs no BEGIN and COMMIT."""
+        """Commit and sync `rows`. One row needs no BEGIN and COMMIT: SQLite commits a lone statement by itself."""
         if len(rows) == 1 and not self._peer_sequences_are_due and self._failure is None:
             assert not self._connection.in_transaction, "the row would not be committed"
             try:

@@ -31,6 +31,7 @@ from kvstore.callers.thresholds import (
     OVERCOMMIT,
     PARSING,
     PRESSURE,
+    RESERVE,
     RESPONSES,
     UNREAD_RESPONSES,
     WINDOW_UPDATES,
@@ -342,8 +343,9 @@ class Account(_Branch):
     def _is_below(self, threshold: float, size: int = 0) -> bool:
         """Return whether the node would hold at most `threshold` times its limit with `size` more bytes."""
         root = self.scheduler.root
-        if self.caller.held_bytes + size <= self.scheduler.share_bytes:  # so that a flood leaves others some room
-            threshold = max(threshold, FULL + 1 / self.scheduler.caller_count)
+        is_caller_within_share = self.caller.held_bytes + size <= self.scheduler.share_bytes
+        if is_caller_within_share:  # so that a flood leaves others some room
+            threshold = max(threshold, FULL + RESERVE / self.scheduler.caller_count)
         return root.held_bytes + size <= root.memory_max * threshold
 
     def _for_requests(self, threshold: float) -> float:
@@ -480,6 +482,7 @@ class Scheduler:
         memory_max: Limit in bytes on what all callers together make the node hold.
         process: None if the process cannot be measured or is shared. The limit then rests on the accounts alone.
         clock: Returns seconds. It is not a CPU clock, because a slice that waits for the disk also blocks the loop.
+            It times the node's own work. How long a connection has made no progress is taken from `time.monotonic`.
         is_applying: Returns whether the node is in the middle of a long command, for which all later writes wait.
 
     Attributes:
@@ -513,6 +516,7 @@ class Scheduler:
         self.slice_started_at = self._slice_ended_at = self._measured_at = clock()
         self.awaited_since: dict[Account, float] = {}
         self._waits: dict[asyncio.Future[None], _Wait] = {}
+        self._input_progress_at = 0.0  # when the connections that wait to be read last had a chance to go on
         self._order = itertools.count()
         self._idle: dict[Group, None] = {}  # oldest first
         self.overcommit_bytes = 0
@@ -636,9 +640,11 @@ class Scheduler:
         """Update what the accounts may hold."""
         root, gauge = self.root, self.gauge
         self._measured_at = self.clock()
-        self.measure_above_bytes = root.held_bytes + gauge.precision_bytes
+        self.measure_above_bytes = root.held_bytes + gauge.precision_bytes  # `Account.hold` then measures again
         gauge.measure(root.held_bytes)
-        limit = max(gauge.usable_bytes - gauge.missed_bytes, int(self.memory_max * FLOOR))
+        left_bytes = gauge.usable_bytes - gauge.missed_bytes  # the accounts cannot have what they have failed to count
+        floor_bytes = int(self.memory_max * FLOOR)
+        limit = max(left_bytes, floor_bytes)
         root.memory_max = limit + self.overcommit_bytes
         if root.held_bytes <= limit:
             self.responses_may_exceed_limit = False
@@ -655,37 +661,51 @@ class Scheduler:
         """Return a future that completes once the wait seems to be over."""
         loop = asyncio.get_running_loop()
         if not self._waits:
-            loop.call_later(SLICE_S, self._poll_waits, time.monotonic())
+            self._input_progress_at = time.monotonic()
+            loop.call_later(SLICE_S, self._poll_waits)
         self._waits[woken := loop.create_future()] = wait
         return woken
 
-    def _poll_waits(self, progress_at: float) -> None:
+    def _poll_waits(self) -> None:
         """End the waits that are over, and keep the others from lasting for ever.
 
-        It polls because no event tells when the process shrinks.
-
-        Args:
-            progress_at: When the connections that wait to be read last had a chance to go on.
+        It polls because no event tells when the process shrinks. There are two remedies for a wait that does not end:
+        raising the limit, and closing a stalled connection.
         """
         started_at = self.clock()
-        unread_bytes = sum(account.held_bytes for account in self.awaited_since if account.unsent_bytes)
-        self.responses_may_exceed_limit = unread_bytes < self.root.memory_max * IN_TRANSIT
-        self.measure_memory()
-        is_full = self.root.held_bytes > self.root.memory_max
+        self.responses_may_exceed_limit = not self._is_filled_by_responses()
+        self.measure_memory()  # which withdraws that permission while the node is within its limit
         has_woken = self._end_waits()
         for wait in self._waits.values():
             wait.account.caller.slowed_at = started_at
         blocked = {wait.account for wait in self._waits.values() if wait.blocks_input}
-        needs_memory = is_full or bool(blocked)
-        if not blocked or (has_woken and not is_full):
-            progress_at = time.monotonic()
+        self._note_input_progress(blocked, has_woken=has_woken)
         if not has_woken:  # those who are woken must still find their room
-            self._adjust_overcommit(is_deadlocked=needs_memory and not self._will_free_memory(blocked))
-        if self._waits:  # however many they are, polling takes a small part of the time
-            delay_s = max(SLICE_S, (self.clock() - started_at) * TURN_S / SLICE_S)
-            asyncio.get_running_loop().call_later(delay_s, self._poll_waits, progress_at)
-            if needs_memory:
-                self._close_stalled(blocked, progress_at)
+            self._adjust_overcommit(blocked)
+        if self._waits:
+            self._schedule_poll(last_poll_s=self.clock() - started_at)
+            self._close_stalled(blocked)
+
+    def _schedule_poll(self, *, last_poll_s: float) -> None:
+        """Poll again so late that, however many waits there are, polling takes about a slice per turn at most."""
+        delay_s = max(SLICE_S, last_poll_s * TURN_S / SLICE_S)
+        asyncio.get_running_loop().call_later(delay_s, self._poll_waits)
+
+    def _is_filled_by_responses(self) -> bool:
+        unread_bytes = sum(account.held_bytes for account in self.awaited_since if account.unsent_bytes)
+        return unread_bytes >= self.root.memory_max * IN_TRANSIT
+
+    def _is_full(self) -> bool:
+        return self.root.held_bytes > self.root.memory_max
+
+    def _needs_memory(self, blocked: set[Account]) -> bool:
+        """Return whether the node is full, or some connections are `blocked`: their input waits for memory."""
+        return self._is_full() or bool(blocked)
+
+    def _note_input_progress(self, blocked: set[Account], *, has_woken: bool) -> None:
+        has_found_room = has_woken and not self._is_full()
+        if not blocked or has_found_room:
+            self._input_progress_at = time.monotonic()
 
     def _end_waits(self) -> bool:
         """Wake those whose wait is over, starting with whoever holds least. Return whether there were any."""
@@ -702,30 +722,33 @@ class Scheduler:
         in_transit_bytes = sum(account.held_bytes for account in self.awaited_since.keys() - blocked)
         return in_transit_bytes > self.root.memory_max * IN_TRANSIT or self.writes.has_waiting
 
-    def _adjust_overcommit(self, *, is_deadlocked: bool) -> None:
+    def _adjust_overcommit(self, blocked: set[Account]) -> None:
         """Raise the limit by one step during a deadlock, and otherwise lower it again.
 
         All memory can be held by requests that need more before they can be served, because the gauge may lower the
         limit after they were admitted. Nobody knows how much would suffice, so the first wait that ends stops the rise.
         """
         step_bytes = self.gauge.precision_bytes
+        is_deadlocked = self._needs_memory(blocked) and not self._will_free_memory(blocked)
         if not is_deadlocked:
             self.overcommit_bytes = max(0, self.overcommit_bytes - step_bytes)
         elif self.root.memory_max < self.gauge.usable_bytes * OVERCOMMIT:
             self.overcommit_bytes += step_bytes
 
-    def _close_stalled(self, blocked: set[Account], progress_at: float) -> None:
-        """Close the largest connection that holds more than its share and makes no progress, if there is one.
+    def _close_stalled(self, blocked: set[Account]) -> None:
+        """If memory is needed, close the largest connection that holds more than its share and makes no progress.
 
-        Either its client has stopped, or the `blocked` connections hold the memory that they all have been waiting for
-        since `progress_at`. Beyond the limit they get ever less time, in case something grows without waiting.
+        Either its client has stopped, or the `blocked` connections hold the memory that they all have been waiting for.
+        Beyond the limit they get ever less time, in case something grows without waiting.
         """
+        if not self._needs_memory(blocked):
+            return
         now = time.monotonic()
         in_use = self.root.held_bytes / self.memory_max
         grace_s = _RECENT_S * min(1, CLOSE_AT_ONCE - in_use)
         stalled = {account for account, since in self.awaited_since.items() if now - since > grace_s} - blocked
         blocked_bytes = sum(account.held_bytes for account in blocked)
-        if now - progress_at > 2 * grace_s and blocked_bytes > self.root.memory_max * PRESSURE:
+        if now - self._input_progress_at > 2 * grace_s and blocked_bytes > self.root.memory_max * PRESSURE:
             stalled |= blocked
         victims = [account for account in stalled if not account.is_within_share() and not account.waiting]
         if victims:

@@ -50,13 +50,20 @@ class MemoryGauge:
         if self._process is None:
             return
         now, resident = self._clock(), self._process.resident_bytes()
+        pressure_bytes = self._limit * PRESSURE
         if not self._is_near_limit:
-            highest = self._baseline + self.precision_bytes * (now - self._measured_at)
-            self._baseline = max(self._baseline, min(highest, resident - held_bytes))
-        if resident - self._baseline > self._limit * PRESSURE:
+            self._raise_baseline(towards=resident - held_bytes, elapsed_s=now - self._measured_at)
+        self._measured_at = now
+        if resident - self._baseline > pressure_bytes:  # some of the growth may be free memory in the allocator
             self._process.release()
             resident = self._process.resident_bytes()
-        self._baseline, self._measured_at = min(self._baseline, resident), now
+        self._baseline = min(self._baseline, resident)  # the node's own memory cannot exceed that of the process
         growth = int(resident - self._baseline)
-        self._is_near_limit = growth > self._limit * PRESSURE and held_bytes > self._headroom_bytes / 2
+        may_be_due_to_callers = held_bytes > self._headroom_bytes / 2
+        self._is_near_limit = growth > pressure_bytes and may_be_due_to_callers
         self.missed_bytes = max(0, growth - held_bytes)
+
+    def _raise_baseline(self, *, towards: int, elapsed_s: float) -> None:
+        """Let the baseline follow the uncounted memory upwards, by at most `precision_bytes` per second."""
+        if towards > self._baseline:
+            self._baseline = min(towards, self._baseline + self.precision_bytes * elapsed_s)

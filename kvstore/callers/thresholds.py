@@ -13,6 +13,17 @@ Work that frees memory waits last, so that a full node keeps moving. Each predic
 | 5/4    | RESPONSES     | large responses, if something else fills the node  | can_build_large_response |
 | 3/2    | OVERCOMMIT    | the limit rises this far if nothing else can go on |                          |
 | 2      | CLOSE_AT_ONCE | a stalled connection gets no more time             |                          |
+
+These move the thresholds above, or say to whom they apply. A *share* is FAIR_SHARES divided by the number of callers.
+
+| Size | Constant         | Rule                                                                                     |
+| ---- | ---------------- | ---------------------------------------------------------------------------------------- |
+| 1/4  | FAIR_SHARES      | a connection within its part of a share may always be read and create watches            |
+| 1    | RESERVE          | for a caller within its share, FULL to RESPONSES are at least FULL + RESERVE / callers   |
+| 1/4  | WINDOW_UPDATES   | added to the thresholds for uploads, input and parsing, if a client has unread responses |
+| 1/64 | UNREAD_RESPONSES | under pressure, a connection's unread responses may take this part of what is free       |
+| 1/8  | IN_TRANSIT       | if transfers hold this much, the node waits for them instead of exceeding the limit      |
+| 1/4  | FLOOR            | memory that the accounts have missed lowers the limit, but not below this                |
 """
 
 from typing import Final
@@ -25,13 +36,9 @@ RESPONSES: Final = 5 / 4
 OVERCOMMIT: Final = 3 / 2
 CLOSE_AT_ONCE: Final = 2.0
 
-WINDOW_UPDATES: Final = 1 / 4
-"""Added for the requests of a client with unread responses, because its window updates may be behind them."""
-UNREAD_RESPONSES: Final = 1 / 64
-"""Under pressure, a connection's unread responses may take this part of what is free."""
-IN_TRANSIT: Final = 1 / 8
-"""If connections that are being read or written hold this much, waiting for them frees memory."""
 FAIR_SHARES: Final = 1 / 4
-"""Divided equally among the callers, and then among their connections. Within its share, a caller waits later."""
-FLOOR: Final = 1 / 4
-"""Callers may always hold this much, in case it is the node's own memory that has grown."""
+RESERVE: Final = 1.0
+WINDOW_UPDATES: Final = 1 / 4  # the updates that would let the responses go may be behind the client's requests
+UNREAD_RESPONSES: Final = 1 / 64
+IN_TRANSIT: Final = 1 / 8
+FLOOR: Final = 1 / 4  # it may be the node's own memory that has grown

@@ -12,7 +12,7 @@ import itertools
 import math
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final, Protocol
+from typing import Final, Protocol, TypeAlias
 
 WINDOW_UNITS: Final = 1024
 _BYTES_PER_UNIT: Final = 2048
@@ -56,6 +56,13 @@ class Ticket:
         self.account.hold(response_bytes)
 
 
+_Tag: TypeAlias = float
+_Arrival: TypeAlias = int
+_Units: TypeAlias = int
+_Waiter: TypeAlias = tuple[_Tag, _Arrival, _Account, _Units, asyncio.Future[Ticket]]
+"""Writes that wait for their ticket. They sort by the account's tag, so the least served is first, then by arrival."""
+
+
 class WriteWindow:
     """The writes in flight from one node, by caller.
 
@@ -68,9 +75,9 @@ class WriteWindow:
         self._latency_s = latency_s
         self._latency_min_s, self._scale = math.inf, 1.0
         self._shares: dict[object, int] = {}  # the units of each caller that has writes in flight
-        self._waiting: dict[object, list[tuple[float, int, _Account, int, asyncio.Future[Ticket]]]] = {}  # heaps
+        self._waiting: dict[object, list[_Waiter]] = {}  # a heap for each caller
         self._units = 0
-        self._order = itertools.count()
+        self._arrivals = itertools.count()
         self._unit_s = 0.0  # the time of applying that a unit would owe if it had always been in flight
 
     @property
@@ -90,7 +97,7 @@ class WriteWindow:
         """Wait for admission after `try_enter` has failed. Of one caller's connections, the least served goes first."""
         admitted: asyncio.Future[Ticket] = asyncio.get_running_loop().create_future()
         waiting, started_at = self._waiting.setdefault(account.caller, []), self._clock()
-        heapq.heappush(waiting, (account.tag, next(self._order), account, units, admitted))
+        heapq.heappush(waiting, (account.tag, next(self._arrivals), account, units, admitted))
         try:
             ticket = await admitted
         except asyncio.CancelledError:
@@ -113,7 +120,7 @@ class WriteWindow:
         self._shares[caller] -= ticket.units
         self._units -= ticket.units
         while (waiting := self._waiting.get(caller)) and not self._is_full(caller):
-            _, _, account, units, admitted = heapq.heappop(waiting)
+            _tag, _arrival, account, units, admitted = heapq.heappop(waiting)
             if not admitted.done():
                 admitted.set_result(self._admit(account, caller, units))
         if not self._shares[caller]:

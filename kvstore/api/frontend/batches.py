@@ -156,21 +156,29 @@ class Batch:
         # Small requests with only scalars are the usual ones. They need no precautions, and no look at the clock.
         plain_bytes_max = CALL_BYTES // REQUEST_COPIES if is_flat(self._method.request_class.DESCRIPTOR) else -1
         postponed: dict[Account, Batch] = {}
-        is_closed = False  # once a call has to follow in this account, so do all behind it, to keep their order
-        for call in arrived:
+        remaining = iter(arrived)
+        for call in remaining:
             connection = call.connection
             if call.stream_id not in connection.handlers:  # it was cancelled
                 connection.finish(call, None)
-            elif is_closed or not self._has_space(len(call.message)):
+            elif not self._has_space(len(call.message)):
                 self._postpone(call, account, postponed)
-                is_closed = True
+                break
             elif account.scheduler.is_under_pressure and self._must_wait(call):
                 self._postpone(call, connection.account, postponed)
-                is_closed = connection.account is account
+                if connection.account is account:  # in a shared batch, the other connections need not wait with it
+                    break
             else:
                 is_plain = len(call.message) <= plain_bytes_max and type(call.message) is bytes
                 is_accepted = self._parse_and_route(call, is_plain=is_plain, is_alone=len(arrived) == 1)
-                is_closed = not (is_plain and is_accepted) and account.is_slice_over()
+                was_cheap = is_plain and is_accepted
+                if not was_cheap and account.is_slice_over():
+                    break
+        for call in remaining:  # all that are behind a `break` follow in a later batch, which keeps their order
+            if call.stream_id in call.connection.handlers:
+                self._postpone(call, account, postponed)
+            else:
+                call.connection.finish(call, None)
         self._awaited_count = len(self._calls)
 
     def _has_space(self, size: int) -> bool:

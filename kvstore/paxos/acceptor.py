@@ -67,14 +67,19 @@ class Acceptor:
         return True
 
     def on_accept(self, sender: AcceptorId, message: Accept, *, decided_end: Slot) -> bool:
-        """Run phase 2b: vote for the value. Return False if a higher ballot was promised."""
+        """Run phase 2b: vote for the value, abstain, or reject the ballot.
+
+        Returns:
+            Whether the ballot is current (not below the promise), so that this node may follow the sender. It does not
+            say whether the acceptor voted, which only an `Accepted` message tells.
+        """
         ballot, slot, value = message.ballot, message.slot, message.value
         if ballot < self.promised:
             self._outbox.send(sender, Nack(self.promised))
             return False
         stored = self.accepted.get(slot)
         if self._must_abstain(message, stored, decided_end):
-            return True
+            return True  # no vote in this slot, but the ballot is current
         if stored is None or stored.ballot != ballot or stored.learned:  # otherwise this is a retransmission
             self._promise(ballot)
             self._barrier.record(AcceptRecord(slot, ballot, value))

@@ -127,7 +127,10 @@ class Follower:
         responders = self._timeouts.on_pre_vote_reply(message.pre_vote_id, sender)
         if self._learner.configurations.is_joint_quorum(self._learner.decided_end, responders):
             self._timeouts.on_pre_vote_quorum(now)
-        if not message.has_live_leader and self._election.record_pre_vote(sender, message.pre_vote_id):
+        if message.has_live_leader:  # the pre-vote is refused
+            return
+        is_counted = self._election.record_pre_vote(sender, message.pre_vote_id)
+        if is_counted:
             self._campaign_if_pre_vote_won(now)
 
     # Campaigning

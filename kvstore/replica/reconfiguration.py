@@ -259,21 +259,28 @@ class Coordinator:
 
     def _forget_earlier_ballot(self) -> None:
         if self._ballot != self._paxos.ballot:
-            self._ballot, self._requests, self._refusals, self._earlier_proposals_end = self._paxos.ballot, {}, {}, inf
+            self._ballot = self._paxos.ballot
+            self._requests = {}
+            self._refusals = {}
+            self._earlier_proposals_end = inf
 
-    def _displace_earlier_proposals(self, now: float) -> bool:
-        """Fill the slots that earlier leaders may have proposed in, and return whether all of them are decided.
+    def _may_earlier_proposal_be_chosen(self) -> bool:
+        """Return whether a slot that an earlier leader may have proposed in is still undecided.
 
         Phase 1 can miss a proposal that only a minority has accepted, and a later leader could still recover it.
         """
+        return self._paxos.status().decided_end < self._earlier_proposals_end
+
+    def _displace_earlier_proposals(self, now: float) -> None:
+        """Propose no-ops in the slots that earlier leaders may have proposed in."""
+        if not self._paxos.may_reconfigure:
+            return
         decided_end = self._paxos.status().decided_end
-        if decided_end < self._earlier_proposals_end and self._paxos.may_reconfigure:
-            # All slots that earlier leaders decided are decided here, and no leader proposes further ahead than this.
-            end = min(self._earlier_proposals_end, decided_end + self._paxos.config.reconfig_delay_slots)
-            self._earlier_proposals_end = end
-            for _ in range(min(self._paxos.proposal_capacity, int(end) - decided_end)):
-                self._paxos.propose(Noop(), now)
-        return decided_end >= self._earlier_proposals_end
+        # All slots that earlier leaders decided are decided here, and no leader proposes further ahead than this.
+        end = min(self._earlier_proposals_end, decided_end + self._paxos.config.reconfig_delay_slots)
+        self._earlier_proposals_end = end
+        for _ in range(min(self._paxos.proposal_capacity, int(end) - decided_end)):
+            self._paxos.propose(Noop(), now)
 
     def _is_settled(self, current: ClusterConfiguration, progress: ClusterProgress) -> bool:
         # In its heartbeat replies, each member reports the epoch that is in effect in the state on its disk.
@@ -325,7 +332,8 @@ class Coordinator:
         else:
             result = self._refusals.get(change_id) or self._evaluate(request, current, progress, now)
             if isinstance(result, Refusal):
-                if request.message.is_inherited and not self._displace_earlier_proposals(now):
+                if request.message.is_inherited and self._may_earlier_proposal_be_chosen():
+                    self._displace_earlier_proposals(now)  # a refusal is final, so it waits for these slots
                     return
                 self._refusals[change_id] = result
                 if len(self._refusals) > _REQUESTS_MAX:

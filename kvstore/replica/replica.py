@@ -390,12 +390,13 @@ class Replica:
         if iteration.snapshot_source is not None:
             source, iteration.snapshot_source = iteration.snapshot_source, None
             yield FetchSnapshot(source)
+        # A change of leadership is handled in three steps: before applying, after applying and after responding.
         leadership, iteration.leadership = iteration.leadership, None
-        if leadership is not None:
+        if leadership is not None:  # first, because applying restarts the stopwatch by which leases detect an outage
             self._leases.on_leadership_changed(now)
         if iteration.decided or self._applier.has_backlog:
             self._apply(now)
-        if leadership is not None:
+        if leadership is not None:  # only now, so that the writes that were just applied are not sent again
             self._proposals.requeue_writes_in_flight()
         self._proposals.discard_lost(iteration.lost_proposals)
         for request_id in self._reads.take_ready_to_serve(Slot(self.store.applied_end)):
@@ -404,7 +405,7 @@ class Replica:
             responses = self._responses.copy()
             self._responses.clear()
             yield Respond(responses)
-        if leadership is not None:
+        if leadership is not None:  # last, so that clients have their results before they hear of the change
             self._router.on_leadership_changed(now)
             self._maintenance.on_leadership_changed(now, has_leader=leadership.leader is not None)
             self._check_at = -inf  # at once, because an embedded store may be open only for a moment

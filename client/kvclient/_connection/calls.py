@@ -4,7 +4,7 @@ The same `Call` can be sent as a unary RPC or on kvstore's own streaming RPC, wh
 """
 
 import secrets
-from collections.abc import Callable, Iterator, Mapping, MutableSequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final, Generic, TypedDict, TypeVar, Unpack, assert_never
@@ -248,11 +248,19 @@ def grant_operation(ttl_s: int, lease_id: int) -> rpc.RequestOp:
     return rpc.RequestOp(request_lease_grant=rpc.LeaseGrantRequest(ID=lease_id, TTL=ttl_s))
 
 
-def pop_grants(branch: MutableSequence[rpc.RequestOp]) -> dict[int, int]:
-    """Remove the grants and a lock's count, which come first in a branch, and return the TTLs by lease id."""
-    grants = {op.request_lease_grant.ID: op.request_lease_grant.TTL for op in branch if op.request_lease_grant.ID}
-    del branch[: len(grants) + sum(op.HasField("request_count") for op in branch)]
-    return grants
+def granted_ttls(branch: Iterable[rpc.RequestOp]) -> dict[int, int]:
+    """Return the TTLs in seconds of the leases that a transaction's branch grants, by lease id."""
+    grants = (op.request_lease_grant for op in branch if op.HasField("request_lease_grant"))
+    return {grant.ID: grant.TTL for grant in grants}
+
+
+def without_grants_and_counts(txn: rpc.TxnRequest) -> rpc.TxnRequest:
+    """Return a copy of `txn` without its lease grants and a lock's count, which are kvstore's extensions."""
+
+    def strip(branch: Iterable[rpc.RequestOp]) -> list[rpc.RequestOp]:
+        return [op for op in branch if op.WhichOneof("request") not in ("request_lease_grant", "request_count")]
+
+    return rpc.TxnRequest(compare=txn.compare, success=strip(txn.success), failure=strip(txn.failure))
 
 
 def compare_and_swap(key: Text, expected: Text | None, new: Text, ttl: Duration | None = None) -> Call[TxnResult]:

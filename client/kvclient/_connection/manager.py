@@ -224,9 +224,10 @@ class ConnectionManager:
 
     async def _run_with_separate_grants(self, call: Call[T], timeout_s: Duration | None, *, is_idempotent: bool) -> T:
         """Grant a transaction's leases first, as etcd needs, and revoke those that are known to be unused."""
-        deadline, txn = monotonic() + self.context.timeout_or_default(timeout_s), TxnRequest()
-        txn.CopyFrom(cast("TxnRequest", call.request))
-        success, failure = calls.pop_grants(txn.success), calls.pop_grants(txn.failure)
+        deadline = monotonic() + self.context.timeout_or_default(timeout_s)
+        request = cast("TxnRequest", call.request)
+        success, failure = calls.granted_ttls(request.success), calls.granted_ttls(request.failure)
+        txn = calls.without_grants_and_counts(request)
         plain = Call(call.method, txn, TxnResponse, lambda reply: (reply.succeeded, call.parse(reply)), is_read=False)
         leases, unused = success | failure, set[int]()
         try:

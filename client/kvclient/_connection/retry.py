@@ -134,18 +134,32 @@ def to_error(failure: Failure) -> KvError:
     if failure.message == UNKNOWN_OPERATION or (failure.code is Code.UNIMPLEMENTED and ".Queue" in failure.message):
         message = "queues and Increment need kvstore, and this server is etcd or an older release"
         return errors.Unsupported(code=Code.UNIMPLEMENTED, message=message, endpoint=failure.endpoint)
-    error_type = (
-        _ERRORS_BY_MESSAGE.get(failure.message)
-        or (errors.ClusterChanged if parse_new_cluster_id(failure) else None)
-        or (errors.AuthenticationFailed if failure.message.startswith(AUTH_FAILED) else None)
-        or (errors.TlsError if failure.cause is Cause.TLS_HANDSHAKE else None)
-        or (errors.NoLeader if _is_no_leader(failure) else None)
-        or (errors.ClientClosed if failure.cause is Cause.CLIENT_CLOSED else None)
-        or _CONNECTION_FAILURES.get(failure.code)
-        or (_REJECTIONS[failure.code] if _is_rejection(failure) else None)
-        or errors.ServerFailed
-    )
-    return failure.as_error(error_type)
+    return failure.as_error(_specific_error_type(failure) or _error_type_by_code(failure))
+
+
+def _specific_error_type(failure: Failure) -> type[KvError] | None:
+    """Return the error that the server's message or the client's own knowledge identifies, if any."""
+    if failure.message in _ERRORS_BY_MESSAGE:
+        return _ERRORS_BY_MESSAGE[failure.message]
+    if parse_new_cluster_id(failure):
+        return errors.ClusterChanged
+    if failure.message.startswith(AUTH_FAILED):
+        return errors.AuthenticationFailed
+    if failure.cause is Cause.TLS_HANDSHAKE:
+        return errors.TlsError
+    if _is_no_leader(failure):
+        return errors.NoLeader
+    if failure.cause is Cause.CLIENT_CLOSED:
+        return errors.ClientClosed
+    return None
+
+
+def _error_type_by_code(failure: Failure) -> type[KvError]:
+    if failure.code in _CONNECTION_FAILURES:
+        return _CONNECTION_FAILURES[failure.code]
+    if _is_rejection(failure):
+        return _REJECTIONS[failure.code]
+    return errors.ServerFailed
 
 
 def cluster_change_failure(*, old: int, new: int, endpoint: str) -> Failure:

@@ -66,9 +66,11 @@ class HeldPermits(Generic[L]):
 
     def take(self, *, is_block: bool) -> L:
         """Remove and return the permit that `find` chooses."""
-        while self._permits.pop(permit := self.find(is_block=is_block), None) is None:
-            pass  # another thread took it first
-        return permit
+        while True:
+            permit = self.find(is_block=is_block)
+            removed = self._permits.pop(permit, None)
+            if removed is not None:  # otherwise another thread took it first
+                return permit
 
 
 class AsyncSemaphore:

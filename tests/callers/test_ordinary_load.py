@@ -24,6 +24,7 @@ from tests.api.auth.helpers import read_audit_log, secured_node
 from tests.api.frontend.helpers import HTTP2_HANDSHAKE, Server, connect, headers_frame, serve
 from tests.api.frontend.test_batching import http2_client
 from tests.callers.helpers import Node
+from tests.net.tls.certificates import node_tls_config
 from tests.state.helpers import entry, get, put, txn
 from tests.virtual.cluster import VirtualCluster
 from tests.waiting import WAIT_S, until
@@ -371,7 +372,7 @@ async def tls_crowd(tmp_path, scheduler: Scheduler, clients: int):
     context = ssl.create_default_context(cafile=certs.ca.cert)
     context.load_cert_chain(*certs.client("root"))
     async with (
-        serve(scheduler=scheduler, tls=TlsCredentials(certs.node_config(1))) as server,
+        serve(scheduler=scheduler, tls=TlsCredentials(node_tls_config(certs, 1))) as server,
         AsyncExitStack() as stack,
     ):
 

@@ -17,6 +17,7 @@ from kvstore.net.tls.authority import Authority, ensure_certificates
 from kvstore.net.tls.certificate import parse_certificates
 from kvstore.server.config import Address
 from kvstore.server.tls import NodeTls
+from tests.net.tls.certificates import node_tls_config
 
 CERT_AND_KEY = ("--cert-file=a", "--key-file=b")
 
@@ -36,7 +37,7 @@ def test_plaintext_beyond_loopback_needs_insecure(config_or_exit_status, capfd, 
 
 def test_certs_dir_requires_client_certificates_by_default(config_or_exit_status):
     config = config_or_exit_status(server.main, "--certs-dir=certs")
-    assert config.client_tls == config.peer_tls == CertsDirectory(Path("certs")).node_config(1)
+    assert config.client_tls == config.peer_tls == node_tls_config(CertsDirectory(Path("certs")), 1)
     assert config.advertise_client == "https://127.0.0.1:2379"
 
     Path("node.toml").write_text('certs-dir = "certs"\nclient-cert-auth = false\npeer-client-cert-auth = false')

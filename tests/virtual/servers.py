@@ -16,12 +16,13 @@ from kvstore.server.node import Node
 from kvstore.server.server import Server
 from kvstore.server.startup import NodeRemoved
 from kvstore.testing.cluster import NodeFailed
+from tests.net.tls.certificates import node_tls_config
 
 
 def server_config(settings: dict[str, Any], certs: CertsDirectory | None) -> ServerConfig:
     """Build a node's configuration, without the warnings about slow requests, which a busy machine would cause."""
     settings = {"warning_apply_duration": "0", "warning_unary_request_duration": "0"} | settings
-    tls = certs.node_config(settings["id"]) if settings.pop("certs_dir", None) and certs else None
+    tls = node_tls_config(certs, settings["id"]) if settings.pop("certs_dir", None) and certs else None
     return ServerConfig.build(**{"client_tls": tls, "peer_tls": tls} | settings)
 
 

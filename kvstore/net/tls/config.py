@@ -74,10 +74,5 @@ class CertsDirectory:
         """Return the files that identify a client as `user`."""
         return self._pair(f"client.{user}")
 
-    def node_config(self, node_id: int) -> TlsConfig:
-        """Return a node's default settings, which suit both ports."""
-        cert, key = self.node(node_id)
-        return TlsConfig(cert_file=cert, key_file=key, trusted_ca_file=self.ca.cert, verify_own_certificate=True)
-
     def _pair(self, stem: str) -> KeyPair:
         return KeyPair(self.path / f"{stem}.crt", self.path / f"{stem}.key")

@@ -17,6 +17,7 @@ from kvstore.net.http2.frames import CONTINUATION, DATA, HEADERS, PING, PREFACE,
 from kvstore.net.tls import TlsCredentials
 from kvstore.net.tls.authority import ensure_certificates
 from tests.api.frontend.helpers import HTTP2_HANDSHAKE, assert_serving, connect, headers_frame, serve, until_closed
+from tests.net.tls.certificates import node_tls_config
 from tests.state.helpers import put
 from tests.waiting import until
 
@@ -120,7 +121,7 @@ def test_wildcard_accepts_both_address_families(wildcard):
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
 def test_host_with_most_connections_loses_its_own_unfinished_tls_handshake(run, tmp_path):
     async def scenario() -> None:
-        tls = TlsCredentials(ensure_certificates(tmp_path, nodes=[1]).node_config(1))
+        tls = TlsCredentials(node_tls_config(ensure_certificates(tmp_path, nodes=[1]), 1))
         listener = Listener(
             lambda _: asyncio.Protocol(),
             scheduler=Scheduler(),

@@ -15,7 +15,7 @@ from kvstore.net import listener
 from kvstore.net.tls import TlsCredentials
 from kvstore.net.tls.authority import Authority, ensure_certificates
 from tests.api.frontend.helpers import serve, until_closed
-from tests.net.tls.certificates import logged_reasons, write_crl
+from tests.net.tls.certificates import logged_reasons, node_tls_config, write_crl
 from tests.waiting import until
 
 
@@ -25,7 +25,7 @@ def certs(tmp_path):
 
 
 def credentials(certs, **settings) -> TlsCredentials:
-    return TlsCredentials(replace(certs.node_config(1), **settings))
+    return TlsCredentials(replace(node_tls_config(certs, 1), **settings))
 
 
 def client_context(certs, files) -> ssl.SSLContext:

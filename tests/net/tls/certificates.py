@@ -12,6 +12,12 @@ from kvstore.net.tls import CertsDirectory, TlsConfig, TlsCredentials
 from kvstore.net.tls.config import KeyPair
 
 
+def node_tls_config(certs: CertsDirectory, node_id: int) -> TlsConfig:
+    """Return the settings that `--certs-dir` gives a node on both ports."""
+    cert, key = certs.node(node_id)
+    return TlsConfig(cert_file=cert, key_file=key, trusted_ca_file=certs.ca.cert, verify_own_certificate=True)
+
+
 def issue_for_host(certs: CertsDirectory, host: str, common_name: str | None = None) -> KeyPair:
     """Issue a certificate as other tools do: for server and client use, naming a host but no node id."""
     authority = trustme.CA.from_pem(certs.ca.cert.read_bytes(), certs.ca.key.read_bytes())

@@ -9,7 +9,7 @@ import pytest
 from kvstore.net.tls import TlsConfigError, TlsCredentials
 from kvstore.net.tls.authority import Authority, ensure_certificates
 from kvstore.net.tls.certificate import parse_certificates
-from tests.net.tls.certificates import issue_for_host, logged_reasons, write_crl
+from tests.net.tls.certificates import issue_for_host, logged_reasons, node_tls_config, write_crl
 from tests.waiting import until
 
 
@@ -39,11 +39,11 @@ MISTAKES = {
 
 @pytest.mark.parametrize("cause", MISTAKES)
 async def test_bad_files_prevent_a_start_and_are_ignored_at_reload(certs, cause, caplog):
-    tls = TlsCredentials(certs.node_config(1))
+    tls = TlsCredentials(node_tls_config(certs, 1))
     original = tls.current
     MISTAKES[cause](certs)
     with pytest.raises(TlsConfigError, match=cause):
-        TlsCredentials(certs.node_config(1))
+        TlsCredentials(node_tls_config(certs, 1))
     await tls.reload()
     await tls.reload()
     assert tls.current is original
@@ -58,7 +58,7 @@ async def test_bad_files_prevent_a_start_and_are_ignored_at_reload(certs, cause,
 async def test_another_nodes_certificate_is_ignored_at_reload(certs):
     """The node requires its certificate to name node 1, at any address."""
     tls = TlsCredentials(
-        certs.node_config(1),
+        node_tls_config(certs, 1),
         check_own_names=lambda certificate: certificate.node_mismatch_reason(1, addresses=()),
     )
     install_on_node_1(certs.node(2), certs)
@@ -88,7 +88,7 @@ REJECTED_BY_OTHERS = {
 @pytest.mark.parametrize("cause", REJECTED_BY_OTHERS)
 async def test_certificate_that_others_would_reject_is_loaded_only_by_a_restart(certs, cause):
     settings, make_mistake = REJECTED_BY_OTHERS[cause]
-    config = replace(certs.node_config(1), crl_file=write_crl(certs, certs.node(2).cert), **settings)
+    config = replace(node_tls_config(certs, 1), crl_file=write_crl(certs, certs.node(2).cert), **settings)
     tls = TlsCredentials(config)
     original = tls.current
     make_mistake(certs)
@@ -99,7 +99,7 @@ async def test_certificate_that_others_would_reject_is_loaded_only_by_a_restart(
 
 
 async def test_client_ca_and_server_certificate_rotate_independently(certs):
-    tls = TlsCredentials(replace(certs.node_config(1), verify_own_certificate=False))
+    tls = TlsCredentials(replace(node_tls_config(certs, 1), verify_own_certificate=False))
     server_ca = Authority(certs.path)
     shutil.copy(Authority.create(certs.path / "clients").directory.ca.cert, certs.ca.cert)
     await tls.reload()
@@ -112,7 +112,7 @@ async def test_client_ca_and_server_certificate_rotate_independently(certs):
 async def test_expiring_certificate_is_logged(certs, caplog):
     Authority(certs.path).issue_node(1, days=0.005)
     # `watch` is the background task that reloads changed files and checks expiry dates.
-    task = asyncio.create_task(TlsCredentials(certs.node_config(1)).watch())
+    task = asyncio.create_task(TlsCredentials(node_tls_config(certs, 1)).watch())
     await until(lambda: "expires soon" in caplog.text)
     task.cancel()
     assert [record.file for record in caplog.records] == [certs.node(1).cert]

@@ -32,6 +32,12 @@ SEED_INPUTS = (
     frame(SETTINGS, 0, 0, b"\0\4\0\0\0\1") + frame(HEADERS, END_HEADERS | END_STREAM, 1, header_block()),
     frame(WINDOW_UPDATE, 0, 0, b"\0\0\1\0") + frame(PING, 0, 0, bytes(8)) + frame(GOAWAY, 0, 0, bytes(8)),
 )
+# libFuzzer lengthens its inputs only slowly beyond the longest seed. This one has many streams, and a long message.
+LARGE_SEED_INPUT = b"".join(
+    frame(HEADERS, END_HEADERS, stream_id, header_block())
+    + frame(DATA, END_STREAM, stream_id, grpc_message(bytes(2500 if stream_id == 1 else 10)))
+    for stream_id in range(1, 20, 2)
+)
 
 
 def fuzz_connection(data: bytes) -> None:

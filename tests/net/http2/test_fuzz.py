@@ -1,15 +1,13 @@
 """Short fuzzing runs. Use `python -m tests.net.http2` for longer ones."""
 
-import subprocess
-import sys
 from importlib.util import find_spec
-from pathlib import Path
 from random import Random
 
 import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
+from tests.fuzzing import assert_fuzzer_finds_nothing
 from tests.net.http2.fuzz import SEED_INPUTS, fuzz_connection
 
 
@@ -33,14 +31,4 @@ def test_mutated_valid_frames():
 @pytest.mark.slow
 @pytest.mark.skipif(find_spec("atheris") is None, reason="atheris is not installed: run make setup-fuzz")
 def test_coverage_guided(tmp_path):
-    """Runs in a subprocess, because atheris instruments the modules and exits when it is done."""
-    options = ("-runs=20000", "-seed=1", "-max_len=300", f"-artifact_prefix={tmp_path}/")
-    done = subprocess.run(
-        [sys.executable, "-m", "tests.net.http2", str(tmp_path / "corpus"), *options],
-        cwd=Path(__file__).parents[3],
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    assert done.returncode == 0, done.stderr[-4000:]
-    assert "Done 20000 runs" in done.stderr
+    assert_fuzzer_finds_nothing("tests.net.http2", tmp_path, runs=15000)

@@ -1,0 +1,20 @@
+"""Short fuzzing runs. Use `python -m tests.api.frontend` for longer ones."""
+
+from importlib.util import find_spec
+
+import pytest
+
+from tests.api.frontend.fuzz import SEED_INPUTS, fuzz_frontend
+from tests.fuzzing import assert_fuzzer_finds_nothing
+
+
+@pytest.mark.parametrize("clock_speed", [0, 255])
+def test_seed_inputs(clock_speed):
+    for seed in SEED_INPUTS:
+        fuzz_frontend(bytes([clock_speed]) + seed)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(find_spec("atheris") is None, reason="atheris is not installed: run make setup-fuzz")
+def test_coverage_guided(tmp_path):
+    assert_fuzzer_finds_nothing("tests.api.frontend", tmp_path, runs=500)

@@ -2,7 +2,6 @@
 
 import os
 import shlex
-import sys
 from pathlib import Path
 from typing import Any, Final
 
@@ -13,8 +12,8 @@ from kvstore.cli.tls_flags import TlsFlags
 from kvstore.server.config import ConfigError, ServerConfig, load_toml
 from kvstore.server.logs import configure_logging
 from kvstore.server.process import serve
-from kvstore.server.settings import Remedy, StartError, flag_of, options
-from kvstore.server.startup import ClusterMismatch, ReplacementNeeded
+from kvstore.server.settings import Remedy, StartError, options
+from kvstore.server.startup import QUORUM_ADVICE, ClusterMismatch, ReplacementNeeded
 from kvstore.system import failpoints
 from kvstore.system.options import ListOption, SingleOption
 from kvstore.system.owners import EMBEDDED_CONFIG
@@ -102,7 +101,7 @@ def command(context: click.Context, /, *, dry_run: bool, **settings: Any) -> Non
         if is_embedded:
             raise StartError(". ".join([error.problem, *map(_as_keywords, error.remedies)])) from error
         separator = ". " if len(error.remedies) == 1 else "\n  "
-        raise StartError(separator.join([error.problem, *map(_as_command, error.remedies)])) from error
+        raise StartError(separator.join([error.problem, *map(Remedy.as_command, error.remedies)])) from error
 
 
 def _refuse_extra_arguments(arguments: list[str], peers: str | None) -> None:
@@ -143,20 +142,12 @@ def _run(config: ServerConfig) -> None:
         if config.replace or config.auto_join:
             raise
         remedy = Remedy(f"If node {config.node_id} has lost its data", {"replace": True})
-        raise ClusterMismatch(error.problem, remedy) from error
-
-
-def _as_command(remedy: Remedy) -> str:
-    """Spell out a remedy as this process's command line, with the remedy's flags in place of the given ones."""
-    replaced = set(map(flag_of, remedy.flags))
-    kept, is_replaced = [], False
-    for argument in sys.argv[1:]:
-        if argument.startswith("--"):
-            is_replaced = argument.partition("=")[0] in replaced
-        if not is_replaced:
-            kept.append(argument)
-    commands = [remedy.first, ["kv-server", *kept, *remedy.arguments]]
-    return f"{remedy.condition}, run: {' && '.join(shlex.join(words) for words in commands if words)}"
+        problem = (
+            f"{error.problem}. Wrong folder or --data-dir? This node looked in {config.data_dir.absolute()}. If its "
+            "data is elsewhere, start it from the folder that it ran in before, or pass that directory as --data-dir, "
+            f"because --replace retires it for good. {QUORUM_ADVICE}"
+        )
+        raise ClusterMismatch(problem, remedy) from error
 
 
 def _as_keywords(remedy: Remedy) -> str:

@@ -23,7 +23,9 @@ class Address:
         """Parse `HOST:PORT` or `[IPV6]:PORT`, or raise a `ConfigError` that names `flag`."""
         match = re.fullmatch(r"(\[[0-9a-fA-F:.]+\]|[^:\s\[\],;=@/]+):(\d{1,5})", text.strip())
         if not match or not 0 < int(match[2]) < 65536:
-            raise ConfigError(f"{flag}: {text!r} is not HOST:PORT with a port from 1 to 65535")
+            is_bare_ipv6 = re.fullmatch(r"[0-9a-fA-F]*(:[0-9a-fA-F.]*){3,}", text.strip())
+            hint = "; an IPv6 address needs brackets, as in [::1]:2380" if is_bare_ipv6 else ""
+            raise ConfigError(f"{flag}: {text!r} is not HOST:PORT with a port from 1 to 65535{hint}")
         return cls(match[1], int(match[2]))
 
     @classmethod

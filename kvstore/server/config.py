@@ -102,7 +102,8 @@ class ServerConfig:
         None,
         "Addresses at which the initial members of a new cluster reach each other. Give all of them the same list. "
         "Without ids, it is numbered from 1. It may omit this node if --listen-peer gives its address. Later starts "
-        "use the stored member list.  [default: 1=127.0.0.1:2380, unless the node has a peer address]",
+        "need it, or --listen-peer, only for this node's ports; they use the stored addresses of the others.  "
+        "[default: 1=127.0.0.1:2380, unless the node has a peer address]",
         metavar="[ID=]HOST:PORT,…",
     )
     join: tuple[Address, ...] = setting(
@@ -312,6 +313,7 @@ class ServerConfig:
     client_tls: TlsConfig | None
     peer_tls: TlsConfig | None
     plaintext_addresses: frozenset[Address]  # client and metrics addresses exempt from `client_tls`
+    listen_peer_flag: str  # the flag that `listen_peer` came from
     name: str = ""  # member name; "node<id>" if empty
     extra_listen_client: tuple[Address, ...] = ()
     extra_listen_peer: tuple[Address, ...] = ()
@@ -429,6 +431,12 @@ def _resolve_peer_addresses(given: SimpleNamespace, given_id: NodeId | None) -> 
             )
         moved[node_id] = advertised
     own = moved.get(node_id)
+    if listen or not (own or given.peers):
+        given.listen_peer_flag = "--listen-peer"
+    elif own:
+        given.listen_peer_flag = "--advertise-peer" if given.given_advertise_peer else "--peer-addresses"
+    else:
+        given.listen_peer_flag = "--peers"
     if own is None and listen is not None and not is_wildcard(listen.host):
         own = listen
 
@@ -439,7 +447,12 @@ def _resolve_peer_addresses(given: SimpleNamespace, given_id: NodeId | None) -> 
         if not (given.may_bootstrap or given.join or is_restart):
             raise ConfigError(f"--id {node_id} needs --peers to create a cluster, or --join to join a running one")
         if not (given.may_bootstrap or listen or own):
-            raise ConfigError("--listen-peer is required without --peers")
+            if given.join:
+                raise ConfigError("--join needs --listen-peer HOST:PORT, at which the other nodes reach this one")
+            raise ConfigError(
+                f"node {node_id} takes its ports from its flags at every start; pass the --peers or --listen-peer "
+                "that it ran with before"
+            )
         if own is not None:
             moved[node_id] = own
         given.peers = {node_id: own or listen or DEFAULT_PEER}

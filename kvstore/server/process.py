@@ -44,7 +44,7 @@ async def serve(config: ServerConfig) -> None:
         StateUnusable: If the state database cannot be opened.
         ClusterMismatch: If the node cannot join its peers.
     """
-    logger.info("starting", extra={"release": RELEASE})
+    logger.info("starting", extra={"release": RELEASE, "data_dir": str(config.data_dir.absolute())})
     loop = asyncio.get_running_loop()
     stop = asyncio.Event()
     for signal_number in (signal.SIGTERM, signal.SIGINT):

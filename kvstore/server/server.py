@@ -226,7 +226,7 @@ class Server(PeerHandler):
         self._log, self._bootstrap, self._divergence = log, bootstrap, Divergence(log.acceptor_id)
         transport = self._create_transport(log, store, bootstrap)
         self._cleanup.push_async_callback(lambda: transport.close(self._grace_s(_PEER_GRACE_S)))
-        with reporting_bind_errors("--listen-peer"):
+        with reporting_bind_errors(config.listen_peer_flag):
             await transport.listen()
         cluster = cluster or await startup.bootstrap(bootstrap, self._rng)
         self.has_been_member = is_first_start  # a restarting node may have been removed while it was down
@@ -690,10 +690,16 @@ class Server(PeerHandler):
 
 def _check_listen_addresses(config: ServerConfig) -> None:
     """Raise `ConfigError` if a port cannot be bound, and warn about ports that expose plaintext."""
-    for flag, addresses in (("--listen-client", config.client_listeners), ("--listen-peer", config.peer_listeners)):
+    listeners = {"--listen-client": config.client_listeners, config.listen_peer_flag: config.peer_listeners}
+    for flag, addresses in listeners.items():
         for address in addresses:
             if not address.is_unix and (problem := check_bind(str(address))):
                 remedies = _find_other_client_port(config) if config.client_listeners == (address,) else ()
+                if flag == "--peers":
+                    problem += (
+                        f". That is the entry of node {config.node_id}. A list without ids is numbered by position, "
+                        "so all nodes need it in the same order"
+                    )
                 raise ConfigError(f"{flag}: cannot listen on {address}; {problem}", *remedies)
     if exposed := config.exposed_plaintext_addresses():
         logger.warning("listening without TLS; traffic can be read and forged", extra={"addresses": exposed})

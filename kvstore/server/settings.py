@@ -1,6 +1,7 @@
 """Declares each setting once, as a dataclass field that also defines its flag, default, help and parser."""
 
 import shlex
+import sys
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, fields
 from typing import Any, NamedTuple
@@ -30,6 +31,18 @@ class Remedy(NamedTuple):
         for name, value in self.flags.items():
             arguments += [flag_of(name)] if value is True else [flag_of(name), str(value)]
         return arguments
+
+    def as_command(self) -> str:
+        """Spell it out as this `kv-server`'s command line, with the remedy's flags in place of the given ones."""
+        replaced = set(map(flag_of, self.flags))
+        kept, is_replaced = [], False
+        for argument in sys.argv[1:]:
+            if argument.startswith("--"):
+                is_replaced = argument.partition("=")[0] in replaced
+            if not is_replaced:
+                kept.append(argument)
+        commands = [self.first, ["kv-server", *kept, *self.arguments]]
+        return f"{self.condition}, run: {' && '.join(shlex.join(words) for words in commands if words)}"
 
     def __str__(self) -> str:
         steps = [f"run `{shlex.join(self.first)}`"] if self.first else []

@@ -62,6 +62,12 @@ _ELECTION_TIMEOUTS_PER_JOIN_CALL: Final = 5
 _JOIN_RETRY_S: Final = 0.2
 _REPORT_INTERVAL_S: Final = 5.0
 
+QUORUM_ADVICE: Final = (
+    "A replacement needs a quorum of the old members. If a majority has lost its data, stop all nodes, run "
+    "'kv-admin force-new-cluster DATA_DIR' on a survivor, start it, and add the others with --join instead of "
+    "--replace (see docs/guides/quorum-loss.md)"
+)
+
 
 class ClusterMismatch(StartError):
     """This node's settings, version or data directory do not match the cluster, so it cannot take part."""
@@ -140,11 +146,15 @@ class Startup:
 
     async def bootstrap(self, bootstrap: ClusterBootstrap, rng: Random) -> ClusterInfo:
         """Form a new cluster with the initial peers. The caller must meanwhile serve their bootstrap RPCs."""
-        advice = await asyncio.to_thread(describe_peer_listener, self._config)
+        config = self._config
+        advice = await asyncio.to_thread(describe_peer_listener, config)
+        is_kv_server = not (config.name or config.embedded_socket)
 
         def report(reason: str) -> None:
             level = logging.WARNING if bootstrap.differences else logging.INFO
-            self._report(reason + _describe_access_errors(self._connector.connection_errors) + advice, level)
+            reason += _describe_access_errors(self._connector.connection_errors) + advice
+            can_join = is_kv_server and bootstrap.has_found_smaller_cluster
+            self._report(reason, level, Remedy("To join that cluster", {"auto_join": True}) if can_join else None)
 
         outcome = await bootstrap_cluster(bootstrap, self._connector, rng=rng, report=report)
         if isinstance(outcome, BootstrapFailure):
@@ -164,7 +174,11 @@ class Startup:
         )
         self._log.store_cluster_info(cluster)
         bootstrap.on_persisted(outcome)  # the cluster id is durable, so it may now be announced to the peers
-        logger.info("cluster bootstrapped", extra={"cluster_id": outcome.cluster_id.hex(), "nodes": [*bootstrap.peers]})
+        logger.info(
+            "cluster bootstrapped: founded a new cluster in %s",
+            config.data_dir.absolute(),
+            extra={"cluster_id": outcome.cluster_id.hex(), "nodes": [*bootstrap.peers]},
+        )
         return self._cluster
 
     async def fetch_state(self, transport: PeerTransport, files: SnapshotFiles, *, min_applied_end: Slot) -> None:
@@ -261,7 +275,14 @@ class Startup:
             auto_join=config.auto_join,
         )
         self._on_step(StartStep("this node is joining the cluster"))
-        await self._contact.join(joiner, self._report)
+
+        def report(reason: str) -> None:
+            is_replacement = joiner.request.join.replace or must_rejoin(self._log)
+            self._report(f"{reason}. {QUORUM_ADVICE}" if is_replacement else reason)
+
+        if joiner.request.join.replace:  # without a quorum, the first call takes many seconds to fail
+            logger.info("asking to replace node %d", config.node_id, extra={"advice": QUORUM_ADVICE})
+        await self._contact.join(joiner, report)
         logger.info("joined the cluster as a learner", extra={"cluster_id": self._cluster.cluster_id.hex()})
 
     async def _call_join(self, address: str, request: pb.JoinRequest) -> pb.JoinReply | None:
@@ -333,8 +354,11 @@ class Startup:
         reason = f"waiting for a client endpoint in --join to answer: {','.join(map(str, self._config.join))}"
         self._report(f"{reason}; correct the TLS settings, or {remedy}" if refusals else reason)
 
-    def _report(self, reason: str, level: int = logging.INFO) -> None:
-        """Show what the node is waiting for on `/readyz`, in errors to clients and in the log."""
+    def _report(self, reason: str, level: int = logging.INFO, remedy: Remedy | None = None) -> None:
+        """Show what the node is waiting for on `/readyz`, in errors to clients and in the log.
+
+        Only the log gets `remedy`, because it quotes the command line.
+        """
         access_errors = self._client_connector.access_errors | self._connector.access_errors
         reason += _describe_access_errors(access_errors)
         self._on_step(StartStep(reason, is_blocked=True))
@@ -342,7 +366,8 @@ class Startup:
             self._reported, self._reported_at = set(), time.monotonic()
         if reason not in self._reported:
             self._reported.add(reason)
-            logger.log(level, "not ready", extra={"reason": reason})
+            advice = {"advice": remedy.as_command()} if remedy else {}
+            logger.log(level, "not ready", extra={"reason": reason, **advice})
 
 
 async def find_own_node_id(connector: Connector, address: Address, peers: Sequence[Address]) -> NodeId:

@@ -3,6 +3,7 @@
 import os
 import re
 import shlex
+import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -21,6 +22,7 @@ from tests.waiting import WAIT_S, block_until
 pytestmark = NEEDS_NAMESPACES
 
 CONSECUTIVE = "1=localhost:5001,2=localhost:5002,3=localhost:5003"
+WITHOUT_IDS = "localhost:5001,localhost:5002,localhost:5003"
 README = "1=127.0.0.1:2380,2=127.0.0.1:2390,3=127.0.0.1:2400"
 Terminals = dict[int, Node]
 
@@ -137,13 +139,79 @@ def test_node_that_ran_alone(terminals: Terminals, kv_client: CliRunner, choice:
     start(terminals[1], command)
     if choice == "grow":
         for number in (2, 3):
-            terminals[number].restart("--auto-join")
+            command = wait_for(terminals[number], 'To join that cluster, run: (.*?)"')[1]
+            terminals[number].stop()
+            start(terminals[number], command)
     for number in (1, 2, 3):
         wait_for(terminals[number], JOINED_MESSAGE)
 
     terminals[1].kill()
     assert kv_client("--endpoints", "localhost:2389", "get", "k").out == (b"alone\n" if choice == "grow" else b"")
     assert kv_client.ok("--endpoints", "localhost:2399", "put", "k", "v") == b"OK\n"
+
+
+def test_restart_from_the_wrong_folder(
+    terminals: Terminals, kv_client: CliRunner, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    start_cluster(terminals, f"--peers {WITHOUT_IDS}")
+    kv_client.ok("put", "k", "v")
+    data_dir = wait_for(terminals[1], r"starting .*data_dir=(\S+)")[1]
+    assert f"founded a new cluster in {tmp_path}/kv-data/1" in terminals[1].output
+    terminals[1].kill()
+    terminals[2].kill()
+
+    error = start(terminals[2], "kv-server --id 2").wait_exit(status=2)
+    assert "pass the --peers or --listen-peer that it ran with before" in error
+
+    (tmp_path / "other").mkdir()
+    monkeypatch.chdir(tmp_path / "other")
+    error = terminals[1].restart().wait_exit(status=2).splitlines()[-1]
+    before_replace = error.partition("--replace")[0]
+    assert f"Wrong folder or --data-dir? This node looked in {tmp_path}/other/kv-data/1." in before_replace
+    wait_for(terminals[1].restart("--data-dir", data_dir), JOINED_MESSAGE)
+    assert "founded" not in terminals[1].output
+    assert kv_client.ok("get", "k") == b"v\n"
+
+
+def test_two_of_three_directories_are_lost(terminals: Terminals, kv_client: CliRunner) -> None:
+    start_cluster(terminals, f"--peers {WITHOUT_IDS}")
+    kv_client.ok("put", "k", "v")
+    for number in (2, 3):
+        terminals[number].kill()
+        shutil.rmtree(f"kv-data/{number}")
+    advice = "needs a quorum of the old members.* run 'kv-admin (.*?)'.*docs/guides/quorum-loss.md"
+    command = remedy(terminals[2].restart(), advice.replace("(.*?)", ".*"))
+    wait_for(start(terminals[2], command), f"asking to replace node 2.*{advice}")
+    terminals[1].stop()  # which also spares the wait for the first call to time out
+    arguments = wait_for(terminals[2], f"waiting to join.*{advice}")[1].replace("DATA_DIR", "kv-data/1").split()
+
+    terminals[2].stop()
+    subprocess.run([sys.executable, "-m", "kvstore.cli.admin", *arguments, "--accept-data-loss"], check=True)
+    terminals[1].restart()
+    start(terminals[2], command.replace("--replace", "--join localhost:2379"))
+    wait_for(terminals[2], JOINED_MESSAGE)
+    assert kv_client.ok("--endpoints", "localhost:2389", "get", "k") == b"v\n"
+
+
+def test_lists_in_which_every_node_comes_first(terminals: Terminals) -> None:
+    wait_for(start(terminals[1], f"kv-server --id 1 --peers {WITHOUT_IDS}"), "waiting for initial members")
+    start(terminals[2], "kv-server --id 2 --peers localhost:5002,localhost:5001,localhost:5003")
+    start(terminals[3], "kv-server --id 3 --peers localhost:5003,localhost:5001,localhost:5002")
+    error = terminals[2].wait_exit(status=2)
+    assert re.search("--peers: cannot listen on localhost:5001.* entry of node 2.* numbered by position", error)
+    assert "--listen-peer" not in error
+    wait_for(terminals[3], "must name all nodes, itself included, in the same order")
+
+    terminals[3].stop()
+    for number in (2, 3):
+        start(terminals[number], f"kv-server --id {number} --peers {WITHOUT_IDS}")
+    for number in (1, 2, 3):
+        wait_for(terminals[number], JOINED_MESSAGE)
+
+
+def test_ipv6_peers_without_brackets(terminals: Terminals) -> None:
+    error = start(terminals[1], "kv-server --id 1 --peers ::1:5001,::1:5002,::1:5003").wait_exit(status=2)
+    assert "needs brackets" in error
 
 
 def test_all_nodes_move_and_then_two_fail(terminals: Terminals, kv_client: CliRunner) -> None:

@@ -81,7 +81,7 @@ def data_dir(stopped_cluster: LocalCluster, tmp_path: Path) -> Path:
     return Path(shutil.copytree(stopped_cluster.node_dir(1), tmp_path / "1"))
 
 
-@pytest.mark.parametrize(("flag", "offset"), [("--listen-client", 0), ("--listen-peer", 1)])
+@pytest.mark.parametrize(("flag", "offset"), [("--listen-client", 0), ("--peers", 1)])
 def test_port_in_use(tmp_path: Path, flag: str, offset: int) -> None:
     base = free_base_port(nodes=1)
     with socket.create_server(("127.0.0.1", base + offset)):

@@ -119,12 +119,18 @@ class ClusterBootstrap:
         self._auto_join = auto_join
         self._peers_flag = peers_flag
         self._differences: dict[str, int] = {}  # each with the number of queries after which it is forgotten
+        self._smaller_cluster: str | None = None  # the latest difference that describes one
         self._finish_if_confirmed()
 
     @property
     def differences(self) -> list[str]:
         """How other nodes have recently disagreed with this one, each with a remedy."""
         return sorted(self._differences)
+
+    @property
+    def has_found_smaller_cluster(self) -> bool:
+        """Whether one of `differences` is that a peer has formed a cluster without this node."""
+        return self._smaller_cluster in self._differences
 
     @property
     def waiting_for(self) -> tuple[NodeId, ...]:
@@ -207,11 +213,12 @@ class ClusterBootstrap:
         # A node whose list lacked the others has formed a cluster without them. That is no reason for them to give up.
         is_minority = reply.node_id in storage_ids and 2 * len(storage_ids) < len(self.peers)
         if is_foreign and is_minority and not self._auto_join:
-            self._note(
-                f"the node at {self.peers[node_id]} has formed a cluster of {_format_peers(reply.settings.peers)}: if "
-                f"that was a mistake, restart it with the full {self._peers_flag} and an empty data directory; "
-                "otherwise add this node to that cluster as a new member"
+            self._smaller_cluster = (
+                f"the node at {self.peers[node_id]} has formed a cluster of {_format_peers(reply.settings.peers)}: to "
+                "keep its data, restart this node so that it joins that cluster; to start afresh, restart that node "
+                f"with the full {self._peers_flag} and an empty data directory"
             )
+            self._note(self._smaller_cluster)
         elif reply.error:
             self.outcome = BootstrapFailure(
                 reply.error, needs_replacement=is_foreign and bool(expected), cluster_exists=is_foreign
@@ -254,7 +261,8 @@ class ClusterBootstrap:
         address = theirs.peers.get(other, "no address")
         return (
             f"{self._peers_flag} differs: node {other} ({address}) has {only_theirs or 'no entry'} where this node has "
-            f"{only_ours or 'no entry'}; correct the list that is wrong, and restart only that node"
+            f"{only_ours or 'no entry'}; each node's list must name all nodes, itself included, in the same order. "
+            "Restart the nodes whose lists do not"
         )
 
     def _check_request(self, request: pb.HelloRequest) -> str | None:

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any, Final, TypedDict, cast
 from urllib.parse import parse_qsl, unquote
 
-from kvclient._connection.endpoints import DEFAULT_ENDPOINT
+from kvclient._connection.endpoints import DEFAULT_ENDPOINTS
 from kvclient.model.arguments import Duration
 
 __all__ = ["ClientOptions"]
@@ -64,7 +64,7 @@ _VARIABLES: Final[_Sources] = {
 }
 
 
-def parse_environment(overrides: ClientOptions) -> tuple[str, ClientOptions]:
+def parse_environment(overrides: ClientOptions) -> tuple[str | tuple[str, ...], ClientOptions]:
     """Return the endpoints and options in the environment. See `Client.from_env`."""
     options = _parse(dict(os.environ), _VARIABLES, overrides)
     name, colon, password = (options.get("user") or "").partition(":")
@@ -73,7 +73,7 @@ def parse_environment(overrides: ClientOptions) -> tuple[str, ClientOptions]:
     options.update(overrides)
     if not options.get("user") and "password" not in overrides:
         options.pop("password", None)
-    return os.environ.get("KV_ENDPOINTS") or DEFAULT_ENDPOINT, options
+    return os.environ.get("KV_ENDPOINTS") or DEFAULT_ENDPOINTS, options
 
 
 def parse_url(url: str, overrides: ClientOptions) -> tuple[list[str], ClientOptions]:

@@ -80,8 +80,13 @@ BLOCKS = {
 
 
 def assert_not_in_effect(thing) -> None:
-    with pytest.raises((TypeError, RuntimeError), match=r"not (been )?started"):
+    with pytest.raises((TypeError, RuntimeError), match=r"not (been )?started") as raised:
         bool(thing)
+    advice = str(raised.value)
+    assert ("acquire()" in advice) <= hasattr(thing, "acquire")
+    assert ("is_held" in advice) <= hasattr(type(thing), "is_held")
+    if "`await`" in advice:
+        assert hasattr(CLASSES[f"Async{type(thing).__name__.removeprefix('Async')}"], "__await__")
 
 
 def test_every_context_manager_is_listed():
@@ -238,6 +243,20 @@ def test_values_can_be_compared_where_bytes_give_the_right_answer(client):
     for values, comparison in (BYTES, Compare.value("k") > b"5"), (TEXT, Compare.value("k") < "a"):
         assert client.namespace("", values=values).txn().when(comparison).commit()
     assert client.namespace("", values=JSON).txn().when(Compare.value("k") == 9).commit()
+
+
+def test_counter_is_compared_as_text(client):
+    client.incr("n", 9)
+    assert client.txn().when(Compare.value("n") > "50").commit()
+
+
+def test_json_is_recommended_for_a_value_but_not_for_a_key(client):
+    with pytest.raises(TypeError, match="str or bytes") as raised:
+        client.put(1, "a")
+    assert "JSON" not in str(raised.value)
+    with pytest.raises(TypeError, match=r"values=kvclient\.JSON"):
+        client.put("a", 1)
+    assert client.namespace("", values=JSON).put("a", 1)
 
 
 def test_generic_classes_that_applications_create_take_a_type():

@@ -11,6 +11,7 @@ from pathlib import Path
 from urllib.request import urlopen
 
 import pytest
+from kvclient import Client, Unavailable
 
 from kvstore.system.node_output import JOINED_MESSAGE
 from tests.client.cli.runner import CliRunner, error_line
@@ -248,3 +249,12 @@ def test_nothing_at_the_default_address(terminals: Terminals, kv_client: CliRunn
         assert "--endpoints" in error
         assert "KV_ENDPOINTS" in error
     assert "KV_ENDPOINTS" not in kv_client("--endpoints", "localhost:2379", "--timeout", "0.2", "get", "k").err
+
+
+def test_nothing_at_the_default_address_of_the_library(terminals: Terminals) -> None:
+    for create in Client, Client.from_env:
+        with create(timeout=1) as client, pytest.raises(Unavailable, match="endpoints argument or KV_ENDPOINTS"):
+            client.put("k", "v")
+    with Client("127.0.0.1:2379", timeout=1) as client, pytest.raises(Unavailable) as raised:
+        client.get("k")
+    assert "KV_ENDPOINTS" not in str(raised.value)

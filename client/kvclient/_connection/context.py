@@ -6,7 +6,14 @@ from collections.abc import Callable, Iterable
 
 from kvclient._connection.clock import monotonic
 from kvclient._connection.credentials import Credentials
-from kvclient._connection.endpoints import UNIX_SCHEME, parse_endpoints, split_urls, try_parse_endpoint, url_scheme
+from kvclient._connection.endpoints import (
+    DEFAULT_ENDPOINTS,
+    UNIX_SCHEME,
+    parse_endpoints,
+    split_urls,
+    try_parse_endpoint,
+    url_scheme,
+)
 from kvclient._connection.retry import Failure, RetryState, cluster_change_failure, to_error, validate_timeout
 from kvclient.model.arguments import Duration, to_seconds
 from kvclient.model.results import Member
@@ -80,6 +87,7 @@ class ClientContext:
         if refresh_interval_s is not None and not refresh_interval_s > 0:
             raise ValueError(f"refresh_members must be a positive number of seconds, got {refresh_interval_s!r}")
         self.refresh_interval_s = refresh_interval_s
+        self.has_default_endpoints = endpoints is DEFAULT_ENDPOINTS
         urls = split_urls(endpoints)
         self.endpoints = list(parse_endpoints(urls or endpoints))
         self.uses_tls = bool(self.credentials.ca_cert or self.credentials.cert) or "https" in map(url_scheme, urls)

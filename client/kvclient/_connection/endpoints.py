@@ -10,6 +10,7 @@ from typing import Final
 from kvclient._connection.retry import backoff_delay_s
 
 DEFAULT_ENDPOINT = "127.0.0.1:2379"
+DEFAULT_ENDPOINTS: Final = (DEFAULT_ENDPOINT,)  # this very object means that the user has named none
 DEFAULT_PORT = 2379
 UNIX_SCHEME: Final = "unix://"
 
@@ -45,6 +46,8 @@ def _parse_endpoint(endpoint: str) -> str:
         return UNIX_SCHEME + os.path.abspath(rest)
     if "@" in endpoint:  # not quoted, because it may hold a password
         raise ValueError("an endpoint cannot contain a user or a password; pass them separately")
+    if re.search(r"[\s;]", endpoint):
+        raise ValueError(f"endpoint {endpoint!r} is not host:port; separate several endpoints with commas")
     if separator:
         if scheme.lower() not in ("http", "https"):
             raise ValueError(

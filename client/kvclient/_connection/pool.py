@@ -13,7 +13,7 @@ from kvproto.etcd import rpc_pb2 as rpc
 from kvclient._connection.calls import REQUIRE_LEADER
 from kvclient._connection.clock import monotonic
 from kvclient._connection.context import ClientContext
-from kvclient._connection.endpoints import UNIX_SCHEME, is_host_name, split_endpoint
+from kvclient._connection.endpoints import DEFAULT_ENDPOINT, UNIX_SCHEME, is_host_name, split_endpoint
 from kvclient._connection.grpc import Connection, Metadata, Stream
 from kvclient._connection.process import run_in_thread, start_task, unpatched_by_gevent
 from kvclient._connection.retry import AUTH_DISABLED, AUTH_FAILED, CLOSED_DURING_CALL, Cause, Failure, is_stale_token
@@ -24,6 +24,9 @@ REDIAL_AFTER_S: Final = 1.0  # TCP's own retries back off, and would be slow to 
 CONNECTIONS_MAX: Final = 256  # per endpoint
 LOGIN_TIMEOUT_S: Final = 30.0
 WRONG_PASSWORD_PAUSE_S: Final = 1.0  # checking a password is expensive for the server
+_DEFAULT_ENDPOINT_ADVICE: Final = (
+    "this is the default address: start kv-server, or name your nodes with the endpoints argument or KV_ENDPOINTS"
+)
 
 
 class Channel:
@@ -38,6 +41,7 @@ class Channel:
         self._endpoint = endpoint
         self._tls = context.credentials if context.uses_tls and not endpoint.startswith(UNIX_SCHEME) else None
         self._check = context.check_connection
+        self._is_default = context.has_default_endpoints and endpoint == DEFAULT_ENDPOINT
         self._dialing: asyncio.Task[Failure | None] | None = None
         self._addresses: list[tuple[int, Any]] = []
         self._last_address: Any = None
@@ -56,6 +60,8 @@ class Channel:
             dialing = self._dialing
             await asyncio.wait([dialing], timeout=deadline - monotonic())
             if dialing.done() and not dialing.cancelled() and (failure := dialing.result()):
+                if self._is_default and failure.cause is not Cause.TLS_HANDSHAKE:
+                    return replace(failure, message=f"{failure.message}; {_DEFAULT_ENDPOINT_ADVICE}")
                 return failure
         return connection
 

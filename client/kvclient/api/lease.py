@@ -305,6 +305,7 @@ class AsyncLeaseHolder:
     """Base class of `AsyncLease` and `AsyncLock`: a resource that is held while its lease is alive."""
 
     _noun = "lease"  # for error messages
+    _truth_advice = "test is_held instead; with asyncio, start it with `await` or `async with`"
 
     def __init__(self, connections: ConnectionManager, *, ttl_s: Duration, timeout_s: float) -> None:
         self._connections = connections
@@ -314,7 +315,7 @@ class AsyncLeaseHolder:
         self._is_acquired = False  # stays true after a loss, until the release
 
     def __bool__(self) -> bool:
-        return require_in_effect(self._noun, is_in_effect=self.is_held)
+        return require_in_effect(self._noun, is_in_effect=self.is_held, advice=self._truth_advice)
 
     @property
     def is_held(self) -> bool:

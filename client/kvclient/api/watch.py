@@ -415,7 +415,8 @@ class AsyncWatch(AsyncIterator[Event[V]], Generic[V]):
         return self._buffer.revision
 
     def __bool__(self) -> bool:
-        return require_in_effect("watch", is_in_effect=self._cursor.is_created and not self._is_closed)
+        advice = "test `is not None` instead; with asyncio, start it with `await` or `async with`"
+        return require_in_effect("watch", is_in_effect=self._cursor.is_created and not self._is_closed, advice=advice)
 
     def __await__(self) -> Generator[Any, None, Self]:
         return self.__aenter__().__await__()

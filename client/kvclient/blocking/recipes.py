@@ -170,7 +170,8 @@ class Semaphore:
         self._held: HeldPermits[Lock] = HeldPermits(threading.get_ident)
 
     def __bool__(self) -> bool:
-        return require_in_effect("semaphore", is_in_effect=len(self._held) > 0)
+        advice = "take a permit with `with`, or test the result of acquire()"
+        return require_in_effect("semaphore", is_in_effect=len(self._held) > 0, advice=advice)
 
     def __enter__(self) -> Lock:
         permit = self._new_permit().__enter__()

@@ -3,16 +3,13 @@
 import warnings
 
 
-def require_in_effect(what: str, *, is_in_effect: bool) -> bool:
+def require_in_effect(what: str, *, is_in_effect: bool, advice: str) -> bool:
     """Give the truth value of anything that can be used with `with`: True, or TypeError.
 
     True would be wrong for `if client.lock(name):`. False would make `lease or None` drop a lost lease silently.
     """
     if not is_in_effect:
-        raise TypeError(
-            f"this {what} has not started, or has ended, so it has no truth value; start it with a with block, await "
-            "or acquire(), and test is_held or `is not None` instead"
-        )
+        raise TypeError(f"this {what} has not started, or has ended, so it has no truth value; {advice}")
     return True
 
 

@@ -75,7 +75,9 @@ class Compare:
     def value(key: Text) -> _Field[Any]:
         """Compare the key's stored bytes. If the key does not exist, every comparison is false, even `!=`.
 
-        `<` and `>` take only text or bytes, with the format `BYTES` or `TEXT`. As in Python, `"9" > "50"`.
+        `<` and `>` take only text or bytes, with the format `BYTES` or `TEXT`. They compare bytes, not numbers:
+        `"9" > "50"` is true, also for a counter of `incr`. Test a number in Python, with `update` or on the result of
+        `incr`, or store it padded with zeros to a fixed width.
         """
         return _Field(key, "VALUE")
 

@@ -69,7 +69,12 @@ def check_codec(values: Codec[V] | str | None) -> Codec[V]:
 
 def encode_value(codec: Codec[V], value: V | str) -> bytes:
     """Encode a value. The type includes str because `BYTES` accepts that too."""
-    return to_bytes(codec.encode(cast("V", value)))
+    try:
+        return to_bytes(codec.encode(cast("V", value)))
+    except TypeError as error:
+        if codec is not BYTES:
+            raise
+        raise TypeError(f"{error}; for such values, create the client with values=kvclient.JSON") from None
 
 
 def decode_value(codec: Codec[V], key: bytes, raw: bytes) -> V:

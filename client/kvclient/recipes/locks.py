@@ -124,6 +124,7 @@ class AsyncLock(AsyncLeaseHolder):
     """
 
     _noun = "lock"
+    _truth_advice = "take it with acquire(), `with` or `async with`, and test is_held instead"
 
     def __init__(
         self,
@@ -364,6 +365,7 @@ class AsyncLeadership(AsyncLock):
     """An `AsyncLock` that publishes a value, returned by `AsyncElection.campaign`."""
 
     _noun = "leadership"
+    _truth_advice = "test is_held instead; with asyncio, start it with `await` or `async with`"
 
     def __init__(self, connections: ConnectionManager, name: Text, **lock_options: Any) -> None:
         super().__init__(connections, name, **lock_options)

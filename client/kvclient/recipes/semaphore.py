@@ -87,7 +87,8 @@ class AsyncSemaphore:
         self._held: HeldPermits[AsyncLock] = HeldPermits(asyncio.current_task)
 
     def __bool__(self) -> bool:
-        return require_in_effect("semaphore", is_in_effect=len(self._held) > 0)
+        advice = "take a permit with `with` or `async with`, or test the result of acquire()"
+        return require_in_effect("semaphore", is_in_effect=len(self._held) > 0, advice=advice)
 
     async def __aenter__(self) -> AsyncLock:
         permit = await self._new_permit().__aenter__()

@@ -320,7 +320,8 @@ class AsyncJob(Generic[V]):
         return self in self._queue._held and clock() < self._limit_at and self._pid == os.getpid()
 
     def __bool__(self) -> bool:
-        return require_in_effect("job", is_in_effect=self._taken is not None and self._may_hold)
+        advice = "test `is not None` instead; with asyncio, start it with `await` or `async with`"
+        return require_in_effect("job", is_in_effect=self._taken is not None and self._may_hold, advice=advice)
 
     def __await__(self) -> Generator[Any, None, Self]:
         return self.__aenter__().__await__()

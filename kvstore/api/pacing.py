@@ -55,7 +55,7 @@ def result_if_cheap(dry_run: Resumable[int]) -> int | None:
             return result
         except LimitExceeded:  # the request would read or return too much
             return None
-        except RequestRejected:  # a request that is quickly rejected for another reason is cheap
+        except RequestRejected:  # it is not permitted
             return 0
     return None
 

@@ -49,6 +49,7 @@ from kvstore.cli.certs import certs
 from kvstore.cli.exit_status import NegativeResult, ReportingGroup
 from kvstore.net.tls import TlsConfigError
 from kvstore.replica.membership.changes import format_nodes
+from kvstore.system.safe_paths import resolve_directory
 
 _console: Final = Console(highlight=False, emoji=False, soft_wrap=True)
 _errors: Final = Console(stderr=True, highlight=False, emoji=False)
@@ -293,6 +294,8 @@ def archive(
     """
     logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")
     logging.getLogger("kvstore").setLevel(logging.INFO)
+    if is_local(url):
+        resolve_directory(Path(url).expanduser())  # another user who had made it could delete the archive
     with credentials.connect(Client, endpoints) as client, contextlib.suppress(KeyboardInterrupt):
         archiver = Archiver(
             client,

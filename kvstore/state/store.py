@@ -43,7 +43,9 @@ from kvstore.state.database.schema import (
 from kvstore.state.database.tables import CONFIGURATIONS, META, delete_meta_value, read_meta_value
 from kvstore.state.errors import (
     KeyNotProvided,
+    LimitExceeded,
     ReadInterruptedBySnapshot,
+    RequestRejected,
     StateCorrupt,
     UnknownCommand,
     translate_open_error,
@@ -63,7 +65,7 @@ from kvstore.state.retry_sessions import RetrySessions
 from kvstore.state.stamps import IMPORT, RESTORE, Stamp, Stamper, Stamps
 from kvstore.state.state_hash import StateHash
 from kvstore.state.timeline import Timeline
-from kvstore.state.txn import cheap_read_bytes, execute_txn, extension_read_bytes, plan_txn, txn_is_readonly
+from kvstore.state.txn import cheap_read_bytes, execute_txn, plan_txn, read_bytes_bound, txn_is_readonly
 from kvstore.state.validation import check_range, check_txn, parse_txn
 from kvstore.system.timing import StageTimers
 from kvstore.system.versions import LATEST_CLUSTER_VERSION
@@ -589,17 +591,23 @@ class Store:
         return cheap_read_bytes(self.key_index, request)
 
     def dry_run_txn_in_steps(self, request: TxnRequest) -> Resumable[int]:
-        """Check a validated transaction against the current state, and return the bytes that it would read or return.
+        """Measure a validated transaction against the current state, and return the bytes that it may read or return.
 
         Raises:
-            RequestRejected: If the transaction would be rejected, for example with `LimitExceeded`.
+            LimitExceeded: If that is too much.
         """
         revision = self.revision
         parsed, budget = parse_txn(request, self.limits), CostBudget(self._keyspace)
-        with self.pin(revision):
-            yield from self._read(plan_txn(self._keyspace, parsed, budget, revision))
-        # A dry run lacks the batch's time, on which the reads of an extension may depend.
-        return max(budget.measured_bytes, min(extension_read_bytes(self.key_index, parsed), RESPONSE_BYTES_MAX))
+        try:
+            with self.pin(revision):
+                yield from self._read(plan_txn(self._keyspace, parsed, budget, revision))
+        except LimitExceeded:
+            raise
+        except RequestRejected:  # it may succeed after the writes that are ahead of it
+            size_bytes = read_bytes_bound(self.key_index, parsed, with_ranges=True)
+        else:  # a dry run lacks the batch's time, on which the reads of an extension may depend
+            size_bytes = read_bytes_bound(self.key_index, parsed, with_ranges=False)
+        return max(budget.measured_bytes, min(size_bytes, RESPONSE_BYTES_MAX))
 
     def begin_hash_kv(self, revision: int) -> KvHash:
         """Start the scan for etcd's HashKV.

@@ -38,6 +38,7 @@ from kvstore.state.mvcc.encoding import as_prev_kv, encode_txn_response
 from kvstore.state.mvcc.history_table import ROW_HEADER, RowHeader, make_header
 from kvstore.state.mvcc.key_index import KeyIndex
 from kvstore.state.mvcc.keyspace import BULK_ROWS_MIN, Keyspace
+from kvstore.state.mvcc.large_values import LARGE_VALUE_BYTES
 from kvstore.state.mvcc.ranges import RangeScan
 from kvstore.state.operations import EXTENSIONS, RESPONSE_FIELDS
 from kvstore.state.results import EncodedTxnResponse
@@ -127,14 +128,28 @@ def _reads_value(request: object) -> bool:
     return type(request) is RangeRequest
 
 
-def extension_read_bytes(index: KeyIndex, txn: ParsedTxn) -> int:
-    """Return the most bytes of stored values that the extensions of a transaction would read now, in any branch."""
+def read_bytes_bound(index: KeyIndex, txn: ParsedTxn, *, with_ranges: bool) -> int:
+    """Bound the bytes of stored values that the operations in all branches would read now, from the index alone.
+
+    Args:
+        with_ranges: Whether to include the reads of ranges of keys, whose bound may be far too high.
+    """
     size_bytes = 0
     for kind, operation in txn.success + txn.failure:
         if kind == "request_txn":
-            size_bytes += extension_read_bytes(index, operation)
+            size_bytes += read_bytes_bound(index, operation, with_ranges=with_ranges)
         elif kind in EXTENSIONS:
             size_bytes += EXTENSIONS[kind].read_bytes(index, operation.request)
+        elif not _reads_value(operation):
+            continue
+        elif kind == "request_put" or not operation.range_end:
+            size_bytes += index.value_length(operation.key)
+        elif with_ranges:
+            keys = interval(operation.key, operation.range_end)
+            count = index.count(keys)
+            if kind == "request_range" and operation.limit > 0:
+                count = min(count, operation.limit)
+            size_bytes += count * max(index.large_values.length_bound(keys), LARGE_VALUE_BYTES)
     return size_bytes
 
 

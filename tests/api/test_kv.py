@@ -5,12 +5,13 @@ from unittest.mock import patch
 
 import pytest
 from kvproto.command_pb2 import Entry
-from kvproto.etcd.rpc_pb2 import CompactionRequest, Compare, KeyValue, ResponseHeader
+from kvproto.etcd.rpc_pb2 import CompactionRequest, Compare, KeyValue, QueueOp, ResponseHeader
 from kvproto.status import Code
 
 from kvstore.api import Context
 from kvstore.api.backend import NodeLimits
 from kvstore.api.kv import KvService
+from kvstore.callers import write_units
 from kvstore.state.limits import REQUEST_BYTES_MAX
 from tests.api.fake_replica import REQUIRE_LEADER, FakeReplica, header, kv_handler
 from tests.api.helpers import api_error
@@ -231,3 +232,18 @@ async def test_raised_transaction_limit_travels_in_the_log_entry():
     replica, request = FakeReplica(), txn(success=[put(b"%d" % number) for number in range(200)])
     replica.limits = NodeLimits(txn_operations_max=200)
     assert (await KvService(replica).txn(request, Context())).succeeded
+
+
+@pytest.mark.parametrize(
+    "operations",
+    [
+        [QueueOp(name=b"q", action=action, token=1) for action in [QueueOp.TAKE] * 10 + [QueueOp.RELEASE]],
+        [put(b"k", lease=7), *[get(b"q/", b"q0")] * 10],
+    ],
+    ids=["a job that is not yet due", "a lease that is not yet granted"],
+)
+async def test_write_whose_dry_run_is_rejected_still_counts_its_reads(replica, operations):
+    """It may succeed when it is applied."""
+    kv = KvService(replica)
+    await kv.txn(txn(success=[QueueOp(name=b"q", value=bytes(1_400_000), duration_ms=1)]), Context())
+    assert await kv.reject_if_too_expensive(txn(success=operations), Context()) > write_units(0, 10 * 1_400_000)

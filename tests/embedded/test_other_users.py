@@ -71,9 +71,10 @@ def test_planted_path_is_refused(public, plant):
         ("kv-server", "--data-dir"),
         ("kv-admin", "restore", __file__, "--data-dir"),
         ("kv-admin", "certs", "init", "1=localhost", "--certs-dir"),
+        ("kv-admin", "archive", "--once", "127.0.0.1:1"),
         ("kv-cluster", "up", "--data-dir"),
     ],
-    ids=["server", "restore", "certs", "cluster"],
+    ids=["server", "restore", "certs", "archive", "cluster"],
 )
 def test_commands_refuse_a_planted_link(public, command):
     as_stranger("ln -s open store", public)

@@ -154,6 +154,13 @@ def test_draining_adds_a_bounded_multiple_of_what_the_jobs_occupy(store, name_by
     assert store.size_in_use_bytes() - full_bytes < factor * (full_bytes - empty_bytes)
 
 
+def test_overdrawn_store_does_not_copy_the_error_of_a_job_again(store):
+    step(store, "ENQUEUE")
+    step(store, "TAKE", op("FAIL", value=bytes(1024)))
+    assert step(store, "TAKE", batch={"quota_room": {"is_overdrawn": True}}).attempt == 2
+    assert len(store.range(get(b"q/taken/", b"q/taken0")).kvs[0].value) < 100
+
+
 def test_steps_in_an_older_log_keep_their_results(store):
     old = {"version": 0, "quota_room": {"is_overdrawn": True}}
     step(store, "ENQUEUE")

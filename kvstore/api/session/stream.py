@@ -27,6 +27,7 @@ from kvstore.api.session.reads import SessionReads
 from kvstore.api.session.responses import ResponseBuffer
 from kvstore.callers import WINDOW_UNITS, Holding, Ticket, write_units
 from kvstore.state.errors import LimitExceeded, RequestRejected
+from kvstore.state.limits import RESPONSE_BYTES_MAX
 from kvstore.state.put_batch import count_requests, split_entry, split_result
 from kvstore.state.results import PutBatchResult, Rejection, Result
 
@@ -271,7 +272,7 @@ class SessionStream:
                 raise
         except ApiError:
             pass  # a node that cannot catch up leaves the decision to the state machine
-        return WINDOW_UNITS
+        return WINDOW_UNITS + write_units(0, RESPONSE_BYTES_MAX)  # the most that any write can return
 
     def _start_reads(self, batch: ClientBatch) -> None:
         read_ids, keys = len(batch.gets.read_ids), len(batch.gets.keys)

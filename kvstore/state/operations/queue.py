@@ -274,7 +274,10 @@ class QueueStep:
             if job.attempts >= self._request.attempts_max:
                 self._insert(job, b"failed", 0)  # with its token, since a slow worker may yet finish it
                 return None
-        job.token, job.attempts = self._request.token, job.attempts + 1
+        if draft.is_overdrawn and draft.version >= BOUNDED_QUEUES_VERSION:
+            job.error = b""  # another copy of it could double what draining adds
+        job.token = self._request.token
+        job.attempts += 1
         return job
 
     def _correct_time(self, part: bytes) -> bool:

@@ -7,7 +7,7 @@ import atheris
 from kvstore.api.frontend.batches import Batch
 from kvstore.api.frontend.grpc_connection import GrpcConnection
 from tests.api.frontend.fuzz import SEED_INPUTS, fuzz_frontend
-from tests.fuzzing import fuzz
+from tests.coverage_guided import fuzz
 
 if __name__ == "__main__":
     # `instrument_imports` would take all of kvstore, which is slow and rewards inputs for reaching other code.

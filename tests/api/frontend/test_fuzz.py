@@ -5,7 +5,7 @@ from importlib.util import find_spec
 import pytest
 
 from tests.api.frontend.fuzz import SEED_INPUTS, fuzz_frontend
-from tests.fuzzing import assert_fuzzer_finds_nothing
+from tests.coverage_guided import assert_fuzzer_finds_nothing
 
 
 @pytest.mark.parametrize("clock_speed", [0, 255])

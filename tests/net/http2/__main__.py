@@ -2,7 +2,7 @@
 
 import atheris
 
-from tests.fuzzing import fuzz
+from tests.coverage_guided import fuzz
 
 with atheris.instrument_imports(include=["kvstore.net.http2", "hpack"]):
     from tests.net.http2.fuzz import LARGE_SEED_INPUT, SEED_INPUTS, fuzz_connection

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from tests.fuzzing import assert_fuzzer_finds_nothing
+from tests.coverage_guided import assert_fuzzer_finds_nothing
 from tests.net.http2.fuzz import SEED_INPUTS, fuzz_connection
 
 

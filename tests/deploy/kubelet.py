@@ -69,7 +69,9 @@ class Kubelet:
         directory = self._directory / f"secret-{name}"
         directory.mkdir(exist_ok=True)
         for key, value in self._get(f"secrets/{name}")["data"].items():
-            (directory / key).write_bytes(base64.b64decode(value))
+            path, content = directory / key, base64.b64decode(value)
+            if not path.exists() or path.read_bytes() != content:  # another pod may be reading it right now
+                path.write_bytes(content)
         return directory
 
     def _get(self, path: str) -> dict:

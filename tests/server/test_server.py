@@ -47,7 +47,7 @@ async def test_node_publishes_its_name_and_urls_and_stop_is_idempotent(config: S
     assert is_free(str(config.listen_peer))
 
 
-@pytest.mark.parametrize("flag", ["--listen-client", "--listen-peer"])
+@pytest.mark.parametrize("flag", ["--listen-client", "--peers"])
 async def test_bind_failure_names_the_flag(config: ServerConfig, monkeypatch: pytest.MonkeyPatch, flag: str) -> None:
     # Skip the early check of the ports, so that the error comes from opening the listener itself.
     monkeypatch.setattr(server_module, "check_bind", lambda _address: None)

@@ -47,7 +47,8 @@ class Cluster(ABC):
         directory: Parent of the nodes' data directories and logs.
         nodes: Initial number of nodes.
         flags: Extra flags for every node.
-        round_trip_ms: If not 0, a proxy delays the traffic between nodes by this much.
+        round_trip_ms: If set, a proxy delays the traffic between nodes by this much.
+        sync_delay_ms: If set, the nodes run under strace, which makes every sync take this much longer.
 
     Attributes:
         name: The store's name in the results.
@@ -60,7 +61,15 @@ class Cluster(ABC):
     async_library: str
     tls_context: ssl.SSLContext | None = None
 
-    def __init__(self, directory: Path, *, nodes: int = 3, flags: tuple[str, ...] = (), round_trip_ms: int = 0) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        *,
+        nodes: int = 3,
+        flags: tuple[str, ...] = (),
+        round_trip_ms: int | None = None,
+        sync_delay_ms: int | None = None,
+    ) -> None:
         self.node_ids = tuple(range(1, nodes + 1))
         self.key_counts: Counter[bytes] = Counter()
         self._credentials: Json = {}
@@ -68,6 +77,7 @@ class Cluster(ABC):
         self._base_port = free_base_port(nodes=nodes)
         self._flags = flags
         self._round_trip_ms = round_trip_ms
+        self._sync_delay_ms = sync_delay_ms
         self._processes: dict[int, processes.Process] = {}  # by node id; the proxy is 0
 
     @abstractmethod
@@ -93,7 +103,7 @@ class Cluster(ABC):
 
     def start(self) -> None:
         """Start all nodes without waiting for them."""
-        if self._round_trip_ms:
+        if self._round_trip_ms is not None:
             # Counted from a node's client port, +1 is its peer port and +2 is the proxy in front of that.
             routes = (f"{self._port(i) + 2}:{self._port(i) + 1}" for i in self.node_ids)
             command = [sys.executable, "-m", "benchmarks.delay_proxy", str(self._round_trip_ms), *routes]
@@ -196,13 +206,15 @@ class Cluster(ABC):
         return self._base_port + PORTS_PER_NODE * (node_id - 1)
 
     def _peer_address(self, node_id: int) -> str:
-        return f"{HOST}:{self._port(node_id) + (2 if self._round_trip_ms else 1)}"
+        return f"{HOST}:{self._port(node_id) + (1 if self._round_trip_ms is None else 2)}"
 
     def _peer_url(self, node_id: int) -> str:
         return f"http://{self._peer_address(node_id)}"
 
     def _spawn(self, node_id: int, command: list[str]) -> None:
         python_path = str(ROOT) if command[0] == sys.executable else ""  # another build must not import this one
+        if node_id and self._sync_delay_ms is not None:
+            command = _delay_syncs(command, self._sync_delay_ms)
         log = self._directory / f"{node_id}.log"
         self._processes[node_id] = processes.spawn(command, log=log, environment={"PYTHONPATH": python_path})
 
@@ -333,6 +345,18 @@ class EtcdCluster(Cluster):
             *("--snapshot-count", "10000"),  # the default since 3.6; ten times as many entries inflate 3.5's memory
             *("--initial-cluster-state", self._cluster_state, *self._flags),
         ]
+
+
+def _delay_syncs(command: list[str], delay_ms: int) -> list[str]:
+    """Return `command` under strace. A preloaded library would miss etcd, because Go makes its own system calls."""
+    return [
+        "strace",
+        "--daemonize",  # the node keeps the process id, and strace ends with it
+        *("--follow-forks", "--seccomp-bpf"),  # all threads, but stop them for no other system call
+        *("--output=/dev/null", "--trace=fsync,fdatasync"),
+        f"--inject=fsync,fdatasync:delay_exit={delay_ms * 1000}",
+        *command,
+    ]
 
 
 def _has_joined(node_id: int, endpoint: str) -> bool:

@@ -1,37 +1,79 @@
-"""A TCP proxy that simulates network latency: `python -m benchmarks.delay_proxy ROUND_TRIP_MS PORT:TARGET_PORT...`."""
+"""A TCP proxy that simulates network latency: `python -m benchmarks.delay_proxy ROUND_TRIP_MS PORT:TARGET_PORT...`.
 
-import asyncio
-import selectors
+It shares the processor with the nodes that are measured, so it uses plain sockets, which cost less than asyncio's
+streams. Sends block: a node that does not read delays all connections.
+"""
+
+import select
+import socket
 import sys
 import time
-from contextlib import closing, suppress
-from functools import partial
+from collections import deque
+from contextlib import suppress
 
 from kvstore.net.ports import HOST
 
-
-async def _forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, delay_s: float) -> None:
-    loop = asyncio.get_running_loop()
-    with closing(writer), suppress(OSError):
-        while data := await reader.read(1 << 20):
-            loop.call_at(time.monotonic() + delay_s, writer.write, data)
-        await asyncio.sleep(delay_s)
+_READ_BYTES = 1 << 16
 
 
-async def _connect(port: int, delay_s: float, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    with closing(writer), suppress(OSError):
-        target_reader, target_writer = await asyncio.open_connection(HOST, port)
-        await asyncio.gather(_forward(reader, target_writer, delay_s), _forward(target_reader, writer, delay_s))
+class _Proxy:
+    def __init__(self, one_way_s: float, target_ports: dict[socket.socket, int]) -> None:
+        self._one_way_s = one_way_s
+        self._target_ports = target_ports  # by listening socket
+        self._destinations: dict[socket.socket, socket.socket] = {}  # by source, until that has ended
+        self._in_transit: deque[tuple[float, socket.socket, bytes]] = deque()  # arrival time, destination, data
+
+    def run(self) -> None:
+        while True:
+            timeout_s = self._deliver()
+            # epoll would round every delay up to a whole millisecond.
+            readable, _, _ = select.select([*self._target_ports, *self._destinations], [], [], timeout_s)
+            for sock in readable:
+                if sock in self._target_ports:
+                    self._accept(sock)
+                else:
+                    self._read(sock)
+
+    def _accept(self, listener: socket.socket) -> None:
+        client, _ = listener.accept()
+        try:
+            server = socket.create_connection((HOST, self._target_ports[listener]))
+        except OSError:
+            client.close()
+            return
+        for source, destination in ((client, server), (server, client)):
+            source.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            self._destinations[source] = destination
+
+    def _read(self, source: socket.socket) -> None:
+        try:
+            data = source.recv(_READ_BYTES)
+        except OSError:
+            data = b""
+        self._in_transit.append((time.monotonic() + self._one_way_s, self._destinations[source], data))
+        if not data:
+            del self._destinations[source]
+
+    def _deliver(self) -> float | None:
+        """Send the data that is due, and return the seconds until more is."""
+        while self._in_transit:
+            arrives_at, destination, data = self._in_transit[0]
+            if (remaining_s := arrives_at - time.monotonic()) > 0:
+                return remaining_s
+            self._in_transit.popleft()
+            with suppress(OSError):
+                if data:
+                    destination.sendall(data)
+                else:
+                    destination.shutdown(socket.SHUT_WR)
+        return None
 
 
-async def _serve(round_trip_ms: str, *routes: str) -> None:
-    one_way_delay_s = float(round_trip_ms) / 2 / 1000
-    for route in routes:
-        port, target = map(int, route.split(":"))
-        await asyncio.start_server(partial(_connect, target, one_way_delay_s), HOST, port)
-    await asyncio.Future()
+def _main(round_trip_ms: str, *routes: str) -> None:
+    pairs = (map(int, route.split(":")) for route in routes)
+    target_ports = {socket.create_server((HOST, port)): target for port, target in pairs}
+    _Proxy(float(round_trip_ms) / 2 / 1000, target_ports).run()
 
 
 if __name__ == "__main__":
-    # epoll would round every delay up to a whole millisecond.
-    asyncio.SelectorEventLoop(selectors.SelectSelector()).run_until_complete(_serve(*sys.argv[1:]))
+    _main(*sys.argv[1:])

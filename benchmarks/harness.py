@@ -22,6 +22,7 @@ from benchmarks.load.loops import ClientWorkload
 from benchmarks.settings import Settings
 
 MB: Final = 1e6
+_PROGRAMS: Final = ("etcd", "kube-apiserver", "redis-server", "strace", "weed")
 
 Rounds = dict[str, list[Json]]
 """One result per round for each of the variants being compared."""
@@ -33,6 +34,7 @@ class SharedClusters(ExitStack):
     def __init__(self) -> None:
         super().__init__()
         self.running: dict[tuple[type[Cluster], bool], Cluster] = {}  # by type and the harness's `is_baseline`
+        self.options: Json = {}  # those that `running` were started with
 
 
 class Harness(ExitStack):
@@ -66,11 +68,17 @@ class Harness(ExitStack):
         """Start an empty cluster and wait until it serves requests. `options` go to its constructor."""
         return self._start(self, cluster_type, options)
 
-    def shared_cluster(self, cluster_type: type[Cluster]) -> Cluster:
-        """Return a cluster that is shared with the other benchmarks of the suite, starting it on first use."""
+    def shared_cluster(self, cluster_type: type[Cluster], **options: Any) -> Cluster:
+        """Return a cluster that is shared with the other benchmarks of the suite, starting it on first use.
+
+        Clusters with other `options` are stopped, because even idle ones take processor time.
+        """
+        if options != self._shared.options:
+            self._shared.close()
+            self._shared.options = dict(options)
         clusters, key = self._shared.running, (cluster_type, self.is_baseline)
         if key not in clusters:
-            clusters[key] = self._start(self._shared, cluster_type, {})
+            clusters[key] = self._start(self._shared, cluster_type, options)
             self._shared.callback(clusters.pop, key)
         return clusters[key]
 
@@ -78,9 +86,9 @@ class Harness(ExitStack):
         """Start a cluster of each of `stores`, and return them by name."""
         return {store.name: self.start_cluster(store, **options) for store in self.stores}
 
-    def shared_stores(self) -> dict[str, Cluster]:
+    def shared_stores(self, **options: Any) -> dict[str, Cluster]:
         """Return a shared cluster of each of `stores`, by name."""
-        return {store.name: self.shared_cluster(store) for store in self.stores}
+        return {store.name: self.shared_cluster(store, **options) for store in self.stores}
 
     @property
     def stores(self) -> list[type[Cluster]]:
@@ -189,7 +197,8 @@ class Suite:
 
 def find_version(name: str, settings: Settings) -> str | None:
     """Return the version of a program or of a Python package, or None if it is not installed."""
-    if program := {"etcd": settings.etcd, "kube-apiserver": name, "redis-server": name, "weed": name}.get(name):
+    if name in _PROGRAMS:
+        program = settings.etcd if name == "etcd" else name
         if shutil.which(program) is None:
             return None
         command = [program, "version" if name == "weed" else "--version"]

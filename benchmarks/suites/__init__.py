@@ -15,11 +15,13 @@ from benchmarks.suites import (
     scaling,
     security,
     storage,
+    zones,
 )
 
 SUITES: Final = (
     compare.SUITE,
     connections.SUITE,
+    zones.SUITE,
     embedded.SUITE,
     keys.SUITE,
     compare.NETWORK_SUITE,

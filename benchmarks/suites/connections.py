@@ -4,9 +4,11 @@ The benchmarks in `compare` put many requests on each of a few connections, whic
 connection, and whether it batches across them.
 """
 
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
 
+from benchmarks import Json
 from benchmarks.harness import Suite
 from benchmarks.load import workloads
 from benchmarks.suites.compare import compare_workload
@@ -18,16 +20,24 @@ WORKLOADS: Final = {  # the label, the workload, and the target for each count a
     "txns": ("Transactions", workloads.transactions, (0.7, 0.7, 0.9, 0.9, 0.9)),
 }
 
+
+def describe_load(kind: str, connections: int) -> str:
+    """Return the label of one of `WORKLOADS`."""
+    return f"{WORKLOADS[kind][0]} from {connections} connection{'s' * (connections > 1)}"
+
+
+def spread_load(kind: str, connections: int) -> Callable[[workloads.Runner], Awaitable[Json]]:
+    """Return one of `WORKLOADS`, with one request in flight on each connection."""
+    workload = partial(WORKLOADS[kind][1], in_flight=connections)
+    return partial(workloads.over_all_nodes, workload, connections=connections)
+
+
 SUITE: Final = Suite(
     "connections",
     "Compare with etcd under many connections that each have one request in flight.",
     {
-        f"{name}-{connections}": compare_workload(
-            f"{label} from {connections} connection{'s' * (connections > 1)}",
-            partial(workloads.over_all_nodes, partial(workload, in_flight=connections), connections=connections),
-            target,
-        )
-        for name, (label, workload, targets) in WORKLOADS.items()
-        for connections, target in zip(COUNTS, targets, strict=True)
+        f"{kind}-{count}": compare_workload(describe_load(kind, count), spread_load(kind, count), target)
+        for kind, (_, _, targets) in WORKLOADS.items()
+        for count, target in zip(COUNTS, targets, strict=True)
     },
 )

@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 from urllib.request import HTTPSHandler, ProxyHandler, build_opener
 
 from kvclient import Client, KvError
+from kvclient.api.cluster import describe_pending_upgrade
 from kvclient.model.keys import to_printable
 from kvclient.types import EndpointStatus, Member
 from prometheus_client.parser import text_string_to_metric_families
@@ -76,6 +77,8 @@ def diagnose(nodes: Sequence[NodeReport], members: Sequence[Member]) -> Iterator
     yield from _compare_state_hashes(nodes)
     yield from _check_members(nodes, members)
     yield from _compare_releases(nodes, members)
+    if pending := describe_pending_upgrade(members):
+        yield Finding(*pending)
     settings = _settings_by_flag(nodes)
     for flag, values in settings.items():
         if len(set(values.values())) > 1:

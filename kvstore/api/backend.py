@@ -161,6 +161,9 @@ class Backend(StateBackend, Protocol):
     def configuration(self) -> ClusterConfiguration:
         """Return the newest configuration that this node knows to be decided."""
 
+    def cluster_version(self) -> int:
+        """Return the cluster version in effect. A command that needs a newer one must not be proposed."""
+
     async def change_members(self, change: Change) -> ChangeOutcome:
         """Send `change` to the leader and wait until it is in effect or refused.
 

@@ -27,6 +27,7 @@ from kvproto.etcd.rpc_pb2 import (
     MemberUpdateResponse,
 )
 from kvproto.status import Code
+from kvproto.upgrade_pb2 import UpgradeFinalizeRequest, UpgradeFinalizeResponse
 
 from kvstore.api.backend import Backend, NodeStatus
 from kvstore.api.base import Service
@@ -40,11 +41,13 @@ from kvstore.replica.membership.changes import (
     ChangeOutcome,
     ListMembers,
     PromoteMember,
+    RaiseVersion,
     RefusalReason,
     RemoveMember,
     UpdateMember,
 )
 from kvstore.system.release import RELEASE
+from kvstore.system.versions import version_in_use
 
 _DETAILS_TIMEOUT_S: Final = 2.0
 _CATCH_UP_TIMEOUT_S: Final = 1.0
@@ -67,7 +70,7 @@ _ETCD_ERRORS: Final = {
 
 
 class ClusterService(Service):
-    """Handlers of `etcdserverpb.Cluster`. A change returns once it is in effect.
+    """Handlers of `etcdserverpb.Cluster` and `kvstore.upgrade.v1.Upgrade`. A change returns once it is in effect.
 
     Args:
         peer_scheme: `https` if this node dials its peers with TLS, else `http`.
@@ -122,14 +125,24 @@ class ClusterService(Service):
         members = await self._change(PromoteMember(_parse_member_id(request.ID, context)), context)
         return self._fill_header(MemberPromoteResponse(members=members))
 
+    async def finalize_upgrade(self, _request: UpgradeFinalizeRequest, context: Context) -> UpgradeFinalizeResponse:
+        """Raise the cluster version to the newest that any member supports, or say which members do not."""
+        listed = await self._carry_out(ListMembers(), context)
+        newest = max(progress.version for progress in listed.progress)
+        raised = await self._carry_out(RaiseVersion(newest), context)
+        return UpgradeFinalizeResponse(cluster_version=version_in_use(raised.configuration.version))
+
     async def _change(self, change: Change, context: Context) -> list[Member]:
         """Carry out a change and return the resulting members, or raise `ApiError`."""
+        return self._members((await self._carry_out(change, context)).configuration)
+
+    async def _carry_out(self, change: Change, context: Context) -> ChangeOutcome:
         # A write's permissions are checked when it is applied. Those of a membership change are checked only here, so
         # this node's users and roles must be up to date.
         await self.wait_for_read_index(context)
         outcome = await self._with_deadline(self._backend.change_members(change), context)
         if (refusal := outcome.refusal) is None:
-            return self._members(outcome.configuration)
+            return outcome
         if refusal.reason in _ETCD_ERRORS:
             raise _etcd_error(*_ETCD_ERRORS[refusal.reason], refusal.message, context)
         raise ApiError(Code.FAILED_PRECONDITION, f"kvstore: {refusal.message}")
@@ -150,9 +163,12 @@ class ClusterService(Service):
                 # `ListMembers` changes nothing. It is sent like a change so that the leader answers it.
                 outcome = await self._with_deadline(self._backend.change_members(ListMembers()), context)
         members = {member.ID: member for member in self._members(outcome.configuration, with_roles=True)}
+        for member in members.values():
+            member.details.cluster_version = version_in_use(outcome.configuration.version)
         for progress in outcome.progress:
             details = members[node_id_of(progress.acceptor_id)].details
             details.is_reachable = progress.is_reachable
+            details.supported_version = progress.version
             if progress.is_reachable or progress.lag_slots:
                 details.lag_slots = progress.lag_slots
             if progress.impairment:

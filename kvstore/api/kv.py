@@ -46,7 +46,8 @@ from kvstore.state.put_batch import merge_puts, split_result
 from kvstore.state.results import Rejection
 from kvstore.state.resumable import Resumable, finish
 from kvstore.state.txn import txn_is_readonly
-from kvstore.state.validation import check_delete_range, check_put, check_range, check_txn
+from kvstore.state.validation import check_cluster_version, check_delete_range, check_put, check_range, check_txn
+from kvstore.system.versions import LATEST_CLUSTER_VERSION
 
 _STREAM_PAGE_BYTES: Final = 1 << 20
 _CHEAP_SCAN_UNITS: Final = 3
@@ -65,6 +66,8 @@ T = TypeVar("T")
 
 class KvService(Service):
     """Handlers of `etcdserverpb.KV`."""
+
+    _version = 0  # the cluster version when a transaction last asked for it
 
     async def range(self, request: RangeRequest, context: Context) -> RangeResponse:
         """Read a key or a range of keys."""
@@ -240,7 +243,10 @@ class KvService(Service):
         elif type(request) is Increment and not request.key:
             raise KeyNotProvided
         elif type(request) is TxnRequest:
-            check_txn(request, self._backend.store.limits, operations_max=operations_max)
+            parsed = check_txn(request, self._backend.store.limits, operations_max=operations_max)
+            if self._version < LATEST_CLUSTER_VERSION:  # it never goes down, so the newest need not be asked for again
+                self._version = self._backend.cluster_version()
+                check_cluster_version(parsed, self._version)
             if may_bypass_log and txn_is_readonly(request):
                 return
         if not is_size_checked and request.ByteSize() > bytes_max:

@@ -5,7 +5,7 @@ from inspect import isasyncgenfunction
 from typing import Any
 
 from google.protobuf.message import Message
-from kvproto import callers_pb2, history_pb2, log_pb2, queue_pb2
+from kvproto import callers_pb2, history_pb2, log_pb2, queue_pb2, upgrade_pb2
 from kvproto.etcd import election_pb2, lock_pb2, rpc_pb2
 from kvproto.session_pb2 import ClientBatch, ServerBatch
 
@@ -32,7 +32,9 @@ SESSION_PATH = "/kvstore.session.v1.Session/Stream"
 ETCD_PACKAGES = {"etcdserverpb": rpc_pb2, "v3lockpb": lock_pb2, "v3electionpb": election_pb2}
 """The generated module for each of etcd's protobuf packages, in dependency order."""
 
-_PACKAGES = ETCD_PACKAGES | {own.DESCRIPTOR.package: own for own in (callers_pb2, history_pb2, log_pb2, queue_pb2)}
+_PACKAGES = ETCD_PACKAGES | {
+    own.DESCRIPTOR.package: own for own in (callers_pb2, history_pb2, log_pb2, queue_pb2, upgrade_pb2)
+}
 
 _IRREGULAR_MESSAGES: dict[str, tuple[type[Message], type[Message]]] = {
     "/etcdserverpb.KV/RangeStream": (rpc_pb2.RangeRequest, rpc_pb2.RangeStreamResponse),
@@ -134,6 +136,7 @@ def all_methods(
         _method("/etcdserverpb.Auth/RoleGrantPermission", Policy.ROOT, auth.change),
         _method("/etcdserverpb.Auth/RoleRevokePermission", Policy.ROOT, auth.change),
         _method("/kvstore.callers.v1.Callers/CallerList", Policy.ROOT, list_callers),
+        _method("/kvstore.upgrade.v1.Upgrade/UpgradeFinalize", Policy.ROOT, cluster.finalize_upgrade),
         _method("/kvstore.log.v1.Log/LogRead", Policy.ROOT, maintenance.read_log),
         _method("/kvstore.history.v1.History/StampList", Policy.USER, history.stamp_list),
         _method("/kvstore.history.v1.History/RevisionAt", Policy.USER, history.revision_at),

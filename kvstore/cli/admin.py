@@ -135,7 +135,7 @@ def doctor(*, endpoints: str, bundle: TextIO | None, timeout: float, credentials
     """Check a running cluster, and suggest remedies.
 
     ENDPOINTS are the client addresses of all nodes, by default $KV_ENDPOINTS. The checks cover failure tolerance,
-    state hashes, releases, differing settings, clocks, sync latency, space, alarms, peer TLS and certificate expiry.
+    state hashes, upgrades, differing settings, clocks, sync latency, space, alarms, peer TLS and certificate expiry.
     The exit status is 1 if there is a finding. The bundle has addresses, but no keys, values or secrets.
     """
     with credentials.connect(Client, endpoints, timeout=timeout) as client:

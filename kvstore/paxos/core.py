@@ -313,6 +313,13 @@ class Paxos:
         return self._learner.configurations.entries()
 
     @property
+    def proposal_configuration(self) -> Configuration:
+        """The configuration of the slot that `propose` would fill next. Only a leader has one."""
+        leader_state = self._proposer.leader_state
+        assert leader_state is not None, "only a leader proposes"
+        return self._learner.configurations.at(leader_state.next_slot)
+
+    @property
     def pending_configuration(self) -> Configuration | None:
         """The newest configuration that is proposed or decided, but not in effect."""
         return self._proposer.pending_configuration

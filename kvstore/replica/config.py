@@ -41,6 +41,7 @@ class ReplicaConfig:
         incarnation: Number that increases with every start of this node.
         start_id: A random 64-bit number for this start. Unlike `incarnation`, a restored directory cannot repeat it.
         version: The highest cluster version that this node supports.
+        finalizes_upgrades: If true on all members, the cluster version rises as soon as they all support a newer one.
         leader_priority: Leadership settles on the healthy, caught-up voter with the highest. With 0, the node leads
             only while no other voter can.
         request_to_leader_retry_s: Minimum wait before an unanswered read index, lease or membership request is sent to
@@ -64,6 +65,7 @@ class ReplicaConfig:
     incarnation: int
     start_id: int = 0
     version: int = LATEST_CLUSTER_VERSION
+    finalizes_upgrades: bool = False
     leader_priority: int = 1
     request_to_leader_retry_s: float = 0.3
     forwarded_write_timeout_s: float = 1.0

@@ -11,8 +11,10 @@ refusal, and the requester believes only the last leader that it asked. That lea
 of an earlier one can still be chosen.
 
 Everything that remains to be done is recorded in the configuration, so any leader can continue: it drops leaving
-members and promotes learners that have caught up. The configuration also records the cluster version, which the leader
-raises once every member supports a newer one.
+members and promotes learners that have caught up.
+
+The configuration also records the cluster version. Until it rises, any member can go back to the previous release, so
+it rises only on request, or if every member has `finalizes_upgrades` set.
 
 A configuration's `storage_ids` maps each member that has started at least once to
 the id of its log on disk. `promoting` lists the learners that are to become voters, and `leaving` the former voters
@@ -40,17 +42,17 @@ from kvstore.replica.membership.changes import (
     ListMembers,
     MemberProgress,
     PromoteMember,
+    RaiseVersion,
     Refusal,
     RefusalReason,
     RemoveMember,
     format_nodes,
     next_configuration,
-    next_epoch,
 )
 from kvstore.replica.membership.member_state import MemberState, publish
 from kvstore.replica.messages import ChangeReply, ChangeRequest
 from kvstore.replica.steps import MembershipResult
-from kvstore.system.versions import OLDEST_PEER_VERSION
+from kvstore.system.versions import version_in_use
 
 PROMOTION_LAG_SLOTS_MAX: Final = 128
 _REQUESTS_MAX: Final = 1024
@@ -100,7 +102,7 @@ class Membership:
         self._request_count = 0
         self._results: list[MembershipResult] = []
         self._ballot = ZERO_BALLOT  # of the leader to which the requests were last sent
-        publish(paxos, version=config.version)
+        publish(paxos, version=config.version, finalizes_upgrades=config.finalizes_upgrades)
 
     def request(self, change: Change) -> int:
         """Start a change and return the request id of its `MembershipResult`. Raises `Overloaded`."""
@@ -253,7 +255,7 @@ class Coordinator:
             self._requests
             or current.leaving
             or any(member in current.storage_ids for member in current.promoting)
-            or current.version < self._config.version  # this node supports a newer cluster version
+            or current.version < self._version_without_request(current)
             or len(self._paxos.configurations()) > 1  # a decided change is not yet in effect
         )
 
@@ -301,20 +303,23 @@ class Coordinator:
             return
         changes: list[Change] = [RemoveMember(node_id_of(member)) for member in current.leaving]
         changes += [PromoteMember(node_id_of(member)) for member in current.promoting]
+        if all(_state(report).finalizes_upgrades for report in progress.reports.values()):
+            changes.append(RaiseVersion(self._config.version))
+        # The commands of this version are in use whoever is absent, and recording that keeps older builds off the log.
+        changes.append(RaiseVersion(version_in_use(current.version)))
         # A member counts as live if it has answered a heartbeat sent within the last half of an election timeout.
         since = now - progress.election_timeout_s / 2
         for change in changes:
             target = next_configuration(current, change)
-            if not isinstance(target, Refusal) and _check_health(current, target, progress, since=since) is None:
+            if isinstance(target, Refusal) or target is current:
+                continue
+            if _check_health(current, target, progress, since=since) is None:
                 self._paxos.propose(target, now)
                 return
-        # Each member reports the highest cluster version that it supports.
-        started = [progress.reports.get(member) for member in current.storage_ids]
-        version = min((0 if report is None else _state(report).version for report in started), default=0)
-        # The commands of this version are in use whoever is absent, and recording that keeps older builds off the log.
-        version = max(version, OLDEST_PEER_VERSION)
-        if version > current.version:
-            self._paxos.propose(next_epoch(replace(current, version=version)), now)
+
+    def _version_without_request(self, current: ClusterConfiguration) -> int:
+        """Return the highest cluster version that this node would propose by itself."""
+        return self._config.version if self._config.finalizes_upgrades else version_in_use(current.version)
 
     def _serve(
         self, request: _ReceivedRequest, current: ClusterConfiguration, progress: ClusterProgress, now: float
@@ -385,7 +390,7 @@ class Coordinator:
                 return None
         refusal = _check_health(current, target, progress, since=request.arrived_at)
         has_timed_out = now - request.arrived_at >= progress.election_timeout_s
-        if refusal is not None and not has_timed_out:
+        if refusal is not None and refusal.reason is not RefusalReason.VERSION and not has_timed_out:
             return None  # The missing heartbeat replies may still arrive.
         return refusal or target
 
@@ -405,8 +410,13 @@ class Coordinator:
     def _member_progress(self, member: AcceptorId, progress: ClusterProgress, now: float) -> MemberProgress:
         report = progress.reports.get(member)
         if report is not None and not progress.is_silent(member, now):
+            state = _state(report)
             return MemberProgress(
-                member, is_reachable=True, lag_slots=report.lag_slots, impairment=_state(report).impairment
+                member,
+                is_reachable=True,
+                lag_slots=report.lag_slots,
+                impairment=state.impairment,
+                version=state.version,
             )
         lag_slots = 0 if report is None else self._paxos.status().decided_end - report.decided_end
         return MemberProgress(member, is_reachable=False, lag_slots=max(0, lag_slots))
@@ -419,7 +429,7 @@ def _state(report: MemberReport) -> MemberState:
 def _check_health(
     current: ClusterConfiguration, target: ClusterConfiguration, progress: ClusterProgress, *, since: float
 ) -> Refusal | None:
-    """Refuse `target` unless its new voters have caught up and a quorum has replied after the time `since`."""
+    """Refuse `target` unless replies after the time `since` show a quorum, and that the members are ready for it."""
     live = progress.replied_since(since)
     for voter in target.voters:
         if voter in current.voters:
@@ -440,4 +450,27 @@ def _check_health(
                 f"the change needs {configuration.quorum_size} of the voters {format_nodes(configuration.voters)}; "
                 f"first restart, replace or remove those that are not responding: {silent}",
             )
+    if target.version > version_in_use(current.version):
+        return _check_support(target, progress, live)
+    return None
+
+
+def _check_support(target: ClusterConfiguration, progress: ClusterProgress, live: list[AcceptorId]) -> Refusal | None:
+    """Refuse a new cluster version unless every member that has ever started supports it.
+
+    The last report of a silent member proves nothing: it may have been stopped to go back to the previous release.
+    """
+    started = target.storage_ids
+    if older := tuple(m for m in started if m in live and _state(progress.reports[m]).version < target.version):
+        return Refusal(
+            RefusalReason.VERSION,
+            f"cluster version {target.version} needs the new release on every member; "
+            f"first upgrade these nodes: {format_nodes(older)}",
+        )
+    if silent := tuple(member for member in started if member not in live):
+        return Refusal(
+            RefusalReason.NOT_RESPONDING,
+            f"cluster version {target.version} needs the new release on every member; "
+            f"first restart or remove those that are not responding: {format_nodes(silent)}",
+        )
     return None

@@ -74,6 +74,7 @@ from kvstore.replica.writes import Proposals, WritePipeline
 from kvstore.state.apply import decode_batch
 from kvstore.state.errors import StateCorrupt
 from kvstore.state.store import Store
+from kvstore.system.versions import version_in_use
 
 
 @dataclass(slots=True)
@@ -482,6 +483,11 @@ class Replica:
     def configurations(self) -> tuple[EffectiveConfiguration, ...]:
         """Return the configurations in effect for undecided slots, in slot order."""
         return self._paxos.configurations()
+
+    @property
+    def cluster_version(self) -> int:
+        """The cluster version in effect. Whatever is proposed from now on is applied under this one or a later one."""
+        return version_in_use(ClusterConfiguration.of(self.configurations()[0].configuration).version)
 
     def read_applied(self, start: Slot) -> Decided | SnapshotOffer | LogRead:
         """Return a page of the applied slots from `start` on, which must be one of them. See `Paxos.read_decided`."""

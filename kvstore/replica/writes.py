@@ -18,6 +18,7 @@ from itertools import chain
 
 from kvproto.command_pb2 import CommandBatch, Entry, OpenRetrySession, Origin
 
+from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.effects import DecidedValue
 from kvstore.paxos.types import ProposalId
@@ -29,7 +30,7 @@ from kvstore.replica.stopwatch import Stopwatch
 from kvstore.replica.write_queue import ProposedBatch, ReceivedForward, Write, WriteQueue
 from kvstore.state.put_batch import count_requests
 from kvstore.state.results import Rejection, Result, RetrySessionOpened
-from kvstore.system.versions import OLDEST_PEER_VERSION
+from kvstore.system.versions import version_in_use
 
 _CANCELLED_MAX = 1024  # cancelled requests tolerated in the queue before it is purged
 
@@ -320,7 +321,8 @@ class Proposals:
         origin.round = self._paxos.ballot.round
         self.stopwatch.stamp(origin, now)
         self._stamp_time(origin)
-        proposal.batch.version = OLDEST_PEER_VERSION  # whose rules every member has
+        # All leaders agree on a slot's configuration, so the rules change at one slot and never change back.
+        proposal.batch.version = version_in_use(ClusterConfiguration.of(self._paxos.proposal_configuration).version)
         value = proposal.batch.SerializeToString()
         self.in_flight[self._paxos.propose(value, now, awaited_by=proposal.forwarded_by)] = proposal
 

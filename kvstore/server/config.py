@@ -174,6 +174,11 @@ class ServerConfig:
         "no other voter can.",
         type=click.IntRange(min=0, max=2**32 - 1),
     )
+    hold_cluster_version: bool = setting(
+        False,
+        "For kvstore.open: after an upgrade, stay compatible with the previous release until kv-client "
+        "finalize-upgrade. kv-server always does.",
+    )
     log_retention_slots: int = setting(
         LOG_SLOTS_MAX,
         "Number of decided log slots kept so that lagging followers can catch up without a snapshot.",

@@ -234,6 +234,10 @@ class Node(ClientRequests):
         """Return the newest configuration that is known to be decided."""
         return self.replica.membership.configuration
 
+    def cluster_version(self) -> int:
+        """Return the cluster version in effect."""
+        return self.replica.cluster_version
+
     def add_leader_listener(self, callback: Callable[[], None]) -> Callable[[], None]:
         """Call `callback` after each leadership change. Return a function that unsubscribes."""
         return self._leader_listeners.add(callback)

@@ -72,6 +72,7 @@ from kvstore.recovery.replica import (
 )
 from kvstore.replica.cluster_clock import ClusterClock
 from kvstore.replica.config import ReplicaConfig
+from kvstore.replica.membership.changes import RaiseVersion
 from kvstore.replica.membership.member_state import Impairment
 from kvstore.replica.replica import Replica
 from kvstore.server.advertise import announce_ready, publish_peer_address, warn_while_unreachable
@@ -94,6 +95,7 @@ from kvstore.system.node_output import READY_MESSAGE
 from kvstore.system.platform import boot_id, monotonic_clock, notify_systemd_ready
 from kvstore.system.release import RELEASE
 from kvstore.system.timing import StageTimers
+from kvstore.system.versions import LATEST_CLUSTER_VERSION
 
 logger = logging.getLogger(__name__)
 
@@ -282,6 +284,7 @@ class Server(PeerHandler):
             return  # quarantined: the node has connected to its peers only to raise the CORRUPT alarm
         await self._compare_timelines(transport)
         await self._expire_overdue_leases(replica)
+        await self._finalize_upgrade_if_alone(node)
         frontend.add_methods(methods)
         self._set_start_step(None)
         self._start_maintenance(node, log)
@@ -462,6 +465,7 @@ class Server(PeerHandler):
             acceptor_id=log.acceptor_id,
             incarnation=log.identity.incarnation,
             start_id=self._start_id,
+            finalizes_upgrades=self._finalizes_upgrades,
             leader_priority=config.leader_priority,
             request_to_leader_retry_s=3 * timing.heartbeat_s,
             forwarded_write_timeout_s=timing.election_timeout_s,
@@ -531,6 +535,18 @@ class Server(PeerHandler):
         deadline = monotonic_clock() + _EXPIRY_TIMEOUT_S
         while replica.is_behind_downtime and monotonic_clock() < deadline:  # noqa: ASYNC110 - no event marks this
             await asyncio.sleep(_START_POLL_S)
+
+    @property
+    def _finalizes_upgrades(self) -> bool:
+        """Whether the node is embedded, and so has no operator to wait for, and was not told to wait anyway."""
+        return self._config.embedded_socket is not None and not self._config.hold_cluster_version
+
+    async def _finalize_upgrade_if_alone(self, node: Node) -> None:
+        """Wait for the new cluster version, so that an upgraded application can use its features at once."""
+        is_alone = len(node.configuration().members) == 1
+        if self._finalizes_upgrades and is_alone and node.cluster_version() < LATEST_CLUSTER_VERSION:
+            self._set_start_step(StartStep("this node is starting and raising the cluster version"))
+            await node.change_members(RaiseVersion(LATEST_CLUSTER_VERSION))
 
     # `PeerHandler`, which documents these methods. Until the node has started, peers can only say hello.
 

@@ -97,6 +97,26 @@ class KeyNotFound(RequestRejected):
     message = "etcdserver: key not found"
 
 
+class UnknownOperation(RequestRejected):
+    """A transaction has an operation from a newer release."""
+
+    code = Code.FAILED_PRECONDITION
+    message = "kvstore: this node does not know an operation of the transaction; upgrade the cluster"
+
+
+class UpgradePending(RequestRejected):
+    """An operation needs a cluster version that this node supports, but the cluster has not reached."""
+
+    code = Code.FAILED_PRECONDITION
+
+    def __init__(self, operation: str, *, required: int, current: int) -> None:
+        self.message = (
+            f"kvstore: this {operation} operation needs cluster version {required}, but the cluster is at version "
+            f"{current}; upgrade all nodes, then run kv-client finalize-upgrade"
+        )
+        super().__init__()
+
+
 class LeaseNotFound(RequestRejected):
     """The lease was never granted, or has expired or been revoked."""
 

@@ -22,6 +22,8 @@ from kvstore.state.errors import (
     LeaseProvided,
     LimitExceeded,
     TooManyOperations,
+    UnknownOperation,
+    UpgradePending,
     ValueProvided,
 )
 from kvstore.state.intervals import Interval, interval
@@ -168,12 +170,21 @@ def _check_and_parse(
                 total += nested.total
                 parsed.append(("request_txn", nested))
             case None:
-                raise KeyNotFound  # etcd's error for an empty operation
+                raise UnknownOperation if operation.ByteSize() else KeyNotFound  # etcd's error for an empty operation
             case kind:
                 extension = getattr(operation, kind)
                 EXTENSIONS[kind].check(extension)
                 parsed.append((kind, ParsedExtension(extension)))
     return ParsedTxn(compare_list, parsed[:success_count], parsed[success_count:], total)
+
+
+def check_cluster_version(parsed: ParsedTxn, version: int) -> None:
+    """Raise `UpgradePending` if either branch needs a cluster version above `version`. Only the API checks this."""
+    for kind, operation in parsed.success + parsed.failure:
+        if kind == "request_txn":
+            check_cluster_version(operation, version)
+        elif kind in EXTENSIONS and (required := EXTENSIONS[kind].required_version(operation.request)) > version:
+            raise UpgradePending(kind.removeprefix("request_"), required=required, current=version)
 
 
 def check_planned_writes(operations: list[Operation], keys: list[bytes]) -> None:

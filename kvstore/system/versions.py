@@ -14,3 +14,12 @@ OLDEST_PEER_VERSION: Final = 10
 
 BOUNDED_QUEUES_VERSION: Final = 10
 """From this version on, the steps of a queue read no oversized entry, and an overdrawn store exempts no other write."""
+
+
+def version_in_use(recorded: int) -> int:
+    """Return the cluster version whose rules apply, given the one that a configuration records.
+
+    Data from an older build records a version below `OLDEST_PEER_VERSION`. No peer can be that old, so there is no
+    release to go back to, and nothing to wait for.
+    """
+    return max(recorded, OLDEST_PEER_VERSION)

@@ -189,18 +189,20 @@ class HeartbeatReply(_message.Message):
     def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., heartbeat_number: _Optional[int] = ..., sent_at: _Optional[float] = ..., decided_end: _Optional[int] = ..., context: _Optional[bytes] = ...) -> None: ...
 
 class MemberState(_message.Message):
-    __slots__ = ("durable_epoch", "version", "impairment", "priority", "lacks_healthy_quorum")
+    __slots__ = ("durable_epoch", "version", "impairment", "priority", "lacks_healthy_quorum", "finalizes_upgrades")
     DURABLE_EPOCH_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     IMPAIRMENT_FIELD_NUMBER: _ClassVar[int]
     PRIORITY_FIELD_NUMBER: _ClassVar[int]
     LACKS_HEALTHY_QUORUM_FIELD_NUMBER: _ClassVar[int]
+    FINALIZES_UPGRADES_FIELD_NUMBER: _ClassVar[int]
     durable_epoch: int
     version: int
     impairment: int
     priority: int
     lacks_healthy_quorum: bool
-    def __init__(self, durable_epoch: _Optional[int] = ..., version: _Optional[int] = ..., impairment: _Optional[int] = ..., priority: _Optional[int] = ..., lacks_healthy_quorum: bool = ...) -> None: ...
+    finalizes_upgrades: bool
+    def __init__(self, durable_epoch: _Optional[int] = ..., version: _Optional[int] = ..., impairment: _Optional[int] = ..., priority: _Optional[int] = ..., lacks_healthy_quorum: bool = ..., finalizes_upgrades: bool = ...) -> None: ...
 
 class Receiving(_message.Message):
     __slots__ = ()
@@ -360,8 +362,14 @@ class ListMembers(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 
+class RaiseVersion(_message.Message):
+    __slots__ = ("version",)
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    version: int
+    def __init__(self, version: _Optional[int] = ...) -> None: ...
+
 class ChangeRequest(_message.Message):
-    __slots__ = ("change_id", "epoch", "add", "join", "promote", "remove", "update", "list_members", "ballot", "is_inherited")
+    __slots__ = ("change_id", "epoch", "add", "join", "promote", "remove", "update", "list_members", "raise_version", "ballot", "is_inherited")
     CHANGE_ID_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     ADD_FIELD_NUMBER: _ClassVar[int]
@@ -370,6 +378,7 @@ class ChangeRequest(_message.Message):
     REMOVE_FIELD_NUMBER: _ClassVar[int]
     UPDATE_FIELD_NUMBER: _ClassVar[int]
     LIST_MEMBERS_FIELD_NUMBER: _ClassVar[int]
+    RAISE_VERSION_FIELD_NUMBER: _ClassVar[int]
     BALLOT_FIELD_NUMBER: _ClassVar[int]
     IS_INHERITED_FIELD_NUMBER: _ClassVar[int]
     change_id: str
@@ -380,9 +389,10 @@ class ChangeRequest(_message.Message):
     remove: RemoveMember
     update: UpdateMember
     list_members: ListMembers
+    raise_version: RaiseVersion
     ballot: Ballot
     is_inherited: bool
-    def __init__(self, change_id: _Optional[str] = ..., epoch: _Optional[int] = ..., add: _Optional[_Union[AddMember, _Mapping]] = ..., join: _Optional[_Union[JoinMember, _Mapping]] = ..., promote: _Optional[_Union[PromoteMember, _Mapping]] = ..., remove: _Optional[_Union[RemoveMember, _Mapping]] = ..., update: _Optional[_Union[UpdateMember, _Mapping]] = ..., list_members: _Optional[_Union[ListMembers, _Mapping]] = ..., ballot: _Optional[_Union[Ballot, _Mapping]] = ..., is_inherited: bool = ...) -> None: ...
+    def __init__(self, change_id: _Optional[str] = ..., epoch: _Optional[int] = ..., add: _Optional[_Union[AddMember, _Mapping]] = ..., join: _Optional[_Union[JoinMember, _Mapping]] = ..., promote: _Optional[_Union[PromoteMember, _Mapping]] = ..., remove: _Optional[_Union[RemoveMember, _Mapping]] = ..., update: _Optional[_Union[UpdateMember, _Mapping]] = ..., list_members: _Optional[_Union[ListMembers, _Mapping]] = ..., raise_version: _Optional[_Union[RaiseVersion, _Mapping]] = ..., ballot: _Optional[_Union[Ballot, _Mapping]] = ..., is_inherited: bool = ...) -> None: ...
 
 class Refusal(_message.Message):
     __slots__ = ("reason", "message")
@@ -393,16 +403,18 @@ class Refusal(_message.Message):
     def __init__(self, reason: _Optional[int] = ..., message: _Optional[str] = ...) -> None: ...
 
 class MemberProgress(_message.Message):
-    __slots__ = ("acceptor_id", "is_reachable", "lag_slots", "impairment")
+    __slots__ = ("acceptor_id", "is_reachable", "lag_slots", "impairment", "version")
     ACCEPTOR_ID_FIELD_NUMBER: _ClassVar[int]
     IS_REACHABLE_FIELD_NUMBER: _ClassVar[int]
     LAG_SLOTS_FIELD_NUMBER: _ClassVar[int]
     IMPAIRMENT_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
     acceptor_id: int
     is_reachable: bool
     lag_slots: int
     impairment: int
-    def __init__(self, acceptor_id: _Optional[int] = ..., is_reachable: bool = ..., lag_slots: _Optional[int] = ..., impairment: _Optional[int] = ...) -> None: ...
+    version: int
+    def __init__(self, acceptor_id: _Optional[int] = ..., is_reachable: bool = ..., lag_slots: _Optional[int] = ..., impairment: _Optional[int] = ..., version: _Optional[int] = ...) -> None: ...
 
 class ChangeReply(_message.Message):
     __slots__ = ("change_id", "configuration", "refusal", "progress", "ballot")

@@ -7,6 +7,7 @@ from contextlib import suppress
 import pytest
 from click.testing import CliRunner
 from kvclient import ResourceExhausted
+from kvclient.types import Member
 from prometheus_client.samples import Sample
 
 from kvstore import __version__
@@ -186,3 +187,16 @@ def test_upgraded_node_with_other_settings_and_clock_that_then_stops(tmp_path, m
 def test_peer_address_is_recognized(kv_cluster):
     result = CliRunner().invoke(cli, ["doctor", kv_cluster.peer_address(1), "--timeout", "60"])
     assert "peer port" in result.output
+
+
+@pytest.mark.parametrize(
+    ("supported", "remedy"),
+    [((20, 20, 20), ""), ((20, 0, 20), ""), ((21, 20, 0), "on nodes 2, 3 too"), ((21, 21, 21), "once you trust")],
+)
+def test_pending_upgrade_is_found(supported, remedy):
+    members = [
+        Member(n, f"node{n}", (), (), is_learner=False, cluster_version=20, supported_version=version)
+        for n, version in enumerate(supported, 1)
+    ]
+    findings = diagnose([NodeReport("a:1", member_id=n, leader=1) for n in (1, 2, 3)], members)
+    assert [remedy in each.remedy and "20 to 21" in each.problem for each in findings] == [True] * bool(remedy)

@@ -166,6 +166,9 @@ class FakeReplica:
     def configuration(self) -> ClusterConfiguration:
         return self.members
 
+    def cluster_version(self) -> int:
+        return self.members.version
+
     async def change_members(self, change: Change) -> ChangeOutcome:
         await self.quorum.wait()
         changed = next_configuration(self.members, change)

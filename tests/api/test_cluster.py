@@ -67,13 +67,15 @@ async def test_joining_member_is_an_unstarted_voter_to_etcd_clients(replica):
 
     assert plain == rpc.Member(ID=2, peerURLs=["http://127.0.0.1:2390"])
     assert detailed.name == "two"
-    assert detailed.details == rpc.MemberDetails(role="JOINING", is_reachable=True, lag_slots=0)
+    assert detailed.details == rpc.MemberDetails(
+        role="JOINING", is_reachable=True, lag_slots=0, cluster_version=replica.cluster_version()
+    )
 
 
 async def test_details_have_only_roles_if_the_leader_does_not_answer(replica):
     replica.lose_quorum()
     (member,) = (await ClusterService(replica).member_list(DETAILED, Context(timeout_s=0.02))).members
-    assert member.details == rpc.MemberDetails(role="LEADER")
+    assert member.details == rpc.MemberDetails(role="LEADER", cluster_version=replica.cluster_version())
 
 
 async def test_member_list_follows_configuration(replica):

@@ -17,6 +17,7 @@ from kvclient.recipes._update import AsyncUpdater, Updater
 from kvclient.types import EndpointStatus, Member, RangeResult, TxnResult
 from kvproto.command_pb2 import Entry, PublishMember
 
+from kvstore.system.versions import LATEST_CLUSTER_VERSION
 from tests.api import fake_replica
 from tests.docs.pages import ROOT
 
@@ -176,7 +177,8 @@ def test_members(client, server):
         is_learner=False,
         role="leader",
         is_reachable=True,
-        lag_slots=0,  # how far the member's log is behind the leader's
+        lag_slots=0,  # how far the member's log is behind the leader's,
+        cluster_version=LATEST_CLUSTER_VERSION,
     )
     assert (second.member_id, second.client_urls) == (2, ())
 

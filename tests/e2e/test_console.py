@@ -3,6 +3,7 @@
 import re
 from base64 import b64encode
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 import pytest
 from kvclient import Client, Put, __version__
@@ -10,6 +11,8 @@ from kvclient.api.history import format_time
 from playwright.sync_api import Error, Page, expect
 
 from kvstore.acceptor_log.space import DirectoryVolume, Usage
+from kvstore.acceptor_log.types import ClusterInfo
+from kvstore.system.versions import LATEST_CLUSTER_VERSION
 from tests.browser import chromium, page_failing_on_errors
 from tests.http_client import fetch_status_and_body
 from tests.virtual.threaded import InProcessCluster
@@ -265,3 +268,15 @@ def test_certificate_signs_in_but_other_sites_cannot_use_it(browser, client):
             page.evaluate(put, [origin, "own"])
             expect(page.locator("#identity")).to_contain_text("root (certificate)")
             expect(page.locator("#keys td a")).to_have_text(["own"])
+
+
+def test_pending_upgrade_is_shown_until_it_is_finalized(page, monkeypatch):
+    old = LATEST_CLUSTER_VERSION - 1
+    monkeypatch.setattr("kvstore.system.versions.OLDEST_PEER_VERSION", old)
+    monkeypatch.setattr("kvstore.server.startup.ClusterInfo", partial(ClusterInfo, version=old))
+    with InProcessCluster(nodes=1, **TIMING) as cluster, Client(cluster.endpoints, timeout=60) as client:
+        visit(page, client)
+        banner = page.get_by_text(f"from cluster version {old} to {LATEST_CLUSTER_VERSION} is pending")
+        expect(banner).to_be_visible()
+        client.cluster.finalize_upgrade()
+        expect(banner).to_be_hidden()

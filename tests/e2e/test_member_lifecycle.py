@@ -7,14 +7,11 @@ import shlex
 import shutil
 import signal
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 import grpc
 import pytest
 from kvproto.etcd import rpc_pb2 as rpc
 
-import kvstore
-from kvstore.system.versions import LATEST_CLUSTER_VERSION
 from tests.e2e.clusters import KV_SERVER, crash_at_failpoint
 from tests.e2e.nodes import Node, peer_list
 from tests.waiting import block_until
@@ -246,32 +243,6 @@ def test_joiner_reports_that_peers_cannot_reach_it(nodes: Nodes) -> None:
     block_until(lambda: "peers cannot reach this node" in two.output)
     assert "peers cannot reach" not in one.output
     two.join(node_id=2, via=one).wait_voting()
-
-
-@pytest.mark.slow
-def test_rolling_upgrade_then_old_nodes_are_refused(nodes: Nodes, tmp_path: Path) -> None:
-    """The test simulates the next release with a copy of the package that has a higher `LATEST_CLUSTER_VERSION`."""
-    versions = shutil.copytree(Path(kvstore.__file__).parent, tmp_path / "next" / "kvstore") / "system/versions.py"
-    versions.write_text(
-        versions.read_text().replace(
-            f"\nLATEST_CLUSTER_VERSION: Final = {LATEST_CLUSTER_VERSION}",
-            f"\nLATEST_CLUSTER_VERSION: Final = {LATEST_CLUSTER_VERSION + 1}",
-        )
-    )
-    upgraded = {"PYTHONPATH": str(tmp_path / "next"), "PYTHONSAFEPATH": "1"}
-    one, two, three, *_ = nodes.values()
-    bootstrap(one, two)
-
-    one.restart(**upgraded).wait_voting().put_test_key("mixed")
-    assert f"cluster_version={LATEST_CLUSTER_VERSION + 1}" not in one.output
-    assert two.restart(**upgraded).wait_voting().get_test_key() == "mixed"
-    block_until(lambda: f"cluster_version={LATEST_CLUSTER_VERSION + 1}" in two.output)
-
-    both_versions = (
-        f"supports version {LATEST_CLUSTER_VERSION}, but the cluster is at version {LATEST_CLUSTER_VERSION + 1}"
-    )
-    assert both_versions in three.join(node_id=3, via=one).wait_exit(status=2)
-    assert both_versions in two.restart().wait_exit(status=2)
 
 
 def test_bootstrap_names_exactly_the_missing_members(nodes: Nodes) -> None:

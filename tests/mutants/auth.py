@@ -91,7 +91,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "authorizes a membership change on stale roles",
-        Edit(ClusterService._change, "await self.wait_for_read_index(context)", "pass"),
+        Edit(ClusterService._carry_out, "await self.wait_for_read_index(context)", "pass"),
         test=f"{_API_TESTS}::test_lagging_node_honours_grants_and_revocations_of_root",
     ),
 )

@@ -31,11 +31,6 @@ MUTANTS: Final = (
         Edit(PeerLink._run_stream, "reply.protocol_version", "handshake.version"),
         test="tests/peers/transport/test_link.py::test_nothing_is_sent_to_an_older_build_that_accepts_the_handshake",
     ),
-    Mutant(
-        "leaves the cluster at the version of an older build",
-        Edit(Coordinator._continue_changes, "max(version, OLDEST_PEER_VERSION)", "version"),
-        test=f"{_CHANGES}::test_absent_member_does_not_hold_the_version_below_that_of_every_peer",
-    ),
     # A node's generation counts the replacements of its disk, and is part of its acceptor id.
     Mutant("gives a replacement the old acceptor id", Edit(_add, "max(old_generations, default=-1) + 1", "0")),
     Mutant("forgets the ids of removed members", Edit(_drop, "_with(current.removed, member)", "current.removed")),

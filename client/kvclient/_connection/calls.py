@@ -188,6 +188,8 @@ def parse_member(member: rpc.Member) -> Member:
         is_reachable=details.is_reachable if details.HasField("is_reachable") else None,
         lag_slots=details.lag_slots if details.HasField("lag_slots") else None,
         release=details.release,
+        cluster_version=details.cluster_version,
+        supported_version=details.supported_version,
     )
 
 

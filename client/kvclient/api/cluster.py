@@ -1,9 +1,11 @@
 """Membership changes through etcd's Cluster service: add, promote, update and remove members."""
 
+from collections.abc import Sequence
 from typing import Any
 
 from google.protobuf.message import Message
 from kvproto.etcd import rpc_pb2 as rpc
+from kvproto.upgrade_pb2 import UpgradeFinalizeRequest, UpgradeFinalizeResponse
 
 from kvclient._connection.calls import Call, parse_member
 from kvclient._connection.manager import ConnectionManager
@@ -15,6 +17,19 @@ def _to_url(address: str, connections: ConnectionManager) -> str:
     """Add a missing scheme, on the assumption that peers use TLS if clients do."""
     scheme = "https" if connections.context.uses_tls else "http"
     return address if "://" in address else f"{scheme}://{address}"
+
+
+def describe_pending_upgrade(members: Sequence[Member]) -> tuple[str, str] | None:
+    """Return the state of an unfinished upgrade and its next step, or None if no member supports a newer version."""
+    newest = max((member.supported_version for member in members), default=0)
+    current = max((member.cluster_version for member in members), default=0)
+    if newest <= current:
+        return None
+    state = f"an upgrade from cluster version {current} to {newest} is pending, and can still be rolled back"
+    # A member without a name has never started, and cannot join later with an older release.
+    if others := [str(member.member_id) for member in members if member.name and member.supported_version < newest]:
+        return state, f"run the new release on nodes {', '.join(others)} too, then run kv-client finalize-upgrade"
+    return state, "once you trust the new release, run kv-client finalize-upgrade"
 
 
 class AsyncCluster:
@@ -73,6 +88,24 @@ class AsyncCluster:
             FailedPrecondition: If the member is the last voter.
         """
         await self._change("MemberRemove", rpc.MemberRemoveRequest(ID=member_id), timeout)
+
+    async def finalize_upgrade(self, *, timeout: Duration | None = None) -> int:
+        """Raise the cluster version to the newest that the members support, and return it. Safe to repeat.
+
+        This enables the features of a new release. No node can go back to the previous release afterwards.
+
+        Raises:
+            FailedPrecondition: If a member runs an older release than the others, or does not respond.
+        """
+        call = Call(
+            "/kvstore.upgrade.v1.Upgrade/UpgradeFinalize",
+            UpgradeFinalizeRequest(),
+            UpgradeFinalizeResponse,
+            lambda response: int(response.cluster_version),
+            is_read=False,
+            wants_error_details=True,
+        )
+        return await self._connections.run_unary(call, timeout)
 
     async def _change(self, name: str, request: Message, timeout: Duration | None) -> Any:
         method, response_class = f"/etcdserverpb.Cluster/{name}", getattr(rpc, f"{name}Response")

@@ -186,6 +186,16 @@ class Cluster(Blocking[AsyncCluster]):
         """
         self._run(self._inner.remove_member(member_id, timeout=timeout))
 
+    def finalize_upgrade(self, *, timeout: Duration | None = None) -> int:
+        """Raise the cluster version to the newest that the members support, and return it. Safe to repeat.
+
+        This enables the features of a new release. No node can go back to the previous release afterwards.
+
+        Raises:
+            FailedPrecondition: If a member runs an older release than the others, or does not respond.
+        """
+        return self._run(self._inner.finalize_upgrade(timeout=timeout))
+
 
 class Auth(Blocking[AsyncAuth]):
     """User and role administration, available as `Client.auth`.

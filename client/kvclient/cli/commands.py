@@ -46,7 +46,7 @@ from kvclient.cli.export import export, import_
 from kvclient.cli.history import diff, history, rollback
 from kvclient.cli.leases import elect, lease, lock
 from kvclient.cli.maintenance import alarm, compaction, hashkv, move_leader, usage
-from kvclient.cli.members import member
+from kvclient.cli.members import finalize_upgrade, member
 from kvclient.cli.txn_text import TxnSyntaxError, parse_transaction
 from kvclient.model.results import Event, RangeResult
 from kvclient.model.transaction import Compare, Get, Put
@@ -363,6 +363,6 @@ def status(settings: Settings) -> None:
     fail_on_errors(status.error and settings.explain(status.error) for status in statuses)
 
 
-_ADMINISTRATION = (alarm, auth, callers, compaction, hashkv, member, move_leader, role, usage, user)
+_ADMINISTRATION = (alarm, auth, callers, compaction, finalize_upgrade, hashkv, member, move_leader, role, usage, user)
 for command in (bench, diff, elect, export, group, history, import_, lease, lock, queue, rollback, *_ADMINISTRATION):
     main.add_command(command)

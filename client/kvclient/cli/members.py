@@ -1,4 +1,4 @@
-"""The `kv-client member` commands."""
+"""The commands `kv-client member` and `kv-client finalize-upgrade`."""
 
 from typing import Final
 
@@ -32,6 +32,7 @@ def list_members(settings: Settings) -> None:
 
     Reachability and lag (in log entries) are the leader's view. If the endpoint has no leader, they are shown as "-"
     and the list may be out of date. The release is "-" for a member that the endpoint is not connected to.
+    A last line says if an upgrade is pending.
 
     \b
     Examples:
@@ -107,3 +108,18 @@ def remove(settings: Settings, member_id: int) -> None:
     """
     settings.connect().cluster.remove_member(member_id)
     render.print_ok(settings.output)
+
+
+@click.command(name="finalize-upgrade")
+@click.pass_obj
+def finalize_upgrade(settings: Settings) -> None:
+    """Raise the cluster version after an upgrade.
+
+    This enables the features of the new release, which every member must be running. Until then, the nodes can go back
+    to the previous release without losing a write; afterwards they cannot. If no upgrade is pending, nothing changes.
+
+    \b
+    Example:
+      kv-client finalize-upgrade
+    """
+    render.print_cluster_version(settings.connect().cluster.finalize_upgrade(), settings.output)

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, assert_never
 import click
 
 from kvclient.api.auth import AuthStatus, Permission
+from kvclient.api.cluster import describe_pending_upgrade
 from kvclient.model.keys import prefix_range, to_bytes, to_printable
 from kvclient.model.results import (
     Alarm,
@@ -163,9 +164,16 @@ def print_statuses(results: Sequence[EndpointStatus], output: str | None) -> Non
 
 
 def print_members(results: Sequence[Member], output: str | None) -> None:
-    """Print one row per member."""
+    """Print one row per member, and a line about a pending upgrade."""
     rows = [_member_row(member) for member in results]
     _print_rows(output, {"members": [_member_json(member) for member in results]}, MEMBER_COLUMNS, rows)
+    if output != "json" and (pending := describe_pending_upgrade(results)):
+        click.echo(": ".join(pending), err=output == "plain")  # scripts read plain output by the line
+
+
+def print_cluster_version(version: int, output: str | None) -> None:
+    """Print the cluster version in use."""
+    _print_result(output, {"clusterVersion": version}, b"the cluster is at version %d" % version)
 
 
 def print_added_member(member: Member, output: str | None) -> None:
@@ -433,6 +441,8 @@ def _member_json(member: Member) -> dict[str, Any]:
         "isReachable": member.is_reachable,
         "lagSlots": member.lag_slots,
         "release": member.release or None,
+        "clusterVersion": member.cluster_version or None,
+        "supportedVersion": member.supported_version or None,
     }
 
 

@@ -186,6 +186,9 @@ class Member:
         is_reachable: Whether the member answers the leader; None if unknown.
         lag_slots: How many log entries (slots) the member is behind the leader; None if unknown.
         release: The release of kvstore that the member runs; empty if the node that answered is not connected to it.
+        cluster_version: The cluster version in use, which is the same for all members; 0 for etcd.
+        supported_version: The highest cluster version that the member supports; 0 if unknown. If it is above
+            `cluster_version`, an upgrade is pending: see `Cluster.finalize_upgrade`.
     """
 
     member_id: int
@@ -197,6 +200,8 @@ class Member:
     is_reachable: bool | None = None
     lag_slots: int | None = None
     release: str = ""
+    cluster_version: int = 0
+    supported_version: int = 0
 
 
 @dataclass(frozen=True, slots=True)

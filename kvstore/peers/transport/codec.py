@@ -32,6 +32,7 @@ from kvstore.replica.membership.changes import (
     ListMembers,
     MemberProgress,
     PromoteMember,
+    RaiseVersion,
     Refusal,
     RefusalReason,
     RemoveMember,
@@ -103,6 +104,7 @@ _CHANGES: Final[dict[str, type[Change]]] = {
     "remove": RemoveMember,
     "update": UpdateMember,
     "list_members": ListMembers,
+    "raise_version": RaiseVersion,
 }
 
 
@@ -141,6 +143,7 @@ def _decode_change_reply(wire: pb.ChangeReply) -> ChangeReply:
             member.is_reachable,
             member.lag_slots,
             _decode_impairment(member.impairment),
+            member.version,
         )
         for member in wire.progress
     )

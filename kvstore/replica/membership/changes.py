@@ -96,11 +96,18 @@ class UpdateMember:
 
 
 @dataclass(frozen=True, slots=True)
+class RaiseVersion:
+    """Raise the cluster version to `version`, unless it is that high already. Older releases can then never return."""
+
+    version: int
+
+
+@dataclass(frozen=True, slots=True)
 class ListMembers:
     """Change nothing; only get the leader's view of the members."""
 
 
-Change = AddMember | Join | PromoteMember | RemoveMember | UpdateMember | ListMembers
+Change = AddMember | Join | PromoteMember | RemoveMember | UpdateMember | RaiseVersion | ListMembers
 
 
 class RefusalReason(enum.Enum):
@@ -119,6 +126,7 @@ class RefusalReason(enum.Enum):
     TOO_MANY_MEMBERS = 11
     VERSION = 12
     WRONG_CLUSTER = 13
+    NOT_RESPONDING = 14
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,13 +142,15 @@ class MemberProgress:
     """The leader's view of a member.
 
     `lag_slots` counts the decided slots that the member lacked by its last report. For an unreachable member, 0 means
-    unknown: it may never have reported to this leader.
+    unknown: it may never have reported to this leader. `version` is the highest cluster version that it supports, or 0
+    if it is unreachable.
     """
 
     acceptor_id: AcceptorId
     is_reachable: bool
     lag_slots: int
     impairment: Impairment = Impairment.NONE
+    version: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -165,6 +175,8 @@ def next_configuration(
             changed = _join(current, change)
         case PromoteMember() | RemoveMember() | UpdateMember():
             changed = _change_member(current, change)
+        case RaiseVersion():
+            changed = replace(current, version=max(current.version, change.version))
         case _:
             assert_never(change)
     if isinstance(changed, Refusal):

@@ -28,6 +28,7 @@ class MemberState(NamedTuple):
         version: The highest cluster version that the member supports.
         priority: Its leader priority, or 0 if it declines leadership.
         lacks_healthy_quorum: Whether the impaired members are needed for a quorum. Only the leader's view counts.
+        finalizes_upgrades: Whether it lets the leader raise the cluster version without a request.
     """
 
     durable_epoch: int = 0
@@ -35,6 +36,7 @@ class MemberState(NamedTuple):
     impairment: Impairment = Impairment.NONE
     priority: int = 0
     lacks_healthy_quorum: bool = False
+    finalizes_upgrades: bool = False
 
     @staticmethod
     @lru_cache(maxsize=16)  # the members repeat themselves with every heartbeat
@@ -45,7 +47,14 @@ class MemberState(NamedTuple):
             impairment = Impairment(wire.impairment)
         except (DecodeError, ValueError):
             return MemberState()
-        return MemberState(wire.durable_epoch, wire.version, impairment, wire.priority, wire.lacks_healthy_quorum)
+        return MemberState(
+            wire.durable_epoch,
+            wire.version,
+            impairment,
+            wire.priority,
+            wire.lacks_healthy_quorum,
+            wire.finalizes_upgrades,
+        )
 
 
 def publish(paxos: Paxos, **changes: Any) -> None:

@@ -6,8 +6,8 @@ To add an operation NAME:
    and run `make protos`.
 2. Write the module `NAME.py` here, with a subclass of `base.Extension` whose instance is `RULES`. `count.py` is an
    example that reads, and `increment.py` one that writes.
-3. Before a release, raise both versions in `kvstore/system/versions.py`: a node that lacks the operation would reject
-   it and diverge. A test reminds you.
+3. Raise `LATEST_CLUSTER_VERSION` in `kvstore/system/versions.py`, and return it from `required_version`: a node that
+   lacks the operation would reject it and diverge. A test reminds you.
 
 A missing module or rule is an error when this package is imported. `tests/state/differential` and
 `tests/callers/test_every_call.py` find the operation by its fields, and check what it does against its rules.

@@ -1,4 +1,4 @@
-"""The rules that every extension must state. None has a default, so that none can be forgotten.
+"""The rules that every extension must state. They have no defaults, so that none can be forgotten.
 
 What an extension writes depends on the stored data. So that a rejection still needs no rollback, it runs on a `Draft`
 while the transaction is planned, and its writes reach the key space when the transaction is executed. It sees the state
@@ -9,7 +9,7 @@ the first of them, and a range between them already sees that value. An operatio
 `DuplicateKey` instead if its key is in `draft.writes`.
 
 All replicas must get the same answers from these rules, also when they replay the log of an earlier release
-(Determinism). The exception is `read_bytes`, which only the node that receives a request asks.
+(Determinism). The exceptions are `read_bytes` and `required_version`, which only the node that receives a request asks.
 """
 
 from abc import ABC, abstractmethod
@@ -42,6 +42,14 @@ class NewRow(NamedTuple):
 
 class Extension(ABC, Generic[RequestT, ResponseT]):
     """The rules of one operation. Only `plan` may assume that its request has passed `check`."""
+
+    def required_version(self, request: RequestT) -> int:
+        """Return the cluster version that added the operation, or the newest of the fields that the request uses.
+
+        Until the cluster has reached it, the request is refused before it enters the log, which the previous release
+        must still be able to apply. What the first release had needs none.
+        """
+        return 0
 
     @abstractmethod
     def check(self, request: RequestT) -> None:

@@ -358,7 +358,7 @@ class Member(_message.Message):
     def __init__(self, ID: _Optional[int] = ..., name: _Optional[str] = ..., peerURLs: _Optional[_Iterable[str]] = ..., clientURLs: _Optional[_Iterable[str]] = ..., isLearner: bool = ..., details: _Optional[_Union[MemberDetails, _Mapping]] = ...) -> None: ...
 
 class MemberDetails(_message.Message):
-    __slots__ = ("role", "is_reachable", "lag_slots", "is_connected", "impairment", "release")
+    __slots__ = ("role", "is_reachable", "lag_slots", "is_connected", "impairment", "release", "cluster_version", "supported_version")
     class Role(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         VOTER: _ClassVar[MemberDetails.Role]
@@ -377,13 +377,17 @@ class MemberDetails(_message.Message):
     IS_CONNECTED_FIELD_NUMBER: _ClassVar[int]
     IMPAIRMENT_FIELD_NUMBER: _ClassVar[int]
     RELEASE_FIELD_NUMBER: _ClassVar[int]
+    CLUSTER_VERSION_FIELD_NUMBER: _ClassVar[int]
+    SUPPORTED_VERSION_FIELD_NUMBER: _ClassVar[int]
     role: MemberDetails.Role
     is_reachable: bool
     lag_slots: int
     is_connected: bool
     impairment: str
     release: str
-    def __init__(self, role: _Optional[_Union[MemberDetails.Role, str]] = ..., is_reachable: bool = ..., lag_slots: _Optional[int] = ..., is_connected: bool = ..., impairment: _Optional[str] = ..., release: _Optional[str] = ...) -> None: ...
+    cluster_version: int
+    supported_version: int
+    def __init__(self, role: _Optional[_Union[MemberDetails.Role, str]] = ..., is_reachable: bool = ..., lag_slots: _Optional[int] = ..., is_connected: bool = ..., impairment: _Optional[str] = ..., release: _Optional[str] = ..., cluster_version: _Optional[int] = ..., supported_version: _Optional[int] = ...) -> None: ...
 
 class MemberListRequest(_message.Message):
     __slots__ = ("linearizable", "with_details")

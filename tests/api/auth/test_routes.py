@@ -34,6 +34,7 @@ PRIVILEGED = {
     "UserAdd": {"name": "new", "options": {"no_password": True}},
     **{name: {} for name in ("Compact", "LeaseLeases", "Defragment", "Downgrade", "Hash", "HashKV", "MoveLeader")},
     **{name: {} for name in ("Snapshot", "AuthEnable", "AuthDisable", "AuthStatus", "CallerList", "LogRead", "Usage")},
+    "UpgradeFinalize": {},
     **{f"Member{verb}": {} for verb in ("Add", "Remove", "Update", "Promote")},
     **{f"User{verb}": {} for verb in ("Get", "List", "Delete", "ChangePassword", "GrantRole", "RevokeRole")},
     **{f"Role{verb}": {} for verb in ("Add", "Get", "List", "Delete", "GrantPermission", "RevokePermission")},

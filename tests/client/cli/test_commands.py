@@ -17,6 +17,7 @@ from kvclient.cli import main
 from kvclient.cli.common import ExitCode
 from kvproto.command_pb2 import Entry, PublishMember
 
+from kvstore.system.versions import LATEST_CLUSTER_VERSION
 from tests.client.cli.runner import error_line
 
 NONZERO_BYTES = bytes(range(1, 256))
@@ -269,6 +270,8 @@ def test_members(cli, server):
                 "role": "leader",
                 "isReachable": True,
                 "lagSlots": 0,
+                "clusterVersion": LATEST_CLUSTER_VERSION,
+                "supportedVersion": None,
                 "release": None,
             }
         ]

@@ -35,6 +35,7 @@ from kvstore.replica.membership.changes import (
     ListMembers,
     MemberProgress,
     PromoteMember,
+    RaiseVersion,
     Refusal,
     RefusalReason,
     RemoveMember,
@@ -101,6 +102,7 @@ CHANGES = st.one_of(
     st.builds(PromoteMember, node_id=UINT64S),
     st.builds(RemoveMember, node_id=UINT64S),
     st.builds(UpdateMember, node_id=UINT64S, address=TEXTS),
+    st.builds(RaiseVersion, st.integers(0, 2**32 - 1)),
     st.just(ListMembers()),
 )
 OUTCOMES = st.builds(
@@ -114,6 +116,7 @@ OUTCOMES = st.builds(
             is_reachable=st.booleans(),
             lag_slots=UINT64S,
             impairment=st.sampled_from(Impairment),
+            version=st.integers(0, 2**32 - 1),
         )
     ),
 )

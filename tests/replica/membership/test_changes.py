@@ -1,4 +1,4 @@
-"""Adding, promoting, moving and removing members, and raising the cluster version.
+"""Adding, promoting, moving and removing members.
 
 *Padding* is the no-ops that advance the log to the slot where a decided configuration takes effect.
 
@@ -6,20 +6,15 @@
 `cluster.change_membership(node, change)` does not wait: it returns a list to which the reply will be appended.
 """
 
-from dataclasses import replace
-from functools import partial
-
 import pytest
 from kvproto.command_pb2 import Entry, PublishMember
 from kvproto.etcd.rpc_pb2 import CORRUPT, NOSPACE, AlarmRequest, PutResponse, RequestOp
 from kvproto.paxos_pb2 import Configuration as WireConfiguration
 from kvproto.paxos_pb2 import PeerMessage
 
-from kvstore.acceptor_log.types import ClusterInfo
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.messages import Accept, Decided
 from kvstore.paxos.types import NODE_ID_MAX, Noop, Slot
-from kvstore.peers.bootstrap.join import JoinFailed
 from kvstore.replica.membership.changes import (
     CHANGE_IDS_MAX,
     AddMember,
@@ -32,10 +27,9 @@ from kvstore.replica.membership.changes import (
 )
 from kvstore.replica.messages import ChangeReply, ChangeRequest
 from kvstore.replica.reconfiguration import PROMOTION_LAG_SLOTS_MAX
-from kvstore.sim.engine.machine import Machine
 from kvstore.state.database.schema import FORMAT_VERSION
 from kvstore.state.results import Rejection
-from kvstore.system.versions import LATEST_CLUSTER_VERSION, OLDEST_PEER_VERSION
+from kvstore.system.versions import LATEST_CLUSTER_VERSION
 from tests.replica.membership.cluster import Cluster, configuration_of
 
 
@@ -321,39 +315,6 @@ def test_only_corrupt_voters_block_writes() -> None:
     cluster.change(AddMember("learner:2380", is_learner=True))
     raise_alarm(cluster, 2, CORRUPT)
     assert isinstance(cluster.put(), PutResponse)
-
-
-def set_supported_version(node: Machine, version: int) -> None:
-    node.settings = replace(node.settings, replica=replace(node.settings.replica, version=version))
-
-
-def test_cluster_version_rises_with_the_last_upgrade_and_excludes_older_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
-    old, new = LATEST_CLUSTER_VERSION - 1, LATEST_CLUSTER_VERSION
-    monkeypatch.setattr("kvstore.replica.membership.changes.OLDEST_PEER_VERSION", old)
-    monkeypatch.setattr("kvstore.replica.reconfiguration.OLDEST_PEER_VERSION", old)
-    monkeypatch.setattr("kvstore.sim.engine.addresses.ClusterInfo", partial(ClusterInfo, version=old))
-    cluster = Cluster(start=False)
-    nodes = [cluster[1], cluster[2], cluster[3]]
-    for node in nodes:
-        set_supported_version(node, old)
-    cluster.start()
-    for node in nodes:
-        assert configuration_of(cluster.wait_for_leader()).version == old
-        set_supported_version(cluster.power_off(node.id), new)
-        node.start()
-        cluster.run_for(3.0)
-    assert [configuration_of(node).version for node in nodes] == [new] * 3
-    with pytest.raises(JoinFailed, match=f"version {old}, .* version {new}"):
-        cluster.add_node(4, version=old)
-
-
-def test_absent_member_does_not_hold_the_version_below_that_of_every_peer(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvstore.sim.engine.addresses.ClusterInfo", partial(ClusterInfo, version=6))
-    cluster = Cluster(start=False)
-    cluster[1].start()
-    cluster[2].start()
-    cluster.run_for(5.0)
-    assert [configuration_of(cluster[node]).version for node in (1, 2)] == [OLDEST_PEER_VERSION] * 2
 
 
 def test_formats_change_only_with_the_cluster_version() -> None:

@@ -26,6 +26,7 @@ export function renderCluster(status, members) {
   const alarms = (status.errors ?? []).map(text => /(?:memberID:(\d+) )?alarm:(\w+)/.exec(text)).filter(Boolean);
   const reasons = (status.errors ?? []).map(text => /^stepped_aside: (.*)/.exec(text)).filter(Boolean);
   render("alarms",
+    upgradeBanners(members),
     reasons.map(([, reason]) => banner("warning", "This node has stepped aside",
       `Reason: ${reason}. The other members are serving, and this node returns by itself once that is over.`)),
     alarms.map(([, id, type]) => banner("bad", `${type} alarm${id ? ` on ${findName(id)}` : ""}`, ALARM_ADVICE[type])));
@@ -59,6 +60,16 @@ function healthBanner(voters, hasLeader) {
   if (up === quorum) return banner("warning", "The cluster cannot tolerate another failure", summary);
   const title = `The cluster can tolerate ${plural(up - quorum, "more failure")}`;
   return banner(down.length ? "warning" : "good", title, summary);
+}
+
+function upgradeBanners(members) {
+  const supported = member => member.details?.supported_version ?? 0;
+  const current = members[0]?.details?.cluster_version, newest = Math.max(...members.map(supported));
+  if (!(newest > current)) return [];
+  const others = members.filter(member => member.name && supported(member) < newest);
+  const first = others.length ? `Run the new release on ${listNames(others)} too, then` : "Once you trust the new release,";
+  return [banner("warning", `An upgrade from cluster version ${current} to ${newest} is pending`,
+    `It can still be rolled back. ${first} run kv-client finalize-upgrade.`)];
 }
 
 function fact(label, value, detail) {

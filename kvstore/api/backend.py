@@ -57,6 +57,8 @@ class NodeStatus:
     """By acceptor id, the release that each peer ran when it last connected."""
     election_grace_s: float = 0.0
     """The seconds left until the current lack of a leader counts as an outage rather than an ordinary election."""
+    round_trip_timeout_s: float = 0.0
+    """The retransmission timeout for a round trip from the leader to a quorum; 0 until it is measured."""
     step_aside_reason: str = ""
     """Why the node has stepped aside, if it has."""
 

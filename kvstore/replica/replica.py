@@ -472,6 +472,11 @@ class Replica:
         """The highest ballot whose promise is on this node's disk."""
         return self._paxos.promised
 
+    @property
+    def round_trip_timeout_s(self) -> float:
+        """The retransmission timeout for a round trip from the leader to a quorum; 0 until it is measured."""
+        return self._paxos.round_trip_timeout_s
+
     def status(self) -> Status:
         """Return the status of the Paxos core."""
         return self._paxos.status()

@@ -129,7 +129,7 @@ class Router:
         if self._paxos.is_leader:
             self._propose(now)
         elif self._writes.queue.request_count:
-            self._forward(is_due=self._forward_is_due, now=now)
+            self._forward(is_due=self._next_forward_at() <= now, now=now)
 
     def _end_backoff_if_due(self, now: float) -> None:
         if now >= self._backoff_until:
@@ -162,7 +162,7 @@ class Router:
         self._end_backoff_if_due(now)
         self._retry_forwards(now)
         if self._paxos.is_leader:
-            while self._paxos.proposal_capacity and (proposal := self._writes.queue.take()) is not None:
+            while self._paxos.proposal_capacity and (proposal := self._writes.queue.take(now)) is not None:
                 self._proposals.propose(proposal, now)
         else:
             self._forward(is_due=True, now=now)
@@ -184,9 +184,9 @@ class Router:
     def next_deadline(self) -> float:
         """Return when to call `dispatch` next if no input arrives; -inf means immediately."""
         has_writes = self._writes.queue.request_count > 0
-        if has_writes and self._proposals.should_propose_now:
-            return -inf
-        deadline = self._next_lease_proposal_at() if self._paxos.is_leader else inf
+        deadline = self._proposals.next_proposal_at() if has_writes else inf
+        if self._paxos.is_leader:
+            deadline = min(deadline, self._next_lease_proposal_at())
         if self._writes.forwards.unanswered:
             deadline = min(deadline, self.next_forward_retry_at())
         if self._awaits_reply:
@@ -194,8 +194,8 @@ class Router:
         if self._backoff_until > -inf:
             has_queued = has_writes or self._reads.needs_attempt or self._renewals.has_queued
             return min(deadline, self._backoff_until) if has_queued else deadline
-        can_forward = has_writes and self._forward_is_due and self._available_leader() is not None
-        return -inf if can_forward else deadline
+        can_forward = has_writes and self._available_leader() is not None
+        return min(deadline, self._next_forward_at()) if can_forward else deadline
 
     def _next_reply_timeout_at(self) -> float:
         timeout_s = self._retry_timeout_s
@@ -236,14 +236,14 @@ class Router:
             for forwarded in queue.take_received_forwards():
                 self._send(forwarded.sender, ForwardRejected(forwarded.message_id))
         if is_due and (leader := self._available_leader()) is not None:
-            while queue.request_count and (taken := queue.take()) is not None:
+            while queue.request_count and (taken := queue.take(now)) is not None:
                 self._send(leader, Forward(self._writes.forwards.track(taken.local, now), taken.batch))
 
-    @property
-    def _forward_is_due(self) -> bool:
-        """Whether to forward now: the queue holds a full batch, or at least as many writes as are in flight."""
-        queued = self._writes.queue.request_count
-        return queued > 0 and queued >= min(self._writes.pending_count - queued, self._config.batch_requests_max)
+    def _next_forward_at(self) -> float:
+        """Return until when the queued writes wait for their batch to grow. The policy is that of `Proposals`."""
+        queue = self._writes.queue
+        in_flight = self._writes.pending_count - queue.request_count
+        return queue.due_at(in_flight=in_flight, round_trip_s=self._paxos.round_trip_timeout_s)
 
     def _available_leader(self) -> AcceptorId | None:
         """Return the leader if it is a reachable peer and no backoff is active."""

@@ -6,11 +6,17 @@ The limits count client requests, of which an entry may hold several.
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass
+from math import inf
+from typing import Final
 
 from kvproto.command_pb2 import CommandBatch, Entry
 
 from kvstore.paxos.types import AcceptorId
 from kvstore.state.put_batch import count_requests
+
+# A batch that is still small is taken this long after the previous one. A busy cluster in one region is quicker anyway.
+_BATCH_INTERVAL_S: Final = 0.025
+_BATCHES_PER_ROUND_TRIP: Final = 8  # at most, of such batches: half of the slots that may be in flight
 
 
 class Write:
@@ -68,6 +74,7 @@ class WriteQueue:
     def __init__(self, *, requests_max: int, bytes_max: int) -> None:
         self._requests_max = requests_max
         self._bytes_max = bytes_max
+        self._taken_at = -inf
         self._items: deque[Write | ReceivedForward] = deque()
         self.request_count = self.forwarded_count = 0
 
@@ -83,8 +90,17 @@ class WriteQueue:
         self._items.extendleft(reversed(writes))
         self.request_count += sum(write.request_count for write in writes)
 
-    def take(self) -> ProposedBatch | None:
+    def due_at(self, *, in_flight: int, round_trip_s: float) -> float:
+        """Return when to take a batch while `in_flight` requests of earlier ones are under way; -inf means at once."""
+        if not self.request_count:
+            return inf
+        if self.request_count >= min(in_flight, self._requests_max):
+            return -inf
+        return self._taken_at + max(_BATCH_INTERVAL_S, round_trip_s / _BATCHES_PER_ROUND_TRIP)
+
+    def take(self, now: float) -> ProposedBatch | None:
         """Dequeue a batch, and count an attempt for its writes. An item that exceeds a limit gets a batch to itself."""
+        self._taken_at = now
         taken, items, size_bytes = ProposedBatch(CommandBatch(), []), self._items, 0
         add_entry = taken.batch.entries.add  # `extend` would copy each entry three times, by encoding and decoding it
         while items:

@@ -15,6 +15,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from itertools import chain
+from math import inf
 
 from kvproto.command_pb2 import CommandBatch, Entry, OpenRetrySession, Origin
 
@@ -273,8 +274,8 @@ class Proposals:
     """The leader's proposals in flight, and its batching policy.
 
     An idle leader proposes immediately. A busy one waits until as many requests are queued as are in flight, or until
-    a batch is full. A steady load thus spreads evenly over a few slots, without a timer and at any round-trip
-    time.
+    a batch is full. A steady load thus spreads evenly over a few slots. Where slots take long, because nodes are far
+    apart or disks are slow, waiting for them would double a write's latency, so the wait is limited in time.
     """
 
     def __init__(
@@ -296,18 +297,16 @@ class Proposals:
         self.stopwatch = stopwatch
         self.in_flight: dict[ProposalId, ProposedBatch] = {}
 
-    @property
-    def should_propose_now(self) -> bool:
-        """Whether to propose now rather than let the batch grow."""
-        queued = self._writes.queue.request_count
-        if not queued or not self._paxos.proposal_capacity:
-            return False
+    def next_proposal_at(self) -> float:
+        """Return until when the queued writes wait for their batch to grow."""
+        if not self._paxos.proposal_capacity:
+            return inf
         in_flight = sum(proposal.request_count for proposal in self.in_flight.values())
-        return queued >= min(in_flight, self._config.batch_requests_max)
+        return self._writes.queue.due_at(in_flight=in_flight, round_trip_s=self._paxos.round_trip_timeout_s)
 
     def propose_queued(self, now: float) -> None:
         """Propose all batches that are due."""
-        while self.should_propose_now and (proposal := self._writes.queue.take()) is not None:
+        while self.next_proposal_at() <= now and (proposal := self._writes.queue.take(now)) is not None:
             self._quota.limit(proposal.batch, unapplied=self.in_flight.values(), now=now)
             self.propose(proposal, now)
 

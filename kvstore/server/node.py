@@ -227,6 +227,7 @@ class Node(ClientRequests):
             peer_releases=self._transport.peer_releases,
             # How much longer client calls may wait for a leader to be elected.
             election_grace_s=max(0.0, self._election_grace_s - leaderless_s),
+            round_trip_timeout_s=self.replica.round_trip_timeout_s,
             step_aside_reason=self.health.reason if self.health.has_stepped_aside else "",
         )
 

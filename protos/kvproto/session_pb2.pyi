@@ -90,16 +90,18 @@ class GetResults(_message.Message):
     def __init__(self, read_ids: _Optional[_Iterable[int]] = ..., values: _Optional[_Iterable[bytes]] = ..., create_revisions: _Optional[_Iterable[int]] = ..., mod_revisions: _Optional[_Iterable[int]] = ..., versions: _Optional[_Iterable[int]] = ..., leases: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Opened(_message.Message):
-    __slots__ = ("session", "requests_max", "bytes_max", "token")
+    __slots__ = ("session", "requests_max", "bytes_max", "token", "round_trip_timeout_ms")
     SESSION_FIELD_NUMBER: _ClassVar[int]
     REQUESTS_MAX_FIELD_NUMBER: _ClassVar[int]
     BYTES_MAX_FIELD_NUMBER: _ClassVar[int]
     TOKEN_FIELD_NUMBER: _ClassVar[int]
+    ROUND_TRIP_TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
     session: int
     requests_max: int
     bytes_max: int
     token: bytes
-    def __init__(self, session: _Optional[int] = ..., requests_max: _Optional[int] = ..., bytes_max: _Optional[int] = ..., token: _Optional[bytes] = ...) -> None: ...
+    round_trip_timeout_ms: int
+    def __init__(self, session: _Optional[int] = ..., requests_max: _Optional[int] = ..., bytes_max: _Optional[int] = ..., token: _Optional[bytes] = ..., round_trip_timeout_ms: _Optional[int] = ...) -> None: ...
 
 class Leader(_message.Message):
     __slots__ = ("node_id", "client_urls", "is_this_node")

@@ -177,7 +177,7 @@ def test_resent_writes_keep_their_order() -> None:
     pipeline = WritePipeline(replica_config(pending_requests_max=99, batch_requests_max=2), window=99)
     pipeline.attach(SESSION)
     pipeline.submit(SESSION, [session_put(SESSION, n, "k") for n in range(1, 6)])
-    proposal = pipeline.queue.take()  # writes 1 and 2, as a leader would propose them; the rest are forwarded
+    proposal = pipeline.queue.take(0.0)  # writes 1 and 2, as a leader would propose them; the rest are forwarded
     assert proposal is not None
     list(take_forwards(pipeline, now=0.0))
     pipeline.submit(SESSION, [session_put(SESSION, 6, "k")])

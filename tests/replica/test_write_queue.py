@@ -16,14 +16,16 @@ def queue_of(keys: str, *, unwanted: str = "") -> WriteQueue:
 
 
 def drain(queue: WriteQueue) -> list[bytes]:
-    batches = [b"".join(entry.put.key for entry in taken.batch.entries) for taken in iter(queue.take, None)]
+    batches = [
+        b"".join(entry.put.key for entry in taken.batch.entries) for taken in iter(lambda: queue.take(0.0), None)
+    ]
     assert queue.request_count == queue.forwarded_count == 0
     return batches
 
 
 def test_put_back_inserts_at_head_in_order() -> None:
     queue = queue_of("abcd")
-    queue.put_back(queue.take().local[1:])
+    queue.put_back(queue.take(0.0).local[1:])
     assert queue.request_count == 3
     assert drain(queue) == [b"bcd"]
 

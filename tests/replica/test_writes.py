@@ -46,7 +46,7 @@ def make_forward(sender: int, *sequences: int, number: int = 1) -> ReceivedForwa
 
 def take_batches(pipeline: WritePipeline) -> list[ProposedBatch]:
     proposals = []
-    while (proposal := pipeline.queue.take()) is not None:
+    while (proposal := pipeline.queue.take(0.0)) is not None:
         proposals.append(proposal)
     return proposals
 
@@ -374,7 +374,7 @@ def test_limits_count_each_put_of_a_batch() -> None:
     assert (pipeline.queue.request_count, pipeline.pending_count) == (19, 19)
     with pytest.raises(Overloaded):
         pipeline.submit(SESSION, [put_batch_entry(SESSION, sequence=20, length=2)])
-    batches = [pipeline.queue.take() for _ in range(3)]
+    batches = [pipeline.queue.take(0.0) for _ in range(3)]
     assert [proposal.request_count for proposal in batches if proposal] == [5, 4, 10]
     assert pipeline.queue.request_count == 0
     pipeline.on_applied(batches[0].batch, [PutBatchResult(range(2, 7))])
@@ -396,7 +396,7 @@ def test_differently_batched_copy_does_not_complete_put_batch(decided: list[tupl
     copies = [put_batch_entry(SESSION, *span) for span in decided]
     pipeline.on_applied(CommandBatch(entries=copies), [PutBatchResult(range(9, 9 + length)) for _, length in decided])
     assert not pipeline.responses
-    proposal = pipeline.queue.take()
+    proposal = pipeline.queue.take(0.0)
     assert proposal is not None
     assert proposal.request_count == 8
     pipeline.on_applied(

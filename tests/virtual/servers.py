@@ -18,6 +18,8 @@ from kvstore.server.startup import NodeRemoved
 from kvstore.testing.cluster import NodeFailed
 from tests.net.tls.certificates import node_tls_config
 
+_READ_TIMEOUT_S = 3  # enough for distant nodes
+
 
 def server_config(settings: dict[str, Any], certs: CertsDirectory | None) -> ServerConfig:
     """Build a node's configuration, without the warnings about slow requests, which a busy machine would cause."""
@@ -96,7 +98,7 @@ class Servers:
 
     async def serves_linearizable_reads(self, node_id: int) -> bool:
         with suppress(TimeoutError):
-            async with asyncio.timeout(1):
+            async with asyncio.timeout(_READ_TIMEOUT_S):
                 if self.has_started(node_id):
                     await self.node(node_id).wait_for_read_index()
                     return True

@@ -187,7 +187,7 @@ class KeepAlive:
                     self._is_in_doubt = was_in_doubt
                     raise
             self._deadline.reset(self.ttl_s, requested_at=requested_at)
-            if clock() < self._deadline.renew_at:
+            if clock() < requested_at + self.ttl_s / 2:  # the rest is enough for an equally slow renewal
                 break
             # The grant was slow, so little or none of the TTL is certain to be left.
             requested_at, call = clock(), keep_alive_call(self.lease_id)

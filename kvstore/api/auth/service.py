@@ -40,29 +40,39 @@ class AuthService(Service):
     async def authenticate(self, request: rpc.AuthenticateRequest, context: Context) -> rpc.AuthenticateResponse:
         """Exchange a user name and password for a token."""
         _check_size(request)
-        user = await self._with_deadline(self._verify_login(request, context), context)
-        try:
-            # A caller's `credential` is the id that identifies it in permission checks. Each new password gets a new
-            # id, so a password change invalidates the tokens issued before it.
-            token = await self._tokens.issue(replace(context, credential=user.password_id))
-        except ApiError as error:
-            if error.code == InvalidToken.code:  # the password has changed meanwhile
-                raise ApiError(*_LOGIN_FAILED) from None
-            raise
-        return rpc.AuthenticateResponse(header=self._header(), token=token)
+        for _attempt in range(2):
+            user = await self._with_deadline(self._verify_login(request, context), context)
+            try:
+                # A caller's `credential` is the id that identifies it in permission checks. Each new password gets a
+                # new id, so a password change invalidates the tokens issued before it.
+                token = await self._tokens.issue(replace(context, credential=user.password_id))
+                return rpc.AuthenticateResponse(header=self._header(), token=token)
+            except ApiError as error:
+                if error.code != InvalidToken.code:  # otherwise the password has changed, and this node now knows that
+                    raise
+        raise ApiError(*_LOGIN_FAILED)
 
     async def _verify_login(self, request: rpc.AuthenticateRequest, context: Context) -> User:
+        """Return the user whose password matches, on state that may be stale: the log checks it again with the token.
+
+        Only a refusal needs a read index, so correct logins do not hold the queue for a round trip each.
+        """
         # Wait for the password thread first, so that a flood of logins causes no flood of ReadIndex requests.
         async with self._passwords.wait_in_queue(context.account, request.name):
-            await self._backend.wait_for_read_index()
-            auth = self._backend.store.auth
-            if not auth.is_enabled:
-                raise AuthRejected("authentication is not enabled")
-            user = auth.users.get(request.name)
-            is_correct = await self._passwords.verify(None if user is None else user.password_hash, request.password)
-        if user is None or not is_correct:
-            raise ApiError(*_LOGIN_FAILED)
-        return user
+            checked_hashes: set[str | None] = set()
+            for is_current in (False, True):
+                if is_current:
+                    await self._backend.wait_for_read_index()
+                auth = self._backend.store.auth
+                user = auth.users.get(request.name)
+                password_hash = None if user is None else user.password_hash
+                if auth.is_enabled and password_hash not in checked_hashes:
+                    checked_hashes.add(password_hash)
+                    if await self._passwords.verify(password_hash, request.password) and user is not None:
+                        return user
+        if not auth.is_enabled:
+            raise AuthRejected("authentication is not enabled")
+        raise ApiError(*_LOGIN_FAILED)
 
     async def change(self, request: Any, context: Context) -> Message:
         """Serve any method that changes users or roles, or that enables or disables authentication."""

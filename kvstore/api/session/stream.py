@@ -82,6 +82,7 @@ class SessionStream:
         batch.opened.token = token
         batch.opened.requests_max = IN_FLIGHT_REQUESTS_MAX
         batch.opened.bytes_max = IN_FLIGHT_BYTES_MAX
+        batch.opened.round_trip_timeout_ms = int(self._backend.status().round_trip_timeout_s * 1000)
         self._add_header_and_leader(batch)
         return batch
 

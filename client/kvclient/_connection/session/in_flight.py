@@ -31,6 +31,7 @@ class SendWindow:
     """
 
     __slots__ = (
+        "_drain_timeout_s",
         "_stall_timeout_s",
         "bytes_in_flight",
         "bytes_max",
@@ -43,6 +44,7 @@ class SendWindow:
 
     def __init__(self) -> None:
         self._stall_timeout_s = math.inf
+        self._drain_timeout_s = DRAIN_TIMEOUT_S
         self.drain_deadline = math.inf
         self.is_open = False
         self.requests_max = 0
@@ -56,7 +58,10 @@ class SendWindow:
         assert not self.is_open, "a stream is already open"
         assert not self.requests_in_flight, "requests are in flight without a stream"
         self.is_open = True
-        self._stall_timeout_s = stall_timeout_s
+        # A healthy server is silent while a request travels to the leader, and from there to a quorum.
+        travel_s = 2 * opened.round_trip_timeout_ms / 1000
+        self._stall_timeout_s = stall_timeout_s + travel_s
+        self._drain_timeout_s = DRAIN_TIMEOUT_S + travel_s
         self.requests_max = min(opened.requests_max or REQUESTS_MAX, REQUESTS_MAX)
         self.bytes_max = opened.bytes_max or DEFAULT_WINDOW_BYTES
         self.last_activity_at = now
@@ -75,7 +80,7 @@ class SendWindow:
     def pause(self, now: float) -> None:
         """Block new requests and start the drain timeout, unless already paused."""
         if self.drain_deadline == math.inf:
-            self.drain_deadline = now + DRAIN_TIMEOUT_S
+            self.drain_deadline = now + self._drain_timeout_s
 
     def resume(self) -> None:
         """Allow new requests again."""

@@ -5,6 +5,9 @@ no task or timer of their own: one timer tracks the earliest deadline.
 
 The pipeline connects on the first call. To switch to the leader it opens a second stream, drains the first (waits for
 its calls in flight) and then closes it. If the leader is unreachable, it keeps the current stream.
+
+Opening a session is a write, so it is slow on every server if the nodes are far apart or their disks are slow. A slow
+attempt therefore continues while the next endpoint is tried, and the first to succeed is used.
 """
 
 import asyncio
@@ -59,6 +62,7 @@ class Pipeline:
         )
         self._stream: _SessionStream | None = None  # active, or still opening
         self._leader_stream: _SessionStream | None = None  # replaces `_stream` once that has drained
+        self._slow_opens: dict[str, _SessionStream] = {}  # earlier attempts to open a new session, by endpoint
         self._reconnect: asyncio.TimerHandle | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = math.inf
@@ -122,6 +126,7 @@ class Pipeline:
             if handle is not None:
                 handle.cancel()
         self._drop_streams()
+        self._drop_slow_opens()
         self._timer = self._reconnect = None
         self._resolve_futures()
 
@@ -129,6 +134,9 @@ class Pipeline:
 
     def on_opened(self, stream: "_SessionStream", batch: ServerBatch) -> None:
         """Handle the first message of a stream."""
+        if self._slow_opens.get(stream.endpoint) is stream:
+            self._drop_streams()
+            self._stream = self._slow_opens.pop(stream.endpoint)
         if stream is self._leader_stream:
             if not (batch.HasField("leader") and batch.leader.is_this_node):
                 self._abort_switch(stream)
@@ -154,6 +162,8 @@ class Pipeline:
         """Handle the unexpected end of a stream."""
         if stream is self._leader_stream:
             self._abort_switch(stream)
+        elif self._slow_opens.get(stream.endpoint) is stream:
+            del self._slow_opens[stream.endpoint]
         elif stream is self._stream:
             if failure.code is Code.UNIMPLEMENTED and not self._has_connected:
                 self.is_supported = False
@@ -171,8 +181,19 @@ class Pipeline:
                 self._engine.fail_all(failure)
             self._advance()
 
+    def try_keep_opening(self, stream: "_SessionStream", failure: Failure) -> bool:
+        """Fail over from a slow attempt to open a new session without ending it, unless its endpoint has one."""
+        if stream is not self._stream or stream.endpoint in self._slow_opens:
+            return False
+        self._slow_opens[stream.endpoint], self._stream = stream, None
+        self._stalls += 1
+        self._try_next_endpoint(stream.endpoint, failure)
+        self._advance()
+        return True
+
     def _on_cluster_changed(self, failure: Failure) -> None:
         self._drop_streams()
+        self._drop_slow_opens()
         self._engine.on_stream_lost(failure=None, now=self.loop.time())
         self._engine.on_cluster_changed(failure)
         self._advance()
@@ -192,7 +213,10 @@ class Pipeline:
         )
 
     def _activate(self, stream: "_SessionStream", first: ServerBatch) -> None:
-        self._stream = stream
+        self._drop_slow_opens()
+        if self._reconnect is not None:  # a slow attempt has succeeded during the backoff
+            self._reconnect.cancel()
+        self._stream, self._reconnect = stream, None
         self._has_connected = True
         self._selector.on_connected(stream.endpoint)
         self._context.preferred_endpoint_index = self._selector.index
@@ -225,6 +249,10 @@ class Pipeline:
                 self._drop(stream)
         self._stream = self._leader_stream = None
 
+    def _drop_slow_opens(self) -> None:
+        while self._slow_opens:
+            self._drop(self._slow_opens.popitem()[1])
+
     def _switch_to(self, stream: "_SessionStream") -> None:
         old, self._leader_stream = self._stream, None
         assert old is not None, "no stream to switch from"
@@ -235,8 +263,12 @@ class Pipeline:
 
     def _fail_over(self, failure: Failure) -> None:
         assert self._stream is not None, "no stream to fail over from"
-        backoff_s = self._selector.on_failure(self._stream.endpoint)
+        endpoint = self._stream.endpoint
         self._drop_streams()
+        self._try_next_endpoint(endpoint, failure)
+
+    def _try_next_endpoint(self, failed_endpoint: str, failure: Failure) -> None:
+        backoff_s = self._selector.on_failure(failed_endpoint)
         self._engine.on_stream_lost(failure, self.loop.time())
         if backoff_s:
             self._reconnect = self.loop.call_later(backoff_s, self._on_reconnect_timer)
@@ -351,16 +383,19 @@ class _SessionStream:
                 return
             with rpc as self._rpc:
                 self.send(open_request)
-                self._pipeline.loop.call_later(self.stall_timeout_s, self._check_opened)
+                self._pipeline.loop.call_later(self.stall_timeout_s, self._check_opened, not open_request.open.session)
                 status = await rpc.read()  # waits for the RPC to end, since all messages go to `_on_message`
             if not isinstance(status, Failure):
                 status = Failure(Code.UNAVAILABLE, "the server ended the stream", self.endpoint)
             self._pipeline.on_failure(self, self.discard_suspect_token_or_connection(status))
 
-    def _check_opened(self) -> None:
-        if self.first_batch is None:
-            self.has_timed_out = True
-            self._rpc.fail(Code.UNAVAILABLE, "timed out opening a session", cause=Cause.CONNECT_TIMEOUT)
+    def _check_opened(self, is_new_session: bool) -> None:
+        if self.first_batch is not None:
+            return
+        self.has_timed_out = True
+        failure = Failure(Code.UNAVAILABLE, "timed out opening a session", self.endpoint, cause=Cause.CONNECT_TIMEOUT)
+        if not (is_new_session and self._pipeline.try_keep_opening(self, failure)):
+            self._rpc.fail(failure.code, failure.message, cause=failure.cause)
 
     def _on_message(self, payload: bytes) -> None:
         if self._task.cancelling():
